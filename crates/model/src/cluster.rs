@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::{
-    FailoverRequest, History, Lsn, Member, MemberName, Status, SyncState, SystemIdentifier,
-    Timeline,
+    FailoverRequest, History, Lsn, Member, MemberName, Problem, Status, SyncState,
+    SystemIdentifier, Timeline,
 };
 
 /// The version of one key: opaque, only ever compared for equality and handed back to the store.
@@ -102,6 +102,12 @@ impl Cluster {
     /// The member of that name.
     pub fn member(&self, name: &str) -> Option<&Member> {
         self.members.iter().find(|member| member.name == *name)
+    }
+
+    /// Returns the problems that the members publish, the most urgent first.
+    pub fn problems(&self) -> Vec<Problem> {
+        let reports = self.members.iter().flat_map(|it| &it.data.problems);
+        Problem::distinct(reports.cloned().collect())
     }
 
     /// The leader's name.

@@ -12,7 +12,7 @@ const PROMOTING: &str = "promoting";
 /// The answer of `GET /cluster`, which is also what the operator's `list` is drawn from. `scope` is the
 /// cluster's name.
 ///
-/// *Shape*: `members`, `pause`, `scheduled_switchover`, `scope`, in that order, absent where not told.
+/// *Shape*: `members`, `pause`, `scheduled_switchover`, `scope`, `problems`, in that order. Empty ones are absent.
 pub fn cluster_document(cluster: &Cluster, scope: &str) -> Map<String, Value> {
     let settings = Settings::of(cluster);
     let members = cluster
@@ -28,6 +28,10 @@ pub fn cluster_document(cluster: &Cluster, scope: &str) -> Map<String, Value> {
         document.insert("scheduled_switchover".into(), switchover);
     }
     document.insert("scope".into(), json!(scope));
+    let problems = cluster.problems();
+    if !problems.is_empty() {
+        document.insert("problems".into(), json!(problems));
+    }
     document
 }
 

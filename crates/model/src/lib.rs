@@ -15,6 +15,7 @@ mod lsn;
 mod member;
 mod name;
 mod probes;
+mod problem;
 mod role;
 mod server;
 mod slot;
@@ -36,6 +37,7 @@ pub use member::{
 };
 pub use name::{MemberName, SystemIdentifier, Timeline};
 pub use probes::{Probes, RefusedLogins};
+pub use problem::{Problem, ProblemKind, Severity, readable_size};
 pub use role::{Role, State};
 pub use server::{
     ControlData, ControlState, DataDirectory, Observation, PostmasterIdentity, Process, Readiness,

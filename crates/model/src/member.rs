@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use crate::{Lsn, MemberName, Role, Session, State, Tags, Timeline, Version};
+use crate::{Lsn, MemberName, Problem, Role, Session, State, Tags, Timeline, Version};
 
 /// A member of the cluster as its key in the DCS shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,6 +72,8 @@ pub struct MemberData {
     pub withdrawn: Option<String>,
     /// Ours, which Patroni overlooks: the member follows the rules by which standbys depose a silent primary.
     pub seals: bool,
+    /// The problems that the agent has found. Patroni ignores the field.
+    pub problems: Vec<Problem>,
     /// Fields that this version does not know, kept as they are.
     pub extra: Map<String, Value>,
 }
@@ -234,6 +236,7 @@ impl MemberData {
             .shift_remove("scheduled_restart")
             .as_ref()
             .and_then(ScheduledRestart::from_json);
+        data.problems = Problem::list_from_json(&map.shift_remove("problems").unwrap_or_default());
         data.extra = map;
         data
     }
@@ -300,6 +303,10 @@ impl MemberData {
         );
         put("withdrawn", self.withdrawn.as_ref().map(|why| json!(why)));
         put("seal", self.seals.then(|| json!(1)));
+        put(
+            "problems",
+            (!self.problems.is_empty()).then(|| json!(self.problems)),
+        );
         map.extend(
             self.extra
                 .iter()

@@ -2,13 +2,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use jiff::Timestamp;
-use primacy_model::Member;
+use primacy_model::{Cluster, Member, MemberName};
 use primacy_net::Method;
 use serde_json::Value;
 
 use crate::Failure;
-use crate::check::{Facts, judge};
-use crate::context::{Context, Remote, global_config, store_deadline};
+use crate::check::{Facts, Report, judge};
+use crate::context::{Context, Remote, Target, global_config, store_deadline};
 
 /// Maximum time for one member. A failover would not wait longer for it either.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -25,25 +25,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
             target.scope
         )));
     }
-    let members = cluster.members.iter();
-    let members = members.filter(|member| member.data.api_url.is_some());
-    let statuses = members.map(|member| async {
-        let status = status(&remote, member).await;
-        (member.name.clone(), status)
-    });
-    let facts = Facts {
-        cluster: &cluster,
-        global: &global_config(&cluster),
-        statuses: join_all(statuses).await.into_iter().collect(),
-        // A store that cannot show its members has responded to the read all the same.
-        store: remote
-            .store
-            .members(store_deadline())
-            .await
-            .unwrap_or_default(),
-        now: Timestamp::now(),
-    };
-    let report = judge(&target.scope, &facts);
+    let report = examine(&remote, &target, &cluster, None).await;
     let text = match context.options.is_set("json") {
         true => format!("{}\n", report.json()),
         false => report.text(),
@@ -62,4 +44,32 @@ async fn status(remote: &Remote, member: &Member) -> Result<Value, String> {
         .await?;
     serde_json::from_str(&response.body)
         .map_err(|_| format!("status code {} without JSON", response.status))
+}
+
+/// Tests whether a failover would work now.
+pub(super) async fn examine(
+    remote: &Remote,
+    target: &Target,
+    cluster: &Cluster,
+    _candidate: Option<&MemberName>,
+) -> Report {
+    let members = cluster.members.iter();
+    let members = members.filter(|member| member.data.api_url.is_some());
+    let statuses = members.map(|member| async {
+        let status = status(remote, member).await;
+        (member.name.clone(), status)
+    });
+    let facts = Facts {
+        cluster,
+        global: &global_config(cluster),
+        statuses: join_all(statuses).await.into_iter().collect(),
+        // A store that cannot show its members has responded to the read all the same.
+        store: remote
+            .store
+            .members(store_deadline())
+            .await
+            .unwrap_or_default(),
+        now: Timestamp::now(),
+    };
+    judge(&target.scope, &facts)
 }

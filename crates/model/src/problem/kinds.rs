@@ -1,0 +1,133 @@
+//! The table of all problems. `primacy explain` and the troubleshooting page are derived from it. Ids are an interface: alerts match them.
+
+use super::Severity;
+
+macro_rules! kinds {
+    ($($name:ident $id:literal $severity:ident: $meaning:literal => $remedy:literal;)+) => {
+        /// A kind of problem.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum ProblemKind {
+            $(#[doc = $meaning] $name,)+
+        }
+
+        impl ProblemKind {
+            pub const ALL: &[ProblemKind] = &[$(ProblemKind::$name),+];
+
+            pub fn id(self) -> &'static str {
+                match self { $(ProblemKind::$name => $id,)+ }
+            }
+
+            pub fn severity(self) -> Severity {
+                match self { $(ProblemKind::$name => Severity::$severity,)+ }
+            }
+
+            /// Returns when the problem is reported, and its consequence.
+            pub fn meaning(self) -> &'static str {
+                match self { $(ProblemKind::$name => $meaning,)+ }
+            }
+
+            pub fn remedy(self) -> &'static str {
+                match self { $(ProblemKind::$name => $remedy,)+ }
+            }
+        }
+    };
+}
+
+impl ProblemKind {
+    pub fn find(id: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|kind| kind.id() == id)
+    }
+}
+
+kinds! {
+    NoLeader "cluster.no-leader" Critical: "No member holds the leader lock."
+        => "`primacy why` prints the reason of each member.";
+    CommitsWait "cluster.commits-wait" Critical: "`synchronous_mode_strict` is on, and no synchronous standby is connected."
+        => "Start a standby, or accept commits without one: `primacy edit-config -s synchronous_mode_strict=false`.";
+    NoCandidate "cluster.no-candidate" Critical: "No member would win the leader race if the leader were lost now."
+        => "Remove the obstacle that the text names for one of the members, or add a member.";
+    NotPromoted "cluster.not-promoted" Critical: "The leader is still read-only, because replay has not ended or `pre_promote` still runs."
+        => "The agent ends queries that block replay. A `restore_command` or a script that hangs must end first.";
+    Untested "cluster.untested" Warning: "The leader has not changed for 180 days. Only `check` reports it."
+        => "Run `primacy drill`.";
+    Versions "cluster.versions" Warning: "The members run different releases of PostgreSQL. Only `check` reports it."
+        => "Complete the update.";
+
+    StoreUnreachable "store.unreachable" Critical: "A member cannot use the store. A primary stops accepting writes, unless failsafe mode or a pause is on."
+        => "Check the store and the network with `primacy store status`.";
+    StoreNoMajority "store.no-majority" Critical: "Too few members of the store respond, or would respond after the loss of the leader's host."
+        => "Start the missing members. If those of the embedded store are lost permanently, run `primacy store recover`.";
+    StoreMemberSilent "store.member-silent" Warning: "A member of the store does not respond. For other stores than the embedded one, only `check` reports it."
+        => "Start it, or replace it.";
+    StoreSize "store.size" Warning: "The store has an even number of members. It survives no more losses than with one member fewer."
+        => "Add a member. For the embedded store, a witness is enough.";
+    StoreRelease "store.release" Warning: "This release of etcd can confirm an expired lease while its disk hangs. Primacy verifies each renewal; Patroni does not."
+        => "Update etcd to 3.4.31, 3.5.13, or later.";
+    StoreSlow "store.slow" Warning: "A read took more than a quarter of `retry_timeout`. Only `check` reports it."
+        => "Check the disks and the network of the store, or raise `retry_timeout` and `ttl`.";
+    StoreAddress "store.address" Warning: "A member of the store advertises an address that only its own host can reach. Only `check` reports it."
+        => "Correct the advertised address: for etcd, `advertise-client-urls`.";
+
+    Unreachable "member.unreachable" Warning: "The agent does not respond to `check`, or refuses its request."
+        => "Start the agent, or correct the section `ctl` of the configuration.";
+    CannotTakeOver "member.cannot-take-over" Warning: "A rule excludes the member from the leader race, and the configuration does not ask for that. Only `check` reports it."
+        => "Remove the obstacle that the text names.";
+    Clock "member.clock" Warning: "The clocks of the member and of the leader differ by 5 s or more. Leases do not depend on them; schedules and logs do."
+        => "Run NTP on all hosts.";
+    Unfenced "member.unfenced" Warning: "The fence does not run, or a required watchdog device cannot be used."
+        => "The log of the agent contains the reason.";
+
+    LoginRefused "postgres.login-refused" Critical: "PostgreSQL refuses new logins of the superuser or of the replication role. Open sessions hide that until the next restart or failover."
+        => "Correct `postgresql.authentication` or `pg_hba` on every member, then run `primacy reload`.";
+    InvalidFile "postgres.invalid-file" Critical: "A configuration file of PostgreSQL has an error. Changes have no effect, and PostgreSQL would not start again."
+        => "Correct the line that the text names.";
+    StartFailed "postgres.start-failed" Critical: "PostgreSQL did not start."
+        => "The text contains PostgreSQL's error. The agent tries again after `loop_wait`.";
+    SettingsRefused "postgres.settings-refused" Warning: "PostgreSQL runs, and cannot start with its configured settings."
+        => "Set the previous value with `primacy edit-config`.";
+    Hang "postgres.hang" Critical: "PostgreSQL runs and does not respond."
+        => "Check the disk with `dmesg`. A primary is replaced after `primary_hang_timeout`.";
+    Outdated "postgres.outdated" Warning: "A newer release of PostgreSQL is installed than the one that runs."
+        => "Restart the replicas, switch over, then restart the former leader.";
+    DiskSpace "postgres.disk-space" Warning: "Less than 5 % of the disk of the data or of the WAL is free."
+        => "Enlarge the disk, or look for slots and an archive that retain WAL. Never delete files in `pg_wal`.";
+
+    NotStreaming "replica.not-streaming" Warning: "A standby receives no WAL from its upstream."
+        => "The text contains the upstream's error and the remedy.";
+    CannotFollow "replica.cannot-follow" Critical: "A member cannot connect for replication to another one that may become the leader. Only `check` reports it."
+        => "Permit the connection in `postgresql.pg_hba` of the other member, and in the firewall.";
+    Diverged "replica.diverged" Warning: "A standby may have rows that the leader does not have. It serves no reads and cannot take over."
+        => "Run `primacy reinit` for it.";
+    ReplayDelayed "replica.replay-delayed" Warning: "Replay waits for a query, or is paused. A promotion takes longer."
+        => "End the query, or lower `max_standby_streaming_delay`. Resume paused replay.";
+    CopyFailed "replica.copy-failed" Warning: "A new copy of the data failed, or its checks did. It is reported until a copy succeeds, or until a reload."
+        => "Correct what the text names. An empty member tries again; otherwise, repeat `primacy reinit`.";
+    NoRewind "replica.no-rewind" Warning: "`use_pg_rewind` is on, and pg_rewind would fail. A former leader would need a new copy."
+        => "The text names the missing setting, privilege, or program.";
+
+    SlotRetainsWal "slot.retains-wal" Warning: "A slot retains more than 256 MB of WAL without a consumer, or more than four times `max_wal_size` with one."
+        => "Start the consumer, drop the slot, or set `max_slot_wal_keep_size`.";
+    SlotExpired "slot.expired" Warning: "A member was absent for `member_slots_ttl`, so its slot was dropped. It is reported for an hour."
+        => "If the member returns and does not stream, run `primacy reinit` for it.";
+    SlotUnknown "slot.unknown" Warning: "A slot existed before the server joined the cluster. The agent keeps it, and a failover loses it."
+        => "Add it to `slots` or `ignore_slots`, or drop it.";
+
+    ArchiveUnset "archive.unset" Warning: "`archive_mode` is on without a command or library, so WAL accumulates."
+        => "Set `archive_command`.";
+    ArchiveFails "archive.fails" Warning: "The last attempt to archive WAL failed, so WAL accumulates."
+        => "PostgreSQL's log contains the output of the command.";
+    ArchiveGap "archive.gap" Warning: "WAL of a former primary is in no archive. It is reported for a day, or until the agent restarts."
+        => "Take a new base backup.";
+
+    Overridden "config.overridden" Warning: "`ALTER SYSTEM` takes precedence over a configured parameter."
+        => "Run `ALTER SYSTEM RESET` on that member, then `primacy reload`.";
+    NoEffect "config.no-effect" Warning: "The configuration or `ALTER SYSTEM` sets a parameter that the agent manages."
+        => "Remove it. Change parameters such as `max_connections` with `primacy edit-config`.";
+    NoReplicationRule "config.no-replication-rule" Warning: "No line of `postgresql.pg_hba` permits replication, so a replica that restarts cannot connect."
+        => "Add a line such as `host replication replicator 10.0.0.0/24 scram-sha-256`.";
+
+    ProxyRouting "haproxy.routing" Critical: "HAProxy would not send clients to a new primary. Only `check --haproxy` reports it."
+        => "List every member that may lead, with `option httpchk` and `check port` of its REST API.";
+    ProxySessions "haproxy.sessions" Warning: "HAProxy would keep sessions with a lost primary open. Only `check --haproxy` reports it."
+        => "Add `on-marked-down shutdown-sessions`.";
+}
