@@ -2,13 +2,17 @@
 
 use primacy_config::settings;
 use primacy_ha::Rule;
+use primacy_model::ProblemKind;
 
 /// Width of the printed text, in characters.
 const WIDTH: usize = 100;
 
 /// Looks up a name. Whatever else Primacy prints and users may ask about belongs here and in [`names`].
 fn explanation(name: &str) -> Option<String> {
-    Rule::find(name).map(rule).or_else(|| setting(name))
+    Rule::find(name)
+        .map(rule)
+        .or_else(|| ProblemKind::find(name).map(problem))
+        .or_else(|| setting(name))
 }
 
 /// Returns the names that are suggested for an unknown one.
@@ -16,6 +20,7 @@ fn names() -> impl Iterator<Item = &'static str> {
     Rule::ALL
         .iter()
         .map(|rule| rule.id())
+        .chain(ProblemKind::ALL.iter().map(|kind| kind.id()))
         .chain(settings::keys())
 }
 
@@ -34,6 +39,15 @@ fn rule(rule: Rule) -> String {
         rule.condition().to_owned(),
         format!("Reason: {}", rule.reason()),
         format!("What to do: {}", rule.remedy()),
+    ];
+    paragraphs.map(|paragraph| wrapped(&paragraph)).join("\n")
+}
+
+fn problem(kind: ProblemKind) -> String {
+    let paragraphs = [
+        format!("{} ({})", kind.id(), kind.severity()),
+        kind.meaning().to_owned(),
+        format!("What to do: {}", kind.remedy()),
     ];
     paragraphs.map(|paragraph| wrapped(&paragraph)).join("\n")
 }

@@ -2,6 +2,16 @@
 groups:
 - name: primacy
   rules:
+  - alert: CriticalProblem
+    expr: primacy_problem{severity="critical"}
+    for: 1m
+    labels: {severity: critical}
+    annotations: {summary: '{{ $labels.name }} of {{ $labels.scope }} reports {{ $labels.id }}; `primacy list` prints the remedy'}
+  - alert: Problem
+    expr: primacy_problem{severity="warning"}
+    for: 10m
+    labels: {severity: warning}
+    annotations: {summary: '{{ $labels.name }} of {{ $labels.scope }} reports {{ $labels.id }}; `primacy list` prints the remedy'}
   - alert: ClusterHasNoPrimary
     expr: sum by (scope) (patroni_primary) + sum by (scope) (patroni_standby_leader) == 0
     for: 1m

@@ -29,7 +29,7 @@ const OWN_HEADERS: [&str; 5] = [
 ];
 
 /// What ours tells besides, in the status document and of members.
-const OWN_KEYS: [&str; 2] = ["fence", "hang"];
+const OWN_KEYS: [&str; 3] = ["fence", "hang", "problems"];
 
 /// Health checks, documents, and requests that are refused, as method, target and body. `LEADER` and `REPLICA` are
 /// replaced by names. What one of them schedules, a later one cancels.

@@ -31,6 +31,14 @@ pub(crate) fn validate(path: Option<&Path>, ignore_listen_port: bool, print: boo
         for warning in warnings {
             eprintln!("Warning: {warning}");
         }
+        if !primacy_config::local::STORES
+            .iter()
+            .any(|store| tree.get(store).is_some())
+        {
+            eprintln!(
+                "Warning: no store is configured; add one of the sections that the next lines name"
+            );
+        }
         if !faults.is_empty() {
             return Ok(faults);
         }
@@ -67,7 +75,14 @@ fn check_as_agent(tree: &Value) -> (Vec<Warning>, anyhow::Result<()>) {
         TimingLimits::of(&alone.dcs),
     );
     match Effective::build_with_warnings(tree, &dynamic, limits, &mut warnings) {
-        Ok(effective) => (effective.warnings, Ok(())),
+        Ok(effective) => {
+            let problems = primacy_config::problems::of_new_cluster(&effective);
+            let problems = problems.iter().map(|it| Warning(it.to_string()));
+            (
+                effective.warnings.into_iter().chain(problems).collect(),
+                Ok(()),
+            )
+        }
         Err(error) => (warnings, Err(error.into())),
     }
 }

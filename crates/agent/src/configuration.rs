@@ -2,14 +2,16 @@
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use primacy_config::parameters::Managed;
+use primacy_config::problems::ignored_bootstrap_values;
 use primacy_config::{ConfigError, Effective, Environment, TimingLimits, Warning, layers};
 use primacy_model::{PendingRestartReasons, Role};
 use primacy_postgres::{Server, Settings};
 use serde::Serialize;
 use serde_json::{Map, Value};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::{pending_restarts, settings};
@@ -18,7 +20,9 @@ use crate::{pending_restarts, settings};
 pub(crate) struct Configuration {
     path: Option<PathBuf>,
     environment: Environment,
-    effective: Effective,
+    effective: Arc<Effective>,
+    /// Notified after each change, and after a reload without one.
+    changes: watch::Sender<Arc<Effective>>,
     limits: TimingLimits,
     /// Parameters that the installed server knows.
     known: Option<Vec<String>>,
@@ -55,7 +59,9 @@ impl Configuration {
             (None, Some(bootstrap)) => Effective::build(&tree, &bootstrap.dcs, limits)?,
             (None, None) => Effective::build(&tree, &Map::new(), limits)?,
         };
+        let effective = Arc::new(effective);
         Ok(Configuration {
+            changes: watch::Sender::new(Arc::clone(&effective)),
             path,
             environment,
             effective,
@@ -69,6 +75,20 @@ impl Configuration {
     /// Both layers, typed.
     pub(crate) fn effective(&self) -> &Effective {
         &self.effective
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Effective>> {
+        self.changes.subscribe()
+    }
+
+    /// Warns if `bootstrap.dcs` differs from the cluster's configuration.
+    pub(crate) fn warn_of_bootstrap_values(&self, dynamic: &Map<String, Value>) {
+        let bootstrap = self.effective.local.bootstrap.as_ref();
+        if let Some(warning) =
+            bootstrap.and_then(|it| ignored_bootstrap_values(&it.dcs, dynamic, self.limits))
+        {
+            tracing::warn!("{warning}");
+        }
     }
 
     /// The smallest timings that the store allows.
@@ -102,17 +122,24 @@ impl Configuration {
     /// Takes what was read again. Returns whether it changed.
     pub(crate) fn take_local(&mut self, tree: Value) -> Result<bool, ConfigError> {
         if tree == self.effective.local_tree {
+            self.changes.send_modify(|_| {});
             return Ok(false);
         }
         let effective = Effective::build(&tree, &self.effective.dynamic, self.limits)?;
+        let bootstrap = |it: &Effective| it.local.bootstrap.as_ref().map(|it| it.dcs.clone());
+        let has_changed = bootstrap(&effective) != bootstrap(&self.effective);
         self.replace(effective);
+        if has_changed {
+            self.warn_of_bootstrap_values(self.dynamic());
+        }
         Ok(true)
     }
 
     /// Takes it over, and tells what was set aside or adjusted, unless that was told before.
     fn replace(&mut self, mut effective: Effective) {
         effective.keep_until_restart(&self.effective);
-        let before = std::mem::replace(&mut self.effective, effective);
+        let before = std::mem::replace(&mut self.effective, Arc::new(effective));
+        self.changes.send_replace(Arc::clone(&self.effective));
         for warning in &self.effective.warnings {
             if !before.warnings.contains(warning) {
                 tracing::warn!("{warning}");

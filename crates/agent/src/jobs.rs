@@ -30,6 +30,8 @@ const COPY_LIMIT: Duration = Duration::from_secs(7 * 24 * 3600);
 const BOOTSTRAP_LIMIT: Duration = Duration::from_secs(24 * 3600);
 /// Checks before a copy: a few queries, and the size of the data directory.
 const CHECK_LIMIT: Duration = Duration::from_secs(60);
+/// Maximum time for a trial start, which usually takes a tenth of a second. The job cannot be cancelled meanwhile.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// For small files.
 const FILES: Duration = Duration::from_secs(30);
 /// One WAL segment, by a command of the administrator.
@@ -60,6 +62,8 @@ pub(crate) struct JobContext {
     /// Of a Citus cluster, when this member is in a worker group.
     pub(crate) coordinator: Option<CoordinatorClient>,
     pub(crate) fence: Aimer,
+    /// See [`primacy_ha::JobInFlight::is_optional`].
+    pub(crate) is_optional: bool,
 }
 
 /// Runs the job to its end.
@@ -173,6 +177,11 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
             upstream,
         } => copy_logical_slots(context, source, slots, upstream).await,
         Job::Restart { upstream, timeout } => {
+            if context.is_optional
+                && let Some(reason) = server.restart_refusal(Instant::now() + TRIAL_TIMEOUT).await
+            {
+                return Ok(JobReport::RestartRefused(reason));
+            }
             let (before, after) = (context.told_before(job), job.told_coordinator_after());
             stop(context, StopMode::Fast, true, None, before).await?;
             let recovery = upstream
@@ -572,6 +581,7 @@ mod tests {
         let (progress, _news) = mpsc::unbounded_channel();
         let (_leadership, lease) = watch::channel(lease);
         let context = JobContext {
+            is_optional: false,
             server: Server::new(settings),
             cancel: CancellationToken::new(),
             progress,

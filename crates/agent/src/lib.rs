@@ -16,6 +16,7 @@ pub mod leases;
 pub mod logging;
 pub mod peers;
 pub mod pending_restarts;
+pub mod problems;
 mod published;
 mod pulse;
 mod reconfigure;
@@ -28,7 +29,6 @@ mod startup;
 mod steps;
 mod stores;
 mod supervisor;
-mod warnings;
 mod watchdog;
 mod witness;
 

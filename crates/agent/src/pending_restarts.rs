@@ -18,6 +18,9 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum time for one look, in which PostgreSQL computes the value of each changed parameter.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The reason for a restart if a later release of PostgreSQL is installed.
+const SERVER_VERSION: &str = "server_version";
+
 /// Returns the parameters that a restart changes: name to (value in force, next value).
 pub(crate) async fn reasons(
     server: &Server,
@@ -37,6 +40,11 @@ pub(crate) async fn reasons(
         let old = row.display.or(row.setting).unwrap_or_default();
         reasons.insert(row.name, (old, next));
     }
+    reasons.extend(
+        server
+            .pending_update()
+            .map(|releases| (SERVER_VERSION.into(), releases)),
+    );
     Ok(reasons)
 }
 
@@ -67,6 +75,7 @@ pub(crate) async fn watch(
             continue;
         };
         names.retain(|name| !is_changed_by_agent(name));
+        names.extend(server.pending_update().map(|_| SERVER_VERSION.into()));
         if names == known {
             continue;
         }

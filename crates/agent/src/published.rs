@@ -12,6 +12,8 @@ use primacy_model::{
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 
+use crate::problems::{Diagnosis, Failures};
+
 /// One snapshot.
 #[derive(Clone, Debug)]
 pub struct Published {
@@ -73,6 +75,8 @@ pub struct Published {
     pub postmaster_alive: bool,
     /// What the last pass came to: the sentence in the log.
     pub outcome: String,
+    pub failures: Failures,
+    pub diagnosis: Arc<Diagnosis>,
 }
 
 impl Published {

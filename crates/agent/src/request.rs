@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
+use crate::problems::Diagnosis;
+
 /// A request to the machine's task.
 #[derive(Debug)]
 pub enum Request {
@@ -13,6 +15,8 @@ pub enum Request {
     WakeUp,
     /// The store was read beside the loop.
     StoreRead,
+    /// Publish these problems from now on.
+    Diagnosed(Arc<Diagnosis>),
     /// Look at the server now; answered with the new observation once it is taken. Requests that come in
     /// while a look is under way share the next one.
     Observe {

@@ -14,8 +14,8 @@ use primacy_dcs::{ClusterStore, Renewal, Subject, WatchEvent};
 use primacy_ha::citus::CitusEvent;
 use primacy_ha::{
     Action, Answer, CallbackEvent, Event, Exit, FailsafeAnswer, Job, JobProgress, JobReport, Lease,
-    LogLevel, Machine, Moment, OperatorRequest, PeerReport, RenewalResult, SealReport, Step,
-    StepOutcome, StoreKey, Upstream,
+    LogLevel, Machine, Moment, OperatorRequest, RenewalResult, SealReport, Step, StepOutcome,
+    StoreKey, Upstream,
 };
 use primacy_model::{
     JournalKind, MemberData, MemberName, Observation, PostmasterIdentity, Process, Role, State,
@@ -40,6 +40,7 @@ use crate::journal::Journal;
 use crate::leases::{Leases, Sight};
 use crate::logging::{Logging, OUTCOME};
 use crate::peers::ask_members;
+use crate::problems::{Diagnosis, Failures, warn_of_lost_standby};
 use crate::published::Published;
 use crate::pulse::SharedContact;
 use crate::request::{NotScheduled, Request, RestartAnswer};
@@ -110,6 +111,8 @@ pub(crate) struct Shell {
     /// The address of PostgreSQL that the machine was told last, and whether another one waits for a restart.
     conn_url: String,
     address_waits: bool,
+    failures: Failures,
+    diagnosis: Arc<Diagnosis>,
     exit: Option<Exit>,
 }
 
@@ -247,6 +250,8 @@ impl Shell {
             reload_wanted: false,
             conn_url,
             address_waits: false,
+            failures: Failures::default(),
+            diagnosis: Arc::default(),
             exit: None,
         };
         (shell, receiver)
@@ -292,6 +297,7 @@ impl Shell {
             };
             if let Some(event) = event {
                 if matches!(event, Event::Terminate) {
+                    warn_of_lost_standby(&self.published.borrow());
                     self.supervisor.stopping();
                 }
                 self.step(event);
@@ -325,7 +331,12 @@ impl Shell {
     }
 
     fn step(&mut self, event: Event) {
+        self.failures.record(&event, &self.machine);
         match &event {
+            // The parameters that waited for the restart must be found again.
+            Event::JobDone(JobReport::RestartRefused(_)) => {
+                (self.settings_changed, self.reload_wanted) = (true, true)
+            }
             Event::Observed { observation, .. } => {
                 self.saw(observation);
                 self.follow_address();
@@ -432,20 +443,7 @@ impl Shell {
                 let client = self.peers.clone();
                 self.report(async move {
                     let answers = ask_members(&client, members, former_leader.as_ref()).await;
-                    let report = |status: crate::peers::PeerStatus| PeerReport {
-                        in_recovery: status.in_recovery,
-                        position: status.position,
-                        timeline: status.timeline,
-                        tags: status.tags,
-                        watchdog_failed: status.watchdog_failed,
-                        failsafe_active: status.failsafe_active,
-                    };
-                    Event::PeersAnswered(
-                        answers
-                            .into_iter()
-                            .map(|(name, status)| (name, status.map(report)))
-                            .collect(),
-                    )
+                    Event::PeersAnswered(answers.into_iter().collect())
                 });
             }
             Action::AskPulses { members } => {
@@ -513,7 +511,8 @@ impl Shell {
             Action::DisableWatchdog => self.watchdog.disable(),
             Action::ForgetDivergence => self.unmark_wal(WalMarker::Diverged),
             Action::ForgetFormerPrimary => self.unmark_wal(WalMarker::FormerPrimary),
-            Action::PublishMember(data) => {
+            Action::PublishMember(mut data) => {
+                data.problems = self.diagnosis.for_member_key();
                 let ttl = self.machine.global().ttl;
                 let leads = self.machine.lease() != Lease::None;
                 let coordinator = self.coordinator();
@@ -746,6 +745,7 @@ impl Shell {
             post_bootstrap: bootstrap.and_then(|section| section.post_bootstrap.clone()),
             coordinator: self.coordinator(),
             fence: self.fencing.aimer(),
+            is_optional: self.machine.job().is_some_and(|it| it.is_optional),
         };
         self.take_settings(self.settings(job_role(&job)));
         let events = self.events.clone();
@@ -828,6 +828,7 @@ impl Shell {
 
     /// The files of PostgreSQL are written also when nothing changed.
     fn take_reread(&mut self, tree: Reread) {
+        self.failures.copy = None;
         self.reconfigured(tree);
         self.supervisor.reloaded();
     }
@@ -963,6 +964,11 @@ impl Shell {
             Request::WakeUp => OperatorRequest::WakeUp,
             Request::StoreRead => {
                 self.dcs_last_seen = Timestamp::now().as_second();
+                self.publish();
+                return None;
+            }
+            Request::Diagnosed(diagnosis) => {
+                self.diagnosis = diagnosis;
                 self.publish();
                 return None;
             }
@@ -1138,6 +1144,8 @@ impl Shell {
             next_pass: clock::instant(machine.next_regular_pass()),
             postmaster_alive: self.observation.process.is_alive(),
             outcome: machine.outcome().to_owned(),
+            failures: self.failures.clone(),
+            diagnosis: Arc::clone(&self.diagnosis),
         }));
         self.supervisor.status(self.machine.outcome());
     }
@@ -1177,6 +1185,7 @@ fn describe(entry: &primacy_ha::JournalEntry) -> String {
         .reasons
         .iter()
         .map(|reason| reason.text.as_str())
+        .filter(|text| *text != entry.outcome)
         .collect();
     if reasons.is_empty() {
         entry.outcome.clone()

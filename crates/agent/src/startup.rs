@@ -10,10 +10,10 @@ use anyhow::{Context, anyhow, bail};
 use jiff::Timestamp;
 use primacy_config::local::{Citus, LocalConfig};
 use primacy_config::parameters::Managed;
-use primacy_config::{Environment, WatchdogMode, from_environment};
+use primacy_config::{DcsSection, Environment, WatchdogMode, from_environment};
 use primacy_dcs::ClusterStore;
 use primacy_ha::{Machine, SealCounts};
-use primacy_model::{CitusGroup, JournalRecord, Observation, Role, State};
+use primacy_model::{CitusGroup, Initialize, JournalRecord, Observation, Role, State};
 use primacy_net::{Bytes, HeaderMap, Method};
 use primacy_postgres::{ObserveOptions, Server};
 use tokio::signal::unix::{SignalKind, signal};
@@ -26,12 +26,13 @@ use crate::consul_service::Registrar;
 use crate::fencing::Fencing;
 use crate::journal::Journal;
 use crate::logging::{self, Logging};
+use crate::problems::{self, Failures, Monitor};
 use crate::published::Published;
 use crate::pulse::SharedContact;
 use crate::shell::{Parts, Shell, Signals};
 use crate::supervisor::Supervisor;
 use crate::watchdog::{self, WatchdogThread};
-use crate::{citus, clock, settings, stores, warnings};
+use crate::{citus, clock, settings, stores};
 
 /// How often an unreachable store is asked again before anything else begins.
 const STORE_RETRY: Duration = Duration::from_secs(5);
@@ -104,7 +105,9 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     };
     let budget = effective.global.retry_timeout;
     let mut supervisor = Supervisor::of_process();
-    let Some(cluster) = first_view(&store, budget, &mut signals, &mut supervisor).await else {
+    let Some(cluster) =
+        first_view(&store, &config.dcs, budget, &mut signals, &mut supervisor).await
+    else {
         return Ok(0);
     };
     let peers = settings::peer_client(&config);
@@ -128,6 +131,12 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
             Instant::now() + effective.global.retry_timeout,
         )
         .await;
+    if cluster.initialize == Initialize::Absent {
+        refuse_other_scope(&config, &store, &server, &look).await?;
+    }
+    if let Some(stored) = &cluster.config {
+        configuration.warn_of_bootstrap_values(&stored.value);
+    }
     let (published, snapshots) = watch::channel(Arc::new(first_snapshot(&configuration, look)));
     let coordinates = |citus: &&Citus| citus.group == CitusGroup::COORDINATOR;
     let citus = config.citus.as_ref().filter(coordinates).map(|citus| {
@@ -137,6 +146,15 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let worker = group.filter(|group| *group != CitusGroup::COORDINATOR);
     let coordinator_group = worker.map(|_| scope.in_group(CitusGroup::COORDINATOR));
     let contact = SharedContact::default();
+    let (checks, check_queue) = mpsc::channel(1);
+    let monitor = Monitor {
+        server: server.clone(),
+        store: store.store().clone(),
+        journal: Arc::clone(&journal),
+        status: snapshots.clone(),
+        configuration: configuration.subscribe(),
+        shell: requests.clone(),
+    };
     let api = Api::new(
         snapshots,
         requests,
@@ -147,6 +165,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     )
     .with_journal(Arc::clone(&journal))
     .with_contact(contact.clone())
+    .with_checks(checks)
     .with_citus(citus);
     let api = ApiServer::start(api, &config.restapi).await?;
 
@@ -154,7 +173,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         && !watchdog::usable(&config.watchdog, Instant::now() + CHECK_TIMEOUT).await
     {
         tracing::info!(
-            "{} is not there, or not writable: this member leads without a watchdog device",
+            "{} is not there, or not writable: if this member becomes the leader, it has no watchdog device",
             config.watchdog.device
         );
     }
@@ -178,12 +197,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         config.name
     );
     tokio::spawn(server.clone().archive_kept_wal_forever());
-    let uses_rewind = config.postgresql.use_pg_rewind;
-    tokio::spawn(warnings::watch(
-        server.clone(),
-        published.subscribe(),
-        uses_rewind,
-    ));
+    tokio::spawn(monitor.run(check_queue));
     let (stopped, last_status) = (server.clone(), published.subscribe());
     let parts = Parts {
         machine,
@@ -217,6 +231,9 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     {
         tracing::warn!("if PostgreSQL is started without its agent, it may accept writes: {error}");
     }
+    if let DcsSection::Raft(section) = &config.dcs {
+        problems::warn_of_lost_majority(section, is_paused).await;
+    }
     if let Some(node) = opened.node {
         node.shutdown().await;
     }
@@ -230,6 +247,39 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         return Err(anyhow!(exit.reason));
     }
     Ok(if logged { 0 } else { logging::BROKEN })
+}
+
+/// Fails if the data last ran in a cluster of another name that the store still has. It would become a second primary.
+async fn refuse_other_scope(
+    config: &LocalConfig,
+    store: &ClusterStore,
+    server: &Server,
+    observation: &Observation,
+) -> anyhow::Result<()> {
+    let deadline = Instant::now() + CHECK_TIMEOUT;
+    let Some(last) = server
+        .last_scope(deadline)
+        .await
+        .filter(|it| *it != config.scope)
+    else {
+        return Ok(());
+    };
+    let mut other = ClusterStore::new(store.store().clone(), &config.namespace, &last);
+    if let Some(citus) = &config.citus {
+        other = other.in_group(citus.group);
+    }
+    // The agent may lack the permission to read another cluster.
+    let other = other.read(deadline).await.unwrap_or_default();
+    let theirs = other.initialize.system_identifier();
+    if theirs.is_some() && theirs == observation.system_identifier.as_ref() {
+        bail!(
+            "this data belongs to cluster {last}, but scope is {}. Correct scope. To rename the cluster, or to make a new one \
+             from a copy, delete {} first",
+            config.scope,
+            config.postgresql.data_dir.join("postmaster.opts").display()
+        );
+    }
+    Ok(())
 }
 
 /// A path that leads nowhere is a mistake, unless the environment has a configuration.
@@ -276,6 +326,7 @@ pub(crate) fn umask() -> u32 {
 /// Waits for the store, as long as it takes. `None`: told to end meanwhile.
 async fn first_view(
     store: &ClusterStore,
+    section: &DcsSection,
     budget: Duration,
     signals: &mut Signals,
     supervisor: &mut Supervisor,
@@ -291,10 +342,12 @@ async fn first_view(
         };
         match result {
             Ok(cluster) => return Some(cluster),
-            Err(error) => tracing::warn!(
-                "waiting for the store: {}; check its section of the configuration, and whether it runs",
-                crate::jobs::chain(&error)
-            ),
+            Err(error) => {
+                let error = crate::jobs::chain(&error);
+                let reason = problems::unreachable_store(section, store.store().as_ref(), &error);
+                let reason = supervisor.beside(reason).await;
+                tracing::warn!("waiting for the store: {reason}");
+            }
         }
         // Other members may have to be started first, and whoever starts them waits for this one.
         if !std::mem::replace(&mut waits, true) {
@@ -367,5 +420,7 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> Pu
         seal_counts: SealCounts::default(),
         next_pass: now,
         outcome: String::new(),
+        failures: Failures::default(),
+        diagnosis: Arc::default(),
     }
 }

@@ -77,6 +77,7 @@ async fn witness(path: Option<PathBuf>) -> anyhow::Result<u8> {
         }
     }
     supervisor.stopping();
+    crate::problems::warn_of_lost_majority(&config.raft, false).await;
     node.shutdown().await;
     tracing::info!("the witness ends, as it was told to");
     let logged = logging.close(Duration::from_secs(2));

@@ -27,6 +27,7 @@ pub mod generate;
 pub mod layers;
 pub mod local;
 pub mod parameters;
+pub mod problems;
 pub mod scalar;
 pub mod settings;
 pub mod validate;

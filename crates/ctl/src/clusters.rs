@@ -1,4 +1,4 @@
-use primacy_model::{Cluster, Member};
+use primacy_model::{Cluster, Member, Problem};
 
 use crate::Failure;
 use crate::context::{Context, Remote, Target, store_deadline};
@@ -33,6 +33,16 @@ impl Clusters {
         match self {
             Clusters::One(cluster) => cluster,
             Clusters::Groups(groups) => &groups[0].1,
+        }
+    }
+
+    /// Returns the problems that the members publish.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        match self {
+            Clusters::One(cluster) => cluster.problems(),
+            Clusters::Groups(groups) => {
+                Problem::distinct(groups.iter().flat_map(|(_, it)| it.problems()).collect())
+            }
         }
     }
 

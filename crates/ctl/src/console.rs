@@ -98,6 +98,13 @@ impl Console {
         self.asking.clone()
     }
 
+    /// Prints a line for a person at a terminal. Programs that read the output get nothing.
+    pub(crate) fn note(&mut self, line: &str) {
+        if self.is_terminal() {
+            self.error(&format!("{line}\n"));
+        }
+    }
+
     pub(crate) fn lend(&self, lent: bool) {
         self.lent.store(lent, Ordering::Relaxed);
     }

@@ -7,7 +7,7 @@ use primacy_config::{
     ClientConfig, ConfigError, DcsSection, GlobalConfig, Map, TimingLimits, from_environment,
     layers,
 };
-use primacy_dcs::{ClusterStore, Store};
+use primacy_dcs::{ClusterStore, Majority, Store, StoreError};
 use primacy_model::Cluster;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -21,6 +21,8 @@ use crate::{Console, Failure, OpenStore, Program};
 
 /// The longest wait for one answer of the store. Long enough for the election of a new leader there.
 const STORE_PATIENCE: Duration = Duration::from_secs(10);
+/// Maximum time for the members of the store to respond, for which they need no leader.
+const STORE_MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What a command finds around it.
 pub struct Surroundings {
@@ -238,7 +240,20 @@ impl Remote {
     }
 
     pub(crate) async fn read(&self, target: &Target) -> Result<Cluster, Failure> {
-        Ok(self.cluster(target).read(store_deadline()).await?)
+        let error = match self.cluster(target).read(store_deadline()).await {
+            Err(error @ StoreError::Unavailable { .. }) => error,
+            result => return Ok(result?),
+        };
+        // If no member responds, the fault may be this host's, and the error names it.
+        let majority = self.majority().await.filter(|it| it.responding() > 0);
+        Err(majority
+            .and_then(|it| it.loss())
+            .map_or_else(|| error.into(), |it| Failure::NoMajority(Box::new(it))))
+    }
+
+    /// Asks which members of the store respond.
+    pub(crate) async fn majority(&self) -> Option<Majority> {
+        Majority::of(self.store.as_ref(), Instant::now() + STORE_MEMBERS_TIMEOUT).await
     }
 }
 

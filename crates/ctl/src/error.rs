@@ -19,6 +19,9 @@ pub enum Failure {
     /// The command will not, or could not, do it: exit code 1.
     #[error("{0}")]
     Refused(String),
+    /// Too few members of the store respond: exit code 1.
+    #[error("{0}")]
+    NoMajority(Box<primacy_model::Problem>),
     /// The question of the command could not be answered: exit code 3.
     #[error("{0}")]
     Untested(String),

@@ -26,6 +26,8 @@ pub(crate) struct MemberApi {
 pub(crate) struct Answer {
     pub(crate) status: u16,
     pub(crate) body: String,
+    /// The time on the member's clock.
+    pub(crate) date: Option<jiff::Timestamp>,
 }
 
 impl MemberApi {
@@ -76,6 +78,7 @@ impl MemberApi {
         let body = String::from_utf8_lossy(&answer.body).into_owned();
         Ok(Answer {
             status: answer.status.as_u16(),
+            date: answer.date(),
             body,
         })
     }

@@ -12,6 +12,7 @@ mod etcd3;
 #[cfg(test)]
 mod fuzz;
 mod kubernetes;
+mod majority;
 mod memory;
 mod migration;
 mod mirror;
@@ -27,6 +28,7 @@ pub use etcd3::Etcd3;
 pub use kubernetes::{
     Access, EndpointPort, Kubernetes, KubernetesConfig, KubernetesError, PodLabels,
 };
+pub use majority::Majority;
 pub use memory::{Fault, MemoryStore};
 pub use migration::{Migration, Obstacle, Progress};
 pub use mirror::Mirror;

@@ -17,7 +17,7 @@ use std::fmt;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use primacy_model::{Session, Version};
+use primacy_model::{Problem, Session, Version};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -93,6 +93,11 @@ pub trait Store: Send + Sync + 'static {
     /// Returns the members of the store itself. Empty if the store does not show them.
     async fn members(&self, _deadline: Instant) -> Result<Vec<StoreMember>, StoreError> {
         Ok(Vec::new())
+    }
+
+    /// Returns the problems of the store that earlier requests have shown. Sends no request.
+    fn problems(&self) -> Vec<Problem> {
+        Vec::new()
     }
 
     /// Makes its requests as this user from now on, whom it logs in first. Stores that know no users ignore it.

@@ -10,6 +10,7 @@ pub mod citus;
 mod decide;
 mod decision;
 mod describe;
+mod forecast;
 mod machine;
 mod member;
 mod promotion;
@@ -20,11 +21,12 @@ mod time;
 
 pub use decide::decide;
 pub use decide::history::merge as merge_history;
-pub use decide::slots::{LogicalSlot, LogicalSlotChange, SlotChange};
+pub use decide::slots::{LogicalSlot, LogicalSlotChange, SlotChange, unknown_slots};
 pub use decision::{
     Address, Decision, DemotionMode, Exit, Job, Over, Reason, Remote, Source, Step, StopMode,
     StopReason, Upstream,
 };
+pub use forecast::Forecast;
 pub use machine::{
     Action, Answer, CallbackEvent, Event, FenceOrder, JobProgress, JobReport, JournalEntry,
     LogLevel, Machine, OperatorRequest, PrimarySlots, RenewalResult, StepOutcome, StoreKey,

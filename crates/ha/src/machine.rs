@@ -160,6 +160,8 @@ pub struct Machine {
     was_paused: bool,
     /// What is wrong with the names of slots, as last told.
     slot_problems: Vec<String>,
+    /// The failure of a step that was logged last, and when.
+    last_failure: Option<(String, Moment)>,
 }
 
 impl Machine {
@@ -221,6 +223,7 @@ impl Machine {
             call_when_ready: None,
             was_paused: false,
             slot_problems: Vec::new(),
+            last_failure: None,
         }
     }
 

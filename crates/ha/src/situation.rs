@@ -2,11 +2,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use primacy_config::scalar::truthy;
 use primacy_config::{GlobalConfig, SynchronousMode, Watchdog};
 use primacy_model::{
     Cluster, Lsn, Member, MemberName, Observation, PendingRestart, PostmasterIdentity, Role,
     ScheduledRestart, State, Tags, Timeline, Version, WalStatus,
 };
+use serde_json::Value;
 
 use crate::decision::{DemotionMode, Job, Upstream};
 use crate::rules::Rule;
@@ -555,6 +557,8 @@ pub struct JobInFlight {
     pub job: Job,
     /// Since when.
     pub since: Moment,
+    /// A restart that an operator or a schedule requested. The server can run without it, so it may be refused.
+    pub is_optional: bool,
     /// It was told to end.
     pub cancelling: bool,
     /// Stop: no client is left to whom a commit could be acknowledged.
@@ -573,7 +577,7 @@ pub type Peers = BTreeMap<MemberName, Option<PeerReport>>;
 pub struct PeerReport {
     /// It does not accept writes.
     pub in_recovery: bool,
-    /// The further of received and replayed; zero on a primary.
+    /// The further of received and replayed; on a primary, flushed.
     pub position: Lsn,
     /// Its timeline.
     pub timeline: Option<Timeline>,
@@ -583,6 +587,32 @@ pub struct PeerReport {
     pub watchdog_failed: bool,
     /// It promised somebody not to take over, or stays primary by such promises.
     pub failsafe_active: bool,
+}
+
+impl PeerReport {
+    /// Reads a response to `GET /patroni`. Returns `None` without a WAL position: such a member counts as unreachable.
+    pub fn from_json(document: &Value) -> Option<Self> {
+        let wal = ["wal", "xlog"]
+            .iter()
+            .find_map(|key| document.get(key)?.as_object())?;
+        let location = |key: &str| Lsn(wal.get(key).and_then(Value::as_u64).unwrap_or(0));
+        let role = document["role"].as_str().and_then(Role::parse);
+        let in_recovery = location("location") == Lsn::ZERO && role != Some(Role::Primary);
+        Some(PeerReport {
+            in_recovery,
+            position: match in_recovery {
+                true => location("received_location").max(location("replayed_location")),
+                false => location("location"),
+            },
+            timeline: document["timeline"].as_u64().and_then(Timeline::known),
+            tags: document
+                .get("tags")
+                .map(Tags::from_json)
+                .unwrap_or_default(),
+            watchdog_failed: truthy(&document["watchdog_failed"]),
+            failsafe_active: truthy(&document["failsafe_mode_is_active"]),
+        })
+    }
 }
 
 impl<'a> Situation<'a> {

@@ -106,6 +106,16 @@ pub struct HttpAnswer {
     pub body: Bytes,
 }
 
+impl HttpAnswer {
+    /// Returns the server's time from the header `Date`.
+    pub fn date(&self) -> Option<jiff::Timestamp> {
+        let text = self.headers.get(hyper::header::DATE)?.as_bytes();
+        jiff::fmt::rfc2822::DateTimeParser::new()
+            .parse_timestamp(text)
+            .ok()
+    }
+}
+
 /// An answer whose body comes piece by piece. Dropping it closes the connection.
 pub struct HttpStream {
     /// Its status.

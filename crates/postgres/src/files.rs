@@ -367,8 +367,8 @@ fn strip_auto_conf(data_dir: &Path, parameters: &BTreeSet<String>) -> Result<boo
     let changed = write_if_changed(&path, &kept, data_file_mode(data_dir))?;
     if changed {
         let removed: Vec<String> = removed.into_iter().collect();
-        tracing::info!(
-            "removed from {}, because the agent manages them: {}",
+        tracing::warn!(
+            "{} sets {}, which Primacy manages. Removing the lines",
             path.display(),
             removed.join(", ")
         );

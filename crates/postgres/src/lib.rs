@@ -44,7 +44,9 @@ mod slots;
 mod standbys;
 mod start;
 mod stop;
+mod survey;
 mod synchronous;
+mod trial_start;
 mod unfinished;
 mod version;
 mod wal;
@@ -71,7 +73,7 @@ pub use replica::{BackupProgress, ReplicaRequest};
 pub use rewind::{Divergence, LocalPosition, RewindOutcome, RewindSource, divergence};
 pub use server::Server;
 pub use server_log::{relay_server_log, relay_server_log_by};
-pub use session::SettingRow;
+pub use session::{LoginRole, SettingRow};
 pub use settings::{
     Callbacks, Credentials, LocalAddress, ReplicaMethod, Secret, Settings, ToolOptions,
 };
@@ -80,6 +82,9 @@ pub use slots::{LogicalSlotSession, SlotError};
 pub use standbys::StandbyConnection;
 pub use start::{RaisedParameter, Spawning, StartRequest, Started, StartedState};
 pub use stop::{StopEvent, StopMode, StopRequest, Stopped};
+pub use survey::{
+    AlteredParameter, Archiver, DiskSpace, InvalidLine, ReplayBlocker, RetainedWal, Survey,
+};
 pub use version::{MAX_MAJOR, MIN_MAJOR};
 pub use wal_marker::WalMarker;
 pub use walsender_client::{SystemIdentity, WalsenderClient};

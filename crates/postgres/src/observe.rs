@@ -178,7 +178,9 @@ impl Server {
                 Some(identity.timeline)
             }
             Err(error) => {
-                tracing::warn!("the timeline of this standby is not known: {error}");
+                tracing::warn!(
+                    "{error}; without a replication session, the timeline of this standby is unknown"
+                );
                 None
             }
         }

@@ -4,6 +4,8 @@
 
 mod replay;
 
+pub(crate) use replay::blocking_sessions;
+
 use std::path::{Path, PathBuf};
 
 use primacy_model::PostmasterIdentity;

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::listening::{self, Listening};
 use crate::postmaster::Listens;
 use crate::server_log::StartLog;
-use crate::session::Session;
+use crate::session::{LoginRole, Session};
 use crate::settings::Settings;
 use crate::{Error, postmaster};
 
@@ -63,6 +63,12 @@ pub(crate) struct Memory {
     pub(crate) start_log: Option<(PostmasterIdentity, StartLog)>,
     /// The postmaster whose settings are in the file of working settings.
     pub(crate) remembered: Option<PostmasterIdentity>,
+    /// A postmaster that is older than the installed programs: its release, and theirs.
+    pub(crate) update: Option<(PostmasterIdentity, (String, String))>,
+    /// When WAL files were last lost for the archive, and their names.
+    pub(crate) archive_gap: Option<(Instant, Vec<String>)>,
+    /// The errors of the roles whose last login was refused.
+    pub(crate) login_errors: IndexMap<LoginRole, String>,
 }
 
 /// How the files differ during a custom bootstrap.

@@ -231,6 +231,13 @@ impl StartLog {
     }
 }
 
+/// Returns the last lines of the logging collector's file. They are empty without a collector.
+pub(crate) fn collected_lines(data_dir: &Path) -> String {
+    collector_file(data_dir)
+        .map(|path| one_line(&end_of(&path, 0)))
+        .unwrap_or_default()
+}
+
 fn start_relay(command: &[&str]) -> io::Result<(Output, Stdio)> {
     let (input, stderr) = io::pipe()?;
     let mut process = Command::new(command.first().copied().unwrap_or_default());

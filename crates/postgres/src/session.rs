@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::{Client, Config, SimpleQueryMessage, SimpleQueryRow};
 
-use self::logins::LoginRole;
+pub use self::logins::LoginRole;
 use crate::command::Run;
 use crate::conninfo::Conninfo;
 use crate::settings::{Credentials, LocalAddress, Settings};

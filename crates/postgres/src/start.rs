@@ -217,6 +217,19 @@ impl Server {
         })
     }
 
+    /// Returns the `scope` of the agent that last started this data directory. Backup tools omit the file that records it.
+    pub async fn last_scope(&self, deadline: Instant) -> Option<String> {
+        let data_dir = self.settings().data_dir.clone();
+        let read = self.disk("reading postmaster.opts", deadline, move || {
+            Ok(last_command_line(&data_dir))
+        });
+        let words = read.await.ok()??;
+        words
+            .iter()
+            .find_map(|word| word.strip_prefix("--cluster_name="))
+            .map(str::to_owned)
+    }
+
     fn ready_deadline(&self, request: &StartRequest) -> Instant {
         let limit = request.timeout.unwrap_or(self.settings().pg_ctl_timeout);
         Instant::now() + limit
@@ -636,10 +649,14 @@ fn listens_with(older: &[RaisedParameter]) -> Option<Listens> {
 
 /// The data directory in the command line of the server that ran last in this directory.
 fn started_for(data_dir: &Path) -> Option<PathBuf> {
-    let text = std::fs::read_to_string(data_dir.join("postmaster.opts")).ok()?;
-    let words = shell_words::split(text.trim()).ok()?;
+    let words = last_command_line(data_dir)?;
     let option = words.iter().position(|word| word == "-D")?;
     words.get(option + 1).map(PathBuf::from)
+}
+
+fn last_command_line(data_dir: &Path) -> Option<Vec<String>> {
+    let text = std::fs::read_to_string(data_dir.join("postmaster.opts")).ok()?;
+    shell_words::split(text.trim()).ok()
 }
 
 /// What the control file demands beyond the configuration.

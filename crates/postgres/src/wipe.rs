@@ -39,7 +39,9 @@ impl Server {
             for place in recorded.iter().chain(&places) {
                 empty(place)?;
             }
-            tracing::info!("removing the contents of {}", data_dir.display());
+            if std::fs::read_dir(&data_dir).is_ok_and(|mut entries| entries.next().is_some()) {
+                tracing::info!("removing the contents of {}", data_dir.display());
+            }
             for tablespace in tablespaces(&data_dir) {
                 for part in own_parts(&data_dir, &tablespace) {
                     std::fs::remove_dir_all(&part).map_err(Error::file("remove", part))?;

@@ -26,6 +26,9 @@ use crate::reports::Reports;
 use crate::types::{LogId, Metrics, Raft, Snapshot};
 use crate::watch::event;
 
+/// Reason of a failed request while the group has no confirmed leader. Operators would read "leader" as the primary.
+const NO_MAJORITY: &str = "the embedded store has no majority at the moment";
+
 /// Events that one watcher may leave unread before its backlog grows in the replica.
 const WATCH_QUEUE: usize = 64;
 
@@ -182,8 +185,8 @@ impl Core {
         let ours = self.life().replica.group()?;
         let theirs = theirs.filter(|theirs| *theirs != ours)?;
         let reason = format!(
-            "{} belongs to group {ours}, not to group {theirs}: one of both was founded anew after its files \
-             were lost; move away the file of the member that is to lose its data",
+            "{} belongs to group {ours}, not to group {theirs}: one of the two is an older group of this store. \
+             Stop the members of the older group, and delete their store files",
             self.addr
         );
         self.reports.trouble(theirs, format!("raft: {reason}"));
@@ -261,7 +264,7 @@ impl Core {
 
     /// Passes the request on to the first of these members that can do something about it.
     async fn ask_first(&self, others: &[String], request: &Request, deadline: Instant) -> Reply {
-        let mut last = unavailable("no leader is known");
+        let mut last = unavailable(NO_MAJORITY);
         for other in others {
             last = match self.peers.ask(other, Lane::Calls, request, deadline).await {
                 Ok(Reply::Unavailable { reason }) => unavailable(reason),
@@ -310,7 +313,7 @@ impl Core {
             };
         }
         let Some(leader) = self.leader().filter(|leader| *leader != self.addr) else {
-            return unavailable("no leader is known");
+            return unavailable(NO_MAJORITY);
         };
         if call.forwarded {
             return unavailable(format!("{} does not lead, {leader} does", self.addr));
@@ -332,8 +335,8 @@ impl Core {
                     .map(|(key, item)| (key.clone(), item.clone()))
                     .collect()
             })),
-            Ok(Err(error)) => unavailable(error),
-            Err(_) => unavailable(format!("{} leads, but finds no majority", self.addr)),
+            // The library's error contains the whole membership as a debug value.
+            Ok(Err(_)) | Err(_) => unavailable(NO_MAJORITY),
         }
     }
 

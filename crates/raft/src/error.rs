@@ -43,8 +43,8 @@ pub enum RaftError {
     },
     /// The file belongs to another member or another set of members.
     #[error(
-        "{path} belongs to {found}, the configuration says {expected}: correct self_addr and partner_addrs, \
-             or move the file away to let the member join with nothing"
+        "{path} belongs to {found}, the configuration says {expected}: correct self_addr and partner_addrs. \
+         To change the members of the store, use `primacy store members`"
     )]
     Foreign {
         /// The file.

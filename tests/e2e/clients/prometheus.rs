@@ -29,9 +29,12 @@ async fn scrapes_and_alerts() -> Result<()> {
     prometheus
         .wait_value(&format!("sum(patroni_replica{{scope=\"{SCOPE}\"}})"), "1")
         .await?;
-    prometheus.wait_alerts(&[]).await?;
+    // The store has an even number of members.
+    prometheus.wait_alerts(&["Problem"]).await?;
     cluster.control_ok(&["pause", "--wait", SCOPE]).await?;
-    prometheus.wait_alerts(&["ClusterIsPaused"]).await?;
+    prometheus
+        .wait_alerts(&["Problem", "ClusterIsPaused"])
+        .await?;
     cluster.control_ok(&["resume", "--wait", SCOPE]).await?;
 
     let ledger = TestCluster::collect([writer]).await?;

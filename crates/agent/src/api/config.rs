@@ -22,6 +22,7 @@ impl Api {
         let Some(stored) = self.read_cluster().await?.config else {
             return Err(Answer::Page(ErrorPage::Unavailable));
         };
+        self.refuse_unusable(&changes)?;
         let mut config = stored.value;
         if patch(&mut config, &changes) {
             self.warn_of_unusable_values(&config);
@@ -47,6 +48,7 @@ impl Api {
 
     /// Replaces the stored configuration.
     pub(super) async fn put_config(&self, config: Map<String, Value>) -> Result<Answer, Answer> {
+        self.refuse_unusable(&config)?;
         let stored = self
             .read_cluster()
             .await?
@@ -73,13 +75,28 @@ impl Api {
         Ok(Answer::json(200, config))
     }
 
-    /// Patroni's clients expect that every configuration is stored. Logs what the members will refuse, ignore, or adjust.
+    /// Refuses values with which the members would ignore the whole configuration. Only the request is judged, so that a bad stored
+    /// value prevents no `pause`.
+    fn refuse_unusable(&self, request: &Map<String, Value>) -> Result<(), Answer> {
+        let mut values = request.clone();
+        values.retain(|_, value| !value.is_null());
+        let checked = GlobalConfig::check(&values, self.limits);
+        checked
+            .map(drop)
+            .map_err(|error| Answer::text(400, format!("{error}. Nothing was changed")))
+    }
+
+    /// Logs what the members will refuse, ignore, or adjust.
     fn warn_of_unusable_values(&self, config: &Map<String, Value>) {
         let warnings = GlobalConfig::check(config, self.limits).unwrap_or_else(|error| {
             let text = format!("{error}. All members keep their present settings");
             vec![Warning(text)]
         });
-        for warning in warnings {
+        let problems = primacy_config::problems::of_cluster(&self.published().scope, config);
+        for warning in warnings
+            .into_iter()
+            .chain(problems.iter().map(|it| Warning(it.to_string())))
+        {
             tracing::warn!("Configuration written through the REST API: {warning}");
         }
     }

@@ -8,6 +8,7 @@ use primacy_config::scalar::python_float;
 use primacy_model::{PATRONI_VERSION, ReplicationState, Role, State};
 
 use super::status::{Standby, Status};
+use crate::problems::Diagnosis;
 
 /// The first server version whose receiver state can be told.
 const TELLS_RECEIVER: u32 = 90_600;
@@ -196,6 +197,7 @@ pub(crate) fn text(status: &Status<'_>) -> String {
         "How often this node refused WAL although the leader stayed the same.",
         counts.without_takeover,
     );
+    page.diagnosis(&published.diagnosis);
     page.text
 }
 
@@ -213,17 +215,102 @@ impl Page {
         self.metric(name, help, None, "counter", value);
     }
 
-    /// Ours.
     fn hangs(&mut self, status: &Status<'_>) {
-        const NAME: &str = "primacy_postgres_hang_seconds";
-        let _ = write!(
-            self.text,
-            "# HELP {NAME} For how long Postgres has not answered a probe, 0 if it does.\n# TYPE {NAME} gauge\n"
+        let probes = status.probes.all().map(|(probe, since)| {
+            (
+                format!("probe=\"{probe}\""),
+                since.unwrap_or_default().as_secs(),
+            )
+        });
+        self.labelled(
+            "primacy_postgres_hang_seconds",
+            "For how long Postgres has not answered a probe, 0 if it does.",
+            probes.into(),
         );
-        let labels = self.labels.trim_end_matches('}').to_owned();
-        for (probe, since) in status.probes.all() {
-            let seconds = since.unwrap_or_default().as_secs();
-            let _ = writeln!(self.text, "{NAME}{labels},probe=\"{probe}\"}} {seconds}");
+    }
+
+    /// Adds the problems and their figures. A figure that this member does not know is absent.
+    fn diagnosis(&mut self, diagnosis: &Diagnosis) {
+        let problems = diagnosis
+            .problems
+            .iter()
+            .map(|it| (format!("id=\"{}\",severity=\"{}\"", it.id, it.severity), 1));
+        self.labelled(
+            "primacy_problem",
+            "Value is 1 for each problem that this node reports.",
+            problems.collect(),
+        );
+        if let Some(survey) = &diagnosis.survey {
+            self.gauge(
+                "primacy_commits_waiting",
+                "Sessions that wait for a synchronous standby.",
+                survey.commits_waiting,
+            );
+            let slots = survey
+                .slots
+                .iter()
+                .map(|it| (format!("slot=\"{}\"", label(&it.slot)), it.bytes));
+            self.labelled(
+                "primacy_slot_retained_bytes",
+                "WAL that a replication slot retains.",
+                slots.collect(),
+            );
+            if let Some(archiver) = &survey.archiver {
+                self.counter(
+                    "primacy_archive_failures_total",
+                    "Failed attempts to archive WAL.",
+                    archiver.failures,
+                );
+                self.gauge(
+                    "primacy_archive_waiting_segments",
+                    "WAL segments that wait behind a failed attempt.",
+                    archiver.waiting(),
+                );
+            }
+        }
+        if let Some(candidates) = diagnosis.candidates {
+            self.gauge(
+                "primacy_failover_candidates",
+                "Members that could take over from this leader.",
+                candidates,
+            );
+        }
+        if let Some(bytes) = diagnosis.free_bytes {
+            self.gauge(
+                "primacy_disk_free_bytes",
+                "Free space on the fuller one of the disks for data and WAL.",
+                bytes,
+            );
+        }
+        if let Some(seconds) = diagnosis.clock_offset {
+            self.gauge(
+                "primacy_clock_offset_seconds",
+                "Time by which this node's clock is ahead of the leader's.",
+                seconds,
+            );
+        }
+        if let Some(majority) = &diagnosis.majority {
+            self.gauge(
+                "primacy_store_members_needed",
+                "Members of the store that must respond.",
+                majority.needed(),
+            );
+            self.gauge(
+                "primacy_store_members_responding",
+                "Members of the store that respond.",
+                majority.responding(),
+            );
+        }
+    }
+
+    /// Adds a gauge whose values have more labels.
+    fn labelled(&mut self, name: &str, help: &str, values: Vec<(String, u64)>) {
+        if !values.is_empty() {
+            let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} gauge\n");
+        }
+        let common = self.labels.trim_end_matches('}');
+        for (labels, value) in values {
+            let _ = writeln!(self.text, "{name}{common},{labels}}} {value}");
         }
     }
 

@@ -17,6 +17,7 @@
 mod access;
 mod answer;
 mod body;
+mod check;
 mod config;
 mod health;
 mod made;
@@ -54,6 +55,7 @@ use self::switchover::Action;
 use crate::citus::CitusHandle;
 use crate::journal::Journal;
 use crate::logging::LogQueue;
+use crate::problems::CheckRequest;
 use crate::published::Published;
 use crate::pulse::SharedContact;
 use crate::request::Request;
@@ -74,6 +76,7 @@ pub struct Api {
     log: LogQueue,
     journal: Arc<Journal>,
     contact: SharedContact,
+    checks: Option<mpsc::Sender<CheckRequest>>,
     /// In the coordinator's group of a Citus cluster.
     citus: Option<CitusHandle>,
     /// The answers of `/patroni` and `/metrics`.
@@ -113,6 +116,7 @@ impl Api {
             log,
             journal: Arc::default(),
             contact: SharedContact::default(),
+            checks: None,
             citus: None,
             status_made: Made::default(),
             metrics_made: Made::default(),
@@ -130,6 +134,12 @@ impl Api {
     /// With the record of the leader's responses that `GET /pulse` shows.
     pub(crate) fn with_contact(mut self, contact: SharedContact) -> Self {
         self.contact = contact;
+        self
+    }
+
+    /// With the task that runs the tests of `POST /check`.
+    pub(crate) fn with_checks(mut self, checks: mpsc::Sender<CheckRequest>) -> Self {
+        self.checks = Some(checks);
         self
     }
 
@@ -191,6 +201,7 @@ impl Api {
             Route::Metrics => Ok(self.metrics().await),
             Route::Failsafe => self.failsafe(),
             Route::Journal => self.journal(query),
+            Route::Check => self.check(body::optional(headers, body).await?).await,
             Route::Description => Ok(read::description()),
             Route::PatchConfig => {
                 self.patch_config(body::required(headers, body).await?)

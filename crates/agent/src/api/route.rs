@@ -17,6 +17,8 @@ pub(crate) enum Route {
     Journal,
     /// Ours: what this API is.
     Description,
+    /// Ours: test what a failover needs.
+    Check,
     PatchConfig,
     PutConfig,
     Failover,
@@ -59,6 +61,7 @@ impl Route {
             ("GET", "journal") => Route::Journal,
             ("GET", "pulse") => Route::Pulse,
             ("GET", "openapi.json") => Route::Description,
+            ("POST", "check") => Route::Check,
             ("POST", "failover") => Route::Failover,
             ("POST", "switchover") => Route::Switchover,
             ("POST", "restart") => Route::Restart,
@@ -83,8 +86,10 @@ impl Route {
         match self {
             Health | Liveness | Readiness | Status | Cluster | History | Config | Metrics
             | Failsafe | Journal | Pulse | Description | Unsupported => false,
-            PatchConfig | PutConfig | Failover | Switchover | Restart | Reinitialize | Reload
-            | PostFailsafe | Seal | Sigterm | Multi | DeleteRestart | DeleteSwitchover => true,
+            Check | PatchConfig | PutConfig | Failover | Switchover | Restart | Reinitialize
+            | Reload | PostFailsafe | Seal | Sigterm | Multi | DeleteRestart | DeleteSwitchover => {
+                true
+            }
         }
     }
 }

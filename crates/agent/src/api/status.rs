@@ -209,6 +209,8 @@ impl<'a> Status<'a> {
         put("hang", hang(&self.probes));
         put("fence", published.fence.map(|fence| json!(fence)));
         put("sealed", published.sealed.map(|version| json!(version.0)));
+        let problems = &published.diagnosis.problems;
+        put("problems", (!problems.is_empty()).then(|| json!(problems)));
         if self.log.queued > 2 {
             put("logger_queue_size", Some(json!(self.log.queued)));
             put(

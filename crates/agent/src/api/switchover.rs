@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use primacy_config::scalar::{python_str, truthy};
 use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_dcs::{Expected, Outcome};
+use primacy_ha::PeerReport;
 use primacy_model::{Cluster, FailoverRequest, Member, MemberName};
 use serde_json::{Map, Value};
 use tokio::time::Instant;
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 use super::Api;
 use super::answer::{Answer, ErrorPage};
 use super::time::Schedule;
-use crate::peers::{PeerStatus, ask_members};
+use crate::peers::ask_members;
 use crate::request::Request;
 
 /// Between two looks at what became of a request.
@@ -196,7 +197,7 @@ impl Wish {
 
 /// Row 14: somebody answered who may and can be promoted.
 pub(crate) fn somebody_can(
-    answers: &[(MemberName, Option<PeerStatus>)],
+    answers: &[(MemberName, Option<PeerReport>)],
     overrules_withdrawal: bool,
 ) -> bool {
     answers

@@ -105,7 +105,7 @@ impl Default for RaftTimings {
 }
 
 /// Their sections, in the order in which they are looked for.
-pub(crate) const STORES: [&str; 7] = [
+pub const STORES: [&str; 7] = [
     "consul",
     "etcd",
     "etcd3",

@@ -18,7 +18,7 @@ use serde_json::Value;
 
 pub use bootstrap::{Bootstrap, BootstrapMethod};
 pub use consul::{ConsulSection, ServiceSettings};
-pub(crate) use dcs::STORES;
+pub use dcs::STORES;
 pub use dcs::{DcsSection, EtcdSection, RaftSection, RaftTimings, RaftTls};
 pub use fencing::{Fencing, FencingMode};
 pub use journal::Journal;

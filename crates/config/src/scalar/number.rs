@@ -47,15 +47,15 @@ pub fn parse_real_in(value: &Value, base_unit: Option<&str>) -> Option<f64> {
 }
 
 /// Whether two values of a parameter are the same to PostgreSQL, given its `vartype` and `unit` in
-/// `pg_settings`. `a` is a number in that unit, `b` may be written with another one.
+/// `pg_settings`. Each may be written with another unit.
 pub fn same_setting(vartype: &str, unit: Option<&str>, a: &Value, b: &Value) -> bool {
     fn equal<T: PartialEq>(a: Option<T>, b: Option<T>) -> bool {
         a.is_some() && a == b
     }
     match vartype {
         "bool" => equal(parse_bool(a), parse_bool(b)),
-        "integer" => equal(parse_int(a), parse_int_in(b, unit)),
-        "real" => equal(parse_real(a), parse_real_in(b, unit)),
+        "integer" => equal(parse_int_in(a, unit), parse_int_in(b, unit)),
+        "real" => equal(parse_real_in(a, unit), parse_real_in(b, unit)),
         "enum" => python_str(a).to_lowercase() == python_str(b).to_lowercase(),
         _ => python_str(a) == python_str(b),
     }

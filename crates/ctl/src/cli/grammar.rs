@@ -296,6 +296,7 @@ fn arguments(command: &str) -> Vec<Arg> {
             option("leader", None, "The name of the current leader").visible_alias("primary"),
             option("candidate", None, "The name of the candidate"),
             option("scheduled", None, "Timestamp of a scheduled switchover in unambiguous format (e.g. ISO 8601)"),
+            flag("dry-run", "Test whether the switchover would work, as `check` does, and change nothing"),
             force(),
             group(),
         ],
@@ -370,7 +371,12 @@ fn arguments(command: &str) -> Vec<Arg> {
             force(),
         ],
         "version" => vec![cluster(), members(), group()],
-        CHECK => vec![cluster(), flag("json", "Print the result as JSON"), group()],
+        CHECK => vec![
+            cluster(),
+            flag("json", "Print the result as JSON"),
+            file("haproxy", None, "Also test whether HAProxy with this configuration would follow a failover"),
+            group(),
+        ],
         WHY => vec![
             members(),
             option("CLUSTER_NAME", None, "The cluster, instead of the configured one").long("cluster"),

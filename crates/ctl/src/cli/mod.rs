@@ -89,10 +89,11 @@ fn usage_failure(error: &clap::Error, last: &str) -> Failure {
     let invalid = context(ContextKind::InvalidArg);
     let text = match error.kind() {
         ErrorKind::InvalidSubcommand => {
-            format!(
-                "No such command '{}'.",
-                context(ContextKind::InvalidSubcommand)
-            )
+            let word = context(ContextKind::InvalidSubcommand);
+            match word.ends_with(".yml") || word.ends_with(".yaml") {
+                true => format!("No such command '{word}'. Did you mean `primacy agent {word}`?"),
+                false => format!("No such command '{word}'."),
+            }
         }
         ErrorKind::UnknownArgument if invalid.starts_with('-') => {
             format!("No such option '{invalid}'.")

@@ -2,11 +2,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::Failure;
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote, Target};
-use crate::render::{Style, member_table};
+use crate::render::{Format, Style, member_table, problem_lines};
 use crate::schedule::timestamp;
+use crate::{Failure, Program};
 
 /// `list` or `topology`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,5 +67,16 @@ async fn show(
     let extended = context.options.is_set("extended");
     let clusters = Clusters::read(context, remote, target).await?;
     let table = member_table(&target.scope, clusters.view(target), extended, style);
-    context.console.write(&table)
+    context.console.write(&table)?;
+    if !matches!(style, Style::List(Format::Pretty) | Style::Topology) {
+        return Ok(());
+    }
+    for line in problem_lines(&clusters.problems()) {
+        match context.program {
+            Program::Primacy => context.console.print(&format!(" {line}"))?,
+            // Scripts search the output of patronictl for names and roles.
+            Program::Patronictl => context.console.note(&format!(" {line}")),
+        }
+    }
+    Ok(())
 }

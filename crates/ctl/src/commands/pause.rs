@@ -1,6 +1,7 @@
 use std::time::Duration;
 
-use primacy_model::{Cluster, Member};
+use primacy_config::SynchronousMode;
+use primacy_model::{Cluster, Member, ReplicationState};
 use primacy_net::Method;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -19,8 +20,42 @@ pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failur
         (false, false) => return Err(Failure::refused("Cluster is not paused")),
         _ => {}
     }
+    if pause {
+        warn_before_maintenance(context, &remote, &cluster).await;
+    }
     let wait = context.options.is_set("wait");
     set(context, &remote, &target, &cluster, pause, wait).await
+}
+
+/// Warns if the cluster cannot spare a host. Operators pause it in order to stop one.
+async fn warn_before_maintenance(context: &mut Context, remote: &Remote, cluster: &Cluster) {
+    if let Some(majority) = remote
+        .majority()
+        .await
+        .filter(|it| it.is_minimal() && it.members.len() > 1)
+    {
+        context.console.warn(&format!("{} of {} members of the store respond. If one more stops, the cluster can neither resume nor fail over", majority.responding(), majority.members.len()));
+    }
+    let global = global_config(cluster);
+    if global.synchronous_mode == SynchronousMode::Off {
+        return;
+    }
+    let streaming = cluster.members.iter().filter(|it| {
+        it.data.replication_state == Some(ReplicationState::Streaming) && !it.data.tags.nosync()
+    });
+    let consequence = match global.synchronous_mode_strict {
+        true => "commits wait",
+        false => "commits exist on the primary only",
+    };
+    match cluster.sync.standbys.as_slice() {
+        [] => context.console.warn(&format!(
+            "There is no synchronous standby, so {consequence}. In a pause, no agent starts one"
+        )),
+        [only] if streaming.count() < 2 => context.console.warn(&format!(
+            "No member can replace the synchronous standby {only}. If it stops, {consequence}"
+        )),
+        _ => {}
+    }
 }
 
 /// Sends the request to the first member that responds.

@@ -266,7 +266,14 @@ mod tests {
         let name = MemberName::new("pg1");
         let outcome = |status, body: &str| {
             let body = body.to_owned();
-            let outcome = Outcome::of(&name, Ok(Answer { status, body }));
+            let outcome = Outcome::of(
+                &name,
+                Ok(Answer {
+                    date: None,
+                    status,
+                    body,
+                }),
+            );
             (outcome.text, outcome.start_failed)
         };
         let failed = "Failed: restart for member pg1, status code=503";

@@ -6,12 +6,12 @@ use primacy_model::{Cluster, FailoverRequest, Member, MemberData};
 use primacy_net::Method;
 use serde_json::{Map, Value, json};
 
-use crate::Failure;
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote, Target, global_config, store_deadline};
 use crate::http::{Answer, PROMPT};
 use crate::members::leader;
 use crate::schedule::{iso_8601, parse, precise_timestamp, suggestion};
+use crate::{Failure, Program};
 
 /// Whether the leader hands over in good order, or a member takes over from whoever leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +39,9 @@ impl Kind {
 }
 
 pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure> {
+    if context.options.is_set("dry-run") {
+        return super::check::dry_run(context).await;
+    }
     let mut target = context.target()?;
     let remote = context.connect()?;
     let clusters = Clusters::read(context, &remote, &target).await?;
@@ -324,7 +327,7 @@ async fn finish(
     kind: Kind,
     answer: &Answer,
 ) -> Result<(), Failure> {
-    let Answer { status, body } = answer;
+    let Answer { status, body, .. } = answer;
     if matches!(status, 200 | 202) {
         context
             .console
@@ -343,7 +346,20 @@ async fn finish(
     };
     context
         .console
-        .print(&format!("{action} {outcome}, details: {status}, {body}"))
+        .print(&format!("{action} {outcome}, details: {status}, {body}"))?;
+    if context.program == Program::Primacy && body.contains("sync_standby") {
+        let standbys = remote.read(target).await?.sync.standbys;
+        let names: Vec<&str> = standbys.iter().map(|it| it.as_str()).collect();
+        let names = if names.is_empty() {
+            "none".into()
+        } else {
+            names.join(", ")
+        };
+        context
+            .console
+            .print(&format!("synchronous standbys now: {names}"))?;
+    }
+    Ok(())
 }
 
 /// Step 15: nobody answers, so the request is written where the members will find it. None of the members'

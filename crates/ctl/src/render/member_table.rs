@@ -1,5 +1,5 @@
 use primacy_config::yaml;
-use primacy_model::{Cluster, Initialize, cluster_document};
+use primacy_model::{Cluster, Initialize, Problem, ProblemKind, cluster_document};
 use serde_json::{Map, Value, json};
 
 use super::format::{Column, Format, write_rows};
@@ -94,10 +94,21 @@ fn footer(document: &Map<String, Value>) -> String {
     if document.contains_key("pause") {
         text.push_str(" Maintenance mode: on\n");
     }
+    let problems = document
+        .get("problems")
+        .map(Problem::list_from_json)
+        .unwrap_or_default();
+    let is_listed = |name: &str| {
+        problems
+            .iter()
+            .any(|it| it.is(ProblemKind::Diverged) && it.member == name)
+    };
     let members = document.get("members").and_then(Value::as_array);
     for member in members.into_iter().flatten() {
         let value = |key| member.get(key).and_then(Value::as_str);
-        if let (Some(name), Some(reason)) = (value("name"), value("withdrawn")) {
+        if let (Some(name), Some(reason)) = (value("name"), value("withdrawn"))
+            && !is_listed(name)
+        {
             text.push_str(&format!(
                 " {name} cannot take over: {reason}. If its WAL has diverged and this does not end by itself, run `reinit` for it\n"
             ));

@@ -8,13 +8,12 @@ use crate::world::World;
 #[tokio::test]
 async fn check() {
     let world = World::demo().await;
-    world.answer(
-        200,
-        &json!({"state": "running", "xlog": {"location": 5}}).to_string(),
-    );
-    let replica =
-        json!({"state": "running", "xlog": {"received_location": 5, "replayed_location": 5}});
-    world.answer(200, &replica.to_string());
+    // The two requests to the two members arrive in any order.
+    let response =
+        json!({"state": "running", "xlog": {"received_location": 1_u64 << 40}, "problems": []});
+    for _ in 0..4 {
+        world.answer(200, &response.to_string());
+    }
     let outcome = world.run_as(Program::Primacy, "check", "").await;
     let expected = "A failover would work now: pg1 would take over within about 30 s, and the last commits may be lost.\n";
     outcome.is(0, expected, "");

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use primacy_model::{Session, Version};
+use primacy_model::{Problem, ProblemKind, Session, Version};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -32,14 +32,8 @@ const WATCH_BACKLOG: usize = 64;
 /// A store in an etcd cluster.
 pub struct Etcd3 {
     pool: Arc<Pool<Gateway>>,
-    /// Whether these were reported already.
-    warned: Warned,
-}
-
-#[derive(Default)]
-struct Warned {
-    release: AtomicBool,
-    ttl: AtomicBool,
+    /// Whether a lease that is longer than requested was reported.
+    has_warned_of_ttl: AtomicBool,
 }
 
 impl Etcd3 {
@@ -60,7 +54,7 @@ impl Etcd3 {
         };
         Ok(Etcd3 {
             pool: Arc::new(pool),
-            warned: Warned::default(),
+            has_warned_of_ttl: AtomicBool::new(false),
         })
     }
 }
@@ -91,17 +85,6 @@ impl Etcd3 {
     fn renews_safely(&self) -> bool {
         let releases = self.pool.endpoints.releases();
         let is_safe = |release: &String| releases::renews_safely(release);
-        for (endpoint, release) in &releases {
-            if let Some(release) = release.as_ref().filter(|release| !is_safe(release))
-                && !self.warned.release.swap(true, Ordering::Relaxed)
-            {
-                tracing::warn!(
-                    "etcd {release} at {endpoint} may renew leases that have expired, and end leases that were \
-                     renewed, if the disk of its leader hangs. Upgrade to etcd 3.4.31, 3.5.13, or later. Until then, \
-                     each renewal takes a second request"
-                );
-            }
-        }
         releases
             .iter()
             .all(|(_, release)| release.as_ref().is_some_and(is_safe))
@@ -161,7 +144,7 @@ impl Store for Etcd3 {
             .call("/lease/grant", &body, Repeat::Freely, deadline)
             .await?;
         let granted = wire::number(&answer["TTL"]);
-        if u128::from(granted) > seconds && !self.warned.ttl.swap(true, Ordering::Relaxed) {
+        if u128::from(granted) > seconds && !self.has_warned_of_ttl.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 "etcd grants leases of at least {granted} s, not of {seconds} s as requested, so a failover takes \
                  longer than ttl. Raise ttl, or lower etcd's --election-timeout"
@@ -237,6 +220,25 @@ impl Store for Etcd3 {
             status.map_or(0, |status| wire::number(&status["leader"]))
         };
         self.pool.members(leader, deadline).await
+    }
+
+    fn problems(&self) -> Vec<Problem> {
+        let releases = self
+            .pool
+            .endpoints
+            .releases()
+            .into_iter()
+            .filter_map(|(_, release)| release);
+        let oldest = releases
+            .filter(|release| !releases::renews_safely(release))
+            .min();
+        let problem = |release| {
+            let text = format!(
+                "etcd {release} can confirm an expired lease while its disk hangs. Update it to 3.4.31, 3.5.13, or later"
+            );
+            Problem::new(ProblemKind::StoreRelease, Problem::STORE, text)
+        };
+        oldest.map(problem).into_iter().collect()
     }
 
     fn authenticate_as(&self, user: Option<Credentials>) {

@@ -6,6 +6,7 @@ use primacy_model::{Cluster, Member, Process, State};
 
 use super::{Reasons, demote, operation, raise_parameters, rewind, slots, standby_cluster};
 use crate::decision::{DemotionMode, Job, Step, Upstream};
+use crate::machine::LogLevel;
 use crate::rules::Rule;
 use crate::situation::{Lease, RewindState, Situation};
 
@@ -61,9 +62,10 @@ pub(super) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Rea
         if let Some(step) = raise_parameters::decide(s, cluster, why) {
             return step;
         }
-        why.note(
+        why.say(
             Rule::FollowResumeReplay,
-            "replay is paused and the cluster is not",
+            LogLevel::Warning,
+            "resuming replay, which was paused by hand. To keep it paused, use `primacy pause`",
         );
         why.outcome("resuming replay");
         return Step::ResumeReplay;
@@ -180,7 +182,16 @@ fn point_at(
     if s.memory.following.as_ref() == Some(&(upstream.clone(), identity)) {
         return None;
     }
-    why.note(Rule::FollowUpstream, format!("following {upstream}"));
+    let reason = match upstream {
+        Upstream::Nobody if s.left_the_leader() => {
+            "not streaming: the WAL has diverged from the leader's".into()
+        }
+        Upstream::Nobody if apart => {
+            "not streaming: the WAL must first be compared with the leader's".into()
+        }
+        _ => format!("following {upstream}"),
+    };
+    why.note(Rule::FollowUpstream, reason);
     why.outcome(format!("following {upstream}"));
     Some(Step::Follow(upstream.clone()))
 }

@@ -1,7 +1,7 @@
 //! A long action is under way. The lock is refreshed by the heartbeat meanwhile; here only what must not
 //! wait for the action's end.
 
-use primacy_model::Cluster;
+use primacy_model::{Cluster, Role};
 
 use super::{Reasons, Verdict, hang, switchover};
 use crate::decision::{Job, Step, StopMode, StopReason};
@@ -14,7 +14,11 @@ pub(super) fn decide(
     job: &JobInFlight,
     why: &mut Reasons,
 ) -> Verdict<Step> {
-    why.outcome(format!("{} in progress", job.job.name()));
+    let has_failed = s.memory.joined && s.memory.role != Role::Demoted && !s.memory.copied;
+    why.outcome(match job.job {
+        Job::Start { .. } if !has_failed => "starting as a secondary".into(),
+        _ => format!("{} in progress", job.job.name()),
+    });
     if job.cancelling {
         return Ok(Step::Wait);
     }

@@ -82,8 +82,12 @@ fn lead(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
         return step;
     }
     let Some(wal) = s.wal() else {
+        let symptom = match s.server.probes.refused_logins.superuser {
+            Some(reason) => format!("refuses the agent's login: {reason}"),
+            None => "does not answer".into(),
+        };
         why.outcome(format!(
-            "no action. I am ({}), the leader with the lock; PostgreSQL does not answer",
+            "no action. I am ({}), the leader with the lock; PostgreSQL {symptom}",
             s.me()
         ));
         return Step::Wait;

@@ -29,8 +29,8 @@ mod synchronous_names;
 mod walsenders;
 pub(crate) mod watchdog;
 
-pub(crate) use race::limitation;
-pub(crate) use switchover::{lies_ahead, next_schedule};
+pub(crate) use race::{limitation, lost_race};
+pub(crate) use switchover::{lies_ahead, next_schedule, refusal as switchover_refusal};
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -480,7 +480,7 @@ fn system_identifier(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         _ if cluster.is_unlocked() && !s.global.pause && !new_store::needs_operator(s) => {
             why.note(
                 Rule::BootstrapExistingData,
-                "existing data, and the cluster was never initialized",
+                "this member has data, and the store has no such cluster: the store is new or was emptied, or scope has changed",
             );
             why.outcome(format!(
                 "initializing the cluster with the data of {}",

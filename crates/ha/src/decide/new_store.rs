@@ -45,14 +45,7 @@ pub(super) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> 
     }
     // In maintenance mode only a running primary or a chosen candidate takes the lock.
     let end = wait_end(s).filter(|_| !s.global.pause)?;
-    why.note(
-        Rule::NewStoreWait,
-        format!(
-            "the store knows of no earlier leader: the agent of a running primary has another {:.0} s of ttl {} s to take the lock",
-            end.since(s.now).as_secs_f64(),
-            s.global.ttl.as_secs()
-        ),
-    );
+    why.say(Rule::NewStoreWait, LogLevel::Warning, format!("the store knows of no earlier leader of this cluster, but {} has its data. Waiting {} s (ttl) for a running primary", s.me(), s.global.ttl.as_secs()));
     why.outcome(
         "waiting for ttl before the leader race, since another member may run as the primary",
     );

@@ -14,7 +14,7 @@ use super::{
     Ask, Reasons, Verdict, demote, failsafe, fence, follow, hang, new_store, slots, switchover,
     watchdog,
 };
-use crate::decision::{DemotionMode, Step};
+use crate::decision::{DemotionMode, Reason, Step};
 use crate::machine::LogLevel;
 use crate::rules::Rule;
 use crate::situation::{PeerReport, RewindState, Situation};
@@ -151,6 +151,13 @@ fn drop_schedule(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Opt
     );
     why.outcome("dropping the scheduled switchover: the leader is gone before its time");
     Some(Step::ClearFailover(request.version))
+}
+
+/// Returns the rule that keeps this member from taking the free lock. The situation must contain the reports of the other members.
+pub(crate) fn lost_race(s: &Situation<'_>, cluster: &Cluster) -> Option<Reason> {
+    let mut why = Reasons::default();
+    let wins = is_healthiest(s, cluster, &mut why).unwrap_or(false);
+    why.reasons.pop().filter(|_| !wins)
 }
 
 /// Returns whether this member may take the free lock. The first rule that applies decides.

@@ -8,7 +8,7 @@ use primacy_model::{Cluster, FailoverRequest, Lsn, MemberName, ScheduledAt};
 
 use super::race::{everybody, limitation};
 use super::{Ask, Reasons, Verdict, demote, hang};
-use crate::decision::{DemotionMode, Step};
+use crate::decision::{DemotionMode, Reason, Step};
 use crate::rules::Rule;
 use crate::situation::Situation;
 
@@ -125,7 +125,14 @@ pub(super) fn failover_is_possible(
     possible_for(s, cluster, cluster.failover.as_ref(), None, min_lsn, why)
 }
 
-/// The same, whatever was requested, not counting `excluded`.
+/// Returns the rule by which the leader refuses the request in `/failover`. The situation must contain the reports of the other members.
+pub(crate) fn refusal(s: &Situation<'_>, cluster: &Cluster) -> Option<Reason> {
+    let mut why = Reasons::default();
+    let is_possible = failover_is_possible(s, cluster, None, &mut why).unwrap_or(false);
+    why.reasons.pop().filter(|_| !is_possible)
+}
+
+/// Whether any member could take over now, whatever was requested, not counting `excluded`.
 pub(super) fn anybody_can_take_over(
     s: &Situation<'_>,
     cluster: &Cluster,

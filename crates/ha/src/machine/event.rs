@@ -180,6 +180,8 @@ pub enum JobReport {
     RewindLater(String),
     /// pg_rewind failed for good.
     RewindFailed(String),
+    /// PostgreSQL cannot start with its new settings, so it was not stopped.
+    RestartRefused(String),
     /// The `pre_promote` hook forbade the promotion.
     PrePromoteFailed,
     /// It failed.

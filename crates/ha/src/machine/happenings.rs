@@ -2,9 +2,7 @@
 //! wants. Told when it changes.
 
 use jiff::Timestamp;
-use primacy_model::{
-    FailoverRequest, JournalKind, MemberName, Process, RefusedLogins, Role, State, Timeline,
-};
+use primacy_model::{FailoverRequest, JournalKind, MemberName, Process, Role, State, Timeline};
 
 use super::{Action, JobReport, Machine, OperatorRequest, StepOutcome};
 use crate::decision::Step;
@@ -18,7 +16,7 @@ pub(super) struct Seen {
     store_away: bool,
     server: Option<(Role, State, Option<Timeline>)>,
     process: Option<i32>,
-    refused_logins: RefusedLogins,
+
     /// Where WAL streams from, where it does.
     streams: Option<String>,
     paused: bool,
@@ -91,19 +89,6 @@ impl Machine {
                 (None, None) => {}
             }
             self.seen.process = process;
-        }
-        let refused = self.server.probes.refused_logins;
-        let before = std::mem::replace(&mut self.seen.refused_logins, refused);
-        for ((role, reason), (_, before)) in refused.all().into_iter().zip(before.all()) {
-            match reason {
-                _ if reason == before => {}
-                Some(reason) => texts.push(format!(
-                    "PostgreSQL refuses new logins of the {role} role: {reason}"
-                )),
-                None => texts.push(format!(
-                    "PostgreSQL accepts logins of the {role} role again"
-                )),
-            }
         }
         let receiver = self
             .server
@@ -197,7 +182,9 @@ impl Machine {
             JobReport::RewindLater(reason) => format!("not now: {reason}"),
             JobReport::PrePromoteFailed => "pre_promote forbade it".into(),
             JobReport::Cancelled => "cancelled".into(),
-            JobReport::RewindFailed(reason) | JobReport::Failed(reason) => {
+            JobReport::RewindFailed(reason)
+            | JobReport::RestartRefused(reason)
+            | JobReport::Failed(reason) => {
                 format!("failed: {reason}")
             }
         };

@@ -1,5 +1,7 @@
 //! What came of steps and jobs.
 
+use std::time::Duration;
+
 use primacy_config::SynchronousMode;
 use primacy_model::{ControlState, Process, Role, State};
 
@@ -11,6 +13,9 @@ use crate::decision::{DemotionMode, Exit, Job, Step, StopReason, Upstream};
 use crate::situation::{JobInFlight, Lease, PendingOperation, RewindState};
 use crate::time::Moment;
 
+/// Time between two log lines about a step that fails in the same way every second.
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(600);
+
 impl Machine {
     pub(super) fn step_done(
         &mut self,
@@ -21,10 +26,13 @@ impl Machine {
     ) {
         let woken = std::mem::replace(&mut self.again, true);
         if let StepOutcome::Failed(reason) = &outcome {
-            actions.push(Action::Log(
-                LogLevel::Warning,
-                format!("{step} failed: {reason}"),
-            ));
+            let text = format!("{step} failed: {reason}");
+            let last = self.last_failure.as_ref();
+            if last.is_none_or(|(last, at)| *last != text || now.since(*at) >= FAILURE_LOG_INTERVAL)
+            {
+                self.last_failure = Some((text.clone(), now));
+                actions.push(Action::Log(LogLevel::Warning, text));
+            }
             // These are tried again later; what to do without them is decided at once.
             if !matches!(
                 step,
@@ -34,6 +42,7 @@ impl Machine {
             }
         }
         let done = outcome == StepOutcome::Done;
+        self.last_failure.take_if(|_| done);
         match step {
             Step::TakeOver(_) if matches!(outcome, StepOutcome::Failed(_)) => {
                 self.acquisition_in_doubt = true;
@@ -153,6 +162,10 @@ impl Machine {
             let names = sync::names_by_sync(&self.global, &self.local.name, cluster);
             self.memory.sync.managed = Some(names);
         }
+        let is_optional = matches!(
+            (&job, &self.memory.operation),
+            (Job::Restart { .. }, Some(PendingOperation::Restart { .. }))
+        );
         let memory = &mut self.memory;
         match &job {
             Job::Bootstrap => {
@@ -200,6 +213,7 @@ impl Machine {
         self.job = Some(JobInFlight {
             job: job.clone(),
             since: now,
+            is_optional,
             cancelling: false,
             no_backends: false,
             shutdown_lsn: None,
@@ -214,7 +228,7 @@ impl Machine {
         };
         self.again = true;
         self.job_ended = true;
-        if let JobReport::Failed(reason) = &report {
+        if let JobReport::Failed(reason) | JobReport::RestartRefused(reason) = &report {
             actions.push(Action::Log(
                 LogLevel::Error,
                 format!("{} failed: {reason}", job.name()),
@@ -385,6 +399,10 @@ impl Machine {
                 } else {
                     Answer::TimedOut
                 }
+            }
+            JobReport::RestartRefused(_) => {
+                self.memory.state = State::Running;
+                Answer::Failed
             }
             _ => {
                 self.lost_by_a_failed_start(actions);

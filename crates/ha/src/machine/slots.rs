@@ -146,16 +146,9 @@ impl Machine {
             actions.push(Action::ForceHotStandbyFeedback(wanted));
         }
         if let Some(view) = &self.view {
-            let mut problems = rules::problems(view, &self.global);
+            let problems = rules::problems(view, &self.global);
             for problem in problems.iter().filter(|p| !self.slot_problems.contains(p)) {
                 actions.push(Action::Log(LogLevel::Error, problem.clone()));
-            }
-            let foreign = &self.server.foreign_slots;
-            if let Some(warning) = rules::foreign_slots_warning(view, &self.global, foreign) {
-                if !self.slot_problems.contains(&warning) {
-                    actions.push(Action::Log(LogLevel::Warning, warning.clone()));
-                }
-                problems.push(warning);
             }
             self.slot_problems = problems;
         }

@@ -198,6 +198,7 @@ impl World {
 
     pub(crate) fn job(mut self, job: Job) -> World {
         self.job = Some(JobInFlight {
+            is_optional: false,
             job,
             since: NOW - Duration::from_secs(5),
             cancelling: false,

@@ -81,8 +81,8 @@ kinds! {
         => "Correct `postgresql.authentication` or `pg_hba` on every member, then run `primacy reload`.";
     InvalidFile "postgres.invalid-file" Critical: "A configuration file of PostgreSQL has an error. Changes have no effect, and PostgreSQL would not start again."
         => "Correct the line that the text names.";
-    StartFailed "postgres.start-failed" Critical: "PostgreSQL did not start."
-        => "The text contains PostgreSQL's error. The agent tries again after `loop_wait`.";
+    StartFailed "postgres.start-failed" Critical: "PostgreSQL did not start, or has crashed twice within a minute."
+        => "Correct what PostgreSQL's error names. The agent keeps trying.";
     SettingsRefused "postgres.settings-refused" Warning: "PostgreSQL runs, and cannot start with its configured settings."
         => "Set the previous value with `primacy edit-config`.";
     Hang "postgres.hang" Critical: "PostgreSQL runs and does not respond."

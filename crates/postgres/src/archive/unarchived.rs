@@ -122,7 +122,7 @@ impl Server {
         let library = self.configured_value("archive_library", until.deadline);
         if library.await.is_ok_and(|library| !library.is_empty()) {
             let reason = "archive_library works only while this member is the primary";
-            report_lost(&waiting, reason);
+            self.report_lost(&waiting, reason);
             return Ok(());
         }
 
@@ -170,9 +170,23 @@ impl Server {
             left = self.archive_in_place(left, &mut problem, until).await?;
         }
         if !left.is_empty() {
-            report_lost(&left, &problem);
+            self.report_lost(&left, &problem);
         }
         Ok(())
+    }
+
+    fn report_lost(&self, files: &[String], reason: &str) {
+        tracing::error!(
+            "{} WAL files will never be archived ({reason}): {}. Point-in-time recovery ends before them: take a new base backup now",
+            files.len(),
+            files.join(", ")
+        );
+        self.memory(|memory| memory.archive_gap = Some((Instant::now(), files.to_vec())));
+    }
+
+    /// Returns when this agent last lost WAL files for the archive, and their names.
+    pub fn archive_gap(&self) -> Option<(Instant, Vec<String>)> {
+        self.memory(|memory| memory.archive_gap.clone())
     }
 
     /// Archives files of a stopped server from `pg_wal`, up to the first failure. Returns the files that are left.
@@ -615,14 +629,6 @@ fn newest_history(wal: &Path) -> Result<ClusterHistory, Error> {
         problem: error.to_string(),
     })?;
     Ok(ClusterHistory { timeline, lines })
-}
-
-fn report_lost(files: &[String], reason: &str) {
-    tracing::error!(
-        "{} WAL files will never be archived ({reason}): {}. Point-in-time recovery ends before them: take a new base backup now",
-        files.len(),
-        files.join(", ")
-    );
 }
 
 fn describe(error: &Error) -> String {

@@ -108,10 +108,17 @@ impl Server {
 }
 
 /// Returns the statement that terminates the sessions for which replay waits, and shows them.
+fn end_blocking_sessions(waits_for_queries: bool) -> String {
+    let columns = "pid, usename, datname, application_name, client_addr, \
+        pg_catalog.date_trunc('second', pg_catalog.clock_timestamp() - xact_start), pg_catalog.pg_terminate_backend(pid)";
+    blocking_sessions(columns, waits_for_queries)
+}
+
+/// Returns a query for these columns of the sessions for which replay waits.
 ///
 /// Those that hold a lock which replay needs are known. Otherwise replay waits for old snapshots or for pages in use, and
 /// PostgreSQL does not tell whose: the sessions with the oldest snapshot go first, since younger ones may not be in the way.
-fn end_blocking_sessions(waits_for_queries: bool) -> String {
+pub(crate) fn blocking_sessions(columns: &str, waits_for_queries: bool) -> String {
     format!(
         "WITH startup AS ( \
              SELECT pid, {waits_for_queries} OR wait_event_type = 'BufferPin' \
@@ -130,10 +137,7 @@ fn end_blocking_sessions(waits_for_queries: bool) -> String {
                  AND session.backend_type = 'client backend' AND session.backend_xmin IS NOT NULL \
                  AND session.pid <> pg_catalog.pg_backend_pid() \
          ) \
-         SELECT pid, usename, datname, application_name, client_addr, \
-             pg_catalog.date_trunc('second', pg_catalog.clock_timestamp() - xact_start), \
-             pg_catalog.pg_terminate_backend(pid) \
-         FROM pg_catalog.pg_stat_activity \
+         SELECT {columns} FROM pg_catalog.pg_stat_activity \
          WHERE pid IN (SELECT pid FROM lock_holders) \
              OR pid IN (SELECT pid FROM readers WHERE age = (SELECT pg_catalog.max(age) FROM readers))"
     )

@@ -15,12 +15,13 @@ use primacy_model::RefusedLogins;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Connection, HEARTBEAT};
-use crate::settings::Credentials;
+
 use crate::{Conninfo, Error, Server, WalsenderClient};
 
-/// Time between two tests. Each starts up to three server processes.
-const TEST_INTERVAL: Duration = Duration::from_secs(30);
-/// Time between two tests while a login is refused, so that the warning disappears soon after the correction.
+/// Time between two tests. Each starts up to three server processes, and is most of an idle agent's work. A reload and `check`
+/// test at once.
+const TEST_INTERVAL: Duration = Duration::from_secs(120);
+/// Time between two tests while PostgreSQL is stopped or refuses a login, so that the warning disappears soon after the correction.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum time for the logins of one test, each of which has a timeout of three seconds.
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,8 +34,8 @@ const TOO_MANY_CONNECTIONS: &str = "53300";
 const OPERATOR_INTERVENTION: &str = "57";
 
 /// The roles that the agent logs in with.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum LoginRole {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum LoginRole {
     Superuser,
     Replication,
     Rewind,
@@ -59,16 +60,51 @@ impl Server {
                 reported = refused;
                 changed();
             }
-            sleep(if refused == RefusedLogins::default() {
-                TEST_INTERVAL
-            } else {
-                RETRY_INTERVAL
-            })
+            sleep(
+                if refused == RefusedLogins::default() && self.last_postmaster().is_some() {
+                    TEST_INTERVAL
+                } else {
+                    RETRY_INTERVAL
+                },
+            )
             .await;
         }
     }
 
-    async fn test_each_login(&self, deadline: Instant) {
+    /// Returns the errors of the roles whose last login was refused.
+    pub fn login_errors(&self) -> Vec<(LoginRole, String)> {
+        self.memory(|memory| memory.login_errors.clone().into_iter().collect())
+    }
+
+    /// Logs in to another member's server, as this member would to follow it or to rewind from it. Returns the error.
+    pub async fn login_error_at(
+        &self,
+        other: &Conninfo,
+        role: LoginRole,
+        deadline: Instant,
+    ) -> Option<String> {
+        let settings = self.settings();
+        let error = match role {
+            LoginRole::Replication => {
+                WalsenderClient::connect(other, &settings.replication, deadline)
+                    .await
+                    .err()
+            }
+            _ => Connection::open(
+                other,
+                settings.rewind_credentials(),
+                "Patroni",
+                true,
+                deadline,
+            )
+            .await
+            .err(),
+        };
+        error.filter(|it| !is_full(it)).map(|it| it.to_string())
+    }
+
+    /// Tests each login once.
+    pub async fn test_each_login(&self, deadline: Instant) {
         let renewed = self.renew_session(deadline).await;
         self.record_login(LoginRole::Superuser, renewed.as_ref().err());
         let settings = self.settings();
@@ -137,20 +173,19 @@ impl Server {
         Ok(Some(upstream))
     }
 
-    /// Records whether a login was refused, and logs each change. An error that is no refusal changes nothing.
+    /// Records whether a login was refused. An error that is no refusal changes nothing.
     pub(super) fn record_login(&self, role: LoginRole, error: Option<&Error>) {
         let reason = error.map(refusal);
         if reason == Some(None) {
             return;
         }
         let reason = reason.flatten();
-        let settings = self.settings();
-        let (name, credentials): (_, Option<&Credentials>) = match role {
-            LoginRole::Superuser => ("superuser", Some(&settings.superuser)),
-            LoginRole::Replication => ("replication role", Some(&settings.replication)),
-            LoginRole::Rewind => ("rewind role", settings.rewind.as_ref()),
-        };
-        let user = credentials.map(super::user).unwrap_or_default();
+        // A standby that streams needs no second walsender.
+        let error = error.filter(|it| role != LoginRole::Replication || !is_full(it));
+        self.memory(|memory| match error {
+            Some(error) => memory.login_errors.insert(role, error.to_string()),
+            None => memory.login_errors.shift_remove(&role),
+        });
         let mut refused = self
             .inner
             .session
@@ -162,17 +197,12 @@ impl Server {
             LoginRole::Replication => &mut refused.replication,
             LoginRole::Rewind => &mut refused.rewind,
         };
-        if *recorded == reason {
-            return;
-        }
         *recorded = reason;
-        match (reason, error) {
-            (Some(reason), Some(error)) => tracing::warn!(
-                "PostgreSQL refuses new logins of the {name} {user:?}, so a failover may fail: {reason} ({error})"
-            ),
-            _ => tracing::info!("PostgreSQL accepts logins of the {name} {user:?} again"),
-        }
     }
+}
+
+fn is_full(error: &Error) -> bool {
+    matches!(error, Error::Refused { code, .. } if code == TOO_MANY_CONNECTIONS)
 }
 
 /// Returns why a login was refused, and what to check, or `None` if the server was only not reached or not ready.

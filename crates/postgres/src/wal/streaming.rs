@@ -1,5 +1,6 @@
 //! Finds out why a standby receives no WAL.
 
+use primacy_model::Timeline;
 use tokio::time::Instant;
 
 use crate::conninfo::Conninfo;
@@ -10,7 +11,8 @@ impl Server {
     /// Returns the refusal and its remedy. `None` if there is no upstream, or if it sends WAL.
     pub async fn streaming_problem(&self, deadline: Instant) -> Result<Option<String>, Error> {
         let sql = "SELECT current_setting('primary_conninfo'), current_setting('primary_slot_name'), \
-                   GREATEST(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())";
+                   GREATEST(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()), GREATEST(timeline_id, min_recovery_end_timeline) \
+             FROM pg_control_checkpoint(), pg_control_recovery()";
         let rows = self.query(sql, deadline).await?;
         let value = |column| rows.first().and_then(|row| row.get(column));
         let upstream: Option<Conninfo> = value(0)
@@ -20,7 +22,14 @@ impl Server {
         let (Some(upstream), Some(position)) = (upstream, position) else {
             return Ok(None);
         };
-        let timeline = self.local_identity(deadline).await?.timeline;
+
+        let timeline = match self.local_identity(deadline).await {
+            Ok(identity) => identity.timeline,
+            // A changed password also prevents this local session. The control file may name an older timeline.
+            Err(error) => value(3)
+                .and_then(|it| Timeline::known(it.parse().ok()?))
+                .ok_or(error)?,
+        };
         let slot = value(1).unwrap_or_default();
         let replication = &self.settings().replication;
         let requested = async {

@@ -8,7 +8,7 @@ use primacy_config::local::{RestApi, ServerTokens, VerifyClient};
 use primacy_config::{HostPort, TimingLimits};
 use primacy_dcs::{ClusterStore, MemoryStore, Store};
 use primacy_ha::{FailsafeAnswer, SealReport};
-use primacy_model::Lsn;
+use primacy_model::{Lsn, Problem};
 use primacy_net::{ClientOptions, HttpClient};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -19,6 +19,7 @@ use super::super::{Api, ApiServer};
 use super::gated::{Gated, Reads};
 use crate::citus::CitusHandle;
 use crate::logging::LogQueue;
+use crate::problems::CheckRequest;
 use crate::published::Published;
 use crate::request::{Request, RestartAnswer};
 
@@ -69,6 +70,8 @@ impl Bench {
         tokio::spawn(machine(received, published.clone()));
         let peers = HttpClient::new(ClientOptions::default());
         let api_store = ClusterStore::new(api_store, "/service/", "demo");
+        let (checks, tests) = mpsc::channel(1);
+        tokio::spawn(monitor(tests));
         let api = Api::new(
             published,
             requests,
@@ -77,6 +80,7 @@ impl Bench {
             peers,
             LogQueue::default(),
         )
+        .with_checks(checks)
         .with_citus(citus);
         let server = ApiServer::start(api, &section).await.unwrap();
         let address = server.local_address().unwrap();
@@ -129,6 +133,16 @@ pub(super) async fn raw(address: SocketAddr, text: &str) -> String {
         .expect("the answer does not end")
 }
 
+/// Finds one problem, and leaves every second request without a result.
+async fn monitor(mut requests: mpsc::Receiver<CheckRequest>) {
+    while let Some(request) = requests.recv().await {
+        let _ = request
+            .reply
+            .send(Vec::from_iter(Problem::of_clock("pg1", "pg0", 60)));
+        requests.recv().await;
+    }
+}
+
 /// Answers as the machine would.
 async fn machine(
     mut requests: mpsc::Receiver<Request>,
@@ -137,7 +151,7 @@ async fn machine(
     let mut scheduled = false;
     while let Some(request) = requests.recv().await {
         match request {
-            Request::WakeUp | Request::Reload => {}
+            Request::WakeUp | Request::Reload | Request::Diagnosed(_) => {}
             Request::Observe { reply } => {
                 let observation = Arc::clone(&published.borrow().observation);
                 let _ = reply.send(observation);

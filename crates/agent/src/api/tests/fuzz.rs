@@ -10,7 +10,7 @@ use super::replica;
 use crate::api::route::{Query, Route, collapse};
 use crate::api::switchover::{Action, Wish};
 use crate::api::time::Schedule;
-use crate::peers::PeerStatus;
+use primacy_ha::PeerReport;
 
 /// Paths with queries.
 #[test]
@@ -46,7 +46,7 @@ fn bodies() {
         let Ok(value) = serde_json::from_str::<Value>(input) else {
             return false;
         };
-        let peer = PeerStatus::from_json(&value);
+        let peer = PeerReport::from_json(&value);
         let nothing = Map::new();
         let body = value.as_object().unwrap_or(&nothing);
         let mut understood = peer.is_some();

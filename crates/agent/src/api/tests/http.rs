@@ -288,13 +288,9 @@ async fn configuration_is_written_and_read() {
     );
     let text = |text: &str| (200, text.to_owned());
     let put = bench
-        .ask(
-            "PUT",
-            "/config",
-            Some(json!({"ttl": "garbage", "a": {"b": 1}})),
-        )
+        .ask("PUT", "/config", Some(json!({"ttl": 40, "a": {"b": 1}})))
         .await;
-    assert_eq!(put, text(r#"{"ttl": "garbage", "a": {"b": 1}}"#));
+    assert_eq!(put, text(r#"{"ttl": 40, "a": {"b": 1}}"#));
     let patched = bench
         .ask(
             "PATCH",

@@ -54,6 +54,8 @@ fn replica() -> Published {
         watchdog_failed: false,
         fence: None,
         sealed: None,
+        failures: Default::default(),
+        diagnosis: Arc::default(),
         leader_silent_since: None,
         seal_counts: primacy_ha::SealCounts::default(),
         next_pass: later,

@@ -7,8 +7,8 @@ use super::super::answer::Answer;
 use super::super::switchover::{Action, Wish, somebody_can};
 use super::super::{host, log_line, restart};
 use super::*;
-use crate::peers::PeerStatus;
 use crate::request::{RestartAnswer, RestartFilters};
+use primacy_ha::PeerReport;
 
 fn now() -> Timestamp {
     "2030-01-01T00:00:00Z".parse().unwrap()
@@ -224,15 +224,13 @@ fn requests_that_do_not_fit_the_cluster_are_refused() {
 /// Row 14.
 #[test]
 fn somebody_must_be_able_to_take_over() {
-    let peer = |tags: Value, watchdog_failed| PeerStatus {
+    let peer = |tags: Value, watchdog_failed| PeerReport {
         failsafe_active: false,
         in_recovery: true,
         position: Lsn(1),
         timeline: None,
         tags: Tags::from_json(&tags),
         watchdog_failed,
-        role: None,
-        state: None,
     };
     let cases = [
         (None, [false, false]),

@@ -23,7 +23,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let target = context.target_of_own_group()?;
     let remote = context.connect()?;
     let cluster = remote.read(&target).await?;
-    let Some(stored) = cluster.config else {
+    let Some(stored) = &cluster.config else {
         return Err(Failure::refused(format!(
             "The config key does not exist in the cluster {}",
             target.scope
@@ -54,6 +54,14 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         for warning in warnings {
             context.console.warn(&warning.to_string());
         }
+        let mut problems = primacy_config::problems::of_cluster(&target.scope, &edited.config);
+        let changed = changed_parameters(&stored.value, &edited.config);
+        if !changed.is_empty() {
+            problems.extend(super::check::overridden(&remote, &cluster, changed).await);
+        }
+        for problem in problems {
+            context.console.warn(&problem.to_string());
+        }
     }
     if edited.input_used && !context.options.is_set("force") {
         return context.console.print("Use --force option to apply changes");
@@ -71,6 +79,22 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         "Config modification aborted due to concurrent changes",
     )?;
     context.console.print("Configuration changed")
+}
+
+fn changed_parameters(old: &Map, new: &Map) -> Map {
+    let parameters = |config: &Map| {
+        config
+            .get("postgresql")?
+            .get("parameters")?
+            .as_object()
+            .cloned()
+    };
+    let (old, mut new) = (
+        parameters(old).unwrap_or_default(),
+        parameters(new).unwrap_or_default(),
+    );
+    new.retain(|name, value| old.get(name) != Some(value));
+    new
 }
 
 fn given(context: &Context, option: &str) -> bool {

@@ -36,12 +36,12 @@ pub(super) fn adoptions(
         })
 }
 
-/// Reports to operators which foreign slots are kept, and what to do with them. `None` if every slot is accounted for.
-pub(crate) fn warning(
+/// Returns the foreign slots that neither a member nor the configuration accounts for.
+pub fn unknown_slots<'a>(
     cluster: &Cluster,
     global: &GlobalConfig,
-    foreign: &BTreeSet<String>,
-) -> Option<String> {
+    foreign: &'a BTreeSet<String>,
+) -> Vec<&'a String> {
     let is_member = |name: &String| {
         let mut members = cluster.members.iter();
         members.any(|member| slot_name(&member.name) == *name)
@@ -55,19 +55,5 @@ pub(crate) fn warning(
                 .iter()
                 .any(|matcher| matcher.name.as_ref() == Some(name))
     };
-    let kept: Vec<&str> = foreign
-        .iter()
-        .filter(|name| !is_known(name))
-        .map(String::as_str)
-        .collect();
-    (!kept.is_empty()).then(|| {
-        format!(
-            "Keeping replication slots that existed before this server joined the cluster: {}. They exist on this member only, and \
-             hold back its WAL. To have such a slot after a failover, add it to 'slots' in the dynamic configuration. To \
-             keep it on this member only, add it to 'ignore_slots'. If no program uses it, run: SELECT \
-             pg_drop_replication_slot('{}')",
-            kept.join(", "),
-            kept[0]
-        )
-    })
+    foreign.iter().filter(|name| !is_known(name)).collect()
 }

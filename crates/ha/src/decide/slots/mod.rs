@@ -22,7 +22,7 @@ use crate::decision::Step;
 use crate::rules::Rule;
 use crate::situation::Situation;
 
-pub(crate) use foreign::warning as foreign_slots_warning;
+pub use foreign::unknown_slots;
 pub(crate) use logical::{is_ready, logical_slots};
 pub(crate) use path::hot_standby_feedback;
 pub(crate) use physical::ahead_of_holders;

@@ -1,0 +1,209 @@
+//! Problems of the member's place in the cluster. The status that the HA loop publishes shows them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use primacy_config::SynchronousMode;
+use primacy_ha::{Forecast, PeerReport, unknown_slots};
+use primacy_model::{
+    Cluster, Member, Problem, ProblemKind, ReplicationState, Role, State, WalStatus, slot_name,
+};
+use tokio::time::Instant;
+
+use crate::published::Published;
+
+/// Time for which an expired slot is reported. Its member may have left for good.
+const EXPIRED_SLOT_MAX_AGE: Duration = Duration::from_secs(3600);
+
+pub(super) fn problems(status: &Published, use_pg_rewind: bool) -> Vec<Problem> {
+    let (name, scope) = (&status.name, &status.scope);
+    let mut found = Vec::new();
+    let mut report =
+        |kind, member: &str, text: String| found.push(Problem::new(kind, member, text));
+    if commits_wait(status) {
+        let text = "commits wait: no synchronous standby is connected and synchronous_mode_strict is on. Start a standby, or accept \
+            commits without one: `primacy edit-config -s synchronous_mode_strict=false`";
+        report(ProblemKind::CommitsWait, name, text.into());
+    }
+    if status.fence == Some("failed") {
+        report(
+            ProblemKind::Unfenced,
+            name,
+            format!(
+                "the fence on {name} does not run: if the agent is killed or frozen, an old primary may keep accepting writes. See the log"
+            ),
+        );
+    }
+    if status.watchdog_failed {
+        report(
+            ProblemKind::Unfenced,
+            name,
+            format!(
+                "{name} cannot use its watchdog device, and does not lead without it. Check watchdog.device"
+            ),
+        );
+    }
+    if let Some(error) = &status.failures.copy {
+        report(
+            ProblemKind::CopyFailed,
+            name,
+            format!("{name} could not copy the data: {error}"),
+        );
+    }
+    let Some(cluster) = status.view(Instant::now()) else {
+        return found;
+    };
+    if cluster.is_unlocked() && status.role != Role::Uninitialized && !status.global.pause {
+        report(
+            ProblemKind::NoLeader,
+            scope,
+            "the cluster has no leader. `primacy why` prints the reason".into(),
+        );
+    }
+    if status.may_have_diverged && status.job.is_none() && !cluster.is_unlocked() {
+        let cause = if use_pg_rewind {
+            "pg_rewind has not succeeded"
+        } else {
+            "use_pg_rewind is off"
+        };
+        report(
+            ProblemKind::Diverged,
+            name,
+            format!(
+                "{name} has rows that the leader does not have, and cannot be repaired ({cause}). Run `primacy reinit {scope} {name}`"
+            ),
+        );
+    }
+    for slot in unknown_slots(cluster, &status.global, &status.observation.foreign_slots) {
+        report(
+            ProblemKind::SlotUnknown,
+            name,
+            format!(
+                "slot {slot} on {name} belongs to no member, and a failover loses it. Add it to slots or ignore_slots, or drop it"
+            ),
+        );
+    }
+    found
+}
+
+pub(super) fn commits_wait(status: &Published) -> bool {
+    let has_no_standby = |wal: &WalStatus| {
+        !wal.senders
+            .iter()
+            .any(|it| matches!(it.sync_state.as_str(), "sync" | "quorum"))
+    };
+    status.global.synchronous_mode != SynchronousMode::Off
+        && status.global.synchronous_mode_strict
+        && status
+            .observation
+            .wal
+            .as_ref()
+            .is_some_and(|wal| wal.is_primary() && has_no_standby(wal))
+}
+
+/// Returns whether this member is a standby that should stream, and does not.
+pub(super) fn lacks_wal(status: &Published) -> bool {
+    let has_upstream = match status.role {
+        Role::Replica => status
+            .view(Instant::now())
+            .and_then(Cluster::leader_name)
+            .is_some_and(|it| *it != status.name),
+        Role::StandbyLeader => status
+            .global
+            .standby_cluster
+            .as_ref()
+            .is_some_and(|it| it.host.is_some()),
+        _ => false,
+    };
+    let is_idle = |wal: &WalStatus| wal.replication_state() != Some(ReplicationState::Streaming);
+    has_upstream
+        && !status.tags.nostream()
+        && !status.may_have_diverged
+        && status.observation.wal.as_ref().is_some_and(is_idle)
+}
+
+/// Predicts the leader race from the member keys, without a request. Returns `None` unless this member is a running leader.
+pub(super) fn forecast(status: &Published) -> Option<Forecast> {
+    let now = Instant::now();
+    let cluster = status
+        .view(now)
+        .filter(|_| status.holds_lock(now) && !status.global.pause)?;
+    let wal = status.observation.wal.as_ref()?;
+    let report = |member: &Member| {
+        let data = &member.data;
+        // A member key is up to `loop_wait` old, which would look like lag on a busy cluster.
+        let is_cascaded = member.replicates_from().is_some()
+            && data.replication_state == Some(ReplicationState::Streaming);
+        let senders = wal
+            .senders
+            .iter()
+            .filter(|it| is_cascaded || member.name.matches_application_name(&it.application_name));
+        let position = senders
+            .filter_map(|it| it.flush_lsn)
+            .chain(data.xlog_location)
+            .max()?;
+        (data.state == Some(State::Running) && data.hang.is_empty()).then(|| PeerReport {
+            in_recovery: data.role != Some(Role::Primary),
+            position,
+            timeline: data.timeline,
+            tags: data.tags.clone(),
+            watchdog_failed: false,
+            failsafe_active: false,
+        })
+    };
+    let reports = cluster
+        .members
+        .iter()
+        .map(|it| (it.name.clone(), report(it)));
+    Some(Forecast::new(
+        cluster,
+        &status.global,
+        &reports.collect(),
+        None,
+    ))
+}
+
+/// The slots of absent members that the leader no longer retains.
+#[derive(Default)]
+pub(super) struct ExpiredSlots {
+    retained: BTreeSet<String>,
+    expired: BTreeMap<String, Instant>,
+}
+
+impl ExpiredSlots {
+    pub(super) fn problems(&mut self, status: &Published) -> Vec<Problem> {
+        let now = Instant::now();
+        let cluster = status
+            .view(now)
+            .filter(|_| status.holds_lock(now) && status.global.use_slots);
+        let (Some(cluster), Some(ttl)) = (cluster, status.global.member_slots_ttl) else {
+            *self = ExpiredSlots::default();
+            return Vec::new();
+        };
+        let before = std::mem::replace(
+            &mut self.retained,
+            cluster.status.retain_slots.iter().cloned().collect(),
+        );
+        self.expired.extend(
+            before
+                .difference(&self.retained)
+                .map(|slot| (slot.clone(), now)),
+        );
+        self.expired.retain(|slot, at| {
+            let is_kept = status.global.permanent_slots.contains_key(slot)
+                || cluster
+                    .members
+                    .iter()
+                    .any(|it| slot_name(&it.name) == *slot);
+            !is_kept && now < *at + EXPIRED_SLOT_MAX_AGE
+        });
+        let problem = |slot| {
+            let text = format!(
+                "dropped the slot of {slot}, which has been absent for {} s (member_slots_ttl). It may need a new copy when it returns",
+                ttl.as_secs()
+            );
+            Problem::new(ProblemKind::SlotExpired, &status.name, text)
+        };
+        self.expired.keys().map(problem).collect()
+    }
+}

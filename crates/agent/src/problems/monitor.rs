@@ -1,0 +1,398 @@
+//! Collects the facts from which problems are found: regularly, after a change, and when `check` asks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use jiff::Timestamp;
+use primacy_config::problems::{self as configured, no_rewind};
+use primacy_config::{Effective, GucMap};
+use primacy_dcs::Store;
+use primacy_model::{
+    JournalRecord, Member, PostmasterIdentity, Problem, ProblemKind, Severity, State,
+};
+use primacy_net::{Bytes, HeaderMap, Method};
+use primacy_postgres::{LoginRole, Server, Survey};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep_until};
+
+use super::cluster::{self, ExpiredSlots};
+use super::list::{Change, ProblemList};
+use super::{Diagnosis, server, store};
+use crate::jobs::conninfo;
+use crate::journal::Journal;
+use crate::published::Published;
+use crate::request::Request;
+use crate::settings;
+
+/// Time between two rounds while nothing changes. A round costs one query.
+const INTERVAL: Duration = Duration::from_secs(30);
+/// The same while a problem is critical, so that its figures and its end appear soon.
+const CRITICAL_INTERVAL: Duration = Duration::from_secs(5);
+/// Time between two runs of the tests that start a program or ask another member.
+const COSTLY_INTERVAL: Duration = Duration::from_secs(600);
+/// Time from a change to the next round. A failover has the server's session to itself until then.
+const CHANGE_DELAY: Duration = Duration::from_secs(1);
+/// Maximum time for one test. A login is given up after three seconds.
+const TEST_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// `POST /check`.
+pub(crate) struct CheckRequest {
+    /// Only test whether these parameters would take effect.
+    pub(crate) parameters: Option<GucMap>,
+    pub(crate) reply: oneshot::Sender<Vec<Problem>>,
+}
+
+/// What the task works with.
+pub(crate) struct Monitor {
+    pub(crate) server: Server,
+    pub(crate) store: Arc<dyn Store>,
+    pub(crate) journal: Arc<Journal>,
+    pub(crate) status: watch::Receiver<Arc<Published>>,
+    pub(crate) configuration: watch::Receiver<Arc<Effective>>,
+    pub(crate) shell: mpsc::Sender<Request>,
+}
+
+/// What one round leaves for the next.
+#[derive(Default)]
+struct Memory {
+    list: ProblemList,
+    expired_slots: ExpiredSlots,
+    survey: Option<Survey>,
+    /// `None` if the tests are due.
+    costly: Option<CostlyResults>,
+}
+
+struct CostlyResults {
+    at: Instant,
+    postmaster: Option<PostmasterIdentity>,
+    findings: Vec<Problem>,
+    clock_offset: Option<i64>,
+}
+
+impl Monitor {
+    /// Runs for as long as the agent does.
+    pub(crate) async fn run(mut self, mut checks: mpsc::Receiver<CheckRequest>) {
+        let mut memory = Memory::default();
+        let mut seen = symptoms(&self.status());
+        let mut due = Instant::now() + CHANGE_DELAY;
+        loop {
+            let check = tokio::select! {
+                () = sleep_until(due) => None,
+                Some(check) = checks.recv() => Some(check),
+                Ok(()) = self.configuration.changed() => {
+                    memory.costly = None;
+                    due = Instant::now() + CHANGE_DELAY;
+                    continue;
+                }
+                Ok(()) = self.status.changed() => {
+                    let current = symptoms(&self.status());
+                    if seen != current {
+                        seen = current;
+                        due = due.min(Instant::now() + CHANGE_DELAY);
+                    }
+                    continue;
+                }
+            };
+            match check {
+                None => due = self.round(&mut memory, false).await,
+                Some(CheckRequest {
+                    parameters: Some(parameters),
+                    reply,
+                }) => {
+                    let survey = self.server.survey(deadline()).await.unwrap_or_default();
+                    let _ = reply.send(server::overridden(
+                        &self.status().name,
+                        &parameters,
+                        &self.server.settings(),
+                        &survey,
+                    ));
+                }
+                Some(CheckRequest { reply, .. }) => {
+                    memory.costly = None;
+                    due = self.round(&mut memory, true).await;
+                    let findings =
+                        [memory.list.findings(), self.logins_at_members().await].concat();
+                    let _ = reply.send(Problem::joined(findings));
+                }
+            }
+        }
+    }
+
+    fn status(&self) -> Arc<Published> {
+        Arc::clone(&self.status.borrow())
+    }
+
+    /// Finds and publishes the problems. Returns when the next round is due.
+    async fn round(&self, memory: &mut Memory, is_check: bool) -> Instant {
+        let (status, effective) = (self.status(), Arc::clone(&self.configuration.borrow()));
+        // The members see each other's changes within two passes.
+        let delay = 2 * status.global.loop_wait;
+        let ((of_store, majority), disk, ()) = tokio::join!(
+            store::problems(&status, &effective.local.dcs, self.store.as_ref()),
+            self.server.disk_space(deadline()),
+            self.examine_server(memory, &status, &effective, is_check),
+        );
+        let forecast = cluster::forecast(&status);
+        let mut findings = [
+            of_store,
+            cluster::problems(&status, effective.local.postgresql.use_pg_rewind),
+            server::problems(&status, &self.server, memory.survey.as_ref(), disk.as_ref()),
+            configured::of_member(&effective),
+            memory.expired_slots.problems(&status),
+        ]
+        .concat();
+        findings.extend(memory.costly.iter().flat_map(|it| it.findings.clone()));
+        findings.extend(forecast.as_ref().and_then(|it| it.problem(&status.scope)));
+        if status.failures.keeps_crashing() {
+            let log = self
+                .server
+                .collected_log(deadline())
+                .await
+                .unwrap_or_default();
+            findings.push(server::keeps_crashing(&status.name, &log));
+        }
+        let now = Instant::now();
+        if cluster::lacks_wal(&status) {
+            // The test uses the standby's slot, which must not disturb a receiver that is about to connect.
+            let has_lasted = memory
+                .list
+                .found_at(ProblemKind::NotStreaming)
+                .is_some_and(|at| now >= at + delay);
+            findings.push(self.not_streaming(&status, has_lasted).await);
+        }
+        for change in memory.list.update(findings, delay, now, Timestamp::now()) {
+            self.log(&status, change);
+        }
+
+        let problems = memory.list.problems();
+        let is_critical = problems.iter().any(|it| it.severity == Severity::Critical);
+        let diagnosis = Diagnosis {
+            problems,
+            survey: memory.survey.clone(),
+            free_bytes: disk.map(|it| it.free),
+            candidates: forecast.map(|it| it.candidates()),
+            clock_offset: memory.costly.as_ref().and_then(|it| it.clock_offset),
+            majority,
+        };
+        let _ = self
+            .shell
+            .send(Request::Diagnosed(Arc::new(diagnosis)))
+            .await;
+        let regular = Instant::now()
+            + if is_critical {
+                CRITICAL_INTERVAL
+            } else {
+                INTERVAL
+            };
+        memory
+            .list
+            .unconfirmed_since()
+            .map_or(regular, |at| regular.min(at + delay))
+    }
+
+    /// Updates the facts about a running server. If a query fails, the old facts stay, because their problems have not ended.
+    async fn examine_server(
+        &self,
+        memory: &mut Memory,
+        status: &Published,
+        effective: &Effective,
+        is_check: bool,
+    ) {
+        let postmaster = status.observation.process.postmaster();
+        let Some(wal) = status
+            .observation
+            .wal
+            .as_ref()
+            .filter(|_| status.state == State::Running)
+        else {
+            memory.survey.take_if(|_| postmaster.is_none());
+            return;
+        };
+        match self.server.survey(deadline()).await {
+            Ok(survey) => memory.survey = Some(survey),
+            Err(error) => tracing::debug!("cannot look for problems of PostgreSQL: {error}"),
+        }
+        // A new cluster has no roles yet while its job runs.
+        let is_current =
+            |it: &CostlyResults| it.postmaster == postmaster && it.at.elapsed() < COSTLY_INTERVAL;
+        if status.job.is_some() || memory.costly.as_ref().is_some_and(is_current) {
+            return;
+        }
+        self.server.test_each_login(deadline()).await;
+        if let Err(error) = self
+            .server
+            .look_for_update(wal.server_version, deadline())
+            .await
+        {
+            tracing::debug!("cannot find the installed release of PostgreSQL: {error}");
+        }
+        let name = &status.name;
+        let mut findings = Vec::new();
+        if effective.local.postgresql.use_pg_rewind {
+            let obstacles = self
+                .server
+                .rewind_problems(deadline())
+                .await
+                .unwrap_or_default();
+            findings.extend(obstacles.iter().map(|it| no_rewind(name, it)));
+        }
+        // A trial allocates shared memory, so it runs only on request, or to see whether known bad settings were corrected.
+        let was_refused = primacy_postgres::start_error().is_some()
+            || memory.list.found_at(ProblemKind::SettingsRefused).is_some();
+        if status.pending_restart.is_some() && (is_check || was_refused) {
+            findings.extend(
+                self.server
+                    .trial_start(deadline())
+                    .await
+                    .map(|error| server::settings_refused(name, &error)),
+            );
+        }
+        let leader = status
+            .view(Instant::now())
+            .and_then(|it| it.leader_member());
+        let mut clock_offset = None;
+        if let Some(leader) = leader.filter(|it| it.name != *name) {
+            clock_offset = clock_offset_to(leader, effective).await;
+            findings.extend(
+                clock_offset.and_then(|ahead| Problem::of_clock(name, &leader.name, ahead)),
+            );
+        }
+        memory.costly = Some(CostlyResults {
+            at: Instant::now(),
+            postmaster,
+            findings,
+            clock_offset,
+        });
+    }
+
+    async fn not_streaming(&self, status: &Published, asks_upstream: bool) -> Problem {
+        let reason = match asks_upstream {
+            true => self
+                .server
+                .streaming_problem(deadline())
+                .await
+                .ok()
+                .flatten(),
+            false => None,
+        };
+        let reason = reason
+            .as_deref()
+            .unwrap_or("it is not connected. PostgreSQL's log contains the reason");
+        Problem::new(
+            ProblemKind::NotStreaming,
+            &status.name,
+            format!(
+                "{} receives no WAL from its upstream: {reason}",
+                status.name
+            ),
+        )
+    }
+
+    /// Tests the logins that this member needs after a failover to any other one.
+    async fn logins_at_members(&self) -> Vec<Problem> {
+        let status = self.status();
+        let name = &status.name;
+        let use_pg_rewind = self.configuration.borrow().local.postgresql.use_pg_rewind;
+        let test = async |member: &Member| {
+            let (other, address) = (&member.name, conninfo(&member.data.connection()?.into()));
+            let login = |role| self.server.login_error_at(&address, role, deadline());
+            if let Some(error) = login(LoginRole::Replication).await {
+                let text = format!(
+                    "{name} could not follow {other}: {error}. Check postgresql.pg_hba of {other}, the password, and the firewall"
+                );
+                return Some(Problem::new(ProblemKind::CannotFollow, name, text));
+            }
+            let error = use_pg_rewind.then(|| login(LoginRole::Rewind))?.await?;
+            Some(no_rewind(name, &error))
+        };
+        let cluster = status
+            .view(Instant::now())
+            .filter(|_| !status.tags.nostream());
+        let may_lead = |it: &&Member| {
+            it.name != *name && it.data.state == Some(State::Running) && !it.data.tags.nofailover()
+        };
+        let members: Vec<&Member> = cluster
+            .map(|it| it.members.iter().filter(may_lead).collect())
+            .unwrap_or_default();
+        let mut tests = Vec::new();
+        for member in members {
+            tests.push(test(member));
+        }
+        join_all(tests).await.into_iter().flatten().collect()
+    }
+
+    fn log(&self, status: &Published, change: Change) {
+        match &change {
+            Change::Ended(problem) => tracing::info!("problem ended [{}]", problem.id),
+            Change::Started(problem) | Change::Lasts(problem) => match problem.severity {
+                Severity::Critical => tracing::error!("{problem}"),
+                Severity::Warning => tracing::warn!("{problem}"),
+            },
+        }
+        let text = match change {
+            Change::Started(problem) => format!("{}: {problem}", problem.severity),
+            Change::Ended(problem) => format!("problem ended [{}]", problem.id),
+            Change::Lasts(_) => return,
+        };
+        self.journal.keep(&JournalRecord::event(
+            Timestamp::now(),
+            status.name.clone(),
+            text,
+        ));
+    }
+}
+
+fn deadline() -> Instant {
+    Instant::now() + TEST_TIMEOUT
+}
+
+/// Returns the parts of the status whose change may start or end a problem.
+fn symptoms(status: &Published) -> impl PartialEq + use<> {
+    let (server, failures) = (&status.observation, &status.failures);
+    let cluster = status.view.as_ref().map(|it| {
+        (
+            it.leader.is_some(),
+            it.sync.version,
+            it.members.len(),
+            it.status.retain_slots.len(),
+        )
+    });
+    let flags = [
+        failures.store.is_some(),
+        failures.copy.is_some(),
+        failures.start.is_some(),
+        status.job.is_some(),
+        status.may_have_diverged,
+        status.watchdog_failed,
+        server.probes.is_answered(),
+        cluster::commits_wait(status),
+        cluster::lacks_wal(status),
+    ];
+    (
+        status.state,
+        status.role,
+        status.fence,
+        server.probes.refused_logins,
+        cluster,
+        flags,
+    )
+}
+
+/// Returns the seconds by which this host's clock is ahead of the leader's. Patroni also answers `GET /history` from memory.
+async fn clock_offset_to(leader: &Member, effective: &Effective) -> Option<i64> {
+    let (base, _) = leader.data.api_url.as_ref()?.rsplit_once('/')?;
+    let (client, url) = (
+        settings::peer_client(&effective.local),
+        format!("{base}/history"),
+    );
+    let response = client.request(
+        Method::GET,
+        &url,
+        HeaderMap::new(),
+        Bytes::new(),
+        deadline(),
+    );
+    let theirs = response.await.ok()?.date()?;
+    Some(Timestamp::now().as_second() - theirs.as_second())
+}

@@ -1,0 +1,313 @@
+//! Problems of the local PostgreSQL server.
+
+use std::time::Duration;
+
+use primacy_config::GucMap;
+use primacy_config::problems::{archive_unset, no_rewind};
+use primacy_config::scalar::same_setting;
+use primacy_model::{Problem, ProblemKind, readable_size};
+use primacy_postgres::{DiskSpace, LoginRole, Server, Settings, Survey, is_recovery_guc};
+use tokio::time::Instant;
+
+use crate::published::Published;
+
+/// WAL that a slot without a consumer may retain. A consumer that only reconnects stays below it.
+const MAX_RETAINED_BYTES: u64 = 256 << 20;
+/// The same for a slot with a consumer, in multiples of `max_wal_size`, for which the disk was sized.
+const MAX_RETAINED_WAL_SIZES: u64 = 4;
+const MIN_FREE_PERCENT: u64 = 5;
+/// Time for which a gap in the archive is reported. The agent cannot see the next base backup, which usually runs daily.
+const ARCHIVE_GAP_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+
+/// Returns the problems that these facts, and the results of the server's earlier operations, show.
+pub(super) fn problems(
+    status: &Published,
+    server: &Server,
+    survey: Option<&Survey>,
+    disk: Option<&DiskSpace>,
+) -> Vec<Problem> {
+    let mut findings = Findings {
+        status,
+        name: &status.name,
+        found: Vec::new(),
+    };
+    findings.process(server, disk);
+    findings.logins(server);
+    findings.archive(server, survey);
+    if let Some(survey) = survey {
+        findings.files(&server.settings(), survey);
+        findings.replay(survey);
+        findings.slots(survey);
+    }
+    findings.found
+}
+
+/// Returns a finding for each of these parameters to which `ALTER SYSTEM` gives another value.
+pub(super) fn overridden(
+    member: &str,
+    parameters: &GucMap,
+    settings: &Settings,
+    survey: &Survey,
+) -> Vec<Problem> {
+    let altered = survey
+        .altered
+        .iter()
+        .filter(|it| !is_managed(settings, &it.name) && !is_argument(settings, &it.name));
+    let findings = altered.filter_map(|altered| {
+        let name = &altered.name;
+        let is_same = same_setting(&altered.vartype, altered.unit.as_deref(), &altered.value.as_str().into(), parameters.get(name)?);
+        let value = if altered.vartype == "string" { "as it is" } else { &altered.value };
+        let text = format!("{name} stays {value} on {member}: ALTER SYSTEM takes precedence. Run `ALTER SYSTEM RESET {name}`");
+        (!is_same).then(|| Problem::new(ProblemKind::Overridden, member, text))
+    });
+    findings.collect()
+}
+
+/// Returns the problem of a running server that cannot start with its configured settings.
+pub(super) fn settings_refused(member: &str, error: &str) -> Problem {
+    let text = format!(
+        "PostgreSQL on {member} cannot start with its new settings: {}. Correct them with `primacy edit-config`",
+        fatal_line(error)
+    );
+    Problem::new(ProblemKind::SettingsRefused, member, text)
+}
+
+fn is_managed(settings: &Settings, parameter: &str) -> bool {
+    settings.agent_parameters.contains(parameter) || is_recovery_guc(parameter)
+}
+
+fn is_argument(settings: &Settings, parameter: &str) -> bool {
+    settings
+        .command_line
+        .iter()
+        .any(|(name, _)| name == parameter)
+}
+
+/// Returns the problem of a server that ends soon after each start.
+pub(super) fn keeps_crashing(member: &str, log: &str) -> Problem {
+    // The other lines of a server that has run are about its clients.
+    let cause = fatal_lines(log).rfind(|line| line.contains("could not"));
+    let text = format!(
+        "PostgreSQL on {member} has crashed repeatedly: {}",
+        cause.unwrap_or("its log contains the reason")
+    );
+    Problem::new(ProblemKind::StartFailed, member, text)
+}
+
+/// Returns the line that prevented a start, or else the whole error.
+fn fatal_line(error: &str) -> &str {
+    fatal_lines(error).next().unwrap_or(error)
+}
+
+/// Returns the errors that ended a process, without their times and process ids, which differ with each attempt.
+fn fatal_lines(log: &str) -> impl DoubleEndedIterator<Item = &str> {
+    let lines = log
+        .split(';')
+        .filter(|line| !line.contains("the database system is"));
+    lines.filter_map(|line| line.get(line.find("PANIC:").or(line.find("FATAL:"))?..))
+}
+
+struct Findings<'a> {
+    status: &'a Published,
+    name: &'a str,
+    found: Vec<Problem>,
+}
+
+impl Findings<'_> {
+    fn report(&mut self, kind: ProblemKind, text: String) {
+        self.found.push(Problem::new(kind, self.name, text));
+    }
+
+    fn process(&mut self, server: &Server, disk: Option<&DiskSpace>) {
+        let Self { status, name, .. } = *self;
+        let full = disk.filter(|it| it.free < it.total / 100 * MIN_FREE_PERCENT);
+        let space = full.map(|it| {
+            format!(
+                " ({}: {} free)",
+                it.directory.display(),
+                readable_size(it.free)
+            )
+        });
+        if let Some(space) = &space {
+            self.report(ProblemKind::DiskSpace, format!("less than {MIN_FREE_PERCENT} % of the disk of {name} is free{space}. Enlarge it; never delete files in pg_wal"));
+        }
+        if let Some(error) = &status.failures.start {
+            self.report(
+                ProblemKind::StartFailed,
+                format!(
+                    "PostgreSQL on {name} did not start: {}{}",
+                    fatal_line(error),
+                    space.unwrap_or_default()
+                ),
+            );
+        }
+        let probes: Vec<&str> = status
+            .observation
+            .probes
+            .unanswered()
+            .map(|(probe, _)| probe)
+            .collect();
+        if !probes.is_empty() {
+            self.report(
+                ProblemKind::Hang,
+                format!(
+                    "PostgreSQL on {name} does not respond (tests: {}). Check its disk",
+                    probes.join(", ")
+                ),
+            );
+        }
+        if let Some((running, installed)) = server.pending_update() {
+            self.report(ProblemKind::Outdated, format!("PostgreSQL {running} runs on {name}, {installed} is installed. Restart the replicas, switch over, then restart the former leader"));
+        }
+    }
+
+    fn logins(&mut self, server: &Server) {
+        let Self { status, name, .. } = *self;
+        for (role, error) in server.login_errors() {
+            let remedy = |role| {
+                format!(
+                    "Correct postgresql.authentication.{role} or pg_hba on every member, then run `primacy reload {}`",
+                    status.scope
+                )
+            };
+            let refused = |role| {
+                format!(
+                    "{name} cannot log in with its {role} role, so a failover may fail: {error}. {}",
+                    remedy(role)
+                )
+            };
+            match role {
+                LoginRole::Superuser => {
+                    self.report(ProblemKind::LoginRefused, refused("superuser"))
+                }
+                LoginRole::Replication => {
+                    self.report(ProblemKind::LoginRefused, refused("replication"))
+                }
+                LoginRole::Rewind => self
+                    .found
+                    .push(no_rewind(name, &format!("{error}. {}", remedy("rewind")))),
+            }
+        }
+    }
+
+    fn files(&mut self, settings: &Settings, survey: &Survey) {
+        let Self { status, name, .. } = *self;
+        for invalid in &survey.invalid_lines {
+            let effect = if invalid.blocks_reload {
+                "ignores all changed settings"
+            } else {
+                "would not start again"
+            };
+            let file = invalid.file.as_deref().unwrap_or("its configuration file");
+            let line = invalid
+                .line
+                .map(|line| format!(", line {line}"))
+                .unwrap_or_default();
+            self.report(
+                ProblemKind::InvalidFile,
+                format!(
+                    "PostgreSQL on {name} {effect}: {file}{line}: {}",
+                    invalid.error
+                ),
+            );
+        }
+        for parameter in survey.altered.iter().map(|it| &it.name) {
+            if is_managed(settings, parameter) {
+                self.report(ProblemKind::NoEffect, format!("postgresql.auto.conf on {name} sets {parameter}, which Primacy manages. `primacy reload {}` removes the line", status.scope));
+            } else if is_argument(settings, parameter) {
+                self.report(ProblemKind::NoEffect, format!("ALTER SYSTEM has no effect on {parameter}. Reset it on {name}, and use `edit-config`"));
+            }
+        }
+        let mut configured = GucMap::new();
+        for (parameter, value) in &settings.parameters {
+            configured.insert(parameter, value.as_str());
+        }
+        self.found
+            .extend(overridden(name, &configured, settings, survey));
+    }
+
+    fn replay(&mut self, survey: &Survey) {
+        let Self { status, name, .. } = *self;
+        let Some(wal) = status
+            .observation
+            .wal
+            .as_ref()
+            .filter(|wal| !wal.is_primary())
+        else {
+            return;
+        };
+        let lag = readable_size(wal.replay_lsn.behind(wal.receive_lsn));
+        let obstacle = match &survey.replay_blocker {
+            Some(it) => Some(format!(
+                "waits for the query of process {0} ({1}). End it: `SELECT pg_terminate_backend({0})`",
+                it.pid, it.age
+            )),
+            None => wal
+                .replay_paused
+                .then(|| "is paused. Resume it: `SELECT pg_wal_replay_resume()`".to_owned()),
+        };
+        if status.holds_lock(Instant::now()) && status.global.standby_cluster.is_none() {
+            let cause = match (obstacle, &status.job) {
+                (Some(obstacle), _) => format!("replay {obstacle}"),
+                (None, Some(_)) => {
+                    "the promotion has not been requested yet. Check whether pre_promote hangs"
+                        .into()
+                }
+                (None, None) => format!(
+                    "{lag} of WAL remain to be replayed. Check whether restore_command hangs"
+                ),
+            };
+            self.report(
+                ProblemKind::NotPromoted,
+                format!("{name} holds the leader lock but is still read-only: {cause}"),
+            );
+        } else if let Some(obstacle) = obstacle {
+            self.report(
+                ProblemKind::ReplayDelayed,
+                format!("replay on {name} is {lag} behind: it {obstacle}"),
+            );
+        }
+    }
+
+    fn slots(&mut self, survey: &Survey) {
+        let Self { status, name, .. } = *self;
+        // A standby moves its copies of the leader's slots only once per pass. The leader reports the originals.
+        let leaders = status
+            .view(Instant::now())
+            .filter(|it| !it.is_led_by(name))
+            .map(|it| &it.status.slots);
+        for slot in survey
+            .slots
+            .iter()
+            .filter(|it| leaders.is_none_or(|slots| !slots.contains_key(&it.slot)))
+        {
+            let (limit, cause) = match slot.active {
+                false => (MAX_RETAINED_BYTES, "it has no consumer"),
+                true => (
+                    MAX_RETAINED_BYTES.max(MAX_RETAINED_WAL_SIZES * survey.max_wal_size),
+                    "its consumer does not keep up",
+                ),
+            };
+            if slot.bytes > limit {
+                self.report(ProblemKind::SlotRetainsWal, format!("slot {} retains {} of WAL on {name}; {cause}. Drop it, or limit it with max_slot_wal_keep_size", slot.slot, readable_size(slot.bytes)));
+            }
+        }
+    }
+
+    fn archive(&mut self, server: &Server, survey: Option<&Survey>) {
+        if let Some(archiver) = survey.and_then(|it| it.archiver.as_ref()) {
+            if !archiver.is_configured {
+                self.found.push(archive_unset(self.name));
+            } else if let Some(file) = &archiver.failing_file {
+                // The command and its output may contain credentials.
+                self.report(ProblemKind::ArchiveFails, format!("archiving has failed {} times, last for {file}; {} segments wait. PostgreSQL's log on {} contains the error", archiver.failures, archiver.waiting(), self.name));
+            }
+        }
+        if let Some((at, files)) = server.archive_gap()
+            && at.elapsed() < ARCHIVE_GAP_MAX_AGE
+            && let (Some(first), Some(last)) = (files.first(), files.last())
+        {
+            self.report(ProblemKind::ArchiveGap, format!("WAL files {first} to {last} are in no archive: recovery to a later point is impossible. Make a new base backup"));
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Problems of the store.
+
+use std::time::Duration;
+
+use primacy_config::DcsSection;
+use primacy_config::local::RaftSection;
+use primacy_dcs::{Majority, Store};
+use primacy_model::{Problem, ProblemKind, Role};
+use primacy_raft::RaftClient;
+use tokio::time::Instant;
+
+use crate::published::Published;
+
+/// Maximum time for the members of the store to respond. The warning must appear before the primary is demoted.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the problems, and the members if they were asked. An external store gets no request while it works.
+pub(super) async fn problems(
+    status: &Published,
+    section: &DcsSection,
+    store: &dyn Store,
+) -> (Vec<Problem>, Option<Majority>) {
+    let mut found = store.problems();
+    let majority = match status.failures.store.is_some() || matches!(section, DcsSection::Raft(_)) {
+        true => majority(section, store).await,
+        false => None,
+    };
+    match &status.failures.store {
+        None => found.extend(majority.iter().flat_map(Majority::problems)),
+        Some((since, error)) => {
+            let mut problem = majority
+                .as_ref()
+                .and_then(Majority::loss)
+                .unwrap_or_else(|| {
+                    let text = format!(
+                        "DCS is not accessible for {} s ({error})",
+                        since.elapsed().as_secs()
+                    );
+                    Problem::new(ProblemKind::StoreUnreachable, &status.name, text)
+                });
+            problem.text += &consequence(status);
+            found.push(problem);
+        }
+    }
+    (found, majority)
+}
+
+/// Returns why the store cannot be used, which has just failed with `error`.
+pub(crate) async fn unreachable(section: &DcsSection, store: &dyn Store, error: &str) -> String {
+    let majority = majority(section, store)
+        .await
+        .filter(|it| it.responding() > 0);
+    match majority.and_then(|it| it.loss()) {
+        Some(problem) => format!("{error}; {problem}"),
+        None => format!("{error}; check its section of the configuration, and whether it runs"),
+    }
+}
+
+async fn majority(section: &DcsSection, store: &dyn Store) -> Option<Majority> {
+    match section {
+        DcsSection::Raft(raft) => embedded_majority(raft).await,
+        _ => Majority::of(store, Instant::now() + RESPONSE_TIMEOUT).await,
+    }
+}
+
+pub(super) async fn embedded_majority(section: &RaftSection) -> Option<Majority> {
+    let (config, deadline) = (section.into(), Instant::now() + RESPONSE_TIMEOUT);
+    // A new client reads the certificates, from a disk that may hang.
+    let client = tokio::task::spawn_blocking(move || RaftClient::new(&config));
+    let client = tokio::time::timeout_at(deadline, client)
+        .await
+        .ok()?
+        .ok()?
+        .ok()?;
+    Majority::of(client.store().as_ref(), deadline).await
+}
+
+fn consequence(status: &Published) -> String {
+    let now = Instant::now();
+    match status
+        .lease_until
+        .filter(|_| status.role == Role::Primary && !status.global.pause)
+    {
+        None => ". No failover is possible".into(),
+        Some(_) if status.global.failsafe_mode => {
+            ". This primary continues while all other members respond (failsafe mode)".into()
+        }
+        Some(until) => format!(
+            ". This primary stops accepting writes in {} s at the latest",
+            (until - now).as_secs()
+        ),
+    }
+}

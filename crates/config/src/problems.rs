@@ -1,0 +1,264 @@
+//! Finds the problems that the configuration alone shows. The agent, `--validate-config`, `edit-config`, and `check` all use this code.
+
+use primacy_model::{Problem, ProblemKind};
+use serde_json::Value;
+
+use crate::effective::object;
+use crate::scalar::{parse_bool, python_str, same, truthy};
+use crate::{
+    DcsSection, Effective, GlobalConfig, GucMap, Map, SynchronousMode, TimingLimits, Warning,
+};
+
+/// Returns the problems of the cluster-wide configuration. A member's own file may correct them for that member.
+pub fn of_cluster(scope: &str, dynamic: &Map) -> Vec<Problem> {
+    let global = GlobalConfig::from_dynamic(dynamic, TimingLimits::EMBEDDED).0;
+    let postgresql = object(dynamic, "postgresql");
+    [
+        of_settings(scope, postgresql, &global),
+        of_parameters(scope, postgresql, false),
+    ]
+    .concat()
+}
+
+/// Returns the problems of a running member's configuration, without those that its server shows more reliably.
+pub fn of_member(effective: &Effective) -> Vec<Problem> {
+    of_settings(
+        &effective.local.name,
+        object(&effective.tree, "postgresql"),
+        &effective.global,
+    )
+}
+
+/// Returns the problems that a new cluster with this configuration would have.
+pub fn of_new_cluster(effective: &Effective) -> Vec<Problem> {
+    let initdb = object(&effective.tree, "bootstrap").get("initdb");
+    let mut options = initdb.and_then(Value::as_array).into_iter().flatten();
+    let has_checksums = options.any(|option| option == "data-checksums");
+    let mut problems = of_member(effective);
+    problems.extend(of_parameters(
+        &effective.local.name,
+        object(&effective.tree, "postgresql"),
+        has_checksums,
+    ));
+    if let DcsSection::Raft(raft) = &effective.local.dcs {
+        let own = raft
+            .self_addr
+            .iter()
+            .filter(|it| !raft.partner_addrs.contains(it));
+        problems.extend(of_store_size(own.count() + raft.partner_addrs.len(), true));
+    }
+    problems
+}
+
+/// Returns the problem of a store with an even number of members.
+pub fn of_store_size(members: usize, is_embedded: bool) -> Option<Problem> {
+    let (store, addition) = match is_embedded {
+        true => ("the embedded store", "a witness"),
+        false => ("the store", "a member"),
+    };
+    let consequence = match members {
+        _ if members == 0 || members % 2 == 1 => return None,
+        2 => "the loss of either one stops the primary".to_owned(),
+        _ => format!(
+            "it survives the loss of {} of them, as with {}",
+            members / 2 - 1,
+            members - 1
+        ),
+    };
+    let text = format!("{store} has {members} members: {consequence}. Add {addition}");
+    Some(Problem::new(ProblemKind::StoreSize, Problem::STORE, text))
+}
+
+/// Returns the problem of a server whose `archive_mode` is on, without a command or library.
+pub fn archive_unset(member: &str) -> Problem {
+    let text = "archive_mode is on, but nothing archives: WAL accumulates. Set archive_command";
+    Problem::new(ProblemKind::ArchiveUnset, member, text)
+}
+
+/// Returns the problem of a member that pg_rewind cannot repair. `obstacle` includes the remedy.
+pub fn no_rewind(member: &str, obstacle: &str) -> Problem {
+    let text = format!("a former leader cannot be repaired after a failure: {obstacle}");
+    Problem::new(ProblemKind::NoRewind, member, text)
+}
+
+fn of_settings(member: &str, postgresql: &Map, global: &GlobalConfig) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let parameters = GucMap::from_object(object(postgresql, "parameters"));
+    if global.synchronous_mode != SynchronousMode::Off
+        && parameters
+            .get("synchronous_standby_names")
+            .is_some_and(truthy)
+    {
+        let text = "synchronous_standby_names has no effect: Primacy sets it in synchronous mode. Remove it from postgresql.parameters";
+        problems.push(Problem::new(ProblemKind::NoEffect, member, text));
+    }
+    let role = object(object(postgresql, "authentication"), "replication").get("username");
+    let role = role.and_then(Value::as_str);
+    let rules = postgresql
+        .get("pg_hba_primary")
+        .or(postgresql.get("pg_hba"));
+    if let Some(rules) = rules.and_then(Value::as_array).filter(|it| !it.is_empty())
+        && !parameters.contains("hba_file")
+        && !rules
+            .iter()
+            .filter_map(Value::as_str)
+            .flat_map(str::lines)
+            .any(|rule| may_permit_replication(rule, role))
+    {
+        let text = format!(
+            "postgresql.pg_hba does not let {} connect for replication. Add a line with the database `replication`, which `all` does not include",
+            role.unwrap_or("any role")
+        );
+        problems.push(Problem::new(ProblemKind::NoReplicationRule, member, text));
+    }
+    problems
+}
+
+/// Returns the problems of parameters that other files of PostgreSQL may set as well.
+fn of_parameters(member: &str, postgresql: &Map, has_checksums: bool) -> Vec<Problem> {
+    let parameters = GucMap::from_object(object(postgresql, "parameters"));
+    let is_set = |name| parameters.get(name).is_some_and(truthy);
+    let is_off = |name| parameters.get(name).and_then(parse_bool) == Some(false);
+    let mut problems = Vec::new();
+    if is_set("archive_mode")
+        && !is_off("archive_mode")
+        && !is_set("archive_command")
+        && !is_set("archive_library")
+    {
+        problems.push(archive_unset(member));
+    }
+    if postgresql.get("use_pg_rewind").is_some_and(truthy) {
+        if is_off("full_page_writes") {
+            problems.push(no_rewind(member, "turn on full_page_writes"));
+        }
+        if is_off("wal_log_hints") && !has_checksums {
+            problems.push(no_rewind(
+                member,
+                "turn on wal_log_hints (needs a restart), unless the data has checksums",
+            ));
+        }
+    }
+    problems
+}
+
+/// Returns false only if this line of `pg_hba.conf` certainly permits no replication over the network. Included files, groups, and
+/// regular expressions may permit it.
+fn may_permit_replication(line: &str, role: Option<&str>) -> bool {
+    let line = line.split('#').next().unwrap_or_default();
+    // A list continues after a comma and a space.
+    let line = line
+        .split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ")
+        .replace(", ", ",");
+    let is_role = |name: &str| {
+        name == "all"
+            || name.starts_with(['+', '@', '/', '"'])
+            || role.is_none_or(|role| role == name)
+    };
+    match line.split(' ').collect::<Vec<_>>().as_slice() {
+        [kind, ..] if kind.starts_with("include") => true,
+        [kind, databases, roles, rest @ ..] => {
+            kind.starts_with("host")
+                && databases
+                    .split(',')
+                    .any(|it| it == "replication" || it.starts_with('@'))
+                && roles.split(',').any(is_role)
+                && !rest.contains(&"reject")
+        }
+        _ => false,
+    }
+}
+
+/// Returns a warning if `bootstrap.dcs` has other values than the cluster.
+pub fn ignored_bootstrap_values(
+    bootstrap: &Map,
+    dynamic: &Map,
+    limits: TimingLimits,
+) -> Option<Warning> {
+    // A new cluster stores the adjusted timings.
+    let adjusted = |map: &Map| {
+        let mut map = map.clone();
+        crate::timing::clamp(&mut map, limits, &mut Vec::new());
+        map
+    };
+    let mut found = Vec::new();
+    differences(
+        "bootstrap.dcs",
+        &adjusted(bootstrap),
+        &adjusted(dynamic),
+        &mut found,
+    );
+    let text = format!(
+        "{}: bootstrap.dcs is only read for a new cluster. Use `edit-config`",
+        found.join("; ")
+    );
+    (!found.is_empty()).then_some(Warning(text))
+}
+
+fn differences(path: &str, file: &Map, cluster: &Map, found: &mut Vec<String>) {
+    // A text may contain a secret.
+    let is_printable = |value: &Value| value.is_number() || value.is_boolean();
+    for (key, value) in file {
+        let path = format!("{path}.{key}");
+        match (value, cluster.get(key)) {
+            (Value::Null, _) => {}
+            (Value::Object(below), _) => differences(&path, below, object(cluster, key), found),
+            (_, Some(used)) if same(value, used) => {}
+            (_, Some(used)) if is_printable(value) && is_printable(used) => {
+                found.push(format!(
+                    "{path} is {}, but the cluster uses {}",
+                    python_str(value),
+                    python_str(used)
+                ));
+            }
+            (_, Some(_)) => found.push(format!("{path} differs from the cluster's value")),
+            (_, None) => found.push(format!("{path} is not set in the cluster")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn access_rules_are_reported_only_if_they_certainly_refuse_replication() {
+        for (line, permits) in [
+            ("hostssl\treplication  rep 10.0.0.0 255.0.0.0 md5", true),
+            ("host app, replication other, rep all md5", true),
+            ("host replication +standbys all cert", true),
+            ("include_dir rules.d", true),
+            ("host all all all md5 # replication", false),
+            ("host \"replication\" rep all md5", false),
+            ("host replication other all md5", false),
+            ("hostnossl replication all all reject", false),
+            ("local replication rep trust", false),
+            ("", false),
+        ] {
+            assert_eq!(may_permit_replication(line, Some("rep")), permits, "{line}");
+        }
+    }
+
+    #[test]
+    fn differences_in_bootstrap_values_show_no_texts() {
+        let map = |value: Value| value.as_object().unwrap().clone();
+        let file = map(json!({"ttl": 60, "loop_wait": "10", "postgresql": {"command": "secret"}}));
+        let cluster = map(
+            json!({"ttl": 30, "loop_wait": 10, "pause": true, "postgresql": {"command": "other"}}),
+        );
+        assert_eq!(
+            ignored_bootstrap_values(&file, &file, TimingLimits::PATRONI),
+            None
+        );
+        assert_eq!(
+            ignored_bootstrap_values(&file, &cluster, TimingLimits::PATRONI)
+                .unwrap()
+                .0,
+            "bootstrap.dcs.ttl is 60, but the cluster uses 30; bootstrap.dcs.postgresql.command differs from the cluster's value: \
+             bootstrap.dcs is only read for a new cluster. Use `edit-config`"
+        );
+    }
+}

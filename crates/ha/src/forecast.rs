@@ -1,0 +1,208 @@
+//! Predicts the leader race for the case that the leader disappears now.
+//!
+//! The forecast has no rules of its own. It builds the situation of each member from what that member reports, and applies the rules of
+//! the real race. It assumes agents that have run for longer than `ttl`, and whose `pre_promote` has not failed.
+
+use jiff::Timestamp;
+use primacy_config::{GlobalConfig, Watchdog};
+use primacy_model::{
+    Cluster, FailoverRequest, Member, MemberName, Observation, Problem, ProblemKind, Role, State,
+    Version, WalStatus, readable_size,
+};
+
+use crate::decide::{lost_race, switchover_refusal};
+use crate::decision::Reason;
+use crate::rules::Rule;
+use crate::seal::SealAnswers;
+use crate::situation::{Lease, Local, Memory, PeerReport, Peers, Situation, StoreView};
+use crate::time::Moment;
+
+/// The predicted result of a leader race.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Forecast {
+    /// The members that would try to take the lock. The fastest one gets it.
+    pub winners: Vec<MemberName>,
+    /// The other members except the leader, each with the rule that excludes it. The text continues a sentence that begins with the name.
+    pub losers: Vec<(MemberName, Reason)>,
+}
+
+impl Forecast {
+    /// Predicts a failover, or a switchover to the member `chosen`.
+    pub fn new(
+        cluster: &Cluster,
+        global: &GlobalConfig,
+        reports: &Peers,
+        chosen: Option<&MemberName>,
+    ) -> Self {
+        let leader = cluster.leader_name();
+        let unlocked = Cluster {
+            leader: None,
+            failover: chosen.map(|candidate| FailoverRequest {
+                leader: leader.cloned(),
+                candidate: Some(candidate.clone()),
+                scheduled_at: None,
+                version: Version(0),
+            }),
+            ..cluster.clone()
+        };
+        let mut peers = reports.clone();
+        peers.retain(|name, _| Some(name) != leader);
+        let race = Race {
+            before: cluster,
+            unlocked: &unlocked,
+            global,
+            peers: &peers,
+        };
+        let mut forecast = Forecast::default();
+        for member in cluster
+            .members
+            .iter()
+            .filter(|it| Some(&it.name) != leader && chosen.is_none_or(|name| *name == it.name))
+        {
+            match race.exclusion(member) {
+                None => forecast.winners.push(member.name.clone()),
+                Some(reason) => forecast.losers.push((member.name.clone(), reason)),
+            }
+        }
+        forecast
+    }
+
+    /// Returns how many members could take over. That includes those that only leave the lock to a better one.
+    pub fn candidates(&self) -> usize {
+        let yields = |rule| matches!(rule, Rule::RacePeerAhead | Rule::RacePeerPriority);
+        match self.winners.len() {
+            0 => 0,
+            winners => winners + self.losers.iter().filter(|(_, it)| yields(it.rule)).count(),
+        }
+    }
+
+    /// Returns the problem of the cluster `scope` if no member would win.
+    pub fn problem(&self, scope: &str) -> Option<Problem> {
+        let reasons = self
+            .losers
+            .iter()
+            .map(|(name, it)| format!("{name} {} [{}]", it.text, it.rule.id()));
+        let reasons = match self.losers.is_empty() {
+            true => "the cluster has no other member. Start one".to_owned(),
+            false => reasons.collect::<Vec<_>>().join(", "),
+        };
+        let text = format!("no member can take over: {reasons}");
+        self.winners
+            .is_empty()
+            .then(|| Problem::new(ProblemKind::NoCandidate, scope, text))
+    }
+}
+
+struct Race<'a> {
+    before: &'a Cluster,
+    unlocked: &'a Cluster,
+    global: &'a GlobalConfig,
+    peers: &'a Peers,
+}
+
+impl Race<'_> {
+    fn exclusion(&self, member: &Member) -> Option<Reason> {
+        let data = &member.data;
+        let excluded = |rule, text: &str| {
+            Some(Reason {
+                rule,
+                text: text.to_owned(),
+            })
+        };
+        // The member has applied these rules itself, to facts that only it knows.
+        let Some(Some(report)) = self.peers.get(&member.name) else {
+            return match data.state.filter(|state| *state != State::Running) {
+                Some(state) => excluded(
+                    Rule::RaceNotResponding,
+                    &format!("is in the state '{}'", state.as_str()),
+                ),
+                None => excluded(Rule::RaceNotResponding, "does not respond"),
+            };
+        };
+        if let Some(reason) = &data.withdrawn {
+            return excluded(Rule::RaceDiverged, &format!("reports \"{reason}\""));
+        }
+        if report.watchdog_failed {
+            return excluded(
+                Rule::RaceWatchdog,
+                "cannot use its required watchdog device",
+            );
+        }
+
+        let Reason { rule, text } = self.apply_rules(member, report)?;
+        let text = match rule {
+            Rule::RaceLag | Rule::SwitchoverLag => format!(
+                "is {} behind (maximum_lag_on_failover: {})",
+                readable_size(report.position.behind(self.before.status.optime)),
+                readable_size(self.global.maximum_lag_on_failover)
+            ),
+            Rule::RaceNofailover => "has the tag nofailover".into(),
+            Rule::RaceNotSynchronous => "is not a synchronous standby".into(),
+            _ if self.unlocked.failover.is_some() => format!("would be refused: {text}"),
+            _ => format!("would report \"{text}\""),
+        };
+        Some(Reason { rule, text })
+    }
+
+    /// The leader judges the candidate of a switchover. In a race, each member judges itself.
+    fn apply_rules(&self, member: &Member, report: &PeerReport) -> Option<Reason> {
+        let leader = self
+            .unlocked
+            .failover
+            .as_ref()
+            .and_then(|it| it.leader.as_ref());
+        let wal = WalStatus {
+            replay_lsn: report.position,
+            replay_timeline: report.timeline,
+            ..WalStatus::default()
+        };
+        let situation = Situation {
+            now: Moment::default() + self.global.ttl,
+            wall: Timestamp::UNIX_EPOCH,
+            local: &local(leader.unwrap_or(&member.name), report),
+            global: self.global,
+            store: StoreView::Seen(self.unlocked),
+            last_healthy: Some(self.before),
+            lease: Lease::None,
+            server: &Observation {
+                wal: Some(wal),
+                ..Observation::default()
+            },
+            memory: &Memory {
+                role: Role::Replica,
+                last_timeline: leader
+                    .map_or(report.timeline, |it| self.before.member(it)?.data.timeline),
+                ..Memory::default()
+            },
+            job: None,
+            peers: Some(self.peers),
+            answers: &SealAnswers::default(),
+        };
+        match leader {
+            Some(_) => switchover_refusal(&situation, self.unlocked),
+            None => lost_race(&situation, self.unlocked),
+        }
+    }
+}
+
+/// Returns the settings of a member. The race reads only its name and its tags.
+fn local(name: &MemberName, report: &PeerReport) -> Local {
+    Local {
+        name: name.clone(),
+        tags: report.tags.clone(),
+        conn_url: String::new(),
+        api_url: String::new(),
+        proxy_url: None,
+        may_bootstrap: false,
+        custom_bootstrap: false,
+        replica_methods: Vec::new(),
+        methods_without_source: Default::default(),
+        use_pg_rewind: false,
+        remove_on_rewind_failure: false,
+        remove_on_divergence: false,
+        watchdog: Watchdog::default(),
+        fence_required: false,
+        citus_database: None,
+        store_has_transactions: false,
+    }
+}

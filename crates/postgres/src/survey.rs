@@ -1,0 +1,212 @@
+//! Collects facts about the server that no decision needs, but that operators must know: errors in files, slots, the archive, free space.
+//!
+//! The query shares its session with the HA loop, so it reads nothing whose size has no limit, such as the list of WAL files.
+
+use std::path::PathBuf;
+
+use primacy_model::Lsn;
+use serde::Deserialize;
+use tokio::time::Instant;
+
+use crate::command::Run;
+use crate::promoting::blocking_sessions;
+use crate::server_log::collected_lines;
+use crate::{Error, Server, Until};
+
+/// The facts about a running server.
+#[derive(Clone, Debug, Default, Deserialize)]
+pub struct Survey {
+    /// Lines of the configuration files and of `pg_hba.conf` with which PostgreSQL would not start.
+    pub invalid_lines: Vec<InvalidLine>,
+    /// The content of `postgresql.auto.conf`.
+    pub altered: Vec<AlteredParameter>,
+    pub slots: Vec<RetainedWal>,
+    /// `max_wal_size` in bytes.
+    pub max_wal_size: u64,
+    /// Sessions that wait for a synchronous standby.
+    pub commits_waiting: u64,
+    /// The oldest session for which replay waits.
+    pub replay_blocker: Option<ReplayBlocker>,
+    /// `None` if this server does not archive.
+    pub archiver: Option<Archiver>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct InvalidLine {
+    pub file: Option<String>,
+    pub line: Option<u32>,
+    pub error: String,
+    /// A reload ignores the other lines as well.
+    pub blocks_reload: bool,
+}
+
+/// A parameter that `ALTER SYSTEM` has set.
+#[derive(Clone, Debug, Deserialize)]
+pub struct AlteredParameter {
+    /// In lower case.
+    pub name: String,
+    /// As written. It may contain a secret if `vartype` is `string`.
+    pub value: String,
+    pub vartype: String,
+    pub unit: Option<String>,
+}
+
+/// The WAL that a replication slot retains.
+#[derive(Clone, Debug, Deserialize)]
+pub struct RetainedWal {
+    pub slot: String,
+    pub active: bool,
+    pub bytes: u64,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct ReplayBlocker {
+    pub pid: i32,
+    /// Age of its transaction: `00:42:10`.
+    pub age: String,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct Archiver {
+    /// There is a command or a library.
+    pub is_configured: bool,
+    /// Failed attempts since the statistics were reset.
+    pub failures: u64,
+    /// The file of the last attempt, if that failed.
+    pub failing_file: Option<String>,
+    position: u64,
+    segment_size: u64,
+}
+
+impl Archiver {
+    /// Returns how many files wait behind a failure.
+    pub fn waiting(&self) -> u64 {
+        let Some(file) = &self.failing_file else {
+            return 0;
+        };
+        let number = |range| u64::from_str_radix(file.get(range)?, 16).ok();
+        // The name of a timeline history contains no position.
+        let start = number(8..16).zip(number(16..24));
+        let start = start.map_or(self.position, |(high, low)| {
+            (high << 32) + low * self.segment_size
+        });
+        (Lsn(start).behind(Lsn(self.position)) / self.segment_size).max(1)
+    }
+}
+
+/// The space of the file system that contains a directory.
+#[derive(Clone, Debug)]
+pub struct DiskSpace {
+    pub directory: PathBuf,
+    pub free: u64,
+    pub total: u64,
+}
+
+impl Server {
+    /// Collects the facts in one query.
+    pub async fn survey(&self, deadline: Instant) -> Result<Survey, Error> {
+        let rows = self.query(&survey_query(), deadline).await?;
+        let json = rows.first().and_then(|row| row.get(0)).unwrap_or_default();
+        // The parser's error would quote values.
+        serde_json::from_str(json)
+            .map_err(|_| Error::NotPossible("PostgreSQL returned an unexpected result".into()))
+    }
+
+    /// Returns the space for the data or for the WAL, whichever has the smaller share free. The server need not run.
+    pub async fn disk_space(&self, deadline: Instant) -> Option<DiskSpace> {
+        let data_dir = self.settings().data_dir.clone();
+        let space = |directory: PathBuf| {
+            let disk = rustix::fs::statvfs(&directory)
+                .ok()
+                .filter(|it| it.f_blocks > 0)?;
+            Some(DiskSpace {
+                directory,
+                free: disk.f_bavail * disk.f_frsize,
+                total: disk.f_blocks * disk.f_frsize,
+            })
+        };
+        let fullest = self.disk("measuring the free space", deadline, move || {
+            let disks = [data_dir.clone(), data_dir.join("pg_wal")]
+                .into_iter()
+                .filter_map(space);
+            Ok(disks.min_by_key(|it| it.free / it.total.div_ceil(100)))
+        });
+        fullest.await.ok()?
+    }
+
+    /// Returns the last lines that the logging collector has written, separated by semicolons. They may contain statements.
+    pub async fn collected_log(&self, deadline: Instant) -> Result<String, Error> {
+        let data_dir = self.settings().data_dir.clone();
+        self.disk("reading PostgreSQL's log", deadline, move || {
+            Ok(collected_lines(&data_dir))
+        })
+        .await
+    }
+
+    /// Finds out whether a later minor release is installed than `running`, which is a `server_version_num`.
+    pub async fn look_for_update(&self, running: u32, deadline: Instant) -> Result<(), Error> {
+        let postmaster = self.last_postmaster();
+        let program = Run::new(self.settings().binary("postgres")).arg("--version");
+        let output = program
+            .c_locale()
+            .quiet()
+            .success(&Until::deadline(deadline))
+            .await?;
+        let (major, minor) = (running / 10_000, running % 10_000);
+        let prefix = format!("{major}.");
+        let installed = output
+            .stdout
+            .split_whitespace()
+            .find_map(|word| word.strip_prefix(&prefix)?.parse::<u32>().ok());
+        let update = installed
+            .filter(|it| *it > minor)
+            .map(|it| (format!("{major}.{minor}"), format!("{major}.{it}")));
+        self.memory(|memory| memory.update = postmaster.zip(update));
+        Ok(())
+    }
+
+    /// Returns the running and the installed release, if [`Self::look_for_update`] found that a restart would update the server.
+    pub fn pending_update(&self) -> Option<(String, String)> {
+        let (postmaster, releases) = self.memory(|memory| memory.update.clone())?;
+        (self.last_postmaster() == Some(postmaster)).then_some(releases)
+    }
+}
+
+/// `pg_file_settings` also shows an error for a valid change that needs a restart; `pending_restart` distinguishes the two. The
+/// errors of `pg_hba.conf` are omitted, because they may quote an LDAP password.
+fn survey_query() -> String {
+    format!(
+        "WITH files AS (SELECT *, bool_or(applied) OVER () AS reloadable FROM pg_file_settings), \
+         settings AS (SELECT lower(name) AS name, vartype, unit, pending_restart FROM pg_settings), \
+         wal AS (SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END AS lsn) \
+         SELECT json_build_object( \
+         'invalid_lines', (SELECT coalesce(json_agg(i), '[]') FROM ( \
+            SELECT sourcefile AS file, sourceline AS line, concat_ws(' ', error, '(' || name || ')') AS error, \
+                NOT reloadable AS blocks_reload FROM files \
+            WHERE error IS NOT NULL AND (NOT reloadable OR lower(name) IN (SELECT name FROM settings WHERE NOT pending_restart) \
+                AND error = 'setting could not be applied') \
+            UNION ALL SELECT current_setting('hba_file'), line_number, 'invalid rule, see pg_hba_file_rules', false \
+            FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL LIMIT 3) i), \
+         'altered', (SELECT coalesce(json_agg(a), '[]') FROM ( \
+            SELECT lower(f.name) AS name, f.setting AS value, coalesce(s.vartype, 'string') AS vartype, s.unit \
+            FROM files f LEFT JOIN settings s ON s.name = lower(f.name) \
+            WHERE f.sourcefile LIKE '%/postgresql.auto.conf' AND f.name IS NOT NULL) a), \
+         'slots', (SELECT coalesce(json_agg(s), '[]') FROM ( \
+            SELECT slot_name AS slot, active, greatest(lsn - restart_lsn, 0) AS bytes FROM pg_replication_slots WHERE NOT temporary) s), \
+         'max_wal_size', pg_size_bytes(current_setting('max_wal_size')), \
+         'commits_waiting', (SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'IPC' AND wait_event = 'SyncRep'), \
+         'replay_blocker', CASE WHEN pg_last_wal_receive_lsn() > lsn THEN (SELECT row_to_json(b) FROM ({blockers} ORDER BY xact_start LIMIT 1) b) END, \
+         'archiver', (SELECT json_build_object( \
+            'is_configured', concat(current_setting('archive_command'), current_setting('archive_library', true)) <> '', \
+            'failures', failed_count, \
+            'failing_file', CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity') THEN last_failed_wal END, \
+            'position', lsn - '0/0', 'segment_size', pg_size_bytes(current_setting('wal_segment_size'))) \
+            FROM pg_stat_archiver WHERE current_setting('archive_mode') = 'always' \
+                OR current_setting('archive_mode') = 'on' AND NOT pg_is_in_recovery()) \
+         ) FROM wal",
+        blockers = blocking_sessions(
+            "pid, coalesce(to_char(clock_timestamp() - xact_start, 'HH24:MI:SS'), '?') AS age",
+            false
+        )
+    )
+}
