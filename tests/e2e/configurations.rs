@@ -1,5 +1,5 @@
 //! Configurations as distributions, container images, and automation install them. Each runs through the life of a cluster:
-//! bootstrap, a new replica, a switchover, a killed primary, and its return.
+//! bootstrap, a new replica, a switchover, `check`, a killed primary, and its return.
 //!
 //! A new configuration is one row of the table at the end.
 
@@ -42,6 +42,7 @@ async fn live(cluster: ClusterBuilder) -> Result<()> {
     let second = cluster.wait_healthy().await?;
     ensure!(second != first, "{leader} still leads after the switchover");
 
+    ensure!(crate::problems::wait_predicted(&cluster).await? == first);
     cluster.agents[second].kill_node().await?;
     ensure!(cluster.wait_new_leader(second).await? == first);
     writer.wait_progress(cluster.timing.failover()).await?;

@@ -58,6 +58,7 @@ mod packaging;
 mod parameters;
 mod partition;
 mod pause;
+mod problems;
 mod quorum_change;
 mod quorum_loss;
 mod reload;

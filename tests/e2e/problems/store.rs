@@ -1,0 +1,93 @@
+//! Problems of the store.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn embedded_store_loses_its_majority() -> Result<()> {
+    let mut cluster = members(2).start().await?;
+    let leader = cluster.leader().await?;
+    wait_shown(
+        &cluster,
+        leader,
+        ProblemKind::StoreSize,
+        "the embedded store has 2 members: the loss of either one stops the primary. Add a witness",
+    )
+    .await?;
+    let (status, text) = run(&cluster, "check").await?;
+    ensure!(
+        status == 2 && text.starts_with("A failover would fail now"),
+        "{text}"
+    );
+    contains(
+        &text,
+        "1 of 2 members of the store would respond, and 2 are needed",
+    )?;
+    let (_, text) = run(&cluster, "pause").await?;
+    contains(
+        &text,
+        "If one more stops, the cluster can neither resume nor fail over",
+    )?;
+    contains(&text, "No member can replace the synchronous standby")?;
+    run(&cluster, "resume --wait").await?;
+
+    stop(&mut cluster, 1 - leader).await?;
+    wait_logged(&cluster, 1 - leader, "stopping this agent leaves 1 of 2 store members, so the primary will stop accepting writes").await?;
+    let lost = "the embedded store has no majority: 1 of 2 members responds, 2 are needed; no response from 127.0.0.1:";
+    let (listed, checked) = tokio::try_join!(run(&cluster, "list"), run(&cluster, "check"))?;
+    contains(&listed.1, lost)?;
+    ensure!(checked.0 == 2 && checked.1.contains(lost), "{checked:?}");
+    wait_reported(&cluster, leader, ProblemKind::StoreNoMajority, lost).await?;
+    wait_logged(
+        &cluster,
+        leader,
+        "If they are lost permanently, run `primacy store recover`",
+    )
+    .await?;
+    wait_metric(
+        &cluster,
+        leader,
+        "primacy_store_members_responding",
+        |count| count == 1.0,
+    )
+    .await?;
+    wait_metric(&cluster, leader, "primacy_store_members_needed", |count| {
+        count == 2.0
+    })
+    .await?;
+    ensure!(!cluster.agents[leader].log().contains("BasicNode"));
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_etcd_becomes_unreachable() -> Result<()> {
+    let cluster = crate::cluster(StoreKind::Etcd3)
+        .members(1)
+        .dynamic("synchronous_mode", json!(false))
+        .dynamic("loop_wait", json!(1))
+        .start()
+        .await?;
+    let version = std::process::Command::new("etcd")
+        .arg("--version")
+        .output()?;
+    if String::from_utf8(version.stdout)?.contains(" 3.4.23") {
+        wait_shown(
+            &cluster,
+            0,
+            ProblemKind::StoreRelease,
+            "etcd 3.4.23 can confirm an expired lease while its disk hangs",
+        )
+        .await?;
+    }
+    cluster.store.kill()?;
+    wait_reported(
+        &cluster,
+        0,
+        ProblemKind::StoreUnreachable,
+        "DCS is not accessible for",
+    )
+    .await?;
+    wait_logged(&cluster, 0, "This primary stops accepting writes in").await?;
+    cluster.pass();
+    Ok(())
+}
