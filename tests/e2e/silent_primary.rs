@@ -1,42 +1,207 @@
-//! The host of the primary disappears, and its synchronous standbys replace it before its lease has expired.
+//! The host of the primary falls silent, and its synchronous standbys replace it before its lease has expired.
+
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use primacy_testkit::{StoreKind, TestCluster, account, wait_until};
-use tokio::time::{Instant, sleep_until};
+use primacy_testkit::{
+    ClusterBuilder, Signal, StoreKind, TestCluster, Writer, account, processes, sql, wait_until,
+};
+use serde_json::json;
 
 use crate::partition::on_network;
+
+/// A cluster with clients, whose leader may be replaced.
+struct Scenario {
+    cluster: TestCluster,
+    old: usize,
+    /// The first one follows the primary.
+    writers: Vec<Writer>,
+}
+
+impl Scenario {
+    async fn start(builder: ClusterBuilder) -> Result<Self> {
+        let cluster = builder.start().await?;
+        // The standbys replace a leader only after it has led for `ttl`.
+        tokio::time::sleep(cluster.timing.ttl + cluster.timing.loop_wait).await;
+        let old = cluster.wait_healthy().await?;
+        let mut writers = vec![cluster.writer().await?];
+        writers.extend(cluster.direct_writers());
+        Ok(Scenario {
+            cluster,
+            old,
+            writers,
+        })
+    }
+
+    async fn journal(&self, member: usize) -> Result<String> {
+        Ok(self.cluster.agents[member]
+            .get("/journal")
+            .await?
+            .to_string())
+    }
+
+    /// Stops all processes of the old leader, until the returned function is called.
+    fn freeze(&self) -> impl FnOnce() + use<> {
+        let node = self.cluster.agents[self.old].node();
+        let send = move |signal| {
+            for pid in node.server.iter().chain(&node.agent) {
+                processes::signal(*pid, signal);
+            }
+        };
+        send(Signal::SIGSTOP);
+        move || send(Signal::SIGCONT)
+    }
+
+    /// Waits until another member acknowledges commits, and returns it. It must not have waited for the lease.
+    async fn wait_takeover(&self) -> Result<usize> {
+        let new = self.cluster.wait_new_leader(self.old).await?;
+        let journal = self.journal(new).await?;
+        ensure!(journal.contains("seal.takeover"), "{journal}");
+        self.writers[1 + new]
+            .wait_progress(self.cluster.timing.failover())
+            .await?;
+        Ok(new)
+    }
+
+    async fn finish(self, leader: usize) -> Result<()> {
+        ensure!(
+            self.cluster.wait_healthy().await? == leader,
+            "the leader has changed"
+        );
+        let ledger = TestCluster::collect(self.writers).await?;
+        self.cluster.finish(ledger).await
+    }
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn host_lost() -> Result<()> {
     if !account::may_act_as_root()? {
         return Ok(());
     }
-    let cluster = on_network(StoreKind::Embedded).start().await?;
-    let writer = cluster.writer().await?;
-    let mut writers = cluster.direct_writers();
-    let old = cluster.leader().await?;
-    // The standbys replace a leader only after it has led for `ttl`.
-    sleep_until(Instant::now() + cluster.timing.ttl + cluster.timing.loop_wait).await;
-
-    let before = writer.last().context("nothing was written")?;
-    cluster.network()?.cut_off(old, None)?;
-    let timeout = cluster.timing.failover();
-    let new = cluster.wait_leader_other_than(old, timeout).await?;
-    let journal = cluster.agents[new].get("/journal").await?.to_string();
-    ensure!(journal.contains("seal.takeover"), "{journal}");
-    writer.wait_progress(timeout).await?;
-    let last = writer.last().context("nothing was written")?;
-    ensure!(last.timeline > before.timeline, "no new timeline");
+    let scenario = Scenario::start(on_network(StoreKind::Embedded)).await?;
+    let cluster = &scenario.cluster;
+    cluster.network()?.cut_off(scenario.old, None)?;
+    let new = scenario.wait_takeover().await?;
     // What the old primary acknowledges until its lease has expired, the new one has.
-    wait_until("the old primary to stop", timeout, async || {
-        ensure!(cluster.leader().await? == new);
-        Ok(())
+    wait_until(
+        "the old primary to stop",
+        cluster.timing.failover(),
+        async || {
+            ensure!(cluster.leader().await? == new);
+            Ok(())
+        },
+    )
+    .await?;
+    cluster.network()?.heal()?;
+    scenario.finish(new).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
+async fn a_frozen_host_wakes_after_one_of_two_candidates_has_taken_over() -> Result<()> {
+    let cluster = crate::cluster(StoreKind::Embedded).dynamic("synchronous_mode", json!("quorum"));
+    let scenario = Scenario::start(cluster).await?;
+    let wake = scenario.freeze();
+    let new = scenario.wait_takeover().await;
+    wake();
+    scenario.finish(new?).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
+async fn a_short_freeze_and_a_restart_of_the_agent_depose_no_leader() -> Result<()> {
+    let mut scenario = Scenario::start(crate::cluster(StoreKind::Etcd3)).await?;
+    let (old, timeout) = (scenario.old, scenario.cluster.timing.failover());
+    let wake = scenario.freeze();
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    wake();
+    scenario.writers[1 + old].wait_progress(timeout).await?;
+
+    scenario.cluster.agents[old].sigkill().await?;
+    // The agent is away for longer than `primary_silence_timeout`.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    scenario.writers[1 + old].wait_progress(timeout).await?;
+    scenario.cluster.start_agent(old)?;
+    for standby in scenario.cluster.others(old) {
+        let journal = scenario.journal(standby).await?;
+        ensure!(!journal.contains("refusing WAL"), "{journal}");
+    }
+    scenario.finish(old).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
+async fn a_query_blocks_replay_on_the_candidate() -> Result<()> {
+    let parameters = json!({"parameters": {"max_standby_streaming_delay": -1}});
+    let scenario = Scenario::start(
+        crate::cluster(StoreKind::Embedded).merge_dynamic("postgresql", &parameters),
+    )
+    .await?;
+    let cluster = &scenario.cluster;
+    let candidate = cluster.synchronous_standby().await?;
+    let primary = cluster.agents[scenario.old].postgres_port;
+    sql::execute(
+        primary,
+        "SET synchronous_commit = remote_apply; CREATE TABLE report ()",
+    )
+    .await?;
+    let reader = sql::connect(cluster.agents[candidate].postgres_port, "report").await?;
+    reader.batch_execute("BEGIN; TABLE report").await?;
+    sql::execute(primary, "DROP TABLE report").await?;
+
+    let wake = scenario.freeze();
+    let new = scenario.wait_takeover().await;
+    wake();
+    ensure!(new? == candidate && reader.batch_execute("COMMIT").await.is_err());
+    scenario.finish(candidate).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
+async fn the_candidate_is_lost_before_its_promotion() -> Result<()> {
+    let cluster = crate::cluster(StoreKind::Etcd3).postgresql(
+        "pre_promote",
+        json!("sh -c 'mkdir {dir}/../first && exec sleep 600; true'"),
+    );
+    let mut scenario = Scenario::start(cluster).await?;
+    let cluster = &mut scenario.cluster;
+    let candidate = cluster.synchronous_standby().await?;
+    cluster.agents[scenario.old].kill_node().await?;
+    wait_until("the takeover", cluster.timing.failover(), async || {
+        Ok(cluster.scratch().path().join("first").metadata()?)
     })
     .await?;
+    ensure!(cluster.agents[candidate].log().contains("taking over from"));
+    cluster.agents[candidate].kill_node().await?;
 
-    cluster.network()?.heal()?;
-    ensure!(cluster.wait_healthy().await? == new, "the lead moved back");
-    writers.push(writer);
-    let ledger = TestCluster::collect(writers).await?;
-    cluster.finish(ledger).await
+    // The old leader is in `/sync`, and has every commit.
+    cluster.start_agent(scenario.old)?;
+    let new = cluster.wait_new_leader(candidate).await?;
+    ensure!(new == scenario.old, "the asynchronous standby leads");
+    cluster.start_agent(candidate)?;
+    scenario.finish(new).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
+async fn with_a_member_of_patroni_the_failover_waits_for_the_lease() -> Result<()> {
+    let bystander = json!({"nofailover": true, "nosync": true});
+    let mut scenario = Scenario::start(
+        crate::cluster(StoreKind::Etcd3)
+            .patroni(&[2])
+            .tags(2, bystander),
+    )
+    .await?;
+    let cluster = &mut scenario.cluster;
+    cluster.agents[scenario.old].kill_node().await?;
+    let new = cluster.wait_new_leader(scenario.old).await?;
+    let why = cluster
+        .control_ok(&["why", &cluster.agents[new].name])
+        .await?;
+    let reason = "The failover waits for its lease, because pg3 does not support faster failovers";
+    (why.contains(reason) && !why.contains("seal.takeover"))
+        .then_some(())
+        .context(why)?;
+    cluster.start_agent(scenario.old)?;
+    scenario.finish(new).await
 }
