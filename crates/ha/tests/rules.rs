@@ -1,5 +1,7 @@
 //! docs/develop/rules.md lists every rule with its tests, and the tests that docs/surfaces.md names exist.
 
+#![expect(clippy::disallowed_methods, reason = "the pages are files")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::path::{Path, PathBuf};

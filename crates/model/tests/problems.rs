@@ -1,5 +1,7 @@
 //! The table of problems on the troubleshooting page.
 
+#![expect(clippy::disallowed_methods, reason = "the pages are files")]
+
 use std::path::Path;
 
 use primacy_model::ProblemKind;

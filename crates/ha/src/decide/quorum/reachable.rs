@@ -7,6 +7,11 @@
 //! numbers alone one is looked at. The resolver picks by name where it needs some of several, so it is asked under every
 //! order of the names that can matter.
 
+#![expect(
+    clippy::disallowed_types,
+    reason = "a test that visits all states, in any order"
+)]
+
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
 use super::{Goal, Names, State as Resolved, Transition, transitions};
