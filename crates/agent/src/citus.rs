@@ -18,9 +18,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::clock;
-use crate::jobs::chain;
+use crate::clock::until;
+use crate::errors::chain;
 use crate::published::Published;
-use crate::shell::until;
 
 /// For everything but the wait that `before_demote` asks for.
 const TELL: Duration = Duration::from_secs(2);

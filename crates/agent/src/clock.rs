@@ -25,3 +25,11 @@ pub(crate) fn instant(at: Moment) -> Instant {
         instant.checked_sub(moment.since(at)).unwrap_or(instant)
     }
 }
+
+/// Waits until the moment, or forever if there is none.
+pub(crate) async fn until(moment: Option<Instant>) {
+    match moment {
+        Some(moment) => tokio::time::sleep_until(moment).await,
+        None => std::future::pending().await,
+    }
+}

@@ -210,7 +210,7 @@ impl Keeper {
             {
                 let _ = aimed.send(());
             }
-            let complaint = result.err().map(|error| crate::jobs::chain(&error));
+            let complaint = result.err().map(|error| crate::errors::chain(&error));
             if let Some(text) = complaint.as_ref().filter(|_| complaint != complained) {
                 tracing::error!(
                     "{text}; should this agent be killed or frozen, nothing stops PostgreSQL"

@@ -2,25 +2,26 @@
 
 use std::time::Duration;
 
-use primacy_config::StandbyCluster;
 use primacy_ha::citus::CitusEvent;
 use primacy_ha::{
-    Address, DemotionMode, Job, JobProgress, JobReport, Lease, LogicalSlot,
-    PROMOTION_WAKE_INTERVAL, Source, StopMode, StopReason, Upstream, ends_promotion_blockers,
+    DemotionMode, Job, JobProgress, JobReport, Lease, LogicalSlot, PROMOTION_WAKE_INTERVAL, Source,
+    StopMode, StopReason, Upstream, ends_promotion_blockers,
 };
-use primacy_model::{ControlData, ControlState, Lsn, PendingRestart, slot_name};
+use primacy_model::{ControlData, ControlState, Lsn, PendingRestart};
 use primacy_postgres as postgres;
 use primacy_postgres::{
-    Conninfo, CustomBootstrap, Divergence, RecoveryTarget, ReplicaRequest, RewindOutcome,
-    RewindSource, Server, Spawning, StartRequest, Started, StartedState, StopEvent, StopRequest,
-    Until, WalMarker,
+    CustomBootstrap, Divergence, RecoveryTarget, ReplicaRequest, RewindOutcome, RewindSource,
+    Server, Spawning, StartRequest, Started, StartedState, StopEvent, StopRequest, Until,
+    WalMarker,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::citus::CoordinatorClient;
+use crate::errors::chain;
 use crate::fencing::Aimer;
+use crate::upstream::{RecoveryContext, conninfo, recovery_target};
 use crate::{clock, slots};
 
 /// A base backup or a rewind of a very large cluster may take days; what ends it earlier is its own failure
@@ -506,71 +507,11 @@ impl JobContext {
     }
 }
 
-/// What the recovery settings of this member depend on beside its upstream.
-#[derive(Clone)]
-pub(crate) struct RecoveryContext {
-    pub(crate) member: String,
-    pub(crate) use_slots: bool,
-    /// Its commands take the place of the local ones, on every member.
-    pub(crate) standby_cluster: Option<StandbyCluster>,
-}
-
-/// What a standby of this upstream is configured with.
-pub(crate) fn recovery_target(upstream: &Upstream, context: &RecoveryContext) -> RecoveryTarget {
-    let mut target = match upstream {
-        Upstream::Nobody => RecoveryTarget::default(),
-        Upstream::Member { connection, .. } => RecoveryTarget {
-            primary: Some(conninfo(&connection.clone().into())),
-            slot: context.use_slots.then(|| slot_name(&context.member)),
-            ..RecoveryTarget::default()
-        },
-        Upstream::Remote(remote) => RecoveryTarget {
-            primary: remote.connection.as_ref().map(|connection| {
-                let several = connection.host.contains(',') && remote.slot.is_some();
-                let attributes = if several { "read-write" } else { "" };
-                conninfo(connection).with("target_session_attrs", attributes)
-            }),
-            slot: remote.slot.clone(),
-            ..RecoveryTarget::default()
-        },
-    };
-    let mut set = |name: &str, value: &Option<String>| {
-        if let Some(value) = value {
-            target.settings.insert(name.to_owned(), value.clone());
-        }
-    };
-    if let Some(standby) = &context.standby_cluster {
-        set("restore_command", &standby.restore_command);
-        set("archive_cleanup_command", &standby.archive_cleanup_command);
-    }
-    if let Upstream::Remote(remote) = upstream {
-        set("recovery_min_apply_delay", &remote.apply_delay);
-    }
-    target
-}
-
-pub(crate) fn conninfo(address: &Address) -> Conninfo {
-    let database = address.database.as_deref().unwrap_or("postgres");
-    Conninfo::default()
-        .with("host", &address.host)
-        .with("port", &address.port)
-        .with("dbname", database)
-}
-
-/// An error with its causes.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(&format!(": {cause}"));
-        source = cause.source();
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use primacy_ha::Remote;
+
+    use primacy_ha::Address;
 
     use super::*;
 

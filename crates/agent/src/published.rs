@@ -12,7 +12,7 @@ use primacy_model::{
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 
-use crate::problems::{Diagnosis, Failures};
+use crate::diagnosis::{Diagnosis, Failures};
 
 /// One snapshot.
 #[derive(Clone, Debug)]

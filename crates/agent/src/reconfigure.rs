@@ -6,7 +6,7 @@ use primacy_net::HttpClient;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::api::ApiServer;
-use crate::jobs::chain;
+use crate::errors::chain;
 use crate::logging::LogHandle;
 
 /// What is to be done.

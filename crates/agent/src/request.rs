@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-use crate::problems::Diagnosis;
+use crate::diagnosis::Diagnosis;
 
 /// A request to the machine's task.
 #[derive(Debug)]

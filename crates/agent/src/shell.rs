@@ -27,25 +27,28 @@ use primacy_postgres::{
 };
 use tokio::signal::unix::Signal;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::ApiServer;
 use crate::citus::CoordinatorClient;
 use crate::configuration::{Configuration, admit, apply_deadline, apply_to_running, cache};
 use crate::consul_service::{Registrar, Registration};
+use crate::diagnosis::{Diagnosis, Failures};
+use crate::errors::chain;
 use crate::fencing::{Fencing, Keeper};
-use crate::jobs::{self, JobContext, RecoveryContext, chain};
+use crate::jobs::{self, JobContext};
 use crate::journal::Journal;
 use crate::leases::{Leases, Sight};
 use crate::logging::{Logging, OUTCOME};
 use crate::peers::ask_members;
-use crate::problems::{Diagnosis, Failures, warn_of_lost_standby};
+use crate::problems::warn_of_lost_standby;
 use crate::published::Published;
 use crate::pulse::SharedContact;
 use crate::request::{NotScheduled, Request, RestartAnswer};
 use crate::steps::{self, StepContext};
 use crate::supervisor::Supervisor;
+use crate::upstream::RecoveryContext;
 use crate::watchdog::{self, WatchdogThread};
 use crate::{
     clock, failsafe, pending_restarts, pulse, reconfigure, settings, silent_standbys, slots, stores,
@@ -288,9 +291,9 @@ impl Shell {
                 Some(request) = requests.recv() => self.take_request(request),
                 Some(event) = watch.recv() => self.take_watch(event),
                 Ok(()) = reloads.changed() => { self.reloaded(); None }
-                () = until(wake) => Some(Event::Tick),
+                () = clock::until(wake) => Some(Event::Tick),
                 Some(tree) = self.reread.recv() => { self.take_reread(tree); None }
-                () = until(ping) => { self.supervisor.tick(self.is_on_time()); None }
+                () = clock::until(ping) => { self.supervisor.tick(self.is_on_time()); None }
                 _ = signals.terminate.recv() => Some(Event::Terminate),
                 _ = signals.interrupt.recv() => Some(Event::Terminate),
                 _ = signals.hangup.recv() => { self.reload(); None }
@@ -1148,14 +1151,6 @@ impl Shell {
             diagnosis: Arc::clone(&self.diagnosis),
         }));
         self.supervisor.status(self.machine.outcome());
-    }
-}
-
-/// For ever where there is no such moment.
-pub(crate) async fn until(moment: Option<Instant>) {
-    match moment {
-        Some(moment) => sleep_until(moment).await,
-        None => std::future::pending().await,
     }
 }
 

@@ -6,7 +6,8 @@ use primacy_ha::{Event, LogicalSlot, LogicalSlotChange, PrimarySlots, Source};
 use primacy_postgres::{Error, Server, SlotError, SlotFile};
 use tokio::time::Instant;
 
-use crate::jobs::{chain, conninfo};
+use crate::errors::chain;
+use crate::upstream::conninfo;
 
 /// Creating a logical slot waits for the transactions that are open, moving one reads all WAL in between:
 /// what ends it earlier is the end of the session. The limit only keeps the number of those bounded.

@@ -23,10 +23,11 @@ use tokio::time::Instant;
 use crate::api::{Api, ApiServer};
 use crate::configuration::Configuration;
 use crate::consul_service::Registrar;
+use crate::diagnosis::Failures;
 use crate::fencing::Fencing;
 use crate::journal::Journal;
 use crate::logging::{self, Logging};
-use crate::problems::{self, Failures, Monitor};
+use crate::problems::{self, Monitor};
 use crate::published::Published;
 use crate::pulse::SharedContact;
 use crate::shell::{Parts, Shell, Signals};
@@ -343,7 +344,7 @@ async fn first_view(
         match result {
             Ok(cluster) => return Some(cluster),
             Err(error) => {
-                let error = crate::jobs::chain(&error);
+                let error = crate::errors::chain(&error);
                 let reason = problems::unreachable_store(section, store.store().as_ref(), &error);
                 let reason = supervisor.beside(reason).await;
                 tracing::warn!("waiting for the store: {reason}");

@@ -10,9 +10,10 @@ use primacy_postgres::{FollowChange, Server};
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 
-use crate::jobs::{RecoveryContext, chain, recovery_target};
+use crate::errors::chain;
 use crate::leases::Leases;
 use crate::slots;
+use crate::upstream::{RecoveryContext, recovery_target};
 
 /// What steps work with.
 #[derive(Clone)]

@@ -11,7 +11,7 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
-use crate::shell::until;
+use crate::clock::until;
 
 /// While it stops, systemd is asked for so much more time, again and again: how long a server needs is for
 /// `primary_stop_timeout` to say. Whoever hangs does not ask.

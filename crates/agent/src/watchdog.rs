@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::clock;
-use crate::jobs::chain;
+use crate::errors::chain;
 
 /// What the thread is told, in order.
 enum Order {

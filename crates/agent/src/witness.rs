@@ -11,7 +11,7 @@ use primacy_raft::RaftNode;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::jobs::chain;
+use crate::errors::chain;
 use crate::logging::{self, LogHandle, Logging};
 use crate::startup::{environment, must_exist, umask};
 use crate::supervisor::Supervisor;
@@ -60,7 +60,7 @@ async fn witness(path: Option<PathBuf>) -> anyhow::Result<u8> {
                     told = state;
                 }
             }
-            () = crate::shell::until(ping) => supervisor.tick(true),
+            () = crate::clock::until(ping) => supervisor.tick(true),
             _ = hangup.recv() => {
                 supervisor.reloading();
                 // Files that hang do not keep it from its part in the store.

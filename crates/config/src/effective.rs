@@ -5,8 +5,9 @@ use serde_json::Value;
 use crate::command_line::{self, ENFORCED};
 use crate::local::{self, Ctl, DcsSection, LocalConfig, RestApi};
 use crate::scalar::{python_repr, python_str, truthy};
-use crate::section::{Section, empty};
+use crate::section::Section;
 use crate::settings::{self, Layer, TakesEffect};
+use crate::tree::object;
 use crate::{
     ConfigError, GlobalConfig, GucMap, Map, TimingLimits, Warning, invisible, pitfalls, timing,
 };
@@ -305,11 +306,6 @@ fn translate_legacy_keys(tree: &mut Map) {
     if !has_name && let Some(name) = postgresql.get("name").cloned() {
         tree.insert("name".into(), name);
     }
-}
-
-/// The mapping at a key; what is none counts as an empty one.
-pub(crate) fn object<'m>(map: &'m Map, key: &str) -> &'m Map {
-    map.get(key).and_then(Value::as_object).unwrap_or(empty())
 }
 
 /// Leaves the trees out, which hold passwords.

@@ -4,10 +4,10 @@ use indexmap::IndexMap;
 use primacy_model::SlotKind;
 use serde_json::Value;
 
-use crate::effective::object;
 use crate::scalar::{
     parse_bool, parse_int, parse_int_in, parse_real, python_repr, python_str, truthy,
 };
+use crate::tree::object;
 use crate::{ConfigError, Map, TimingLimits, Warning, parameters, pitfalls, settings, timing};
 
 /// Minimum of `primary_silence_timeout`: the members exchange two messages in this time.

@@ -21,6 +21,7 @@ mod pitfalls;
 mod secret;
 mod section;
 mod timing;
+mod tree;
 mod witness;
 
 pub mod generate;

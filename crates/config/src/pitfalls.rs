@@ -4,11 +4,11 @@
 use serde_json::Value;
 
 use crate::command_line;
-use crate::effective::object;
 use crate::local::{self, Fencing, STORES};
 use crate::parameters::is_recovery_parameter;
 use crate::scalar::{parse_bool, truthy};
 use crate::settings::{self, Kind, Layer, TakesEffect};
+use crate::tree::object;
 use crate::{GlobalConfig, Map, Warning, invisible};
 
 /// Returns the keys below a section that count only in this layer.

@@ -3,8 +3,8 @@
 use primacy_model::{Problem, ProblemKind};
 use serde_json::Value;
 
-use crate::effective::object;
 use crate::scalar::{parse_bool, python_str, same, truthy};
+use crate::tree::object;
 use crate::{
     DcsSection, Effective, GlobalConfig, GucMap, Map, SynchronousMode, TimingLimits, Warning,
 };

@@ -1,10 +1,10 @@
 use std::borrow::Cow;
-use std::sync::LazyLock;
 
 use indexmap::IndexMap;
 use serde_json::Value;
 
 use crate::scalar::{parse_bool, parse_int, parse_real, python_str, truthy};
+use crate::tree::empty;
 use crate::{ConfigError, GucMap, Map, Secret, settings};
 
 /// A mapping of the configuration tree that knows where it stands, so that errors name the key. Null values
@@ -213,12 +213,6 @@ impl<'a> Section<'a> {
         };
         ConfigError::invalid(self.key(key), found, expected)
     }
-}
-
-/// A mapping without keys.
-pub(crate) fn empty() -> &'static Map {
-    static EMPTY: LazyLock<Map> = LazyLock::new(Map::new);
-    &EMPTY
 }
 
 /// A scalar as it prints; the kind of a collection, whose content may be secret.

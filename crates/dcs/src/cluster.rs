@@ -2,7 +2,7 @@
 //! consistent.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use primacy_model::{
@@ -13,9 +13,7 @@ use serde_json::{Map, Value};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::{
-    Change, Condition, Entry, Mirror, Outcome, Renewal, Store, StoreError, WatchEvent, Write,
-};
+use crate::{Change, Condition, Entry, Outcome, Renewal, Store, StoreError, WatchEvent, Write};
 
 /// One cluster's keys in a store. Clones share the store.
 #[derive(Clone)]
@@ -153,26 +151,6 @@ impl ClusterStore {
             (group, assemble(&base, entries))
         };
         Ok(groups.into_iter().map(assembled).collect())
-    }
-
-    /// A [`Mirror`] of the cluster that knows nothing yet.
-    pub fn mirror(&self) -> Mirror {
-        Mirror::new(&self.base)
-    }
-
-    /// As [`ClusterStore::read`]; what was read is shown to the mirror as well. The revision comes with it, where the
-    /// store counts that.
-    pub async fn read_mirrored(
-        &self,
-        mirror: &Mutex<Mirror>,
-        deadline: Instant,
-    ) -> Result<(Cluster, Option<Version>), StoreError> {
-        let locked = || mirror.lock().unwrap_or_else(PoisonError::into_inner);
-        let mark = locked().mark();
-        let snapshot = self.store.read(&self.key(""), deadline).await?;
-        locked().adopt(mark, &snapshot);
-        let revision = snapshot.revision;
-        Ok((assemble(&self.base, snapshot.entries), revision))
     }
 
     /// Reports changes of the cluster from about now on; [`ClusterStore::subject`] tells what they are about.

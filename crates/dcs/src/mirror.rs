@@ -8,11 +8,13 @@
 //!    other change of the cluster has it read.
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
 
 use primacy_model::{Cluster, MemberName, Session, Version};
+use tokio::time::Instant;
 
-use crate::cluster::{Subject, assemble, subject};
-use crate::{Entry, Snapshot, WatchEvent};
+use crate::cluster::{ClusterStore, Subject, assemble, subject};
+use crate::{Entry, Snapshot, StoreError, WatchEvent};
 
 /// The keys of one cluster as of one revision of the store. Good for stores that count their revisions.
 pub struct Mirror {
@@ -150,6 +152,28 @@ impl Known {
                 WatchEvent::Reached(_) | WatchEvent::Resync => {}
             }
         }
+    }
+}
+
+impl ClusterStore {
+    /// A [`Mirror`] of the cluster that knows nothing yet.
+    pub fn mirror(&self) -> Mirror {
+        Mirror::new(self.base_path())
+    }
+
+    /// As [`ClusterStore::read`]; what was read is shown to the mirror as well. The revision comes with it, where the
+    /// store counts that.
+    pub async fn read_mirrored(
+        &self,
+        mirror: &Mutex<Mirror>,
+        deadline: Instant,
+    ) -> Result<(Cluster, Option<Version>), StoreError> {
+        let locked = || mirror.lock().unwrap_or_else(PoisonError::into_inner);
+        let mark = locked().mark();
+        let snapshot = self.store().read(&self.key(""), deadline).await?;
+        locked().adopt(mark, &snapshot);
+        let revision = snapshot.revision;
+        Ok((assemble(self.base_path(), snapshot.entries), revision))
     }
 }
 

@@ -8,7 +8,7 @@ use primacy_config::scalar::python_float;
 use primacy_model::{PATRONI_VERSION, ReplicationState, Role, State};
 
 use super::status::{Standby, Status};
-use crate::problems::Diagnosis;
+use crate::diagnosis::Diagnosis;
 
 /// The first server version whose receiver state can be told.
 const TELLS_RECEIVER: u32 = 90_600;

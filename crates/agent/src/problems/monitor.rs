@@ -18,12 +18,13 @@ use tokio::time::{Instant, sleep_until};
 
 use super::cluster::{self, ExpiredSlots};
 use super::list::{Change, ProblemList};
-use super::{Diagnosis, server, store};
-use crate::jobs::conninfo;
+use super::{server, store};
+use crate::diagnosis::Diagnosis;
 use crate::journal::Journal;
 use crate::published::Published;
 use crate::request::Request;
 use crate::settings;
+use crate::upstream::conninfo;
 
 /// Time between two rounds while nothing changes. A round costs one query.
 const INTERVAL: Duration = Duration::from_secs(30);

@@ -1,4 +1,5 @@
-use crate::section::{Section, empty};
+use crate::section::Section;
+use crate::tree::empty;
 use crate::{ConfigError, HostPort, Secret};
 
 use super::dcs::Url;

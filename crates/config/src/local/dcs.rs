@@ -2,7 +2,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::{ConsulSection, KubernetesSection, ZookeeperSection};
-use crate::section::{Section, empty};
+use crate::section::Section;
+use crate::tree::empty;
 use crate::{ConfigError, HostPort, Map, Secret};
 
 /// The store that the configuration chooses: the first section present in the order of

@@ -1,7 +1,8 @@
 use std::path::PathBuf;
 
 use crate::scalar::parse_int_in;
-use crate::section::{Section, empty};
+use crate::section::Section;
+use crate::tree::empty;
 use crate::{ConfigError, Map};
 
 /// The least that is worth keeping.

@@ -2,7 +2,8 @@ use indexmap::IndexMap;
 use serde_json::Value;
 
 use crate::scalar::python_str;
-use crate::section::{Section, empty};
+use crate::section::Section;
+use crate::tree::empty;
 use crate::{ConfigError, Map, Warning};
 
 /// The `log` section.

@@ -1,5 +1,6 @@
 use crate::scalar::python_str;
-use crate::section::{Section, empty};
+use crate::section::Section;
+use crate::tree::empty;
 use crate::{ConfigError, Map, Warning};
 
 /// The `watchdog` section.

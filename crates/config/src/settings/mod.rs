@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use serde_json::Value;
 
 use self::table::GROUPS;
-use crate::section::empty;
+use crate::tree::empty;
 use crate::{Map, yaml};
 
 pub(crate) use kind::Kind;

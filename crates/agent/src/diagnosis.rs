@@ -1,0 +1,101 @@
+//! What the shell and the task that finds problems know of each other.
+
+use std::time::Duration;
+
+use primacy_dcs::Majority;
+use primacy_ha::{Event, Job, JobReport, Machine, RenewalResult};
+use primacy_model::{Problem, ProblemKind, State};
+use primacy_postgres::Survey;
+use tokio::time::Instant;
+
+/// Time within which a second crash shows that restarting PostgreSQL does not help.
+const CRASH_MAX_AGE: Duration = Duration::from_secs(60);
+
+/// The problems of a member, and the figures that its metrics show.
+#[derive(Clone, Debug, Default)]
+pub struct Diagnosis {
+    pub problems: Vec<Problem>,
+    pub survey: Option<Survey>,
+    pub free_bytes: Option<u64>,
+    /// Known to the leader only.
+    pub candidates: Option<usize>,
+    /// Seconds by which this member's clock is ahead of the leader's.
+    pub clock_offset: Option<i64>,
+    /// Known for the embedded store, and while another one fails.
+    pub majority: Option<Majority>,
+}
+
+impl Diagnosis {
+    /// Returns the problems for the member key. A store that accepts the key is no longer unreachable.
+    pub(crate) fn for_member_key(&self) -> Vec<Problem> {
+        let is_outdated = |it: &Problem| {
+            it.is(ProblemKind::StoreUnreachable) || it.is(ProblemKind::StoreNoMajority)
+        };
+        self.problems
+            .iter()
+            .filter(|it| !is_outdated(it))
+            .cloned()
+            .collect()
+    }
+}
+
+/// Errors of the agent's actions that no later success has ended.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Failures {
+    /// The time of the first failed request to the store, and the latest error.
+    pub store: Option<(Instant, String)>,
+    pub copy: Option<String>,
+    pub start: Option<String>,
+    /// The last two times when PostgreSQL ended by itself, the older one first.
+    crashes: [Option<Instant>; 2],
+}
+
+impl Failures {
+    /// Returns whether PostgreSQL starts and ends again, as it does if a promotion finds no space for WAL.
+    pub(crate) fn keeps_crashing(&self) -> bool {
+        self.crashes[0].is_some_and(|at| at.elapsed() < CRASH_MAX_AGE)
+    }
+
+    /// Records the result of an action, before the machine learns of it.
+    pub(crate) fn record(&mut self, event: &Event, machine: &Machine) {
+        let job = machine.job().map(|it| &it.job);
+        let should_run =
+            machine.memory().state == State::Running && job.is_none() && !machine.global().pause;
+        match event {
+            Event::ClusterRead(Err(error))
+            | Event::Renewed {
+                result: RenewalResult::Failed(error),
+                ..
+            } => {
+                let since = self
+                    .store
+                    .take()
+                    .map_or_else(Instant::now, |(since, _)| since);
+                self.store = Some((since, error.clone()));
+            }
+            Event::ClusterRead(Ok(_)) | Event::ClusterFollowed(_) | Event::ClusterUnchanged => {
+                self.store = None
+            }
+            Event::Observed { observation, .. } if observation.wal.is_some() => self.start = None,
+            Event::Observed { observation, .. }
+                if should_run && !observation.process.is_alive() =>
+            {
+                self.crashes = [self.crashes[1], Some(Instant::now())];
+            }
+            Event::JobDone(report) => {
+                let error = match report {
+                    JobReport::Failed(error) => Some(error.clone()),
+                    _ => None,
+                };
+                match job {
+                    Some(Job::CreateReplica { .. }) => self.copy = error,
+                    Some(Job::Start { .. } | Job::StartPrimary { .. } | Job::Restart { .. }) => {
+                        self.start = error
+                    }
+                    _ => {}
+                }
+            }
+            _ => {}
+        }
+    }
+}

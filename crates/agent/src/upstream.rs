@@ -1,0 +1,57 @@
+//! Translates the upstream that the HA rules choose into PostgreSQL's recovery settings.
+
+use primacy_config::StandbyCluster;
+use primacy_ha::{Address, Upstream};
+use primacy_model::slot_name;
+use primacy_postgres::{Conninfo, RecoveryTarget};
+
+/// What the recovery settings of this member depend on beside its upstream.
+#[derive(Clone)]
+pub(crate) struct RecoveryContext {
+    pub(crate) member: String,
+    pub(crate) use_slots: bool,
+    /// Its commands take the place of the local ones, on every member.
+    pub(crate) standby_cluster: Option<StandbyCluster>,
+}
+
+/// What a standby of this upstream is configured with.
+pub(crate) fn recovery_target(upstream: &Upstream, context: &RecoveryContext) -> RecoveryTarget {
+    let mut target = match upstream {
+        Upstream::Nobody => RecoveryTarget::default(),
+        Upstream::Member { connection, .. } => RecoveryTarget {
+            primary: Some(conninfo(&connection.clone().into())),
+            slot: context.use_slots.then(|| slot_name(&context.member)),
+            ..RecoveryTarget::default()
+        },
+        Upstream::Remote(remote) => RecoveryTarget {
+            primary: remote.connection.as_ref().map(|connection| {
+                let several = connection.host.contains(',') && remote.slot.is_some();
+                let attributes = if several { "read-write" } else { "" };
+                conninfo(connection).with("target_session_attrs", attributes)
+            }),
+            slot: remote.slot.clone(),
+            ..RecoveryTarget::default()
+        },
+    };
+    let mut set = |name: &str, value: &Option<String>| {
+        if let Some(value) = value {
+            target.settings.insert(name.to_owned(), value.clone());
+        }
+    };
+    if let Some(standby) = &context.standby_cluster {
+        set("restore_command", &standby.restore_command);
+        set("archive_cleanup_command", &standby.archive_cleanup_command);
+    }
+    if let Upstream::Remote(remote) = upstream {
+        set("recovery_min_apply_delay", &remote.apply_delay);
+    }
+    target
+}
+
+pub(crate) fn conninfo(address: &Address) -> Conninfo {
+    let database = address.database.as_deref().unwrap_or("postgres");
+    Conninfo::default()
+        .with("host", &address.host)
+        .with("port", &address.port)
+        .with("dbname", database)
+}

@@ -1,0 +1,18 @@
+//! Access to the untyped tree of a configuration.
+
+use std::sync::LazyLock;
+
+use serde_json::Value;
+
+use crate::Map;
+
+/// A mapping without keys.
+pub(crate) fn empty() -> &'static Map {
+    static EMPTY: LazyLock<Map> = LazyLock::new(Map::new);
+    &EMPTY
+}
+
+/// The mapping at a key; what is none counts as an empty one.
+pub(crate) fn object<'m>(map: &'m Map, key: &str) -> &'m Map {
+    map.get(key).and_then(Value::as_object).unwrap_or(empty())
+}
