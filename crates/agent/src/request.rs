@@ -51,6 +51,8 @@ pub enum Request {
     },
     /// Re-read the local configuration, as SIGHUP does.
     Reload,
+    /// Kill PostgreSQL for a drill. The machine then observes a crash.
+    Kill,
     /// A primary that cannot reach the DCS asks whether it may stay.
     Failsafe {
         /// The asking leader.

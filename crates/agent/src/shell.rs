@@ -1006,6 +1006,10 @@ impl Shell {
                 self.reload();
                 return None;
             }
+            Request::Kill => {
+                self.kill();
+                return None;
+            }
             Request::Failsafe { leader, reply } => {
                 let id = self.expect(Reply::Failsafe(reply));
                 return Some(Event::FailsafeAsked { id, leader });

@@ -19,6 +19,8 @@ mod answer;
 mod body;
 mod config;
 mod health;
+mod kill;
+mod lease;
 mod made;
 mod metrics;
 mod operations;
@@ -191,6 +193,8 @@ impl Api {
             Route::Metrics => Ok(self.metrics().await),
             Route::Failsafe => self.failsafe(),
             Route::Journal => self.journal(query),
+            Route::Lease => Ok(self.lease()),
+            Route::Kill => self.kill(body::required(headers, body).await?).await,
             Route::Description => Ok(read::description()),
             Route::PatchConfig => {
                 self.patch_config(body::required(headers, body).await?)

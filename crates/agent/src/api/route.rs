@@ -29,6 +29,10 @@ pub(crate) enum Route {
     Pulse,
     /// Ours: a standby asks this one to refuse the leader's WAL.
     Seal,
+    /// Only in Primacy: the remaining time of the leader's lease.
+    Lease,
+    /// Only in Primacy: a drill kills the primary.
+    Kill,
     Sigterm,
     /// `/citus` and `/mpp`.
     Multi,
@@ -66,6 +70,8 @@ impl Route {
             ("POST", "reload") => Route::Reload,
             ("POST", "failsafe") => Route::PostFailsafe,
             ("POST", "seal") => Route::Seal,
+            ("GET", "lease") => Route::Lease,
+            ("POST", "kill") => Route::Kill,
             ("POST", "sigterm") => Route::Sigterm,
             ("POST", "citus" | "mpp") => Route::Multi,
             ("PATCH", "config") => Route::PatchConfig,
@@ -82,9 +88,11 @@ impl Route {
         use Route::*;
         match self {
             Health | Liveness | Readiness | Status | Cluster | History | Config | Metrics
-            | Failsafe | Journal | Pulse | Description | Unsupported => false,
+            | Failsafe | Journal | Pulse | Lease | Description | Unsupported => false,
             PatchConfig | PutConfig | Failover | Switchover | Restart | Reinitialize | Reload
-            | PostFailsafe | Seal | Sigterm | Multi | DeleteRestart | DeleteSwitchover => true,
+            | PostFailsafe | Seal | Kill | Sigterm | Multi | DeleteRestart | DeleteSwitchover => {
+                true
+            }
         }
     }
 }

@@ -137,7 +137,7 @@ async fn machine(
     let mut scheduled = false;
     while let Some(request) = requests.recv().await {
         match request {
-            Request::WakeUp | Request::Reload => {}
+            Request::WakeUp | Request::Reload | Request::Kill => {}
             Request::Observe { reply } => {
                 let observation = Arc::clone(&published.borrow().observation);
                 let _ = reply.send(observation);

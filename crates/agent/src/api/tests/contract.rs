@@ -210,6 +210,7 @@ fn situations() -> Vec<Published> {
     };
     vec![
         primary(),
+        primary().with_global(|global| global.primary_start_timeout = Duration::ZERO),
         replica(),
         replica().with_view(configured),
         replica()
