@@ -35,6 +35,7 @@ if [[ ${1:-} == --with-tests ]]; then
         "command promtool prometheus"
         "command systemd-analyze systemd"
         "command debootstrap debootstrap"
+        "command tmux tmux"
         "command java default-jre-headless"
         "file /usr/share/java/zookeeper.jar libzookeeper-java"
     )

@@ -37,6 +37,7 @@ fn write_page(directory: &Path, command: Command, program: &str) -> io::Result<(
     let is_agent = command.get_name() == "agent" || program == PATRONI;
     let is_witness = command.get_name() == "witness" || program == RAFT_CONTROLLER;
     let is_operators = [PRIMACY, PATRONICTL].contains(&command.get_name());
+    let name = command.get_name().to_owned();
     let man = Man::new(command)
         .manual("Primacy")
         .source(format!("Primacy {}", env!("CARGO_PKG_VERSION")));
@@ -44,6 +45,8 @@ fn write_page(directory: &Path, command: Command, program: &str) -> io::Result<(
     man.render(&mut page)?;
     let sections: &[Section] = match (is_agent, is_operators) {
         _ if is_witness => &WITNESS,
+        _ if name == "drill" => &DRILL,
+        _ if name == "top" => &TOP,
         (true, _) => &AGENT,
         (false, true) => &OPERATOR,
         (false, false) => &[],
@@ -75,6 +78,46 @@ impl Section {
         text
     }
 }
+
+const DRILL: [Section; 2] = [
+    Section {
+        heading: "SIGNALS",
+        entries: &[(
+            "SIGINT, SIGTERM, SIGHUP",
+            "Finish the current request, restore temporary settings, and report the state of the cluster. The original leader does not return.",
+        )],
+    },
+    Section {
+        heading: "EXIT STATUS",
+        entries: &[
+            ("0", "The drill passed."),
+            (
+                "1",
+                "The drill failed, was interrupted, or was not confirmed.",
+            ),
+            ("2", "The command line is invalid."),
+            ("3", "A condition was not met, so the drill did not start."),
+        ],
+    },
+];
+
+const TOP: [Section; 1] = [Section {
+    heading: "KEYS",
+    entries: &[
+        ("Up, Down", "Select a member."),
+        ("S", "Switch over to the selected member."),
+        ("P", "Pause or resume automatic failover."),
+        ("R", "Restart PostgreSQL on the selected member."),
+        (
+            "I",
+            "Reinitialize the selected member. This deletes its data.",
+        ),
+        ("y", "Confirm S, P, R, or I. Other keys cancel."),
+        ("w", "Show or hide the reasons of journal entries."),
+        ("PgUp, PgDn, End", "Scroll the journal."),
+        ("q, Ctrl-C", "Quit."),
+    ],
+}];
 
 const WITNESS: [Section; 3] = [
     Section {

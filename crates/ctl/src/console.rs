@@ -88,7 +88,7 @@ impl Console {
         self.warnings = show;
     }
 
-    /// Set while another program has the terminal, to which Ctrl-C then belongs.
+    /// Set while another program has the terminal, or the command handles Ctrl-C itself.
     pub(crate) fn lent(&self) -> Arc<AtomicBool> {
         self.lent.clone()
     }

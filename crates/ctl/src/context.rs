@@ -147,6 +147,11 @@ impl Context {
         Ok(ClientConfig::from_local(&Value::Object(self.tree.clone()))?.dcs)
     }
 
+    /// Returns a top-level value of the configuration.
+    pub(crate) fn section(&self, name: &str) -> Option<&Value> {
+        self.tree.get(name)
+    }
+
     /// The cluster name of the configuration.
     pub(crate) fn configured_scope(&self) -> Option<&str> {
         self.tree

@@ -20,7 +20,9 @@ mod http;
 mod members;
 pub mod render;
 mod schedule;
+mod signals;
 mod store;
+pub mod top;
 
 pub use cli::{Program, command, configuration_options, is_command, subcommands};
 pub use commands::run;

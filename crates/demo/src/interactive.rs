@@ -1,160 +1,147 @@
-//! The live view: topology, writer, events and the account of the last fault, and the keys that inflict
-//! faults.
+//! The demo's additions to the view of `primacy top`: the writer, the keys that inject faults, and the last report.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
-use ratatui::DefaultTerminal;
-use ratatui::crossterm::event::{
-    self, Event as TerminalEvent, KeyCode, KeyEvent, KeyEventKind, KeyModifiers,
-};
-use tokio::sync::mpsc;
+use primacy_ctl::top::{self, Extension, Extras, Panel};
+use primacy_model::{JournalRecord, MemberName};
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval};
 
 use crate::Fault;
-use crate::events::DEMO;
-use crate::picture::{Picture, draw};
+use crate::events::{DEMO, WRITER};
 use crate::process::Life;
 use crate::report::Report;
 use crate::scenario::Demo;
+use crate::status::MemberStatus;
+use crate::writer::OUTAGE;
 
-/// Between two drawings.
-const FRAME: Duration = Duration::from_millis(100);
-/// The writer's rate is that of the last so long.
-const RATE_OVER: Duration = Duration::from_secs(2);
-/// Of events in the picture; a terminal shows fewer.
+/// Time between two updates of the view. A failover of the demo takes about a second.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum age of the samples from which the writer's rate is computed.
+const SAMPLE_MAX_AGE: Duration = Duration::from_secs(2);
+/// Maximum number of the demo's own events in the journal.
 const EVENTS: usize = 100;
-/// Keys typed ahead.
-const KEYS: usize = 16;
 
-/// Shows the demo until the user leaves, then prints what the faults led to.
+const KEYS: [(&str, &str); 5] = [
+    ("k", "kill primary"),
+    ("p", "kill PostgreSQL"),
+    ("f", "freeze agent"),
+    ("s", "switch over"),
+    ("b", "bring back"),
+];
+
+/// Shows the demo until the user quits, then prints the reports of all faults.
 pub(crate) async fn run(demo: Arc<Demo>) -> anyhow::Result<()> {
-    let mut view = View::new(demo)?;
-    let ended = view.run().await;
-    let reports = std::mem::take(&mut view.reports);
-    // Gives the terminal back.
-    drop(view);
-    for report in reports {
+    let is_complete = Cell::new(false);
+    let mut controls = Controls {
+        demo: demo.clone(),
+        is_complete: &is_complete,
+        observers: JoinSet::new(),
+        reports: Vec::new(),
+        samples: VecDeque::new(),
+    };
+    let startup = async {
+        demo.ready().await?;
+        is_complete.set(true);
+        demo.cluster.events.add(DEMO, "the cluster is complete");
+        anyhow::Ok(())
+    };
+    let config = demo.cluster.members()[0].config();
+    let outcome = tokio::select! {
+        outcome = top::show(&config, UPDATE_INTERVAL, &mut controls) => outcome.map_err(Into::into),
+        Err(error) = startup => Err(error),
+    };
+    for report in controls.reports {
         println!("{report}");
     }
-    ended
+    outcome
 }
 
-struct View {
+struct Controls<'a> {
     demo: Arc<Demo>,
-    terminal: DefaultTerminal,
-    keys: Keys,
-    /// Faults that are being seen through.
+    /// All members have started, so faults may be injected.
+    is_complete: &'a Cell<bool>,
+    /// Tasks that wait for the takeover after a fault.
     observers: JoinSet<Report>,
     reports: Vec<Report>,
-    /// Transactions acknowledged by then.
+    /// The number of acknowledged transactions at each time.
     samples: VecDeque<(Instant, u64)>,
-    complete: bool,
-    scroll: u16,
 }
 
-impl Drop for View {
-    fn drop(&mut self) {
-        ratatui::restore();
-    }
-}
-
-impl View {
-    fn new(demo: Arc<Demo>) -> anyhow::Result<Self> {
-        let terminal = ratatui::try_init().context("the terminal cannot be used")?;
-        Ok(View {
-            demo,
-            terminal,
-            keys: Keys::read(),
-            observers: JoinSet::new(),
-            reports: Vec::new(),
-            samples: VecDeque::new(),
-            complete: false,
-            scroll: 0,
-        })
-    }
-
-    async fn run(&mut self) -> anyhow::Result<()> {
-        let mut frames = interval(FRAME);
-        frames.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let demo = self.demo.clone();
-        let ready = demo.ready();
-        tokio::pin!(ready);
-        loop {
-            tokio::select! {
-                _ = frames.tick() => self.draw()?,
-                outcome = &mut ready, if !self.complete => {
-                    outcome?;
-                    self.complete = true;
-                    self.demo.cluster.events.add(DEMO, "the cluster is complete");
-                }
-                Some(Ok(report)) = self.observers.join_next() => {
-                    self.reports.push(report);
-                    self.scroll = 0;
-                }
-                key = self.keys.receiver.recv() => match key {
-                    Some(key) if self.press(key) => {}
-                    _ => return Ok(()),
-                },
-            }
+impl Extension for Controls<'_> {
+    fn extras(&mut self) -> Extras {
+        while let Some(Ok(report)) = self.observers.try_join_next() {
+            self.reports.push(report);
         }
-    }
-
-    fn draw(&mut self) -> anyhow::Result<()> {
-        let tally = self.demo.writer.tally();
-        let now = Instant::now();
-        let total = tally.acknowledged.len();
-        self.samples.push_back((now, total));
-        while let Some((at, _)) = self.samples.front()
-            && now - *at > RATE_OVER
-        {
-            self.samples.pop_front();
-        }
-        let rate = self.samples.front().map_or(0.0, |(at, before)| {
-            (total - before) as f64 / (now - *at).as_secs_f64().max(FRAME.as_secs_f64())
-        });
-        let picture = Picture {
-            directory: self.demo.cluster.directory().display().to_string(),
-            complete: self.complete,
-            statuses: self.demo.statuses.borrow().clone(),
-            rate,
-            waiting: tally.waiting(now),
-            last_outage: tally.last_outage(),
-            tally,
-            events: self.demo.cluster.events.last(EVENTS),
-            observing: !self.observers.is_empty(),
-            report: self.reports.last().map(ToString::to_string),
-            scroll: self.scroll,
+        let report = match self.observers.is_empty() {
+            true => self.reports.last().map(Report::to_string),
+            false => Some("waiting for the takeover ...".into()),
         };
-        self.terminal
-            .draw(|frame| draw(frame, &picture))
-            .context("cannot draw")?;
-        Ok(())
+        let events = self.demo.cluster.events.last(EVENTS).into_iter();
+        // The members' own journals cover the other events.
+        let events = events.filter(|event| [DEMO, WRITER].contains(&event.member.as_str()));
+        Extras {
+            status: Some(self.writer_panel()),
+            notes: self
+                .demo
+                .statuses
+                .borrow()
+                .iter()
+                .filter_map(process_note)
+                .collect(),
+            report: report.map(|text| Panel {
+                title: "Last fault".into(),
+                text,
+                is_alarming: false,
+            }),
+            events: events
+                .map(|it| JournalRecord::event(it.at, MemberName::new(it.member), it.text))
+                .collect(),
+            keys: if self.is_complete.get() { &KEYS } else { &[] },
+        }
     }
 
-    /// What a key does. `false` leaves.
-    fn press(&mut self, key: KeyEvent) -> bool {
-        let control = key.modifiers.contains(KeyModifiers::CONTROL);
-        match key.code {
-            KeyCode::Char('c') if control => return false,
-            KeyCode::Char('q') => return false,
-            KeyCode::Down => self.scroll = self.scroll.saturating_add(1),
-            KeyCode::Up => self.scroll = self.scroll.saturating_sub(1),
-            KeyCode::PageDown => self.scroll = self.scroll.saturating_add(10),
-            KeyCode::PageUp => self.scroll = self.scroll.saturating_sub(10),
-            KeyCode::Char(_) if !self.complete => {}
-            KeyCode::Char('k') => self.strike(Fault::KillNode),
-            KeyCode::Char('p') => self.strike(Fault::KillPostgres),
-            KeyCode::Char('s') => self.strike(Fault::Switchover),
-            KeyCode::Char('f') => self.freeze_or_release(),
-            KeyCode::Char('b') => self.bring_all_back(),
+    fn press(&mut self, key: char) {
+        match key {
+            _ if !self.is_complete.get() => {}
+            'k' => self.strike(Fault::KillNode),
+            'p' => self.strike(Fault::KillPostgres),
+            's' => self.strike(Fault::Switchover),
+            'f' => self.freeze_or_release(),
+            'b' => self.bring_all_back(),
             _ => {}
         }
-        true
+    }
+}
+
+impl Controls<'_> {
+    fn writer_panel(&mut self) -> Panel {
+        let (tally, now) = (self.demo.writer.tally(), Instant::now());
+        let (total, waiting) = (tally.acknowledged.len(), tally.waiting(now));
+        self.samples.retain(|(at, _)| now - *at <= SAMPLE_MAX_AGE);
+        let rate = self.samples.front().map_or(0.0, |(at, before)| {
+            (total - before) as f64 / (now - *at).max(UPDATE_INTERVAL).as_secs_f64()
+        });
+        self.samples.push_back((now, total));
+        let state = match tally.last_outage() {
+            _ if !self.is_complete.get() => "creating the cluster ...".into(),
+            _ if waiting >= OUTAGE => format!("OUTAGE for {} ms", waiting.as_millis()),
+            Some(last) => format!("writing   last outage {} ms", last.as_millis()),
+            None => "writing   no outage yet".into(),
+        };
+        Panel {
+            title: format!(
+                "Writer (demo in {})",
+                self.demo.cluster.directory().display()
+            ),
+            text: format!(
+                "{rate:.0} transactions/s   {total} acknowledged   {} without a response\n{state}",
+                tally.unknown
+            ),
+            is_alarming: waiting >= OUTAGE,
+        }
     }
 
     /// Inflicts a fault and sees it through beside the view.
@@ -208,40 +195,14 @@ impl View {
     }
 }
 
-/// Keys as they are pressed, read by a thread of their own since reading a terminal blocks.
-struct Keys {
-    receiver: mpsc::Receiver<KeyEvent>,
-    stop: Arc<AtomicBool>,
-}
-
-impl Drop for Keys {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-    }
-}
-
-impl Keys {
-    fn read() -> Self {
-        let (sender, receiver) = mpsc::channel(KEYS);
-        let stop = Arc::<AtomicBool>::default();
-        let stopped = stop.clone();
-        std::thread::spawn(move || {
-            while !stopped.load(Ordering::Relaxed) {
-                let key = match event::poll(FRAME) {
-                    Ok(true) => event::read(),
-                    Ok(false) => continue,
-                    Err(_) => return,
-                };
-                match key {
-                    Ok(TerminalEvent::Key(key)) if key.kind == KeyEventKind::Press => {
-                        // A full channel means that somebody leans on a key.
-                        let _ = sender.try_send(key);
-                    }
-                    Ok(_) => {}
-                    Err(_) => return,
-                }
-            }
-        });
-        Keys { receiver, stop }
-    }
+/// Returns the member's name and a note, if one of its processes does not run.
+fn process_note(status: &MemberStatus) -> Option<(String, String)> {
+    let processes = [("agent", status.agent), ("postmaster", status.postmaster)];
+    let notes = processes.iter().filter_map(|(process, life)| match life {
+        Life::Alive => None,
+        Life::Frozen => Some(format!("{process} frozen")),
+        Life::Dead => Some(format!("no {process}")),
+    });
+    let note = Vec::from_iter(notes).join(", ");
+    (!note.is_empty()).then(|| (status.name.clone(), note))
 }

@@ -6,13 +6,12 @@
 mod cleanup;
 mod cluster;
 mod events;
-mod picture;
+mod interactive;
 mod process;
 mod report;
 mod scenario;
 mod setup;
 mod status;
-mod view;
 mod writer;
 
 use std::fmt;
@@ -99,7 +98,7 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
         let setup = Setup::new(directory, &bin_dir)?;
         match args.scenario {
             Some(fault) => run_scenario(setup, fault, args.json).await,
-            None => view::run(Arc::new(Demo::start(setup)?))
+            None => interactive::run(Arc::new(Demo::start(setup)?))
                 .await
                 .map(|()| ExitCode::SUCCESS),
         }

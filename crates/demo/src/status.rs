@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use primacy_model::Lsn;
 use primacy_net::Method;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -41,26 +40,17 @@ pub(crate) struct Told {
     pub(crate) sync_standby: bool,
     pub(crate) timeline: Option<u64>,
     pub(crate) replication_state: Option<String>,
-    /// Written by a primary, received by a replica.
-    pub(crate) position: Option<Lsn>,
 }
 
 impl Told {
     fn from_json(document: &Value) -> Option<Self> {
         let text = |key: &str| document[key].as_str().map(str::to_owned);
-        let xlog = &document["xlog"];
-        let position = xlog["location"].as_u64().or_else(|| {
-            let received = xlog["received_location"].as_u64();
-            let replayed = xlog["replayed_location"].as_u64();
-            received.max(replayed)
-        });
         Some(Told {
             role: text("role")?,
             state: text("state")?,
             sync_standby: document["sync_standby"].as_bool().unwrap_or(false),
             timeline: document["timeline"].as_u64(),
             replication_state: text("replication_state"),
-            position: position.map(Lsn),
         })
     }
 
@@ -176,22 +166,6 @@ pub(crate) fn primary(statuses: &[MemberStatus], before: Option<usize>) -> Optio
         .or_else(|| (0..statuses.len()).find(is_primary))
 }
 
-/// How far each member is behind the primary, in bytes; `None` for the primary, and where it is not known.
-pub(crate) fn lags(statuses: &[MemberStatus]) -> Vec<Option<u64>> {
-    let position = |status: &MemberStatus| status.told.as_ref()?.position;
-    let written = statuses
-        .iter()
-        .find(|status| status.primary)
-        .and_then(position);
-    statuses
-        .iter()
-        .map(|status| match (status.primary, written, position(status)) {
-            (false, Some(written), Some(position)) => Some(position.behind(written)),
-            _ => None,
-        })
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -231,7 +205,6 @@ mod tests {
         assert_eq!(summary(0), "sync standby, streaming");
         assert_eq!(summary(1), "primary, running");
         assert_eq!(summary(2), "replica, stopped");
-        assert_eq!(lags(&statuses), [Some(100), None, None]);
     }
 
     #[test]

@@ -29,13 +29,18 @@ const ONE: &str = "[OPTIONS] [CLUSTER_NAME]";
 const MANY: &str = "[OPTIONS] [CLUSTER_NAMES]...";
 const MEMBERS: &str = "[OPTIONS] CLUSTER_NAME [MEMBER_NAMES]...";
 
-const SUMMARIES: [Summary; 22] = [
+const SUMMARIES: [Summary; 24] = [
     Summary(
         CHECK,
         ONE,
         "Tell whether a failover would work now, and what would go wrong",
     ),
     Summary("demote-cluster", ONE, "Demote cluster to a standby cluster"),
+    Summary(
+        DRILL,
+        ONE,
+        "Rehearse a failover on the real cluster, measure the outage, and return to the original leader",
+    ),
     Summary(
         "dsn",
         ONE,
@@ -74,6 +79,11 @@ const SUMMARIES: [Summary; 22] = [
     ),
     Summary("switchover", ONE, "Switchover to a replica"),
     Summary(
+        TOP,
+        ONE,
+        "Show the members, problems, and journal of a cluster live in the terminal",
+    ),
+    Summary(
         "topology",
         MANY,
         "Print the topology of the cluster as a tree",
@@ -94,7 +104,9 @@ const QUERY: &str = "query";
 
 /// patronictl has no such commands.
 const CHECK: &str = "check";
+const DRILL: &str = "drill";
 const STORE: &str = "store";
+const TOP: &str = "top";
 const WHY: &str = "why";
 
 pub(super) const ROLES: [&str; 6] = [
@@ -137,7 +149,7 @@ pub fn subcommands(program: Program) -> Vec<Command> {
     SUMMARIES
         .iter()
         .filter(|Summary(name, ..)| {
-            program == Program::Primacy || ![CHECK, STORE, WHY].contains(name)
+            program == Program::Primacy || ![CHECK, DRILL, STORE, TOP, WHY].contains(name)
         })
         .map(|Summary(name, usage, about)| {
             let command = Command::new(*name)
@@ -277,6 +289,30 @@ fn arguments(command: &str) -> Vec<Arg> {
             force(),
         ],
         "promote-cluster" => vec![cluster(), force()],
+        DRILL => vec![
+            cluster(),
+            option("candidate", None, "The member to switch over to (default: the one that check names)"),
+            flag("kill", "Kill PostgreSQL on the primary instead of a switchover"),
+            flag("allow-data-loss", "Allow --kill with asynchronous replication, where it can lose commits"),
+            flag("no-return", "Keep the new leader"),
+            option("via", None, "Write through this proxy or virtual address instead of directly to the members").value_name("HOST:PORT"),
+            option("username", Some('U'), "The client's user (default: PGUSER, or the superuser of the configuration)"),
+            option("dbname", None, "The database for the table primacy_drill (default: PGDATABASE, or postgres)"),
+            option("max-outage", None, "Report a failure if writes stop for longer").value_name("SECONDS"),
+            option("timeout", None, "Maximum time for each wait, such as for the former leader to stream (default: 300)").value_name("SECONDS"),
+            option("window", None, "Change the leader only in this period of local time, such as 'Sat,Sun 02:00-04:00'"),
+            flag("wait", "Wait until the window opens"),
+            option("report", None, "Also save the report in this directory, as Markdown and JSON").value_name("DIRECTORY").value_hint(ValueHint::DirPath),
+            flag("json", "Print the report as JSON instead of Markdown"),
+            force(),
+            group(),
+        ],
+        TOP => vec![
+            cluster(),
+            option("interval", None, "Time between two updates (default: 1, minimum: 0.1)").value_name("SECONDS"),
+            flag("read-only", "Disable the keys that change the cluster"),
+            group(),
+        ],
         "dsn" => vec![cluster(), role("Give a dsn of any member with this role"), option("member", Some('m'), "Generate a dsn for this member"), group()],
         "edit-config" => vec![
             cluster(),

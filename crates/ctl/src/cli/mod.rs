@@ -3,6 +3,7 @@
 mod grammar;
 
 use std::ffi::OsString;
+use std::time::Duration;
 
 use clap::ArgMatches;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -243,6 +244,30 @@ impl Options {
             .transpose()?
             .filter(|seconds| *seconds > 0.0);
         Ok(seconds.or_else(|| self.is_set("watch2").then_some(2.0)))
+    }
+
+    /// Parses an option if it was given. The error does not repeat the value, which may contain a password.
+    pub(crate) fn parsed<T>(
+        &self,
+        name: &str,
+        expected: &str,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Result<Option<T>, Failure> {
+        let invalid = || {
+            self.invalid(format!(
+                "Invalid value for '--{name}': expected {expected}."
+            ))
+        };
+        self.text(name)
+            .map(|text| parse(text).ok_or_else(invalid))
+            .transpose()
+    }
+
+    pub(crate) fn seconds(&self, name: &str) -> Result<Option<Duration>, Failure> {
+        self.parsed(name, "seconds, more than 0 and at most 86400", |text| {
+            let seconds: f64 = text.parse().ok()?;
+            (seconds > 0.0 && seconds <= 86400.0).then(|| Duration::from_secs_f64(seconds))
+        })
     }
 
     /// An error in how the command is used.

@@ -1,6 +1,7 @@
 //! The commands, a file each.
 
 mod check;
+mod drill;
 mod dsn;
 mod edit_config;
 mod flush;
@@ -17,6 +18,7 @@ mod show_config;
 mod standby_cluster;
 mod store;
 mod switchover;
+mod top;
 mod version;
 mod why;
 
@@ -124,6 +126,7 @@ async fn carry_out(
     match command {
         "check" => check::run(context).await,
         "demote-cluster" => standby_cluster::run(context, standby_cluster::Kind::Demote).await,
+        "drill" => drill::run(context).await,
         "dsn" => dsn::run(context).await,
         "edit-config" => edit_config::run(context).await,
         "failover" => switchover::run(context, switchover::Kind::Failover).await,
@@ -141,6 +144,7 @@ async fn carry_out(
         "show-config" => show_config::run(context).await,
         "store" => store::run(context).await,
         "switchover" => switchover::run(context, switchover::Kind::Switchover).await,
+        "top" => top::run(context).await,
         "topology" => list::run(context, list::Shape::Tree).await,
         "version" => version::run(context).await,
         "why" => why::run(context).await,

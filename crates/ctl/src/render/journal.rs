@@ -220,7 +220,7 @@ impl Story {
     }
 }
 
-fn sentence(record: &JournalRecord) -> String {
+pub(crate) fn sentence(record: &JournalRecord) -> String {
     if record.step.is_empty() || record.text.is_empty() || record.text == record.step {
         let texts = [record.text.as_str(), record.step.as_str()];
         return texts

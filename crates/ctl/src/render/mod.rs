@@ -12,6 +12,7 @@ mod topology;
 pub use format::Format;
 pub use history::history;
 pub use journal::Story;
+pub(crate) use journal::sentence as journal_sentence;
 pub use member_table::{Style, View, member_table};
 pub use result::write_result;
 pub use store::store_members;

@@ -15,7 +15,7 @@ use super::value::cell;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A session with a member's server. It ends with this value.
-pub(super) struct Connection {
+pub(crate) struct Connection {
     client: Client,
     driver: JoinHandle<()>,
 }
@@ -33,15 +33,15 @@ pub(super) struct Outcome {
 }
 
 /// Why there are none.
-pub(super) struct QueryError {
+pub(crate) struct QueryError {
     /// What stands after `ERROR, SQLSTATE: `: a code, or a sentence where there is none.
-    pub(super) text: String,
+    pub(crate) text: String,
     /// What the server said besides its code.
-    pub(super) detail: Option<String>,
+    pub(crate) detail: Option<String>,
 }
 
 impl Connection {
-    pub(super) async fn open(server: &ConnUrl, login: &Login) -> Result<Self, QueryError> {
+    pub(crate) async fn open(server: &ConnUrl, login: &Login) -> Result<Self, QueryError> {
         let mut config = Config::new();
         config
             .host(&server.host)
@@ -91,6 +91,17 @@ impl Connection {
         row.await
             .map(|row| row.get(0))
             .map_err(|error| query_error(&error))
+    }
+
+    /// Returns the first column of all rows. Nothing is prepared, so this also works through a connection pool.
+    pub(crate) async fn first_column(&self, sql: &str) -> Result<Vec<String>, QueryError> {
+        let messages = self.client.simple_query(sql).await;
+        let messages = messages.map_err(|error| query_error(&error))?;
+        let values = messages.iter().filter_map(|message| match message {
+            SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
+            _ => None,
+        });
+        Ok(values.collect())
     }
 
     /// Sends the text as it is, so that it may hold several statements; they are one transaction then, unless

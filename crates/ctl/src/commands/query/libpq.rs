@@ -10,19 +10,19 @@ use primacy_model::ConnUrl;
 use primacy_net::SessionTls;
 
 /// What a session needs besides its address.
-pub(super) struct Login {
-    pub(super) user: String,
-    pub(super) database: String,
-    pub(super) application_name: String,
+pub(crate) struct Login {
+    pub(crate) user: String,
+    pub(crate) database: String,
+    pub(crate) application_name: String,
     /// Server options of the environment.
     pub(super) options: Option<String>,
-    pub(super) tls: SessionTls,
+    pub(crate) tls: SessionTls,
     password: Option<Secret>,
     password_file: Option<PathBuf>,
 }
 
 impl Login {
-    pub(super) fn new(
+    pub(crate) fn new(
         user: Option<String>,
         password: Option<String>,
         database: Option<String>,

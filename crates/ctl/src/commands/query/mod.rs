@@ -1,5 +1,5 @@
-mod connection;
-mod libpq;
+pub(super) mod connection;
+pub(super) mod libpq;
 mod value;
 
 use std::time::Duration;

@@ -1,0 +1,83 @@
+//! The live view of `primacy top` and `primacy demo`.
+//!
+//! Operators need it most during a failure. So the store and each member are polled by their own tasks, and neither
+//! drawing nor a key waits for a response.
+
+mod action;
+mod draw;
+mod extension;
+mod monitor;
+mod poll;
+mod rows;
+mod snapshot;
+mod terminal;
+#[cfg(test)]
+mod tests;
+mod view;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+
+pub use self::extension::{Extension, Extras, Panel};
+use self::monitor::Monitor;
+use self::terminal::Terminal;
+use self::view::{Effect, View};
+use crate::cli::{Reading, read};
+use crate::context::Context;
+use crate::{Failure, Program, Surroundings};
+
+/// Time between two frames if no key is pressed.
+const FRAME_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Shows the cluster of an agent's configuration file until the user quits. The environment is ignored.
+///
+/// # Errors
+/// The file or the terminal cannot be used.
+pub async fn show(
+    config: &Path,
+    interval: Duration,
+    extension: &mut dyn Extension,
+) -> Result<(), Failure> {
+    let arguments = vec!["top".into(), "-c".into(), config.into()];
+    let Reading::Command(parsed) = read(Program::Primacy, arguments)? else {
+        unreachable!("the arguments do not ask for help");
+    };
+    let surroundings = Surroundings {
+        variables: BTreeMap::new(),
+        ..Surroundings::of_process()
+    };
+    let context = Context::new(Program::Primacy, *parsed, surroundings)?;
+    run(&context, interval, extension).await
+}
+
+pub(crate) async fn run(
+    context: &Context,
+    interval: Duration,
+    extension: &mut dyn Extension,
+) -> Result<(), Failure> {
+    let target = context.target_of_own_group()?;
+    let remote = Arc::new(context.connect()?);
+    let mut view = View::new(&target, context.options.is_set("read-only"));
+    let local = monitor::local_member(context, &target);
+    let monitor = Monitor::start(remote.clone(), target, local, interval);
+    let mut terminal = Terminal::open()?;
+    let mut requests = JoinSet::new();
+    loop {
+        let extras = extension.extras();
+        terminal.draw(|frame| draw::draw(frame, &mut view, &monitor.snapshot(), &extras))?;
+        tokio::select! {
+            () = tokio::time::sleep(FRAME_INTERVAL) => {}
+            Some(Ok(outcome)) = requests.join_next() => view.message = Some(outcome),
+            key = terminal.key() => match key.map_or(Effect::Quit, |key| view.press(key, &monitor.snapshot())) {
+                Effect::None => {}
+                Effect::Quit => return Ok(()),
+                Effect::Perform(action) => _ = requests.spawn(action.perform(remote.clone())),
+                Effect::Forward(key) => extension.press(key),
+            },
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! The tasks that keep the snapshot current: one for the store, and one for each member.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use primacy_model::{Member, MemberData, MemberName, Version};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+
+use super::poll::{MemberPoller, RESPONSE_TIMEOUT};
+use super::snapshot::Snapshot;
+use crate::context::{Context, Remote, Target};
+use crate::error::chain;
+
+/// The tasks end when this is dropped.
+pub(super) struct Monitor {
+    snapshot: watch::Receiver<Snapshot>,
+    _tasks: JoinSet<()>,
+}
+
+#[derive(Clone)]
+struct Shared {
+    remote: Arc<Remote>,
+    snapshot: watch::Sender<Snapshot>,
+    start: Instant,
+    interval: Duration,
+}
+
+impl Monitor {
+    /// Starts polling. `fallback` is shown if the first read of the store fails.
+    pub(super) fn start(
+        remote: Arc<Remote>,
+        target: Target,
+        fallback: Option<Member>,
+        interval: Duration,
+    ) -> Self {
+        let (sender, snapshot) = watch::channel(Snapshot::default());
+        let shared = Shared {
+            remote,
+            snapshot: sender,
+            start: Instant::now(),
+            interval,
+        };
+        let mut tasks = JoinSet::new();
+        tasks.spawn(shared.follow_store(target, fallback));
+        Monitor {
+            snapshot,
+            _tasks: tasks,
+        }
+    }
+
+    pub(super) fn snapshot(&self) -> watch::Ref<'_, Snapshot> {
+        self.snapshot.borrow()
+    }
+}
+
+impl Shared {
+    async fn follow_store(self, target: Target, fallback: Option<Member>) {
+        let store = self.remote.cluster(&target);
+        let (mut followed, mut tasks) = (BTreeSet::new(), JoinSet::new());
+        let mut ticks = self.ticks();
+        loop {
+            ticks.tick().await;
+            let read = store.read(Instant::now() + RESPONSE_TIMEOUT).await;
+            self.snapshot.send_modify(|snapshot| {
+                snapshot.update_store(read.map_err(|error| chain(&error)));
+                if let (None, Some(member)) = (&snapshot.cluster, &fallback) {
+                    snapshot.add_member(member);
+                }
+            });
+            while let Some(Ok(name)) = tasks.try_join_next() {
+                followed.remove(&name);
+            }
+            for name in self.snapshot.borrow().members.keys() {
+                if followed.insert(name.clone()) {
+                    tasks.spawn(self.clone().follow_member(name.clone()));
+                }
+            }
+        }
+    }
+
+    /// Returns the name when the member is no longer in the snapshot.
+    async fn follow_member(self, name: MemberName) -> MemberName {
+        let mut poller = MemberPoller::default();
+        let mut ticks = self.ticks();
+        loop {
+            ticks.tick().await;
+            let member = self
+                .snapshot
+                .borrow()
+                .members
+                .get(&name)
+                .map(|it| it.member.clone());
+            let Some(member) = member else { return name };
+            let response = poller.poll(&self.remote.members, &member).await;
+            self.snapshot
+                .send_modify(|snapshot| snapshot.update_member(&name, response));
+        }
+    }
+
+    /// All tasks tick at the same moments, because the lag compares the WAL positions of two responses.
+    fn ticks(&self) -> Interval {
+        let mut ticks = interval_at(self.start, self.interval);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        ticks
+    }
+}
+
+/// Returns the member that the configuration file describes, if it belongs to the target.
+pub(super) fn local_member(context: &Context, target: &Target) -> Option<Member> {
+    if context.configured_scope()? != target.scope || context.configured_group() != target.group {
+        return None;
+    }
+    let restapi = context.section("restapi")?;
+    let address = restapi["connect_address"]
+        .as_str()
+        .or(restapi["listen"].as_str())?;
+    let scheme = if restapi["certfile"].is_string() {
+        "https"
+    } else {
+        "http"
+    };
+    Some(Member {
+        name: MemberName::new(context.section("name")?.as_str()?),
+        version: Version(0),
+        session: None,
+        data: MemberData {
+            api_url: Some(format!("{scheme}://{address}/patroni")),
+            ..MemberData::default()
+        },
+    })
+}

@@ -1,0 +1,163 @@
+//! The last responses of the store and the members.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use primacy_model::{Cluster, JournalKind, JournalRecord, Member, MemberName};
+use serde_json::Value;
+use tokio::time::Instant;
+
+/// Maximum number of journal entries that are kept, and that are requested from a member.
+pub(super) const JOURNAL_LIMIT: usize = 300;
+/// Maximum time for which a member without a key is shown. A lost host must not just vanish from the table.
+const ABSENCE_MAX_AGE: Duration = Duration::from_secs(1800);
+
+#[derive(Default)]
+pub(super) struct Snapshot {
+    /// The last successful read. It is outdated while `store_silence` is set.
+    pub(super) cluster: Option<Cluster>,
+    pub(super) store_silence: Option<Silence>,
+    pub(super) members: BTreeMap<MemberName, MemberStatus>,
+    /// Oldest first.
+    pub(super) journal: Vec<JournalRecord>,
+}
+
+pub(super) struct Silence {
+    pub(super) since: Timestamp,
+    pub(super) error: String,
+}
+
+pub(super) struct MemberStatus {
+    /// The last known member key.
+    pub(super) member: Member,
+    pub(super) absent_since: Option<Instant>,
+    /// The response to `GET /patroni`, or null.
+    pub(super) document: Value,
+    pub(super) lease_until: Option<Instant>,
+    pub(super) silence: Option<Silence>,
+}
+
+/// The result of polling one member.
+#[derive(Default)]
+pub(super) struct MemberResponse {
+    pub(super) document: Value,
+    pub(super) lease_until: Option<Instant>,
+    /// New entries. `None` if the member has no journal.
+    pub(super) journal: Option<Vec<JournalRecord>>,
+}
+
+impl Snapshot {
+    /// Returns the cluster if the store responds.
+    pub(super) fn current_cluster(&self) -> Option<&Cluster> {
+        self.cluster
+            .as_ref()
+            .filter(|_| self.store_silence.is_none())
+    }
+
+    pub(super) fn update_store(&mut self, read: Result<Cluster, String>) {
+        let cluster = match read {
+            Ok(cluster) => cluster,
+            Err(error) => return prolong(&mut self.store_silence, error),
+        };
+        for member in &cluster.members {
+            self.add_member(member);
+        }
+        self.members.retain(|name, status| {
+            cluster.member(name).is_some()
+                || status
+                    .absent_since
+                    .get_or_insert_with(Instant::now)
+                    .elapsed()
+                    < ABSENCE_MAX_AGE
+        });
+        (self.cluster, self.store_silence) = (Some(cluster), None);
+    }
+
+    pub(super) fn add_member(&mut self, member: &Member) {
+        let status = self
+            .members
+            .entry(member.name.clone())
+            .or_insert_with(|| MemberStatus {
+                member: member.clone(),
+                absent_since: None,
+                document: Value::Null,
+                lease_until: None,
+                silence: None,
+            });
+        (status.member, status.absent_since) = (member.clone(), None);
+    }
+
+    pub(super) fn update_member(
+        &mut self,
+        name: &MemberName,
+        response: Result<MemberResponse, String>,
+    ) {
+        let Some(status) = self.members.get_mut(name) else {
+            return;
+        };
+        let before = status.summary();
+        let response = match response {
+            Ok(response) => {
+                status.silence = None;
+                response
+            }
+            Err(error) => {
+                prolong(&mut status.silence, error);
+                MemberResponse::default()
+            }
+        };
+        (status.document, status.lease_until) = (response.document, response.lease_until);
+        match (response.journal, status.summary()) {
+            (Some(records), _) => self.add_records(records),
+            (None, summary) if summary != before => {
+                let text = format!("observed: {summary}");
+                self.add_records(vec![JournalRecord::event(
+                    Timestamp::now(),
+                    name.clone(),
+                    text,
+                )]);
+            }
+            (None, _) => {}
+        }
+    }
+
+    fn add_records(&mut self, records: Vec<JournalRecord>) {
+        for record in records {
+            let is_idle_pass = record.kind == JournalKind::Wait && record.reasons.is_empty();
+            // `since` is inclusive, so each response repeats the newest entry of the previous one.
+            if !is_idle_pass && !self.journal.contains(&record) {
+                self.journal.push(record);
+            }
+        }
+        self.journal.sort_by_key(|record| record.at);
+        self.journal
+            .drain(..self.journal.len().saturating_sub(JOURNAL_LIMIT));
+    }
+}
+
+impl MemberStatus {
+    pub(super) fn state(&self) -> &str {
+        let text = |key: &str| self.document[key].as_str();
+        match self.silence {
+            Some(_) => "no response",
+            None => text("replication_state").or(text("state")).unwrap_or("-"),
+        }
+    }
+
+    pub(super) fn is_primary(&self) -> bool {
+        matches!(self.document["role"].as_str(), Some("primary" | "master"))
+    }
+
+    fn summary(&self) -> String {
+        match self.document["role"].as_str() {
+            Some(role) => format!("{role}, {}", self.state()),
+            None => self.state().to_owned(),
+        }
+    }
+}
+
+fn prolong(silence: &mut Option<Silence>, error: String) {
+    let since = silence.as_ref().map_or_else(Timestamp::now, |it| it.since);
+    *silence = Some(Silence { since, error });
+}

@@ -1,0 +1,125 @@
+//! The state of the view, and the effect of each key on it.
+
+use primacy_model::MemberName;
+use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
+
+use super::action::{Action, ActionKind};
+use super::snapshot::Snapshot;
+use crate::context::Target;
+
+/// Lines by which a page key scrolls. The journal has about this height in a small terminal.
+const SCROLL_LINES: isize = 5;
+
+/// Keys that change the cluster are capital letters, so that a slip of the finger opens no question.
+const ACTION_KEYS: [(&str, &str); 4] = [
+    ("S", "switchover"),
+    ("P", "pause/resume"),
+    ("R", "restart"),
+    ("I", "reinit"),
+];
+
+#[derive(Default)]
+pub(super) struct View {
+    pub(super) title: String,
+    is_read_only: bool,
+    /// A name and not a row number, because members come and go.
+    selected: Option<MemberName>,
+    /// The action that waits for its confirmation.
+    pub(super) question: Option<Box<Action>>,
+    pub(super) message: Option<String>,
+    pub(super) shows_reasons: bool,
+    /// Lines scrolled downwards. It is negative for the journal, which starts at its end.
+    pub(super) scroll: isize,
+}
+
+pub(super) enum Effect {
+    None,
+    Quit,
+    Perform(Box<Action>),
+    /// The key belongs to the extension.
+    Forward(char),
+}
+
+impl View {
+    pub(super) fn new(target: &Target, is_read_only: bool) -> Self {
+        let title = match target.group {
+            Some(group) => format!("{}/{group}", target.scope),
+            None => target.scope.clone(),
+        };
+        View {
+            title,
+            is_read_only,
+            ..View::default()
+        }
+    }
+
+    pub(super) fn keys(&self) -> Vec<(&'static str, &'static str)> {
+        let actions = ACTION_KEYS.into_iter().filter(|_| !self.is_read_only);
+        let others = [("w", "why"), ("q", "quit"), ("PgUp/PgDn", "scroll")];
+        [("↑↓", "select")]
+            .into_iter()
+            .chain(actions)
+            .chain(others)
+            .collect()
+    }
+
+    pub(super) fn selected_row(&self, snapshot: &Snapshot) -> usize {
+        let mut names = snapshot.members.keys();
+        names
+            .position(|name| Some(name) == self.selected.as_ref())
+            .unwrap_or_default()
+    }
+
+    pub(super) fn press(&mut self, key: KeyEvent, snapshot: &Snapshot) -> Effect {
+        if key.modifiers.contains(KeyModifiers::CONTROL) {
+            return match key.code {
+                KeyCode::Char('c') => Effect::Quit,
+                _ => Effect::None,
+            };
+        }
+        if let Some(action) = self.question.take() {
+            if matches!(key.code, KeyCode::Char('y' | 'Y')) {
+                self.message = Some(format!("{}: requested", action.title));
+                return Effect::Perform(action);
+            }
+            self.message = Some(format!("{}: cancelled", action.title));
+            return Effect::None;
+        }
+        self.message = None;
+        match key.code {
+            KeyCode::Char('q') => return Effect::Quit,
+            KeyCode::Up => self.select(snapshot, -1),
+            KeyCode::Down => self.select(snapshot, 1),
+            KeyCode::PageUp => self.scroll -= SCROLL_LINES,
+            KeyCode::PageDown => self.scroll += SCROLL_LINES,
+            KeyCode::End => self.scroll = 0,
+            KeyCode::Char('w') => self.shows_reasons = !self.shows_reasons,
+            KeyCode::Char('S') => self.ask(ActionKind::Switchover, snapshot),
+            KeyCode::Char('P') => self.ask(ActionKind::TogglePause, snapshot),
+            KeyCode::Char('R') => self.ask(ActionKind::Restart, snapshot),
+            KeyCode::Char('I') => self.ask(ActionKind::Reinitialize, snapshot),
+            KeyCode::Char(other) => return Effect::Forward(other),
+            _ => {}
+        }
+        Effect::None
+    }
+
+    fn select(&mut self, snapshot: &Snapshot, offset: isize) {
+        let row = self.selected_row(snapshot).saturating_add_signed(offset);
+        if let Some(name) = snapshot.members.keys().nth(row) {
+            self.selected = Some(name.clone());
+        }
+    }
+
+    fn ask(&mut self, kind: ActionKind, snapshot: &Snapshot) {
+        let action = match snapshot.members.values().nth(self.selected_row(snapshot)) {
+            _ if self.is_read_only => Err("Not possible with --read-only."),
+            Some(selected) => Action::new(kind, snapshot, selected),
+            None => Err("No member is known."),
+        };
+        match action {
+            Ok(action) => self.question = Some(Box::new(action)),
+            Err(reason) => self.message = Some(reason.into()),
+        }
+    }
+}
