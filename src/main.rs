@@ -5,6 +5,8 @@ mod explain;
 mod grammar;
 mod init;
 mod manual;
+#[cfg(test)]
+mod reference;
 
 use std::ffi::OsString;
 use std::io::Write;
