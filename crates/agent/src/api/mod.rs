@@ -20,6 +20,8 @@ mod body;
 mod check;
 mod config;
 mod health;
+mod kill;
+mod lease;
 mod made;
 mod metrics;
 mod operations;
@@ -202,6 +204,8 @@ impl Api {
             Route::Failsafe => self.failsafe(),
             Route::Journal => self.journal(query),
             Route::Check => self.check(body::optional(headers, body).await?).await,
+            Route::Lease => Ok(self.lease()),
+            Route::Kill => self.kill(body::required(headers, body).await?).await,
             Route::Description => Ok(read::description()),
             Route::PatchConfig => {
                 self.patch_config(body::required(headers, body).await?)
