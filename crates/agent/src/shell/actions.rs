@@ -1,0 +1,458 @@
+//! Starts the machine's actions. Each runs in a task of its own, and reports its result as an event.
+
+use std::sync::Arc;
+
+use primacy_config::parameters::Managed;
+use primacy_dcs::Renewal;
+use primacy_ha::{
+    Action, CallbackEvent, Event, Job, JobReport, Lease, LogLevel, Moment, RenewalResult, Step,
+    StepOutcome, Upstream,
+};
+use primacy_model::{JournalKind, MemberName, Role};
+use primacy_postgres::{
+    Callback, ObserveOptions, Server, StopMode, StopRequest, WalMarker, kill_now,
+};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::requests::Reply;
+use super::store_writes::StoreWrite;
+use super::{OBSERVATION_TIMEOUT, SYNCHRONOUS_STANDBY_NAMES, Shell};
+use crate::citus::CoordinatorClient;
+use crate::consul_service::Registration;
+use crate::errors::chain;
+use crate::jobs::{self, JobContext};
+use crate::leases::Sight;
+use crate::logging::OUTCOME;
+use crate::peers::ask_members;
+use crate::steps::{self, StepContext};
+use crate::upstream::RecoveryContext;
+use crate::watchdog::{self};
+use crate::{clock, failsafe, pulse, settings, slots};
+
+impl Shell {
+    pub(super) fn perform(&mut self, action: Action) {
+        match action {
+            Action::ReadCluster {
+                deadline,
+                followed_within,
+            } => {
+                let leases = Arc::clone(&self.leases);
+                self.report(async move {
+                    let by = clock::instant(deadline);
+                    match leases.look_at_cluster(followed_within, by).await {
+                        Ok(Sight::Read(cluster)) => Event::ClusterRead(Ok(cluster)),
+                        Ok(Sight::Followed(cluster)) => Event::ClusterFollowed(cluster),
+                        Ok(Sight::Unchanged) => Event::ClusterUnchanged,
+                        Err(error) => Event::ClusterRead(Err(chain(&error))),
+                    }
+                });
+            }
+            Action::Observe {
+                sent,
+                deadline,
+                slots,
+            } => self.observe(sent, clock::instant(deadline), slots),
+            Action::AskPeers {
+                members,
+                former_leader,
+            } => {
+                let client = self.peers.clone();
+                self.report(async move {
+                    let answers = ask_members(&client, members, former_leader.as_ref()).await;
+                    Event::PeersAnswered(answers.into_iter().collect())
+                });
+            }
+            Action::AskPulses { members } => {
+                let client = self.peers.clone();
+                self.report(async move {
+                    Event::PulsesAnswered(pulse::ask_pulses(&client, members).await)
+                });
+            }
+            Action::AskSeals { request, members } => {
+                let client = self.peers.clone();
+                self.report(async move {
+                    Event::SealsAnswered(pulse::ask_seals(&client, members, &request).await)
+                });
+            }
+            Action::AnswerSeal { id, answer } => {
+                if let Some(Reply::Seal(reply)) = self.replies.remove(&id) {
+                    let _ = reply.send(answer);
+                }
+            }
+            Action::AskFailsafe {
+                sent,
+                deadline,
+                members,
+                leader,
+            } => {
+                let client = self.peers.clone();
+                self.report(async move {
+                    let by = clock::instant(deadline);
+                    let answers = failsafe::ask(&client, members, &leader, by).await;
+                    Event::FailsafeAnswered { sent, answers }
+                });
+            }
+            Action::AnswerFailsafe { id, answer } => {
+                if let Some(Reply::Failsafe(reply)) = self.replies.remove(&id) {
+                    let _ = reply.send(answer);
+                }
+            }
+            Action::Renew {
+                adopting,
+                sent,
+                deadline,
+            } => {
+                let leases = Arc::clone(&self.leases);
+                let ttl = self.machine.global().ttl;
+                self.report(async move {
+                    let by = clock::instant(deadline);
+                    let renewal = match adopting {
+                        true => leases.adopt(ttl, by).await,
+                        false => leases.renew(ttl, by).await,
+                    };
+                    let result = match renewal {
+                        Ok(Renewal::Renewed { .. }) => RenewalResult::Renewed,
+                        Ok(Renewal::Lapsed) => RenewalResult::Lapsed,
+                        Err(error) => RenewalResult::Failed(chain(&error)),
+                    };
+                    Event::Renewed { sent, result }
+                });
+            }
+            Action::Perform { step, deadline } => self.perform_step(step, clock::instant(deadline)),
+            Action::StartJob(job) => self.start_job(job),
+            Action::CancelJob => self.cancel_job.cancel(),
+            Action::KillNow => self.kill(),
+            Action::SetFence(order) => self.fencing.set(order, self.machine.global()),
+            Action::PingWatchdog { timeout, until } => self.watchdog.ping(timeout, until),
+            Action::DisableWatchdog => self.watchdog.disable(),
+            Action::ForgetDivergence => self.unmark_wal(WalMarker::Diverged),
+            Action::ForgetFormerPrimary => self.unmark_wal(WalMarker::FormerPrimary),
+            Action::PublishMember(mut data) => {
+                data.problems = self.diagnosis.for_member_key();
+                let ttl = self.machine.global().ttl;
+                let leads = self.machine.lease() != Lease::None;
+                let coordinator = self.coordinator();
+                let local = &self.configuration.effective().local;
+                let write = StoreWrite::Member {
+                    service: Registration::of(local, &data, ttl),
+                    data,
+                    ttl,
+                    leads,
+                    status: self.status.take_if(|_| leads),
+                    coordinator,
+                };
+                let _ = self.writes.send(write);
+            }
+            Action::WriteStatus(status) => self.status = Some(status),
+            Action::WriteFailsafe(map) => {
+                let _ = self.writes.send(StoreWrite::Failsafe(map));
+            }
+            Action::ApplyDynamic(dynamic) => {
+                if let Err(error) = self.configuration.take_dynamic(&dynamic) {
+                    tracing::error!(
+                        "the dynamic configuration cannot be used: {}",
+                        chain(&error)
+                    );
+                    return;
+                }
+                self.settings_changed = true;
+                self.rules_changed = true;
+            }
+            // The settings ask the machine.
+            Action::ForceHotStandbyFeedback(_) => self.settings_changed = true,
+            Action::Callback(event, role) => self.call_back(event, role),
+            Action::Reply { id, answer } => self.reply(id, answer),
+            Action::Journal(entry) => {
+                for reason in &entry.reasons {
+                    tracing::debug!(rule = reason.rule.id(), "{}", reason.text);
+                }
+                if entry.kind == JournalKind::Step {
+                    let leader = entry.leader.as_ref().map(MemberName::as_str);
+                    tracing::info!(
+                        detail.step = entry.step,
+                        detail.leader = leader,
+                        "{}",
+                        describe(&entry)
+                    );
+                }
+                let name = self.configuration.effective().local.name.clone();
+                self.journal.keep(&entry.record(name));
+            }
+            Action::Log(level, text) => match level {
+                LogLevel::Error => tracing::error!("{text}"),
+                LogLevel::Warning => tracing::warn!("{text}"),
+                LogLevel::Info if text == self.machine.outcome() => {
+                    tracing::info!(target: OUTCOME, "{text}");
+                }
+                LogLevel::Info => tracing::info!("{text}"),
+                LogLevel::Debug => tracing::debug!("{text}"),
+            },
+            Action::Exit(exit) => self.exit = Some(exit),
+        }
+    }
+
+    fn report(&self, work: impl Future<Output = Event> + Send + 'static) {
+        let events = self.events.clone();
+        tokio::spawn(async move {
+            let _ = events.send(work.await);
+        });
+    }
+
+    pub(super) fn observe(&mut self, sent: Moment, deadline: Instant, slots: bool) {
+        self.observations_running += 1;
+        let server = self.server.clone();
+        let watchdog = self.configuration.effective().local.watchdog.clone();
+        self.report(async move {
+            let (mut observation, foreign_slots, usable) = tokio::join!(
+                server.observe(ObserveOptions { slots }, deadline),
+                server.foreign_slots(deadline),
+                watchdog::usable(&watchdog, deadline)
+            );
+            observation.watchdog_usable = usable;
+            match (foreign_slots, &mut observation.wal) {
+                (Ok(names), _) => observation.foreign_slots = names,
+                // Without the names, the agent would drop slots of other programs.
+                (Err(_), Some(wal)) => wal.slots = None,
+                (Err(_), None) => {}
+            }
+            let observation = Box::new(observation);
+            Event::Observed { sent, observation }
+        });
+    }
+
+    fn perform_step(&mut self, mut step: Step, deadline: Instant) {
+        if let Step::SetSynchronousStandbyNames(value @ None) = &mut step {
+            // The user's own value, if there is one, is what an unmanaged configuration says.
+            let role = self.machine.memory().role;
+            let unmanaged =
+                self.configuration
+                    .server_settings(Some(self.version), role, Managed::default());
+            *value = unmanaged.parameters.get(SYNCHRONOUS_STANDBY_NAMES).cloned();
+        }
+        let context = self.step_context();
+        if step == Step::Checkpoint {
+            let server = self.server.clone();
+            self.report(async move {
+                let result = server.checkpoint(deadline).await;
+                Event::CheckpointDone(result.map_err(|error| chain(&error)))
+            });
+        } else if let Step::ChangeLogicalSlots { database, changes } = step {
+            let server = self.server.clone();
+            self.report(async move { slots::change(&server, database, changes, deadline).await });
+        } else if let Step::CompareLogicalSlots {
+            source,
+            physical,
+            logical,
+        } = step
+        {
+            let server = self.server.clone();
+            self.report(async move {
+                slots::compare(&server, &source, physical, logical, deadline).await
+            });
+        } else if step == Step::CancelBootstrap {
+            let server = self.server.clone();
+            let writes = self.writes.clone();
+            tokio::spawn(async move {
+                if let Err(error) = abandon(&server, deadline).await {
+                    tracing::error!(
+                        "the data directory could not be moved aside: {}",
+                        chain(&error)
+                    );
+                }
+                let _ = writes.send(StoreWrite::Step(
+                    Box::new((Step::CancelBootstrap, context)),
+                    deadline,
+                ));
+            });
+        } else if let Step::ActivateWatchdog { timeout } = step {
+            let thread = self.watchdog.clone();
+            let config = self.configuration.effective().local.watchdog.clone();
+            let least = self.machine.global().loop_wait;
+            self.report(async move {
+                Event::StepDone(thread.activate(config, timeout, least, deadline).await)
+            });
+        } else if step == Step::AbandonBootstrap {
+            let server = self.server.clone();
+            self.report(async move {
+                Event::StepDone(match abandon(&server, deadline).await {
+                    Ok(()) => StepOutcome::Done,
+                    Err(error) => StepOutcome::Failed(chain(&error)),
+                })
+            });
+        } else if steps::writes_to_store(&step) {
+            let _ = self
+                .writes
+                .send(StoreWrite::Step(Box::new((step, context)), deadline));
+        } else {
+            self.report(
+                async move { Event::StepDone(steps::perform(step, &context, deadline).await) },
+            );
+        }
+    }
+
+    fn step_context(&self) -> StepContext {
+        let global = self.machine.global();
+        StepContext {
+            store: self.store.clone(),
+            leases: Arc::clone(&self.leases),
+            server: self.server.clone(),
+            name: self.configuration.effective().local.name.clone(),
+            ttl: global.ttl,
+            recovery: self.recovery_context(),
+            keep_timelines: global.max_timelines_history,
+            in_recovery: self
+                .observation
+                .wal
+                .as_ref()
+                .is_some_and(|wal| !wal.is_primary()),
+            dynamic: self.configuration.dynamic().clone(),
+        }
+    }
+
+    /// Whom a worker of a Citus cluster tells what it does.
+    fn coordinator(&self) -> Option<CoordinatorClient> {
+        let local = &self.configuration.effective().local;
+        let global = self.machine.global();
+        Some(CoordinatorClient {
+            store: self.coordinator_group.clone()?,
+            client: self.peers.clone(),
+            group: local.citus.as_ref()?.group,
+            name: local.name.clone(),
+            ttl: global.ttl,
+            retry_timeout: global.retry_timeout,
+        })
+    }
+
+    fn recovery_context(&self) -> RecoveryContext {
+        let global = self.machine.global();
+        RecoveryContext {
+            member: self.configuration.effective().local.name.to_string(),
+            use_slots: global.use_slots,
+            standby_cluster: global.standby_cluster.clone(),
+        }
+    }
+
+    fn unmark_wal(&self, marker: WalMarker) {
+        let server = self.server.clone();
+        tokio::spawn(async move {
+            let deadline = Instant::now() + OBSERVATION_TIMEOUT;
+            if let Err(error) = server.unmark_wal(marker, deadline).await {
+                tracing::warn!("{}", chain(&error));
+            }
+        });
+    }
+
+    fn start_job(&mut self, job: Job) {
+        self.cancel_job = CancellationToken::new();
+        let (progress, mut news) = mpsc::unbounded_channel();
+        let effective = self.configuration.effective();
+        let bootstrap = effective.local.bootstrap.as_ref();
+        let context = JobContext {
+            server: self.server.clone(),
+            cancel: self.cancel_job.clone(),
+            progress,
+            lease: self.lease.subscribe(),
+            recovery: self.recovery_context(),
+            retry_timeout: self.machine.global().retry_timeout,
+            custom_bootstrap: settings::custom_bootstrap(effective),
+            bootstrap_pg_hba: bootstrap
+                .map(|section| section.pg_hba.clone())
+                .unwrap_or_default(),
+            post_bootstrap: bootstrap.and_then(|section| section.post_bootstrap.clone()),
+            coordinator: self.coordinator(),
+            fence: self.fencing.aimer(),
+            is_optional: self.machine.job().is_some_and(|it| it.is_optional),
+        };
+        self.take_settings(self.settings(job_role(&job)));
+        let events = self.events.clone();
+        tokio::spawn(async move {
+            let run = jobs::run(job, context);
+            tokio::pin!(run);
+            let report: JobReport = loop {
+                tokio::select! {
+                    Some(progress) = news.recv() => {
+                        let _ = events.send(Event::JobProgress(progress));
+                    }
+                    report = &mut run => break report,
+                }
+            };
+            let _ = events.send(Event::JobDone(report));
+        });
+    }
+
+    /// The fence: nothing is waited for, nothing is read from a disk.
+    pub(super) fn kill(&self) {
+        if let Some(identity) = self.watched
+            && let Err(error) = kill_now(identity)
+        {
+            tracing::error!(
+                "PostgreSQL (process {}) could not be killed: {error}",
+                identity.pid
+            );
+        }
+    }
+
+    fn call_back(&self, event: CallbackEvent, role: Role) {
+        let callback = match event {
+            CallbackEvent::OnStart => Callback::OnStart,
+            CallbackEvent::OnStop => Callback::OnStop,
+            CallbackEvent::OnRestart => Callback::OnRestart,
+            CallbackEvent::OnRoleChange => Callback::OnRoleChange,
+        };
+        self.callbacks.call(&self.server, callback, role.as_str());
+    }
+}
+
+/// The role whose overrides hold for what the job starts.
+fn job_role(job: &Job) -> Option<Role> {
+    match job {
+        Job::Bootstrap | Job::StartPrimary { .. } | Job::Restart { upstream: None, .. } => {
+            Some(Role::Primary)
+        }
+        Job::BootstrapStandbyLeader { .. }
+        | Job::Start {
+            upstream: Upstream::Remote(_),
+        } => Some(Role::StandbyLeader),
+        Job::CreateReplica { .. }
+        | Job::Start { .. }
+        | Job::CopyLogicalSlots { .. }
+        | Job::Restart {
+            upstream: Some(_), ..
+        } => Some(Role::Replica),
+        _ => None,
+    }
+}
+
+/// A decision in one line, with the reasons that led to it.
+fn describe(entry: &primacy_ha::JournalEntry) -> String {
+    let reasons: Vec<&str> = entry
+        .reasons
+        .iter()
+        .map(|reason| reason.text.as_str())
+        .filter(|text| *text != entry.outcome)
+        .collect();
+    if reasons.is_empty() {
+        entry.outcome.clone()
+    } else {
+        format!("{} ({})", entry.outcome, reasons.join("; "))
+    }
+}
+
+/// A bootstrap that failed: nothing of it may be taken for a cluster later.
+async fn abandon(server: &Server, deadline: Instant) -> Result<(), primacy_postgres::Error> {
+    let timeout = Some(deadline.saturating_duration_since(Instant::now()));
+    let mode = StopMode::Immediate;
+    server
+        .stop(StopRequest {
+            mode,
+            checkpoint: false,
+            timeout,
+            events: None,
+        })
+        .await?;
+    let deadline = deadline + OBSERVATION_TIMEOUT;
+    server.move_data_directory_aside(deadline).await?;
+    server.mark_bootstrap_finished(deadline).await
+}

@@ -1,0 +1,403 @@
+//! The shell around the machine: waits for events, hands them to [`Machine::step`], performs the actions, and
+//! publishes what came of them. It never waits for an action: every one runs in a task of its own and reports
+//! through the event channel, so the machine is stepped within microseconds of every event, whatever a disk or
+//! a network does.
+
+mod actions;
+mod requests;
+mod server_settings;
+mod snapshot;
+mod store_writes;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use primacy_config::ConfigError;
+use primacy_dcs::{ClusterStore, Subject, WatchEvent};
+use primacy_ha::{Event, Exit, JobProgress, JobReport, Lease, Machine, StoreKey};
+use primacy_model::{MemberData, Observation, PostmasterIdentity, Process, Role};
+use primacy_net::HttpClient;
+use primacy_postgres::{Callback, CallbackRunner, Server, postmaster_death};
+use tokio::signal::unix::Signal;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use self::requests::Reply;
+use self::store_writes::{StoreWrite, write_in_order};
+use crate::api::ApiServer;
+use crate::configuration::Configuration;
+use crate::consul_service::Registrar;
+use crate::diagnosis::{Diagnosis, Failures};
+use crate::fencing::{Fencing, Keeper};
+use crate::journal::Journal;
+use crate::leases::Leases;
+use crate::logging::Logging;
+use crate::problems::warn_of_lost_standby;
+use crate::published::Published;
+use crate::pulse::SharedContact;
+use crate::request::Request;
+use crate::supervisor::Supervisor;
+use crate::watchdog::WatchdogThread;
+use crate::{clock, pending_restarts, pulse, reconfigure, settings, silent_standbys};
+
+/// The one parameter that the agent manages itself.
+const SYNCHRONOUS_STANDBY_NAMES: &str = "synchronous_standby_names";
+/// Maximum time for an observation that the REST API requested.
+const OBSERVATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time for each of the last writes before the process exits.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Everything that the shell holds.
+pub(crate) struct Shell {
+    machine: Machine,
+    configuration: Configuration,
+    store: ClusterStore,
+    /// In a worker group of a Citus cluster.
+    coordinator_group: Option<ClusterStore>,
+    leases: Arc<Leases>,
+    server: Server,
+    version: u32,
+    callbacks: CallbackRunner,
+    peers: HttpClient,
+    journal: Arc<Journal>,
+    logging: Logging,
+    /// For log and API, which are reconfigured beside the loop.
+    reconfigure: mpsc::UnboundedSender<reconfigure::Order>,
+    /// Where a reload tells what it read, and where that arrives.
+    rereads: mpsc::UnboundedSender<Reread>,
+    reread: mpsc::UnboundedReceiver<Reread>,
+    published: watch::Sender<Arc<Published>>,
+    lease: watch::Sender<Lease>,
+    events: mpsc::UnboundedSender<Event>,
+    /// Writes to the store, in order: one task performs them.
+    writes: mpsc::UnboundedSender<StoreWrite>,
+    /// Goes with the member key, if that follows in the same step.
+    status: Option<primacy_model::Status>,
+    cancel_job: CancellationToken,
+    watched: Option<PostmasterIdentity>,
+    replies: HashMap<u64, Reply>,
+    next_reply: u64,
+    /// Requests that wait for the running observation, which began after them.
+    observation_waiters: Vec<oneshot::Sender<Arc<Observation>>>,
+    /// Requests that arrived during an observation, and need one that begins later.
+    next_observation_waiters: Vec<oneshot::Sender<Arc<Observation>>>,
+    observations_running: u32,
+    dcs_last_seen: i64,
+    observation: Arc<Observation>,
+    fencing: Fencing,
+    watchdog: WatchdogThread,
+    supervisor: Supervisor,
+    /// The role after the last step.
+    role: Role,
+    /// The configuration, or which part of it holds, changed since it was last brought to the server.
+    settings_changed: bool,
+    /// The access rules in the server's files may be older than the configuration.
+    rules_changed: bool,
+    /// The server is to read its files again even if none changes.
+    reload_wanted: bool,
+    /// The address of PostgreSQL that the machine was told last, and whether another one waits for a restart.
+    conn_url: String,
+    address_waits: bool,
+    failures: Failures,
+    diagnosis: Arc<Diagnosis>,
+    exit: Option<Exit>,
+}
+
+/// What the shell is made of, and the other ends of its channels.
+pub(crate) struct Parts {
+    pub(crate) machine: Machine,
+    pub(crate) configuration: Configuration,
+    pub(crate) store: ClusterStore,
+    pub(crate) registrar: Registrar,
+    pub(crate) coordinator_group: Option<ClusterStore>,
+    pub(crate) server: Server,
+    pub(crate) version: u32,
+    pub(crate) peers: HttpClient,
+    pub(crate) contact: SharedContact,
+    pub(crate) journal: Arc<Journal>,
+    pub(crate) logging: Logging,
+    pub(crate) published: watch::Sender<Arc<Published>>,
+    pub(crate) fencing: Fencing,
+    pub(crate) keeper: Option<Keeper>,
+    pub(crate) watchdog: WatchdogThread,
+    pub(crate) supervisor: Supervisor,
+}
+
+/// The signals that the process listens to.
+pub(crate) struct Signals {
+    pub(crate) terminate: Signal,
+    pub(crate) interrupt: Signal,
+    pub(crate) hangup: Signal,
+}
+
+/// The local configuration, as a reload found it.
+type Reread = Result<serde_json::Value, ConfigError>;
+
+impl Shell {
+    pub(crate) fn new(parts: Parts) -> (Self, mpsc::UnboundedReceiver<Event>) {
+        let (events, receiver) = mpsc::unbounded_channel();
+        let (writes, queue) = mpsc::unbounded_channel();
+        let (rereads, reread) = mpsc::unbounded_channel();
+        let name = parts.configuration.effective().local.name.clone();
+        let leases = Arc::new(Leases::new(parts.store.clone(), name.clone()));
+        tokio::spawn(write_in_order(
+            queue,
+            parts.store.clone(),
+            Arc::clone(&leases),
+            parts.registrar,
+            name,
+            events.clone(),
+        ));
+        if let Some(keeper) = parts.keeper {
+            tokio::spawn(keeper.keep(events.clone()));
+        }
+        tokio::spawn(pending_restarts::watch(
+            parts.server.clone(),
+            parts.published.subscribe(),
+            events.clone(),
+        ));
+        tokio::spawn(silent_standbys::watch(
+            parts.server.clone(),
+            parts.peers.clone(),
+            parts.published.subscribe(),
+            events.clone(),
+        ));
+        tokio::spawn(pulse::watch(
+            parts.peers.clone(),
+            parts.contact,
+            parts.published.subscribe(),
+            events.clone(),
+        ));
+        let conn_url = settings::local(parts.configuration.effective(), false, false).conn_url;
+        let shell = Shell {
+            role: parts.machine.memory().role,
+            machine: parts.machine,
+            configuration: parts.configuration,
+            store: parts.store,
+            coordinator_group: parts.coordinator_group,
+            leases,
+            server: parts.server,
+            version: parts.version,
+            callbacks: CallbackRunner::new(),
+            peers: parts.peers,
+            journal: parts.journal,
+            logging: parts.logging,
+            reconfigure: mpsc::unbounded_channel().0,
+            rereads,
+            reread,
+            published: parts.published,
+            lease: watch::Sender::new(Lease::None),
+            events,
+            writes,
+            status: None,
+            cancel_job: CancellationToken::new(),
+            watched: None,
+            replies: HashMap::new(),
+            next_reply: 0,
+            observation_waiters: Vec::new(),
+            next_observation_waiters: Vec::new(),
+            observations_running: 0,
+            dcs_last_seen: 0,
+            observation: Arc::default(),
+            fencing: parts.fencing,
+            watchdog: parts.watchdog,
+            supervisor: parts.supervisor,
+            settings_changed: true,
+            rules_changed: true,
+            reload_wanted: false,
+            conn_url,
+            address_waits: false,
+            failures: Failures::default(),
+            diagnosis: Arc::default(),
+            exit: None,
+        };
+        (shell, receiver)
+    }
+
+    /// The API is served from now on.
+    pub(crate) fn serve(&mut self, api: ApiServer) {
+        let (reconfigure, orders) = mpsc::unbounded_channel();
+        self.reconfigure = reconfigure;
+        tokio::spawn(reconfigure::obey(orders, api, self.logging.handle()));
+    }
+
+    /// Runs until the machine says exit.
+    pub(crate) async fn run(
+        mut self,
+        mut events: mpsc::UnboundedReceiver<Event>,
+        mut requests: mpsc::Receiver<Request>,
+        mut signals: Signals,
+    ) -> (Exit, Logging) {
+        let mut watch = self.store.watch();
+        let mut reloads = self.server.reloads();
+        let (server, changed) = (self.server.clone(), self.events.clone());
+        tokio::spawn(async move {
+            server
+                .probe(move || drop(changed.send(Event::PostmasterChanged)))
+                .await;
+        });
+        self.supervisor.ready();
+        loop {
+            let ping = self.supervisor.due();
+            let wake = self.machine.wake_at().map(clock::instant);
+            let event = tokio::select! {
+                Some(event) = events.recv() => Some(event),
+                Some(request) = requests.recv() => self.take_request(request),
+                Some(event) = watch.recv() => self.take_watch(event),
+                Ok(()) = reloads.changed() => { self.reloaded(); None }
+                () = clock::until(wake) => Some(Event::Tick),
+                Some(tree) = self.reread.recv() => { self.take_reread(tree); None }
+                () = clock::until(ping) => { self.supervisor.tick(self.is_on_time()); None }
+                _ = signals.terminate.recv() => Some(Event::Terminate),
+                _ = signals.interrupt.recv() => Some(Event::Terminate),
+                _ = signals.hangup.recv() => { self.reload(); None }
+            };
+            if let Some(event) = event {
+                if matches!(event, Event::Terminate) {
+                    warn_of_lost_standby(&self.published.borrow());
+                    self.supervisor.stopping();
+                }
+                self.step(event);
+            }
+            if let Some(exit) = self.exit.take() {
+                self.supervisor.stopping();
+                let (done, flushed) = oneshot::channel();
+                let _ = self.writes.send(StoreWrite::Flush(done));
+                let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, flushed).await;
+                let journal = Arc::clone(&self.journal);
+                let _ = tokio::task::spawn_blocking(move || journal.flush(SHUTDOWN_TIMEOUT)).await;
+                self.watchdog.flush(Instant::now() + SHUTDOWN_TIMEOUT).await;
+                let (done, stopped) = oneshot::channel();
+                let _ = self.reconfigure.send(reconfigure::Order::Stop(done));
+                let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, stopped).await;
+                // A server that runs on as a primary keeps its fence.
+                if self.machine.global().pause || !self.observation.process.is_alive() {
+                    self.fencing.quit(Instant::now() + SHUTDOWN_TIMEOUT).await;
+                }
+                return (exit, self.logging);
+            }
+        }
+    }
+
+    /// Whether passes are made: every wait in one has a deadline, and there are fewer than three that take
+    /// `retry_timeout`.
+    fn is_on_time(&self) -> bool {
+        const SLACK: Duration = Duration::from_secs(30);
+        let longest = 3 * self.machine.global().retry_timeout + SLACK;
+        clock::now() < self.machine.next_regular_pass() + longest
+    }
+
+    fn step(&mut self, event: Event) {
+        self.failures.record(&event, &self.machine);
+        match &event {
+            // The parameters that waited for the restart must be found again.
+            Event::JobDone(JobReport::RestartRefused(_)) => {
+                (self.settings_changed, self.reload_wanted) = (true, true)
+            }
+            Event::Observed { observation, .. } => {
+                self.saw(observation);
+                self.follow_address();
+            }
+            Event::JobProgress(JobProgress::Spawned(identity)) => self.watch(*identity),
+            Event::ClusterRead(Ok(_)) | Event::ClusterFollowed(_) | Event::ClusterUnchanged => {
+                self.dcs_last_seen = Timestamp::now().as_second();
+            }
+            _ => {}
+        }
+        let looked = matches!(event, Event::Observed { .. });
+        let actions = self.machine.step(event, clock::now(), Timestamp::now());
+        self.lease.send_replace(self.machine.lease());
+        self.follow_role();
+        for action in actions {
+            self.perform(action);
+        }
+        if let Some(status) = self.status.take() {
+            let _ = self.writes.send(StoreWrite::Status(status));
+        }
+        self.publish();
+        if looked {
+            // Before the cluster was seen nobody knows what the agent must set: a standby that stopped telling its
+            // primary what it reads would lose it.
+            let behind = match self.observation.wal {
+                Some(_) => self.settings_changed,
+                None => self.rules_changed && self.may_refuse_agent(),
+            };
+            if behind && self.machine.memory().store_seen && self.machine.job().is_none() {
+                self.apply_configuration();
+            }
+            self.observations_running -= 1;
+            for reply in std::mem::take(&mut self.observation_waiters) {
+                let _ = reply.send(Arc::clone(&self.observation));
+            }
+            if self.observations_running == 0 && !self.next_observation_waiters.is_empty() {
+                self.observation_waiters = std::mem::take(&mut self.next_observation_waiters);
+                self.observe(clock::now(), Instant::now() + OBSERVATION_TIMEOUT, true);
+            }
+        }
+    }
+
+    /// Remembers the look, and has the postmaster's death reported.
+    fn saw(&mut self, observation: &Observation) {
+        self.observation = Arc::new(observation.clone());
+        if let Some(wal) = &observation.wal {
+            self.version = wal.server_version;
+        }
+        if let Process::Running(identity) = observation.process {
+            self.watch(identity);
+        }
+    }
+
+    /// From now on this is the postmaster: to be killed, also by the fence, and whose death is reported.
+    fn watch(&mut self, identity: PostmasterIdentity) {
+        if self.watched == Some(identity) {
+            return;
+        }
+        self.watched = Some(identity);
+        self.fencing.aim(identity);
+        let events = self.events.clone();
+        tokio::spawn(async move {
+            postmaster_death(identity).await;
+            let _ = events.send(Event::PostmasterChanged);
+        });
+    }
+
+    /// Nobody is called while a new cluster is being made.
+    fn reloaded(&self) {
+        let memory = self.machine.memory();
+        if memory.bootstrapping.is_none() {
+            let role = memory.role.for_callbacks();
+            self.callbacks
+                .call(&self.server, Callback::OnReload, role.as_str());
+        }
+    }
+
+    fn take_watch(&self, event: WatchEvent) -> Option<Event> {
+        let value = match &event {
+            WatchEvent::Put(entry) => Some(String::from_utf8_lossy(&entry.value).into_owned()),
+            WatchEvent::Delete { .. } | WatchEvent::Reached(_) | WatchEvent::Resync => None,
+        };
+        let subject = self.store.subject(&event);
+        self.leases.watched(event);
+        let key = match subject {
+            Subject::Leader => StoreKey::Leader(value),
+            Subject::Config => StoreKey::Config,
+            Subject::Failover => StoreKey::Failover,
+            Subject::Sync => StoreKey::Sync,
+            Subject::Initialize => StoreKey::Initialize,
+            Subject::Member(name) => {
+                if value.is_none() && name == self.configuration.effective().local.name {
+                    let leases = Arc::clone(&self.leases);
+                    tokio::spawn(async move { leases.forget_member().await });
+                }
+                let data = value.map(|text| Box::new(MemberData::from_json(&text)));
+                StoreKey::Member(name.to_string(), data)
+            }
+            Subject::Everything => StoreKey::Unknown,
+            _ => return None,
+        };
+        Some(Event::StoreChanged(key))
+    }
+}

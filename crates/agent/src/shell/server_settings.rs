@@ -1,0 +1,183 @@
+//! Brings a changed configuration to the machine and to PostgreSQL's files.
+
+use primacy_config::parameters::Managed;
+use primacy_ha::Event;
+use primacy_model::{Process, Role};
+
+use super::{Reread, SYNCHRONOUS_STANDBY_NAMES, Shell};
+use crate::configuration::{admit, apply_deadline, apply_to_running, cache};
+use crate::errors::chain;
+use crate::{reconfigure, settings, stores};
+
+impl Shell {
+    /// What the configuration says for one role alone takes the place of what it says for another.
+    pub(super) fn follow_role(&mut self) {
+        let now = self.machine.memory().role;
+        let before = std::mem::replace(&mut self.role, now);
+        let section = &self.configuration.effective().local.postgresql;
+        let changed = section.overrides(now) != section.overrides(before);
+        self.settings_changed |= changed;
+        self.rules_changed |= changed;
+    }
+
+    /// What the configuration says of `synchronous_standby_names` takes the place of what was set last.
+    pub(super) fn take_settings(&self, settings: primacy_postgres::Settings) {
+        let names = settings.parameters.get(SYNCHRONOUS_STANDBY_NAMES).cloned();
+        self.server.replace_settings(settings);
+        self.server
+            .remember_synchronous_standby_names(names.as_deref());
+    }
+
+    pub(super) fn settings(&self, role: Option<Role>) -> primacy_postgres::Settings {
+        let memory = self.machine.memory();
+        let role = role.unwrap_or(memory.role);
+        let managed = Managed {
+            synchronous_standby_names: memory.sync.managed.as_deref(),
+            force_hot_standby_feedback: memory.slots.hot_standby_feedback,
+            ..Managed::default()
+        };
+        self.configuration
+            .server_settings(Some(self.version), role, managed)
+    }
+
+    /// SIGHUP, `POST /reload`: the local configuration is read again, on a thread that may hang.
+    pub(super) fn reload(&self) {
+        self.supervisor.reloading();
+        let read = self.configuration.reader();
+        let rereads = self.rereads.clone();
+        tokio::task::spawn_blocking(move || rereads.send(read()));
+    }
+
+    /// The files of PostgreSQL are written also when nothing changed.
+    pub(super) fn take_reread(&mut self, tree: Reread) {
+        self.failures.copy = None;
+        self.reconfigured(tree);
+        self.supervisor.reloaded();
+    }
+
+    fn reconfigured(&mut self, tree: Reread) {
+        match tree.and_then(|tree| self.configuration.take_local(tree)) {
+            Ok(true) => {
+                tracing::info!("the local configuration changed");
+                let local = &self.configuration.effective().local;
+                self.peers = settings::peer_client(local);
+                self.store.store().authenticate_as(stores::user(&local.dcs));
+                // First, since it decides where PostgreSQL is found meanwhile.
+                self.take_settings(self.settings(None));
+                self.configure_machine();
+            }
+            Ok(false) => tracing::info!("No local configuration items changed."),
+            Err(error) => {
+                // All the rest is done as if it had not changed.
+                tracing::error!(
+                    "the configuration cannot be reloaded, the old one stays: {}",
+                    chain(&error)
+                );
+            }
+        }
+        let local = &self.configuration.effective().local;
+        let _ = self.reconfigure.send(reconfigure::Order::Settings {
+            log: Box::new(local.log.clone()),
+            restapi: Box::new(local.restapi.clone()),
+            peers: self.peers.clone(),
+        });
+        self.settings_changed = true;
+        self.rules_changed = true;
+        self.reload_wanted = true;
+        self.apply_configuration();
+    }
+
+    /// Tells the machine of this member's own settings. The others are sent to where PostgreSQL is found now, which may
+    /// change with its next start only.
+    fn configure_machine(&mut self) {
+        let effective = self.configuration.effective();
+        let mut local = settings::local(
+            effective,
+            self.fencing.is_required(),
+            self.store.store().has_transactions(),
+        );
+        self.address_waits = self.server.listens_elsewhere();
+        if self.address_waits {
+            local.conn_url.clone_from(&self.conn_url);
+        } else {
+            self.conn_url.clone_from(&local.conn_url);
+        }
+        self.step(Event::Configured(Box::new(local)));
+    }
+
+    /// The server may have begun to listen where it is configured to, or turn out to listen elsewhere: its files were
+    /// changed while no agent ran, or somebody else started it.
+    pub(super) fn follow_address(&mut self) {
+        let elsewhere = self.server.listens_elsewhere();
+        if elsewhere == self.address_waits {
+            return;
+        }
+        if elsewhere {
+            let config = &self.configuration.effective().local;
+            let found = self.server.settings();
+            self.conn_url = settings::found_at(config, &found.listen_addresses, found.port);
+        }
+        self.configure_machine();
+    }
+
+    /// The server runs and does not answer: perhaps its rules do not let the agent in.
+    pub(super) fn may_refuse_agent(&self) -> bool {
+        self.observation.wal.is_none() && matches!(self.observation.process, Process::Running(_))
+    }
+
+    /// Brings PostgreSQL's files up to the configuration, reloads it where it runs, and finds out which
+    /// parameters wait for a restart. What cannot be done now is done after the next look at a server that answers; a
+    /// server that runs and does not gets its access rules at once.
+    pub(super) fn apply_configuration(&mut self) {
+        self.take_settings(self.settings(None));
+        let running = self.observation.wal.is_some();
+        let initialized = self.observation.data_directory == primacy_model::DataDirectory::Valid;
+        if self.machine.job().is_some() || !initialized {
+            return;
+        }
+        self.settings_changed = !running;
+        let may_refuse_agent = self.may_refuse_agent() && self.machine.memory().store_seen;
+        let reads = running || may_refuse_agent;
+        self.rules_changed = !reads;
+        let always_reload = reads && std::mem::take(&mut self.reload_wanted);
+        let server = self.server.clone();
+        let events = self.events.clone();
+        let configuration = self.configuration.dynamic().clone();
+        let postmaster = self.observation.process.postmaster();
+        tokio::spawn(async move {
+            let deadline = apply_deadline();
+            // In this order: the cached configuration marks a server that is managed.
+            let cached = async {
+                server.remember_foreign_slots(deadline).await?;
+                cache(&server, &configuration, deadline).await
+            };
+            if let Err(error) = cached.await {
+                tracing::warn!(
+                    "the dynamic configuration could not be cached: {}",
+                    chain(&error)
+                );
+            }
+            if !running {
+                if may_refuse_agent
+                    && let Err(error) = admit(&server, always_reload, deadline).await
+                {
+                    tracing::warn!("the new access rules are not in force: {}", chain(&error));
+                }
+                return;
+            }
+            match apply_to_running(&server, always_reload, deadline).await {
+                Ok(pending) => {
+                    let pending = (!pending.is_empty())
+                        .then_some(primacy_model::PendingRestart { reasons: pending });
+                    let _ = events.send(Event::PendingRestart {
+                        postmaster,
+                        pending,
+                    });
+                }
+                Err(error) => {
+                    tracing::warn!("the new settings are not in force: {}", chain(&error))
+                }
+            }
+        });
+    }
+}

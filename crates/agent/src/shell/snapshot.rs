@@ -1,0 +1,68 @@
+//! Publishes the state of the machine for the tasks that run beside it.
+
+use std::sync::Arc;
+
+use primacy_ha::Lease;
+use tokio::time::Instant;
+
+use super::Shell;
+use crate::clock;
+use crate::published::Published;
+
+impl Shell {
+    pub(super) fn publish(&mut self) {
+        let machine = &self.machine;
+        let memory = machine.memory();
+        let effective = self.configuration.effective();
+        let global = machine.global();
+        let (view, view_until) = match machine.view() {
+            Some((view, at)) => (
+                Some(Arc::new(view.clone())),
+                clock::instant(at + global.ttl),
+            ),
+            None => (None, Instant::now()),
+        };
+        let failsafe_map = machine
+            .failsafe_map()
+            .and_then(|map| serde_json::to_value(map).ok());
+        let (_, observed_at) = machine.server();
+        let silence = memory.seal.silence.as_ref();
+        self.published.send_replace(Arc::new(Published {
+            scope: effective.local.scope.clone(),
+            name: effective.local.name.clone(),
+            view,
+            view_until,
+            dynamic: Arc::new(effective.dynamic.clone()),
+            global: Arc::new(global.clone()),
+            failsafe_map,
+            state: memory.state,
+            role: memory.role,
+            observation: Arc::clone(&self.observation),
+            observed_at: clock::instant(observed_at),
+            lease_until: match machine.lease() {
+                Lease::Held { until, .. } => Some(clock::instant(until)),
+                Lease::None => None,
+            },
+            failsafe_until: machine.failsafe_until().map(clock::instant),
+            tags: machine.effective_tags(),
+            configured_tags: effective.local.tags.published(),
+            may_have_diverged: memory.may_have_diverged().is_some(),
+            dcs_last_seen: self.dcs_last_seen,
+            pending_restart: memory.pending_restart.clone(),
+            scheduled_restart: memory.scheduled_restart.clone(),
+            job: machine.job().map(|job| job.job.name()),
+            job_progress: machine.job().and_then(|job| job.progress.clone()),
+            watchdog_failed: machine.watchdog_failed(clock::now()),
+            fence: memory.fence.told(),
+            sealed: memory.seal.seal.as_ref().map(|seal| seal.version),
+            leader_silent_since: silence.map(|silence| clock::instant(silence.since)),
+            seal_counts: memory.seal.counts,
+            next_pass: clock::instant(machine.next_regular_pass()),
+            postmaster_alive: self.observation.process.is_alive(),
+            outcome: machine.outcome().to_owned(),
+            failures: self.failures.clone(),
+            diagnosis: Arc::clone(&self.diagnosis),
+        }));
+        self.supervisor.status(self.machine.outcome());
+    }
+}
