@@ -13,7 +13,7 @@ use primacy_model::{Lsn, Timeline};
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-use crate::rewind::LocalPosition;
+use crate::divergence::LocalPosition;
 use crate::session::Connection;
 use crate::wal::{ValidWal, segment_name};
 use crate::{Error, Server};

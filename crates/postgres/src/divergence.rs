@@ -1,0 +1,495 @@
+//! Finds out whether the local WAL is part of a primary's history.
+
+use primacy_model::{ControlState, Lsn, Process, Timeline};
+use tokio::time::Instant;
+
+use crate::conninfo::Conninfo;
+use crate::history::{HistoryLine, parse_history};
+use crate::session::Connection;
+use crate::walsender_client::WalsenderClient;
+use crate::{Error, Server};
+
+/// The one that initdb makes: it has no history.
+const FIRST_TIMELINE: Timeline = Timeline(1);
+
+/// Where this server's WAL ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LocalPosition {
+    /// Timeline.
+    pub timeline: Timeline,
+    /// Replayed, or the shutdown checkpoint of a former primary.
+    pub lsn: Lsn,
+    /// It was a standby.
+    pub in_recovery: bool,
+}
+
+/// Whether this server's WAL left the primary's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Divergence {
+    /// It must be rewound or copied afresh.
+    Diverged,
+    /// It can follow.
+    Same,
+    /// Not known now; ask again.
+    Undecided,
+}
+
+/// What is compared with it: the primary.
+#[derive(Clone, Copy, Debug)]
+pub struct PrimaryPosition<'a> {
+    /// Its timeline.
+    pub timeline: Timeline,
+    /// Where it inserts WAL, read after the local position.
+    pub inserted: Lsn,
+    /// The history of its timeline, `None` when it could not be had.
+    pub history: Option<&'a [HistoryLine]>,
+}
+
+/// Decides whether the local WAL is part of the primary's. `local_history` is that of the local timeline, if there is a file of it;
+/// `checkpoint_end` is where a former primary's shutdown checkpoint record ends, if that is known and nothing
+/// follows it.
+///
+/// Two members that were promoted from the same timeline without knowing of each other give theirs the same number.
+/// So timelines that both histories have must have been left at the same places, and on a timeline of the same
+/// number nobody can have more than the primary; else PostgreSQL would not stream, or would stream what does not fit.
+pub fn divergence(
+    local: LocalPosition,
+    local_history: Option<&[HistoryLine]>,
+    primary: PrimaryPosition<'_>,
+    checkpoint_end: Option<Lsn>,
+) -> Divergence {
+    let diverged = |diverged: bool| {
+        if diverged {
+            Divergence::Diverged
+        } else {
+            Divergence::Same
+        }
+    };
+    if local.timeline > primary.timeline {
+        return Divergence::Diverged;
+    }
+    let left_at = |history: &[HistoryLine], timeline: Timeline| {
+        let line = history.iter().find(|line| line.timeline == timeline);
+        line.map(|line| line.switch_lsn)
+    };
+    if let (Some(mine), Some(theirs)) = (local_history, primary.history)
+        && mine
+            .iter()
+            .any(|line| left_at(theirs, line.timeline) != Some(line.switch_lsn))
+    {
+        return Divergence::Diverged;
+    }
+    if local.timeline == primary.timeline {
+        return diverged(local.lsn > primary.inserted);
+    }
+    let Some(history) = primary.history else {
+        return Divergence::Same;
+    };
+    match left_at(history, local.timeline) {
+        Some(switch) => diverged(match local.in_recovery {
+            true => local.lsn > switch,
+            false => local.lsn >= switch || checkpoint_end != Some(switch),
+        }),
+        None => Divergence::Diverged,
+    }
+}
+
+impl Server {
+    /// Where this server's WAL ends, running or not; `None` when it cannot be known now.
+    pub async fn local_position(&self, deadline: Instant) -> Option<LocalPosition> {
+        let mut replayed = None;
+        if let Ok(Process::Running(_)) = self.process(deadline).await
+            && let Ok(running) = self.running_lsn(deadline).await
+        {
+            let (lsn, in_recovery) = running?;
+            match self.local_identity(deadline).await {
+                Ok(identity) => {
+                    return Some(LocalPosition {
+                        timeline: identity.timeline,
+                        lsn,
+                        in_recovery,
+                    });
+                }
+                // Often because pg_hba.conf does not allow local replication sessions.
+                Err(_) => replayed = in_recovery.then_some(lsn),
+            }
+        }
+        let control = self.control_file(deadline).await.ok()?.data;
+        let standby = control
+            .min_recovery_timeline
+            .filter(|_| control.min_recovery_lsn != Lsn::ZERO);
+        let position = match (control.state, standby) {
+            (
+                ControlState::ShutDownInRecovery | ControlState::InArchiveRecovery,
+                Some(timeline),
+            ) => LocalPosition {
+                timeline,
+                lsn: control.min_recovery_lsn,
+                in_recovery: true,
+            },
+            // Recovery never got anywhere: its WAL ends as that of the primary it was.
+            (
+                ControlState::ShutDown
+                | ControlState::ShutDownInRecovery
+                | ControlState::InArchiveRecovery,
+                _,
+            ) => LocalPosition {
+                timeline: control.checkpoint_timeline?,
+                lsn: control.checkpoint_lsn,
+                in_recovery: false,
+            },
+            _ => return None,
+        };
+        // The control file of a running standby lags behind what it has replayed.
+        Some(match replayed {
+            Some(lsn) if lsn > position.lsn => LocalPosition {
+                lsn,
+                in_recovery: true,
+                ..position
+            },
+            _ => position,
+        })
+    }
+
+    /// Returns what a running server has written, or replayed as a standby, and whether it is a standby. `None` while it still
+    /// replays what it has, with nobody to get more from: it accepts connections before that has come to its end.
+    async fn running_lsn(&self, deadline: Instant) -> Result<Option<(Lsn, bool)>, Error> {
+        // Where it has nothing to replay, the startup process waits, and says for what.
+        let sql = "SELECT pg_is_in_recovery(), CASE WHEN pg_is_in_recovery() \
+                   THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END, \
+                   EXISTS (SELECT 1 FROM pg_catalog.pg_stat_activity WHERE backend_type = 'startup' \
+                   AND (wait_event IS NULL OR wait_event_type = 'IO')) \
+                   AND NOT EXISTS (SELECT 1 FROM pg_catalog.pg_stat_get_wal_receiver() WHERE pid IS NOT NULL \
+                   AND status <> 'waiting')";
+        let rows = self.query(sql, deadline).await?;
+        let unknown = || Error::NotPossible("PostgreSQL gave no position".into());
+        let row = rows.first().ok_or_else(unknown)?;
+        let lsn = row
+            .get(1)
+            .and_then(|text| text.parse().ok())
+            .ok_or_else(unknown)?;
+        let replays = row.get(2) == Some("t");
+        Ok((!replays).then_some((lsn, row.get(0) == Some("t"))))
+    }
+
+    /// IDENTIFY_SYSTEM of the local server: the timeline that a standby is on.
+    pub async fn local_identity(&self, deadline: Instant) -> Result<crate::SystemIdentity, Error> {
+        let settings = self.settings();
+        let local = Conninfo::new(
+            &settings.local_replication.host(),
+            settings.port,
+            &settings.database,
+        );
+        let mut client = WalsenderClient::connect(&local, &settings.replication, deadline).await?;
+        client.identify_system(deadline).await
+    }
+
+    /// Compares this server with a primary.
+    pub async fn check_divergence(&self, primary: &Conninfo, deadline: Instant) -> Divergence {
+        let Some(local) = self.local_position(deadline).await else {
+            return Divergence::Undecided;
+        };
+        match self.compare(local, primary, deadline).await {
+            Ok(divergence) => divergence,
+            Err(error) => {
+                tracing::warn!("cannot compare timelines: {error}");
+                Divergence::Undecided
+            }
+        }
+    }
+
+    pub(crate) async fn compare(
+        &self,
+        local: LocalPosition,
+        primary: &Conninfo,
+        deadline: Instant,
+    ) -> Result<Divergence, Error> {
+        let settings = self.settings();
+        let (primary, session) = match self.find_primary(primary, deadline).await {
+            Ok((primary, session)) => (primary, Ok(session)),
+            Err(error @ Error::NotPossible(_)) => return Err(error),
+            // Members that never use pg_rewind may be allowed to do nothing but replicate.
+            Err(error) => (primary.clone(), Err(error)),
+        };
+        let mut client =
+            WalsenderClient::connect(&primary, &settings.replication, deadline).await?;
+        if let Err(error) = &session
+            && (primary.addresses().len() != 1
+                || client.show("transaction_read_only", deadline).await? != "off")
+        {
+            return Err(Error::NotPossible(error.to_string()));
+        }
+        let identified = client.identify_system(deadline).await?;
+        let theirs = identified.timeline;
+        tracing::info!(
+            "local position: timeline={} lsn={} in_recovery={}, primary timeline={theirs}",
+            local.timeline,
+            local.lsn,
+            local.in_recovery
+        );
+        let mut history = None;
+        let mut local_history = None;
+        let mut checkpoint_end = None;
+        if local.timeline <= theirs && theirs > FIRST_TIMELINE {
+            match client.timeline_history(theirs, deadline).await {
+                Ok(text) => history = parse_history(&text).ok(),
+                Err(error) => tracing::warn!("no history of timeline {theirs}: {error}"),
+            }
+            local_history = match self.local_history(local.timeline, deadline).await? {
+                Some((lines, _)) => Some(lines),
+                None if local.timeline == FIRST_TIMELINE => Some(Vec::new()),
+                None => None,
+            };
+        }
+        if local.timeline < theirs && !local.in_recovery {
+            checkpoint_end = self
+                .end_of_checkpoint(local.lsn, local.timeline, deadline)
+                .await;
+        }
+        let inserted = match &session {
+            Ok(session) => {
+                let inserted = "SELECT pg_catalog.pg_current_wal_insert_lsn()";
+                let inserted = session.value(inserted, deadline).await?;
+                inserted.and_then(|text| text.parse().ok())
+            }
+            // More may be inserted than is flushed: what goes further is undecided below.
+            Err(_) => Some(identified.lsn.max(local.lsn)),
+        };
+        let primary = PrimaryPosition {
+            timeline: theirs,
+            inserted: inserted.ok_or_else(|| Error::NotPossible("it gave no position".into()))?,
+            history: history.as_deref(),
+        };
+        let by_history = divergence(local, local_history.as_deref(), primary, checkpoint_end);
+        if by_history != Divergence::Same {
+            return Ok(by_history);
+        }
+        // Who rewinds to a primary must replay up to where it inserted then, which it may not have flushed yet.
+        // Nobody streams that far: it is the primary's WAL only where the bytes say so.
+        let unflushed = local.timeline == theirs && local.lsn > identified.lsn;
+        let same = match &session {
+            Ok(session) => self.has_same_wal(local, session, theirs, deadline).await,
+            Err(error) => Err(Error::NotPossible(error.to_string())),
+        };
+        let same = same.unwrap_or_else(|error| {
+            tracing::info!("the WAL itself was not compared: {error}");
+            None
+        });
+        if same == Some(false) {
+            tracing::warn!(
+                "the WAL before {} is another one than the primary's: timeline {} was begun twice",
+                local.lsn,
+                local.timeline
+            );
+        }
+        Ok(match same {
+            Some(false) => Divergence::Diverged,
+            None if unflushed => Divergence::Undecided,
+            _ => Divergence::Same,
+        })
+    }
+
+    /// The one of several hosts that is a primary, and a session on it.
+    pub(crate) async fn find_primary(
+        &self,
+        candidates: &Conninfo,
+        deadline: Instant,
+    ) -> Result<(Conninfo, Connection), Error> {
+        let mut failure = Error::NotPossible(format!("{} is no address", candidates.address()));
+        for (host, port) in candidates.addresses() {
+            let one = candidates
+                .clone()
+                .with("host", &host)
+                .with("port", &port.to_string());
+            match self.connect_primary(&one, deadline).await {
+                Ok(connection) => return Ok((one, connection)),
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+
+    /// A session on a primary as the rewind user; an error when it is in recovery.
+    pub(crate) async fn connect_primary(
+        &self,
+        primary: &Conninfo,
+        deadline: Instant,
+    ) -> Result<Connection, Error> {
+        let settings = self.settings();
+        let credentials = settings.rewind_credentials();
+        let connection = Connection::open(primary, credentials, "Patroni", true, deadline).await?;
+        match connection
+            .value("SELECT pg_catalog.pg_is_in_recovery()", deadline)
+            .await?
+            .as_deref()
+        {
+            Some("f") => Ok(connection),
+            _ => Err(Error::NotPossible(format!(
+                "{} is still in recovery",
+                primary.address()
+            ))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn divergence_rules() {
+        use Divergence::{Diverged, Same};
+        let line = |timeline, lsn| HistoryLine {
+            timeline: Timeline(timeline),
+            switch_lsn: Lsn(lsn),
+            reason: String::new(),
+        };
+        let history = [line(1, 100), line(2, 200), line(4, 400)];
+        for (case, timeline, lsn, in_recovery, primary, known, end, expected) in [
+            ("ahead", 6, 0, true, 5, true, None, Diverged),
+            ("equal", 5, 999, true, 5, true, None, Same),
+            ("equal, former primary", 5, 999, false, 5, true, None, Same),
+            (
+                "standby before the switch",
+                2,
+                150,
+                true,
+                5,
+                true,
+                None,
+                Same,
+            ),
+            ("standby at the switch", 2, 200, true, 5, true, None, Same),
+            (
+                "standby past the switch",
+                2,
+                201,
+                true,
+                5,
+                true,
+                None,
+                Diverged,
+            ),
+            (
+                "primary past the switch",
+                2,
+                300,
+                false,
+                5,
+                true,
+                Some(200),
+                Diverged,
+            ),
+            (
+                "primary at the switch",
+                2,
+                200,
+                false,
+                5,
+                true,
+                Some(300),
+                Diverged,
+            ),
+            (
+                "primary whose checkpoint ends at the switch",
+                2,
+                150,
+                false,
+                5,
+                true,
+                Some(200),
+                Same,
+            ),
+            (
+                "primary whose checkpoint ends elsewhere",
+                2,
+                150,
+                false,
+                5,
+                true,
+                Some(180),
+                Diverged,
+            ),
+            (
+                "primary whose checkpoint end is not known",
+                2,
+                150,
+                false,
+                5,
+                true,
+                None,
+                Diverged,
+            ),
+            (
+                "timeline not an ancestor",
+                3,
+                150,
+                true,
+                5,
+                true,
+                None,
+                Diverged,
+            ),
+            ("no line matches", 5, 150, true, 6, true, None, Diverged),
+            ("no history", 2, 150, true, 5, false, None, Same),
+        ] {
+            let local = LocalPosition {
+                timeline: Timeline(timeline),
+                lsn: Lsn(lsn),
+                in_recovery,
+            };
+            let primary = PrimaryPosition {
+                timeline: Timeline(primary),
+                inserted: Lsn(1_000),
+                history: known.then_some(history.as_slice()),
+            };
+            assert_eq!(
+                divergence(local, None, primary, end.map(Lsn)),
+                expected,
+                "{case}"
+            );
+        }
+    }
+
+    #[test]
+    fn timelines_of_one_number_may_be_two() {
+        let line = |timeline, lsn| HistoryLine {
+            timeline: Timeline(timeline),
+            switch_lsn: Lsn(lsn),
+            reason: String::new(),
+        };
+        let theirs = [line(1, 100), line(2, 200)];
+        let judge = |timeline, lsn, mine: &[HistoryLine]| {
+            let local = LocalPosition {
+                timeline: Timeline(timeline),
+                lsn: Lsn(lsn),
+                in_recovery: true,
+            };
+            let primary = PrimaryPosition {
+                timeline: Timeline(3),
+                inserted: Lsn(300),
+                history: Some(&theirs),
+            };
+            divergence(local, Some(mine), primary, None)
+        };
+        assert_eq!(judge(3, 250, &theirs), Divergence::Same);
+        assert_eq!(
+            judge(3, 301, &theirs),
+            Divergence::Diverged,
+            "more than the primary"
+        );
+        let other = [line(1, 100), line(2, 190)];
+        assert_eq!(
+            judge(3, 250, &other),
+            Divergence::Diverged,
+            "left elsewhere"
+        );
+        assert_eq!(
+            judge(2, 150, &[line(1, 90)]),
+            Divergence::Diverged,
+            "an ancestor left elsewhere"
+        );
+        assert_eq!(judge(2, 150, &[line(1, 100)]), Divergence::Same);
+        assert_eq!(judge(1, 50, &[]), Divergence::Same);
+    }
+}
