@@ -115,7 +115,7 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> Verdict<Step> {
         if let Some(step) = failsafe::unwanted_lock(s, why) {
             return Ok(step);
         }
-        if let Some(step) = race::unjudged_lock(s, cluster, why) {
+        if let Some(step) = race::recheck_unconfirmed_lock(s, cluster, why) {
             return Ok(step);
         }
         why.note(

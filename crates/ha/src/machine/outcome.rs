@@ -5,9 +5,8 @@ use std::time::Duration;
 use primacy_config::SynchronousMode;
 use primacy_model::{ControlState, Process, Role, State};
 
-use super::{
-    Action, Answer, CallbackEvent, JobReport, LogLevel, Machine, StepOutcome, suits_earlier_view,
-};
+use super::pass::is_safe_on_cached_view;
+use super::{Action, Answer, CallbackEvent, JobReport, LogLevel, Machine, StepOutcome};
 use crate::decide::{bootstrap, sync};
 use crate::decision::{DemotionMode, Exit, Job, Step, StopReason, Upstream};
 use crate::situation::{JobInFlight, Lease, PendingOperation, RewindState};
@@ -117,7 +116,7 @@ impl Machine {
             // Not at once again, whatever the reason: other work is waiting.
             Step::ChangeSlots(_) => {
                 self.memory.slots.retry_at = (!done).then(|| now + self.global.loop_wait);
-                if done && suits_earlier_view(&step) {
+                if done && is_safe_on_cached_view(&step) {
                     // The next pass goes on at once, and needs no other view than this one did.
                     self.again = woken;
                     self.next_pass = now;

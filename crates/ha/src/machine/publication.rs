@@ -1,0 +1,83 @@
+//! Writes the keys that describe this member: its member key and, as the leader, `/status` and `/failsafe`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use primacy_model::MemberData;
+
+use super::{Action, Machine};
+use crate::decide::slots::published;
+use crate::member;
+use crate::situation::Lease;
+use crate::time::Moment;
+
+impl Machine {
+    pub(super) fn write_status(&mut self, now: Moment, actions: &mut Vec<Action>) {
+        let (Some(view), Some(wal)) = (&self.view, &self.server.wal) else {
+            return;
+        };
+        let confirmed = matches!(
+            self.lease,
+            Lease::Held {
+                failing_since: None,
+                ..
+            }
+        );
+        let leads = wal.is_primary() || self.global.standby_cluster.is_some();
+        if !confirmed || !view.is_led_by(&self.local.name) || !leads {
+            return;
+        }
+        let status = published(
+            &self.local,
+            wal,
+            view,
+            &self.global,
+            &mut self.memory.slots.seen,
+            now,
+        );
+        if self.status.as_ref() != Some(&status) || view.status != status {
+            self.status = Some(status.clone());
+            actions.push(Action::WriteStatus(status));
+        }
+        let map = match self.global.failsafe_mode {
+            true => self.failsafe_members(view),
+            // Who is not in it cannot know that this leader knows.
+            false => BTreeMap::new(),
+        };
+        if map != view.failsafe {
+            self.writes_failsafe_map(&map, now);
+            actions.push(Action::WriteFailsafe(map));
+        }
+    }
+
+    /// At the end of every regular pass, and at once when something that others act on has changed.
+    pub(super) fn publish_member(&mut self, now: Moment, actions: &mut Vec<Action>) {
+        let data = member::data(
+            &self.local,
+            &self.global,
+            &self.memory,
+            &self.server,
+            self.job.as_ref(),
+        );
+        let missing = self
+            .view
+            .as_ref()
+            .is_some_and(|view| view.member(&self.local.name).is_none());
+        let due =
+            now.since(self.published_at) + Duration::from_millis(200) >= self.global.loop_wait;
+        let told = self.published.as_ref().is_some_and(|published| {
+            let calm = |data: &MemberData| MemberData {
+                xlog_location: None,
+                receive_lsn: None,
+                replay_lsn: None,
+                ..data.clone()
+            };
+            calm(published) == calm(&data)
+        });
+        if missing || due || !told {
+            self.published = Some(data.clone());
+            self.published_at = now;
+            actions.push(Action::PublishMember(Box::new(data)));
+        }
+    }
+}
