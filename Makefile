@@ -98,7 +98,7 @@ bench:
 # The tests that compare these pages with the code write them.
 docs:
 	@scripts/setup.sh
-	PRIMACY_WRITE_DOCS=1 $(CARGO) nextest run --workspace --locked --test settings --test rules --bin primacy
+	PRIMACY_WRITE_DOCS=1 $(CARGO) nextest run --workspace --locked --test settings --test rules --test problems --bin primacy
 
 fmt:
 	$(CARGO) fmt --all
