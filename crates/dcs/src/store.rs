@@ -273,7 +273,9 @@ pub enum StoreError {
     /// The request did not reach the store, or the store had no quorum to act: nothing was applied. Also
     /// the answer to a read, a grant or a renewal that did not come: repeating those does no harm, and a
     /// lease of which nobody knows lapses. (After a renewal without an answer, do not count on it.)
-    #[error("{store} does not answer: {reason}")]
+    #[error(
+        "{store} does not answer: {reason}; check the section {store}, and that the store runs and can be reached"
+    )]
     Unavailable {
         /// The kind of store.
         store: &'static str,

@@ -225,6 +225,7 @@ async fn tokens() {
             let text = error.to_string();
             assert!(matches!(error, StoreError::Refused { .. }), "{text}");
             assert!(text.contains(&address) && !text.contains(unknown), "{text}");
+            assert!(text.contains("token in the section consul"), "{text}");
         }
     }
 

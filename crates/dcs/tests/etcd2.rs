@@ -319,6 +319,8 @@ async fn users() {
         store.authenticate_as(wrong);
         let read = store.read("/service/demo/", soon()).await;
         assert!(matches!(read, Err(StoreError::Refused { .. })), "{read:?}");
+        let text = read.unwrap_err().to_string();
+        assert!(text.contains("password in the section etcd"), "{text}");
     }
     store.authenticate_as(user("a b:c"));
     let lease = store.grant_lease(PATIENCE, soon()).await.unwrap();

@@ -271,6 +271,17 @@ async fn certificates_and_passwords() {
         matches!(elsewhere, StoreError::Refused { .. }),
         "{elsewhere}"
     );
+    for (error, remedy) in [
+        (nobody, "password"),
+        (wrong, "password"),
+        (elsewhere, "a role"),
+    ] {
+        let text = error.to_string();
+        assert!(
+            text.contains("the section etcd3") && text.contains(remedy),
+            "{text}"
+        );
+    }
 
     // A changed password is used from the next request on, also if the user was logged in by the old one.
     let change = json!({"name": "agent", "password": "new secret"});

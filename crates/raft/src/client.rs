@@ -219,6 +219,15 @@ impl Outside {
             .map(|all| all.join("; "))
     }
 
+    /// Appends the reasons for which members have refused this client.
+    fn with_denials(&self, reason: String) -> String {
+        let denials = self.denials.lock().unwrap_or_else(PoisonError::into_inner);
+        denials
+            .iter()
+            .flatten()
+            .fold(reason, |all, denial| format!("{all}; {denial}"))
+    }
+
     /// Follows one member until it is lost. Whatever happened before it answered may have been missed.
     async fn follow(
         &self,
@@ -373,6 +382,11 @@ impl Route for RaftClient {
                 Some(all) => Err(AskError::Denied(all)),
                 None => Err(AskError::NotSent(words)),
             },
+            // A member that is down must not hide that another one refuses the password.
+            Err(AskError::NotSent(reason)) => {
+                self.outside.denied(which, None);
+                Err(AskError::NotSent(self.outside.with_denials(reason)))
+            }
             other => {
                 self.outside.denied(which, None);
                 other

@@ -16,6 +16,9 @@ use super::{ConsulConfig, KIND};
 use crate::budget::{Attempts, Backoff, LAST_RESULTS_TIMEOUT, share};
 use crate::{Outcome, StoreError};
 
+pub(super) const CHECK_TOKEN: &str = "check token in the section consul, and that its policy permits writing the cluster's keys, \
+                                      sessions, and service";
+
 /// Maximum time for a connection to the agent, which usually runs on the same host.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -287,6 +290,7 @@ impl Api {
         let is_refused = status.is_client_error() || text.contains("Invalid Session TTL");
         Err(match status {
             StatusCode::TOO_MANY_REQUESTS => Failure::NotDone(reason),
+            StatusCode::FORBIDDEN => Failure::Refused(format!("{reason}; {CHECK_TOKEN}")),
             _ if is_refused => Failure::Refused(reason),
             _ if NOT_DONE.iter().any(|error| text.contains(error)) => Failure::NotDone(reason),
             _ => Failure::MaybeDone(reason),

@@ -5,6 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use primacy_model::{Session, Version};
 use serde_json::{Value, json};
 
+use super::api::CHECK_TOKEN;
 use super::relative;
 use crate::{Change, Entry, Outcome};
 
@@ -101,7 +102,7 @@ impl Transaction {
         let reason = text.to_owned();
         // Other texts contain the key, which may contain anything.
         if text.starts_with("Permission denied") || text.starts_with("ACL ") {
-            return Err(Refusal::Other(reason));
+            return Err(Refusal::Other(format!("{reason}; {CHECK_TOKEN}")));
         }
         if error["OpIndex"].as_u64().is_some_and(|at| at < self.checks) {
             return Ok(Outcome::ConditionFailed);
@@ -153,7 +154,10 @@ mod tests {
         let stale = "failed index check for key \"service/ACL invalid session/leader\", current modify index 9 != 7";
         assert_eq!(refused(0, stale), Ok(Outcome::ConditionFailed));
         let denied = "Permission denied";
-        assert_eq!(refused(0, denied), Err(Refusal::Other(denied.into())));
+        assert_eq!(
+            refused(0, denied),
+            Err(Refusal::Other(format!("{denied}; {CHECK_TOKEN}")))
+        );
         let gone = "invalid session \"s\"";
         assert_eq!(refused(2, gone), Err(Refusal::NoSession(gone.into())));
         let locked = "failed to lock key \"a\" due to lock delay";

@@ -258,6 +258,15 @@ impl Api for KeysApi {
 fn read_answer(endpoint: &str, answer: &HttpAnswer) -> Result<Answer, Failure> {
     let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
     let status = answer.status;
+    if status == StatusCode::UNAUTHORIZED {
+        return Err(Failure::Refused {
+            reason: format!(
+                "{endpoint} answers {status}; check username and password in the section etcd, and that a role of this user may \
+                 read and write the cluster's keys"
+            ),
+            lease_lapsed: false,
+        });
+    }
     let result = match read_error(&body) {
         Some((Ok(unmet), _)) => Err(unmet),
         Some((Err(is_definite), text)) => {
@@ -276,15 +285,6 @@ fn read_answer(endpoint: &str, answer: &HttpAnswer) -> Result<Answer, Failure> {
                 "{endpoint} does not offer version 2 of etcd's API, which the section etcd uses. Start every member of \
                  etcd 3.4 or 3.5 with --enable-v2, or use the section etcd3"
             )));
-        }
-        None if status == StatusCode::UNAUTHORIZED => {
-            return Err(Failure::Refused {
-                reason: format!(
-                    "{endpoint} does not permit it to this user. Check username and password in the section etcd, and the \
-                     permissions of the user's roles"
-                ),
-                lease_lapsed: false,
-            });
         }
         None => return Err(Failure::MaybeDone(format!("{endpoint} answers {status}"))),
     };

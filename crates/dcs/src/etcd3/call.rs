@@ -14,6 +14,8 @@ use super::wire::{self, Meaning, ServerError};
 use crate::Credentials;
 use crate::etcd::{Api, Failure, Header, Identity, versions};
 
+const CHECK_LOGIN: &str = "check username and password in the section etcd3";
+
 /// Asks etcd to refuse at once, with nothing proposed, when it has no leader.
 const NEEDS_LEADER: &str = "grpc-metadata-hasleader";
 
@@ -116,7 +118,7 @@ impl Gateway {
                 )))
             }
             (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _) => {
-                let reason = format!("{url} answers {status}");
+                let reason = format!("{url} answers {status}; {CHECK_LOGIN}");
                 Err(Failure::Refused {
                     reason,
                     lease_lapsed: false,
@@ -127,7 +129,14 @@ impl Gateway {
     }
 
     fn failure(&self, url: &str, error: &ServerError) -> Failure {
-        let reason = format!("{url}: {}", error.message);
+        let message = &error.message;
+        let reason = match error.meaning() {
+            Meaning::NotAuthenticated => format!("{url}: {message}; {CHECK_LOGIN}"),
+            Meaning::NotPermitted => format!(
+                "{url}: {message}; give the user of the section etcd3 a role that may read and write the cluster's keys"
+            ),
+            _ => format!("{url}: {message}"),
+        };
         match error.meaning() {
             Meaning::NotDone => Failure::NotDone(reason),
             Meaning::MaybeDone => Failure::MaybeDone(reason),
@@ -201,7 +210,7 @@ impl Gateway {
                 }
                 Meaning::NotDone | Meaning::MaybeDone => Err(Failure::NotDone(reason)),
                 _ => Err(Failure::Refused {
-                    reason,
+                    reason: format!("{reason}; {CHECK_LOGIN}"),
                     lease_lapsed: false,
                 }),
             };

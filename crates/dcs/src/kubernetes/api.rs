@@ -289,7 +289,7 @@ impl Api {
                 ))
             }
             (StatusCode::UNAUTHORIZED, _) => Failure::Unauthorized(format!(
-                "{reason}; the token of the service account or the kubeconfig file is not valid"
+                "{reason}; the token is not valid: check that the service account of the pod exists, or renew the token in the kubeconfig file"
             )),
             _ => Failure::Refused(reason),
         })

@@ -9,6 +9,8 @@ use tokio::time::timeout;
 
 use super::{TestGroup, eventually, get, is_unavailable, put, set, short, soon};
 use crate::handshake::{HandshakeError, Identity};
+use crate::message::Body;
+use crate::store::Route;
 use crate::{RaftClient, RaftError, RaftNode};
 
 /// What both ends of a connection say.
@@ -97,7 +99,7 @@ async fn a_member_with_a_wrong_password_stays_outside() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_with_a_wrong_password_is_refused_for_good() {
-    let group = TestGroup::started(3).await;
+    let mut group = TestGroup::started(3).await;
     set(&*group.store(0), "/k", "1").await;
     let mut config = group.config(0);
     config.password = Some("guess".into());
@@ -111,6 +113,25 @@ async fn a_client_with_a_wrong_password_is_refused_for_good() {
         "{reason}"
     );
     assert!(!reason.contains("guess"));
+
+    // The reason is also reported if the last attempt went to a member that is down.
+    group.stop(0).await;
+    let client = RaftClient::new(&config).unwrap();
+    for attempt in 0..6 {
+        let read = Body::Read {
+            prefix: "/k".into(),
+        };
+        let reason = client
+            .attempt(read, soon())
+            .await
+            .err()
+            .unwrap()
+            .to_string();
+        assert!(
+            attempt == 0 || reason.contains("wrong raft password"),
+            "{reason}"
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
