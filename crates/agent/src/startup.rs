@@ -291,10 +291,7 @@ async fn first_view(
         };
         match result {
             Ok(cluster) => return Some(cluster),
-            Err(error) => tracing::warn!(
-                "waiting for the store: {}; check its section of the configuration, and whether it runs",
-                crate::jobs::chain(&error)
-            ),
+            Err(error) => tracing::warn!("waiting for the store: {}", crate::jobs::chain(&error)),
         }
         // Other members may have to be started first, and whoever starts them waits for this one.
         if !std::mem::replace(&mut waits, true) {
