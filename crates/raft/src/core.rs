@@ -13,6 +13,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::clock::{Reign, boottime};
 use crate::command::{Action, Answer, Command};
+use crate::config::node_id;
 use crate::disk::{Disk, DiskError, Standing};
 use crate::faults::Faults;
 use crate::handshake::Identity;
@@ -46,6 +47,8 @@ pub(crate) struct Core {
     pub(crate) reign: Mutex<Option<Reign>>,
     /// Its file was lost or old, and it has not caught up.
     pub(crate) recovering: AtomicBool,
+    /// It has stopped to take part, usually because of its disk, and has not joined again.
+    pub(crate) has_failed: AtomicBool,
     /// Why it does not take part.
     pub(crate) trouble: Mutex<Option<String>>,
     /// The name of the new group that this member is to found alone: see [`crate::recovery`].
@@ -225,7 +228,6 @@ impl Core {
         }
     }
 
-    #[cfg(test)]
     pub(crate) fn is_outside(&self) -> bool {
         lock(&self.outside).is_some()
     }
@@ -261,7 +263,7 @@ impl Core {
 
     /// Passes the request on to the first of these members that can do something about it.
     async fn ask_first(&self, others: &[String], request: &Request, deadline: Instant) -> Reply {
-        let mut last = unavailable("no leader is known");
+        let mut last = self.no_leader();
         for other in others {
             last = match self.peers.ask(other, Lane::Calls, request, deadline).await {
                 Ok(Reply::Unavailable { reason }) => unavailable(reason),
@@ -272,6 +274,10 @@ impl Core {
             };
         }
         last
+    }
+
+    fn no_leader(&self) -> Reply {
+        unavailable(format!("no leader is known to {}", self.addr))
     }
 
     /// Carries out a request to the store, here or at the leader.
@@ -310,7 +316,7 @@ impl Core {
             };
         }
         let Some(leader) = self.leader().filter(|leader| *leader != self.addr) else {
-            return unavailable("no leader is known");
+            return self.no_leader();
         };
         if call.forwarded {
             return unavailable(format!("{} does not lead, {leader} does", self.addr));
@@ -320,7 +326,19 @@ impl Core {
             group: life.replica.group(),
             ..call
         });
-        self.ask_first(&[leader], &request, deadline).await
+        // A leader that hangs or is cut off never responds. The caller repeats the request as soon as there is another one.
+        let asked = node_id(&leader);
+        let mut metrics = raft.server_metrics();
+        let replaced = async {
+            let other = metrics.wait_for(|it| it.current_leader.is_some_and(|id| id != asked));
+            other.await.is_ok()
+        };
+        tokio::select! {
+            reply = self.ask_first(std::slice::from_ref(&leader), &request, deadline) => reply,
+            true = replaced => Reply::Lost {
+                reason: format!("{leader} was replaced as the leader before it responded"),
+            },
+        }
     }
 
     async fn read(&self, life: &Life, raft: &Raft, prefix: &str, deadline: Instant) -> Reply {

@@ -7,6 +7,7 @@ use std::ops::RangeBounds;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::{Duration, Instant};
 
 use openraft::{BasicNode, CommittedLeaderId, Entry, EntryPayload};
 use redb::{Database, DatabaseError, ReadableDatabase, ReadableTable, TableDefinition};
@@ -54,6 +55,8 @@ pub(crate) struct Disk {
     changes: Mutex<Changes>,
     /// Held from the beginning of a transaction until its count is known: the next one must not write an older count.
     writing: Mutex<()>,
+    /// The start of the write that is in progress.
+    write_began: Mutex<Option<Instant>>,
     /// `None` once closed: whoever still holds the disk after a shutdown gets errors, and the lock is free.
     db: RwLock<Option<Database>>,
 }
@@ -157,6 +160,7 @@ impl Disk {
             member: member.into(),
             changes: Mutex::default(),
             writing: Mutex::default(),
+            write_began: Mutex::default(),
             db: RwLock::new(Some(db)),
         };
         let changes = disk.get("changes").map_err(disk_error)?;
@@ -284,8 +288,7 @@ impl Disk {
     /// Saves what was learned of the other members' files. This is no change of this file: the members would count it, learn of
     /// it, and save that forever.
     pub(crate) fn save_changes(&self) -> Result<(), DiskError> {
-        self.with(|db| {
-            let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        self.with_writer(|db| {
             let txn = db.begin_write()?;
             put(&txn, "changes", &*self.lock_changes())?;
             Ok(txn.commit()?)
@@ -480,8 +483,7 @@ impl Disk {
         earlier: u64,
         work: impl FnOnce(&redb::WriteTransaction) -> Result<T, Failure>,
     ) -> Result<T, DiskError> {
-        self.with(|db| {
-            let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        self.with_writer(|db| {
             let txn = db.begin_write()?;
             let done = work(&txn)?;
             let mut changes = self.lock_changes().clone();
@@ -494,6 +496,30 @@ impl Disk {
             self.lock_changes().insert(self.member.clone(), own);
             Ok(done)
         })
+    }
+
+    /// Runs one write at a time, and records its start.
+    fn with_writer<T>(
+        &self,
+        work: impl FnOnce(&Database) -> Result<T, Failure>,
+    ) -> Result<T, DiskError> {
+        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        *self.lock_write_began() = Some(Instant::now());
+        let written = self.with(work);
+        *self.lock_write_began() = None;
+        written
+    }
+
+    /// Returns how long the write in progress has taken so far, or zero if there is none.
+    pub(crate) fn write_duration(&self) -> Duration {
+        self.lock_write_began()
+            .map_or(Duration::ZERO, |began| began.elapsed())
+    }
+
+    fn lock_write_began(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.write_began
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock_changes(&self) -> MutexGuard<'_, Changes> {

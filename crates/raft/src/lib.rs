@@ -46,6 +46,7 @@ mod clock;
 mod command;
 mod config;
 mod core;
+mod detour;
 mod disk;
 mod error;
 mod faults;

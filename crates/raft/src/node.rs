@@ -117,6 +117,7 @@ impl RaftNode {
             peers: Arc::new(Peers::new(identity.clone(), stop.clone(), faults.clone())),
             reign: Mutex::new(None),
             recovering: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
             trouble: Mutex::new(None),
             successor: Mutex::default(),
             succession: Notify::new(),
@@ -217,7 +218,10 @@ async fn live(core: Arc<Core>, config: RaftConfig) {
     let lives = async {
         loop {
             let failure = tokio::select! {
-                failure = take_part(&core, config.timings) => failure,
+                failure = take_part(&core, config.timings) => {
+                    core.has_failed.store(true, Ordering::Relaxed);
+                    failure
+                }
                 () = core.succession.notified() => RaftError::Core {
                     reason: "an operator has this member found a new group".into(),
                 },
@@ -243,6 +247,7 @@ async fn take_part(core: &Arc<Core>, timings: RaftTimings) -> RaftError {
         Err(error) => return error,
     };
     core.set_trouble(None);
+    core.has_failed.store(false, Ordering::Relaxed);
     core.reports
         .well("own", || format!("raft: {} takes part again", core.addr));
     let part = async {

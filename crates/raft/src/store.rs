@@ -16,8 +16,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::clock::millis;
 use crate::command::{Answer, Op, RequestId};
 use crate::core::Core;
+use crate::detour;
 use crate::machine::Item;
-use crate::message::{Body, Call, Reply};
+use crate::message::{Body, Reply};
 use crate::peers::AskError;
 use crate::watch::entry;
 
@@ -47,16 +48,7 @@ pub(crate) trait Route: Send + Sync + 'static {
 #[async_trait]
 impl Route for Arc<Core> {
     async fn attempt(&self, body: Body, deadline: Instant) -> Result<Reply, AskError> {
-        Ok(self
-            .call(
-                Call {
-                    body,
-                    forwarded: false,
-                    group: None,
-                },
-                deadline,
-            )
-            .await)
+        Ok(detour::call(self, body, deadline).await)
     }
 
     fn watch(&self, prefix: &str) -> mpsc::Receiver<WatchEvent> {

@@ -6,13 +6,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use primacy_dcs::Store;
 use primacy_dcs::conformance::{
-    Fixture, frozen_member, leader_loss, leases, lost_answers, quorum_loss, reads, transactions,
-    watches, writes,
+    Fixture, frozen_member, hanging_leader, leader_loss, leases, lost_answers, quorum_loss, reads,
+    transactions, watches, writes,
 };
+use primacy_testkit::{Disk, Scratch, account};
 use tokio::sync::Mutex;
 
 use super::TestGroup;
-use crate::RaftClient;
+use crate::{RaftClient, RaftNode};
 
 /// Three members, and three clients: outside the group, or the members' own.
 struct Three {
@@ -132,4 +133,57 @@ async fn the_leader_may_die() {
 #[ignore = "waits for many deadlines: part of `make test-stores`"]
 async fn without_quorum_nothing_is_claimed() {
     quorum_loss(&Three::outside().await).await;
+}
+
+/// Three members on disks that can hang. Each client uses its own member, as an agent does.
+struct OnDisks {
+    group: TestGroup,
+    stores: Vec<Arc<dyn Store>>,
+    disks: Vec<Disk>,
+    hanging: Mutex<usize>,
+}
+
+#[async_trait]
+impl Fixture for OnDisks {
+    fn client(&self, number: usize) -> Arc<dyn Store> {
+        self.stores[number].clone()
+    }
+
+    async fn hang_leader(&self) {
+        let leader = self.group.wait_for_leader().await;
+        self.disks[leader].freeze().unwrap();
+        *self.hanging.lock().await = leader;
+    }
+
+    async fn restore(&self) {
+        self.disks[*self.hanging.lock().await].thaw().unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "half a minute: part of `make test-stores`"]
+async fn leases_survive_a_hanging_leader() {
+    if !account::may_act_as_root().unwrap() {
+        return;
+    }
+    let scratch = Scratch::new().unwrap();
+    let (mut group, mut disks) = (TestGroup::new(3), Vec::new());
+    for number in 0..3 {
+        let mut config = group.config(number);
+        config.data_dir = scratch.path().join(number.to_string());
+        std::fs::create_dir(&config.data_dir).unwrap();
+        disks.push(Disk::mount_file(&config.data_dir, 64, scratch.account()).unwrap());
+        group.nodes[number] = Some(RaftNode::start(config).await.unwrap());
+    }
+    group.wait_until_whole().await;
+    let mut fixture = OnDisks {
+        stores: (0..3).map(|number| group.store(number)).collect(),
+        group,
+        disks,
+        hanging: Mutex::default(),
+    };
+    hanging_leader(&fixture).await;
+    for number in 0..3 {
+        fixture.group.stop(number).await;
+    }
 }

@@ -40,6 +40,10 @@ async fn a_member_waits_for_space_and_returns() {
         count += 1;
         assert!(count < 2000, "the disk is not full: {:?}", core.trouble());
     }
+    // Its agent uses the store through the other members.
+    set(&*group.store(0), "/meanwhile", "1").await;
+    let read = get(&*group.store(0), "/meanwhile").await;
+    assert_eq!(read.as_deref(), Some("1"));
     disk.free().unwrap();
     group.wait_until_whole().await;
     group.stop(1).await;

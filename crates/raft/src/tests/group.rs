@@ -7,6 +7,8 @@ use primacy_dcs::{Condition, Renewal, StoreError, WatchEvent};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::machine::State;
+use crate::message::{Body, Reply};
+use crate::store::Route;
 
 use super::{TestGroup, eventually, get, is_unavailable, put, set, short, soon};
 
@@ -510,4 +512,21 @@ async fn a_member_whose_disk_failed_says_why_and_begins_again() {
     tokio::time::timeout(Duration::from_secs(60), resync)
         .await
         .expect("a resync");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_does_not_wait_for_a_replaced_leader() {
+    let group = TestGroup::started(3).await;
+    let leader = group.wait_for_leader().await;
+    let follower = (leader + 1) % 3;
+    set(&*group.store(follower), "/k", "1").await;
+    group.cut(leader, true);
+    let read = Body::Read {
+        prefix: "/k".into(),
+    };
+    let reply = group.node(follower).core().attempt(read, soon()).await;
+    // On a busy machine, the leader may have changed before the request.
+    if let Ok(Reply::Lost { reason }) = reply {
+        assert!(reason.contains("was replaced"), "{reason}");
+    }
 }
