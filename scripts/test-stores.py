@@ -54,23 +54,21 @@ NAMES = {
     "primacy-raft leader_loss": "primacy-raft tests::conformance::the_leader_may_die",
     "primacy-raft frozen_member": "primacy-raft tests::conformance::a_frozen_member_stops_nobody",
     "primacy-raft quorum_loss": "primacy-raft tests::conformance::without_quorum_nothing_is_claimed",
-    "primacy-raft a_slow_store_is_waited_for": "primacy::e2e store_faults::packets_delayed::raft",
-    "primacy-raft hanging_leader": "primacy::e2e store_faults::disk_fails::raft",
-    "primacy-dcs::consul hanging_leader": "primacy::e2e store_faults::disk_fails::consul",
-    "primacy-dcs::kubernetes hanging_leader": "primacy::e2e store_faults::disk_fails::kubernetes",
+    "primacy-raft hanging_leader": "primacy-raft tests::conformance::leases_survive_a_hanging_leader",
+    "primacy::e2e store_faults::one_server_lost::raft": "primacy::e2e store_faults::one_agent_lost::raft",
+    "primacy::e2e store_faults::all_servers_lost::raft": "primacy::e2e store_faults::all_agents_lost::raft",
     "primacy-dcs::kubernetes without_faults": "primacy-dcs::kubernetes conformance::without_faults",
+    "primacy-dcs::kubernetes frozen_member": "primacy-dcs::kubernetes conformance::frozen_member",
+    "primacy-dcs::kubernetes leader_loss": "primacy-dcs::kubernetes conformance::leader_loss",
+    "primacy-dcs::kubernetes quorum_loss": "primacy-dcs::kubernetes conformance::quorum_loss",
     "kubernetes mixed::": "primacy::e2e kubernetes::with_patroni",
-    "primacy-dcs::kubernetes frozen_member": "primacy-dcs::kubernetes api_server_fails",
-    "primacy-dcs::kubernetes leader_loss": "primacy-dcs::kubernetes api_server_fails",
 }
 # Why a cell has no test.
 REASONS = {
-    ("kubernetes", "Leader killed, frozen, and cut off"): "the tests have one API server",
-    ("kubernetes", "All servers restarted, restored from an old backup, and emptied"): "the tests have one API server",
-    ("kubernetes", "Packets of the leader take 5 s, and those of all servers 0.5 s"): "the tests have one API server",
-    ("raft", "Leader killed, frozen, and cut off"): "with its agent, in `make test`",
+    ("consul", "Disk of the leader hangs"): "only with a cluster, see below",
+    ("kubernetes", "Disk of the leader hangs"): "only with a cluster, see below",
+    ("raft", "Delay of 500 ms"): "only with a cluster, see below",
     ("raft", "Patroni 4.1 in the cluster"): "Patroni cannot join this store",
-    ("raft", "All servers restarted, restored from an old backup, and emptied"): "tested without PostgreSQL",
 }
 
 
@@ -106,10 +104,11 @@ def cell(results, store, column):
     for test in COLUMNS[column]:
         test = test.format(store=store, program=STORES[store])
         wanted.append(NAMES.get(test, test))
-    found = [passed for test, passed in results.items() if any(matches(test, it) for it in wanted)]
+    found = {test: passed for test, passed in results.items() if any(matches(test, it) for it in wanted)}
     if not found:
-        return REASONS.get((store, column), "not tested")
-    return "✔" if all(found) else "**fails**"
+        return REASONS.get((store, column), "not run")
+    failed = [f"`{test.split()[1]}`" for test, passed in found.items() if not passed]
+    return f"**fails:** {', '.join(failed)}" if failed else "✔"
 
 
 def write_table(results):
@@ -136,9 +135,10 @@ def main():
         passed &= run(results, None, tests, "only")
     if "scenarios" in parts:
         for store in STORES:
-            # The API server of the tests is one process, on no network of its own.
+            # The API server of the tests is outside of all partitions, and `store status` does not show its etcd.
             tests = "kill_agent" if store == "kubernetes" else SCENARIOS
-            passed &= run(results, store, f"test(/^({tests})::/) and not test(/::etcd3$/)")
+            # These two endings only choose another store for the same scenario.
+            passed &= run(results, store, f"test(/^({tests})::/) and not test(/(::etcd3|_on_etcd2)$/)")
     if "mixed" in parts:
         for store in STORES:
             if store not in ("kubernetes", "raft"):

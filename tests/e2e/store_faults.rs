@@ -1,15 +1,16 @@
 //! What can happen to the servers of a store, one fault after the other. As long as most of them work, the primary stays; and
 //! whatever happens, nothing acknowledged is lost.
 
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use primacy_testkit::store::Store;
-use primacy_testkit::{Agent, Disk, StoreKind, TestCluster, Writer, account, clock};
+use primacy_testkit::{Agent, Disk, StoreKind, TestCluster, Writer, account, clock, wait_until};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-/// Makes a test of each scenario for each store that has servers of its own. `make test-stores` runs them.
+/// Makes a test of a scenario for each of these stores. `make test-stores` runs them.
 macro_rules! on_stores {
     ($scenario:ident: $($name:ident $kind:ident),+) => {
         mod $scenario {
@@ -24,12 +25,13 @@ macro_rules! on_stores {
     };
 }
 
-on_stores!(one_server_lost: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper);
-on_stores!(all_servers_lost: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper);
-
+on_stores!(one_server_lost: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps);
+on_stores!(one_agent_lost: raft Embedded);
+on_stores!(all_servers_lost: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps);
+on_stores!(all_agents_lost: raft Embedded);
 on_stores!(clocks_changed: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps, raft Embedded);
 on_stores!(disk_fails: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps, raft Embedded);
-on_stores!(packets_delayed: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, raft Embedded);
+on_stores!(packets_delayed: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps, raft Embedded);
 
 /// For the primary to renew its lease several times.
 fn some_loops(cluster: &TestCluster) -> Duration {
@@ -68,9 +70,91 @@ async fn one_server_lost(store: StoreKind) -> Result<()> {
     cluster.finish(ledger).await
 }
 
+/// The agent that leads the embedded store is killed, frozen, and cut off.
+async fn one_agent_lost(store: StoreKind) -> Result<()> {
+    if !account::may_act_as_root()? {
+        return Ok(());
+    }
+    let mut cluster = crate::cluster(store).on_network().start().await?;
+    let writer = cluster.writer().await?;
+    let mut writers = cluster.direct_writers();
+
+    let leading = elsewhere(&cluster).await?;
+    cluster.agents[leading].sigkill().await?;
+    stays(&cluster, &writer).await?;
+    cluster.start_all()?;
+    cluster.wait_healthy().await?;
+
+    let leading = elsewhere(&cluster).await?;
+    cluster.agents[leading].sigstop()?;
+    stays(&cluster, &writer).await?;
+    cluster.agents[leading].sigcont()?;
+    cluster.wait_healthy().await?;
+
+    let leading = elsewhere(&cluster).await?;
+    let ports = cluster.store.ports();
+    cluster.network()?.cut_off(leading, Some(&ports))?;
+    stays(&cluster, &writer).await?;
+    cluster.network()?.heal()?;
+
+    writers.push(writer);
+    let ledger = TestCluster::collect(writers).await?;
+    cluster.finish(ledger).await
+}
+
+/// All members of the embedded store are restarted, get their files of some time ago, and lose them. PostgreSQL continues to run.
+async fn all_agents_lost(store: StoreKind) -> Result<()> {
+    // The agents must be back before the fence ends the primary.
+    let mut cluster = crate::cluster(store)
+        .dynamic("ttl", json!(20))
+        .start()
+        .await?;
+    let writer = cluster.writer().await?;
+    let mut writers = cluster.direct_writers();
+
+    let primary = cluster.leader().await?;
+    let leader = restart_agents(&mut cluster, "cp -a raft backup").await?;
+    ensure!(leader == primary, "the lead moved");
+
+    cluster.control_ok(&["switchover", "--force"]).await?;
+    cluster.wait_healthy().await?;
+    writer.wait_progress(cluster.timing.failover()).await?;
+    let primary = restart_agents(&mut cluster, "rm -r raft && mv backup raft").await?;
+    writer.wait_progress(cluster.timing.failover()).await?;
+
+    let leader = restart_agents(&mut cluster, "rm -r raft").await?;
+    ensure!(leader == primary, "the lead moved");
+    writer.wait_progress(cluster.timing.failover()).await?;
+
+    writers.push(writer);
+    let ledger = TestCluster::collect(writers).await?;
+    cluster.finish(ledger).await
+}
+
+/// Kills all agents, runs the script in each member's directory, and starts them again. Returns the primary.
+async fn restart_agents(cluster: &mut TestCluster, script: &str) -> Result<usize> {
+    for agent in &mut cluster.agents {
+        agent.sigkill().await?;
+    }
+    for agent in &cluster.agents {
+        let mut shell = Command::new("sh");
+        let status = shell
+            .args(["-c", script])
+            .current_dir(&agent.dir)
+            .status()?;
+        ensure!(status.success(), "`{script}` failed");
+    }
+    cluster.start_all()?;
+    cluster.wait_healthy().await
+}
+
 /// All servers are restarted, get their data of some time ago, and lose it.
 async fn all_servers_lost(store: StoreKind) -> Result<()> {
-    let cluster = crate::cluster(store).start().await?;
+    // An API server may need more than `ttl` to start.
+    let cluster = crate::cluster(store)
+        .dynamic("failsafe_mode", json!(store == StoreKind::ConfigMaps))
+        .start()
+        .await?;
     let writer = cluster.writer().await?;
     let mut writers = cluster.direct_writers();
 
@@ -86,7 +170,7 @@ async fn all_servers_lost(store: StoreKind) -> Result<()> {
     let primary = cluster.wait_healthy().await?;
     writer.wait_progress(cluster.timing.failover()).await?;
 
-    cluster.store.empty().await?;
+    cluster.store.empty(&cluster.agents).await?;
     let leader = cluster.wait_healthy().await?;
     ensure!(leader == primary, "the lead moved");
     writer.wait_progress(cluster.timing.failover()).await?;
@@ -129,12 +213,9 @@ async fn disk_fails(store: StoreKind) -> Result<()> {
     if !account::may_act_as_root()? {
         return Ok(());
     }
-    // The API server of the tests has only one etcd server. The servers of Consul keep a leader whose disk hangs, and which answers no
-    // requests. The embedded store loses the requests of the primary while its part there cannot write.
-    let is_lost = !matches!(
-        store,
-        StoreKind::Etcd | StoreKind::Etcd3 | StoreKind::Zookeeper
-    );
+    // The servers of Consul keep a leader whose disk hangs, and which answers no requests. An API server continues to send requests to
+    // the etcd server whose disk hangs.
+    let is_lost = matches!(store, StoreKind::Consul | StoreKind::ConfigMaps);
     let cluster = crate::cluster(store)
         .store_on_disks()
         .dynamic("failsafe_mode", json!(is_lost))
@@ -153,9 +234,6 @@ async fn disk_fails(store: StoreKind) -> Result<()> {
     disk.fill()?;
     stays(&cluster, &writer).await?;
     disk.free()?;
-    if let Store::Kubernetes { cluster, .. } = &cluster.store {
-        cluster.restart_etcd()?;
-    }
     if store != StoreKind::Embedded {
         // Some servers have ended.
         cluster.store.kill()?;
@@ -171,7 +249,6 @@ async fn disk_fails(store: StoreKind) -> Result<()> {
 async fn leading_disk(cluster: &TestCluster) -> Result<&Disk> {
     match &cluster.store {
         Store::Embedded { .. } => Ok(&cluster.disks[cluster.leader().await?]),
-        Store::Kubernetes { cluster, .. } => cluster.disk(),
         store => store.servers()?.disk(store.servers()?.leader().await?),
     }
 }
@@ -191,10 +268,7 @@ async fn packets_delayed(store: StoreKind) -> Result<()> {
     let mut writers = cluster.direct_writers();
     let ports = cluster.store.ports();
 
-    let leading = match store {
-        StoreKind::Embedded => cluster.others(cluster.leader().await?)[0],
-        _ => elsewhere(&cluster).await?,
-    };
+    let leading = elsewhere(&cluster).await?;
     let network = cluster.network()?;
     network.delay(leading, Duration::from_secs(5), &ports)?;
     stays(&cluster, &writer).await?;
@@ -216,13 +290,26 @@ async fn packets_delayed(store: StoreKind) -> Result<()> {
 
 /// Returns the server that leads the store, on another machine than the primary's, which may know only its own server.
 async fn elsewhere(cluster: &TestCluster) -> Result<usize> {
-    let leading = cluster.store.servers()?.leader().await?;
+    let leading = wait_until("a leader of the store", cluster.timing.recovery(), || {
+        store_leader(cluster)
+    })
+    .await?;
     if cluster.wait_healthy().await? == leading {
         cluster.control_ok(&["switchover", "--force"]).await?;
         cluster.wait_new_leader(leading).await?;
         cluster.wait_healthy().await?;
     }
     Ok(leading)
+}
+
+async fn store_leader(cluster: &TestCluster) -> Result<usize> {
+    let Store::Embedded { addresses, .. } = &cluster.store else {
+        return cluster.store.servers()?.leader().await;
+    };
+    let members = cluster.control_ok(&["store", "members"]).await?;
+    let row = members.lines().find(|row| row.contains("leader"));
+    let leader = row.and_then(|row| addresses.iter().position(|it| row.contains(it)));
+    leader.with_context(|| format!("no leader in {members}"))
 }
 
 /// The primary stays, and accepts writes.

@@ -1,5 +1,6 @@
 //! An authority of a test's own, and what it vouches for: members, clients.
 
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -26,16 +27,21 @@ impl Certificates {
     /// # Errors
     /// openssl is not installed (`make setup` does it).
     pub fn issue(scratch: &Scratch) -> Result<Self> {
+        Self::issue_for(scratch, Ipv4Addr::LOCALHOST)
+    }
+
+    /// Creates certificates for servers at this address.
+    pub(crate) fn issue_for(scratch: &Scratch, address: Ipv4Addr) -> Result<Self> {
         let directory = scratch.path().join("certificates");
         scratch.account().create_dir(&directory)?;
         let own = Self { directory };
         for name in ["ca", "member", "client"] {
-            own.make(scratch, name)?;
+            own.make(scratch, name, address)?;
         }
         Ok(own)
     }
 
-    fn make(&self, scratch: &Scratch, name: &str) -> Result<()> {
+    fn make(&self, scratch: &Scratch, name: &str, address: Ipv4Addr) -> Result<()> {
         let (certificate, key) = (
             self.file(&format!("{name}.pem")),
             self.file(&format!("{name}-key.pem")),
@@ -53,7 +59,7 @@ impl Certificates {
                 "-CAkey",
                 &self.file("ca-key.pem"),
             ]);
-            command.args(["-addext", "subjectAltName=IP:127.0.0.1"]);
+            command.args(["-addext", &format!("subjectAltName=IP:{address}")]);
             command.args(["-addext", "basicConstraints=critical,CA:FALSE"]);
         }
         let output = command.output().context("cannot run openssl")?;

@@ -691,10 +691,9 @@ impl TestCluster {
             }
             return Ok(());
         }
-        match self.store.servers() {
-            Ok(servers) => servers.kill(0).and_then(|()| servers.kill(1)),
-            Err(_) => self.store.kill(),
-        }
+        let servers = self.store.servers()?;
+        let majority = servers.data_dirs().len() / 2 + 1;
+        (0..majority).try_for_each(|server| servers.kill(server))
     }
 
     /// Starts what [`Self::take_quorum_away`] killed.

@@ -1,5 +1,6 @@
 //! The control plane of Kubernetes with a real etcd, without nodes: a test creates the pods as objects, and runs their agents.
 
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -14,7 +15,6 @@ use tokio::time::Instant;
 
 use crate::certificates::Certificates;
 use crate::daemon::Daemon;
-use crate::disk::Disk;
 use crate::etcd::EtcdCluster;
 use crate::network::free_port;
 use crate::scratch::Scratch;
@@ -32,6 +32,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The administrator's token.
 const ADMINISTRATOR: &str = "administrator";
 
+/// A token of the service account `agent` that stays valid if etcd loses its data.
+pub(crate) const AGENT: &str = "agent";
+
 /// What an agent may do.
 const ROLE: &str = include_str!("../../../packaging/kubernetes/role.yaml");
 
@@ -41,6 +44,7 @@ pub struct KubernetesCluster {
     scratch: Scratch,
     certificates: Certificates,
     etcd: EtcdCluster,
+    host: Ipv4Addr,
     port: u16,
     api_server: Daemon,
     controllers: Daemon,
@@ -52,46 +56,49 @@ impl KubernetesCluster {
     /// # Errors
     /// The programs are not installed, or do not start.
     pub async fn start() -> Result<Self> {
-        Self::start_on(EtcdCluster::start(1).await?).await
+        Self::start_on(EtcdCluster::start(1).await?, Ipv4Addr::LOCALHOST).await
     }
 
-    /// The same with the data of etcd on a disk that can hang.
+    /// Starts the control plane on this etcd. The API server listens at `host`, an address of the test's own machine.
     ///
     /// # Errors
-    /// As [`KubernetesCluster::start`], and if the test may not mount.
-    pub async fn start_on_disk() -> Result<Self> {
-        Self::start_on(EtcdCluster::start_on_disks(1, &[]).await?).await
-    }
-
-    async fn start_on(etcd: EtcdCluster) -> Result<Self> {
+    /// As [`KubernetesCluster::start`].
+    pub async fn start_on(etcd: EtcdCluster, host: Ipv4Addr) -> Result<Self> {
         ensure!(
             Path::new(PROGRAMS).exists(),
             "there is no Kubernetes in {PROGRAMS}: install micromamba, and run scripts/program.sh kube-apiserver"
         );
         let scratch = Scratch::new()?;
         let cluster = KubernetesCluster {
-            certificates: Certificates::issue(&scratch)?,
+            certificates: Certificates::issue_for(&scratch, host)?,
             etcd,
+            host,
             port: free_port(&None)?,
             api_server: Daemon::default(),
             controllers: Daemon::default(),
             scratch,
         };
-        let tokens = format!("{ADMINISTRATOR},administrator,1,system:masters\n");
+        let tokens = format!(
+            "{ADMINISTRATOR},administrator,1,system:masters\n{AGENT},system:serviceaccount:default:agent,2\n"
+        );
         cluster.write("tokens.csv", &tokens)?;
         cluster.start_api_server()?;
         cluster.wait_healthy().await?;
-        cluster
-            .create("serviceaccounts", &json!({"metadata": {"name": "agent"}}))
+        cluster.authorize_agents().await?;
+        Ok(cluster)
+    }
+
+    /// Creates the service account `agent` with its role.
+    pub(crate) async fn authorize_agents(&self) -> Result<()> {
+        self.create("serviceaccounts", &json!({"metadata": {"name": "agent"}}))
             .await?;
-        cluster.apply(ROLE, false).await?;
+        self.apply(ROLE, false).await?;
         let binding = json!({
             "metadata": {"name": "agent"},
             "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "primacy"},
             "subjects": [{"kind": "ServiceAccount", "name": "agent", "namespace": "default"}],
         });
-        cluster.create("rolebindings", &binding).await?;
-        Ok(cluster)
+        self.create("rolebindings", &binding).await.map(drop)
     }
 
     /// Starts the API server if it does not run.
@@ -101,8 +108,8 @@ impl KubernetesCluster {
     pub fn start_api_server(&self) -> Result<()> {
         let file = |name: &str| self.certificates.file(name);
         let arguments = [
-            ("etcd-servers", format!("http://{}", self.etcd.host(0))),
-            ("bind-address", "127.0.0.1".into()),
+            ("etcd-servers", self.etcd.endpoints().join(",")),
+            ("bind-address", self.host.to_string()),
             ("secure-port", self.port.to_string()),
             // No agent connects to it. Loopback addresses are not allowed.
             ("advertise-address", "192.0.2.1".into()),
@@ -191,21 +198,9 @@ impl KubernetesCluster {
         self.etcd.thaw_member(0);
     }
 
-    /// Ends etcd, if it has not ended, and starts it again.
-    ///
-    /// # Errors
-    /// It cannot be executed.
-    pub fn restart_etcd(&self) -> Result<()> {
-        self.etcd.kill_member(0)?;
-        self.etcd.start_all()
-    }
-
-    /// The disk of etcd.
-    ///
-    /// # Errors
-    /// The control plane was not started by [`KubernetesCluster::start_on_disk`].
-    pub fn disk(&self) -> Result<&Disk> {
-        self.etcd.disk(0)
+    /// The etcd in which the API server keeps its objects.
+    pub fn etcd(&self) -> &EtcdCluster {
+        &self.etcd
     }
 
     /// The processes of the API server and etcd.
@@ -216,7 +211,7 @@ impl KubernetesCluster {
 
     /// `HOST:PORT` of the API server.
     pub fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
+        format!("{}:{}", self.host, self.port)
     }
 
     /// All ports that it uses.

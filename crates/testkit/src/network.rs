@@ -84,7 +84,8 @@ impl Network {
             "link add {link} type veth peer name test netns {hub}"
         ))?;
         ip(&format!("-n {hub} link set test master bridge up"))?;
-        ip(&format!("address add 198.18.{number}.254/24 dev {link}"))?;
+        let own = network.own_address();
+        ip(&format!("address add {own}/24 dev {link}"))?;
         ip(&format!("link set {link} up"))?;
         for (index, machine) in (1..).zip(&network.machines) {
             let (name, address) = (name(index), machine.address);
@@ -112,6 +113,11 @@ impl Network {
     /// All its addresses, as `pg_hba.conf` has them.
     pub fn addresses(&self) -> String {
         format!("198.18.{}.0/24", self.number)
+    }
+
+    /// The address of the test's own machine, which no cut affects.
+    pub(crate) fn own_address(&self) -> Ipv4Addr {
+        Ipv4Addr::new(198, 18, self.number, 254)
     }
 
     /// An address that no machine has, for one that moves between them.

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use nix::unistd::Pid;
 
+use crate::agent::Agent;
 use crate::consul::ConsulCluster;
 use crate::disk::Disk;
 use crate::etcd::EtcdCluster;
@@ -17,7 +18,7 @@ use crate::zookeeper::Ensemble;
 /// The name that a directory gets while another copy takes its place.
 const BACKUP: &str = "backup";
 
-/// The servers of a store. They are three, and each keeps its data in a directory of its own.
+/// The servers of a store. Each keeps its data in a directory of its own.
 #[async_trait]
 pub trait Servers: Debug + Send + Sync {
     fn host(&self, server: usize) -> String;
@@ -88,7 +89,7 @@ impl Store {
     /// The store's servers.
     ///
     /// # Errors
-    /// It has none of its own, or only one.
+    /// The store is embedded.
     pub fn servers(&self) -> Result<&dyn Servers> {
         self.own_servers().context("the store has no servers")
     }
@@ -99,10 +100,10 @@ impl Store {
     /// A process cannot be waited for, or the store is embedded.
     pub fn kill(&self) -> Result<()> {
         if let Self::Kubernetes { cluster, .. } = self {
-            return cluster.kill_api_server();
+            cluster.kill_api_server()?;
         }
         let servers = self.servers()?;
-        (0..3).try_for_each(|server| servers.kill(server))
+        (0..servers.data_dirs().len()).try_for_each(|server| servers.kill(server))
     }
 
     /// Starts what was killed, and waits until the store works.
@@ -110,13 +111,14 @@ impl Store {
     /// # Errors
     /// It does not, or the store is embedded.
     pub async fn start_again(&self) -> Result<()> {
-        if let Self::Kubernetes { cluster, .. } = self {
-            cluster.start_api_server()?;
-            return cluster.wait_healthy().await;
-        }
         let servers = self.servers()?;
         servers.start_all()?;
-        servers.wait_healthy().await
+        servers.wait_healthy().await?;
+        if let Self::Kubernetes { cluster, .. } = self {
+            cluster.start_api_server()?;
+            cluster.wait_healthy().await?;
+        }
+        Ok(())
     }
 
     /// Copies the data of all servers while they are down.
@@ -149,15 +151,22 @@ impl Store {
         self.start_again().await
     }
 
-    /// Deletes the data of all servers.
+    /// Deletes the data of all servers. On Kubernetes, it then creates the pods of these members and their role again, as an operator would.
     ///
     /// # Errors
     /// The servers do not start again, or the data cannot be deleted.
-    pub async fn empty(&self) -> Result<()> {
+    pub async fn empty(&self, members: &[Agent]) -> Result<()> {
         self.kill()?;
         for dir in self.servers()?.data_dirs() {
             std::fs::remove_dir_all(dir)?;
         }
-        self.start_again().await
+        self.start_again().await?;
+        if let Self::Kubernetes { cluster, .. } = self {
+            for (index, member) in members.iter().enumerate() {
+                self.admit(&member.name, index).await?;
+            }
+            cluster.authorize_agents().await?;
+        }
+        Ok(())
     }
 }

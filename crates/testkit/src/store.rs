@@ -1,15 +1,16 @@
 //! The store behind a test cluster, and how it loses its quorum.
 
+use std::net::Ipv4Addr;
 use std::path::Path;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use crate::cluster::StoreKind;
 use crate::consul::ConsulCluster;
 use crate::etcd::EtcdCluster;
-use crate::kubernetes::KubernetesCluster;
+use crate::kubernetes::{self, KubernetesCluster};
 use crate::network::{Network, address_of, free_port};
 use crate::servers::Servers;
 use crate::settings::SCOPE;
@@ -83,8 +84,14 @@ impl Store {
                 Ok(Self::Zookeeper(zookeeper))
             }
             StoreKind::ConfigMaps | StoreKind::Endpoints => {
-                ensure!(network.is_none(), "the API server has no machine");
-                Self::kubernetes(kind, KubernetesCluster::start().await?).await
+                let cluster = match network {
+                    None => KubernetesCluster::start().await?,
+                    Some(network) => {
+                        let etcd = EtcdCluster::start_on(network, &[]).await?;
+                        KubernetesCluster::start_on(etcd, network.own_address()).await?
+                    }
+                };
+                Self::kubernetes(kind, cluster)
             }
         }
     }
@@ -101,23 +108,26 @@ impl Store {
             StoreKind::Consul => Self::Consul(ConsulCluster::start_on_disks(json!({})).await?),
             StoreKind::Zookeeper => Self::Zookeeper(Ensemble::start_on_disks().await?),
             StoreKind::ConfigMaps | StoreKind::Endpoints => {
-                Self::kubernetes(kind, KubernetesCluster::start_on_disk().await?).await?
+                let etcd = EtcdCluster::start_on_disks(3, &[]).await?;
+                let cluster = KubernetesCluster::start_on(etcd, Ipv4Addr::LOCALHOST).await?;
+                Self::kubernetes(kind, cluster)?
             }
         })
     }
 
-    async fn kubernetes(kind: StoreKind, cluster: KubernetesCluster) -> Result<Self> {
+    fn kubernetes(kind: StoreKind, cluster: KubernetesCluster) -> Result<Self> {
         Ok(Self::Kubernetes {
-            kubeconfig: cluster.kubeconfig("agent", &cluster.token(None).await?)?,
+            kubeconfig: cluster.kubeconfig("agent", kubernetes::AGENT)?,
             use_endpoints: kind == StoreKind::Endpoints,
             cluster: Box::new(cluster),
         })
     }
 
-    /// The servers of the store, if it has several of its own.
+    /// The servers of the store, unless it is embedded. For Kubernetes, these are the servers of its etcd.
     pub(crate) fn own_servers(&self) -> Option<&dyn Servers> {
         match self {
-            Self::Embedded { .. } | Self::Kubernetes { .. } => None,
+            Self::Embedded { .. } => None,
+            Self::Kubernetes { cluster, .. } => Some(cluster.etcd()),
             Self::Etcd(etcd) | Self::Etcd3(etcd) => Some(etcd),
             Self::Consul(consul) => Some(consul),
             Self::Zookeeper(zookeeper) => Some(zookeeper),
@@ -137,11 +147,11 @@ impl Store {
 
     /// All ports that its members and its clients use.
     pub fn ports(&self) -> Vec<u16> {
-        if let Some(servers) = self.own_servers() {
-            return servers.ports();
-        }
         if let Self::Kubernetes { cluster, .. } = self {
             return cluster.ports();
+        }
+        if let Some(servers) = self.own_servers() {
+            return servers.ports();
         }
         let port = |address: &String| address.rsplit(':').next()?.parse().ok();
         self.hosts().iter().filter_map(port).collect()

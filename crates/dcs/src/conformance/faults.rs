@@ -269,11 +269,17 @@ async fn renew(fixture: &dyn Fixture, lease: &primacy_model::Session) -> Renewal
 pub async fn quorum_loss(fixture: &dyn Fixture) {
     let base = scratch("quorum");
     let prefix = format!("{base}/");
-    let lease = fixture
-        .client(0)
-        .grant_lease(fixture.ttl(), soon())
-        .await
-        .expect("a lease");
+    let ttl = match fixture.stores_empty_leases() {
+        true => fixture.ttl(),
+        // The client itself knows when this lease has expired, so it must outlast the test.
+        false => fixture.patience() * 10,
+    };
+    let lease = fixture.client(0).grant_lease(ttl, soon()).await;
+    let lease = lease.expect("a lease");
+    if !fixture.stores_empty_leases() {
+        let leased = put_leased(&format!("{prefix}leased"), "x", &lease);
+        done(&*fixture.client(0), leased).await;
+    }
     done(
         &*fixture.client(0),
         put(&format!("{prefix}before"), "x", Condition::Always),
@@ -312,7 +318,10 @@ pub async fn quorum_loss(fixture: &dyn Fixture) {
         store.grant_lease(fixture.ttl(), deadline)
     })
     .await;
-    assert!(granted.is_err(), "a lease was granted without a quorum");
+    assert!(
+        granted.is_err() || !fixture.stores_empty_leases(),
+        "a lease was granted without a quorum"
+    );
 
     fixture.restore().await;
     for client in 0..3 {

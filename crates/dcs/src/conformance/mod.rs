@@ -50,6 +50,11 @@ pub trait Fixture: Send + Sync {
         entry.lease.as_ref() == Some(lease)
     }
 
+    /// Whether a lease exists in the store while it has no key. Otherwise, granting and renewing such a lease needs no request.
+    fn stores_empty_leases(&self) -> bool {
+        true
+    }
+
     /// From now on requests of this client arrive and their answers do not, or all is well again.
     async fn lose_answers(&self, _client: usize, _lose: bool) {
         panic!("this fixture cannot lose answers")

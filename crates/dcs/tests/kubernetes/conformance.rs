@@ -3,6 +3,7 @@
 //! Kubernetes has places for the keys of clusters only. So each key of the suite is the configuration of a Citus group of its own or, if
 //! it has a lease, the leader of that group.
 
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use primacy_dcs::{
     WatchEvent, Write,
 };
 use primacy_model::Session;
+use primacy_testkit::etcd::EtcdCluster;
 use primacy_testkit::kubernetes::KubernetesCluster;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -99,7 +101,12 @@ impl Store for Keys {
                 change: Change::Delete,
                 condition: Condition::Always,
             };
-            self.store.write(release, deadline).await?;
+            let released = self.store.write(release, deadline).await;
+            // The first of the two writes was applied.
+            released.map_err(|error| StoreError::Unknown {
+                store: self.kind(),
+                reason: error.to_string(),
+            })?;
         }
         Ok(outcome)
     }
@@ -156,25 +163,62 @@ impl Store for Keys {
     }
 }
 
-struct Clients([Arc<Keys>; 3]);
+struct Clients<'a> {
+    keys: [Arc<Keys>; 3],
+    etcd: &'a EtcdCluster,
+}
 
-impl Fixture for Clients {
+/// The faults are those of the etcd behind the API server.
+#[async_trait]
+impl Fixture for Clients<'_> {
     fn client(&self, number: usize) -> Arc<dyn Store> {
-        self.0[number].clone()
+        self.keys[number].clone()
     }
 
     /// Patroni's record has no place for the name of the lease.
     fn shows(&self, entry: &Entry, _lease: &Session) -> bool {
         entry.lease.is_some()
     }
+
+    fn stores_empty_leases(&self) -> bool {
+        false
+    }
+
+    /// After a long outage, the API server waits up to two minutes before it connects to an etcd server again.
+    fn patience(&self) -> Duration {
+        Duration::from_secs(if self.etcd.members() > 1 { 150 } else { 20 })
+    }
+
+    async fn freeze_member(&self, member: usize) {
+        self.etcd.freeze_member(member);
+    }
+
+    async fn thaw_member(&self, member: usize) {
+        self.etcd.thaw_member(member);
+    }
+
+    async fn kill_leader(&self) {
+        let leader = self.etcd.leader().await.unwrap();
+        self.etcd.kill_member(leader).unwrap();
+    }
+
+    async fn lose_quorum(&self) {
+        self.etcd.kill_member(0).unwrap();
+        self.etcd.kill_member(1).unwrap();
+    }
+
+    async fn restore(&self) {
+        self.etcd.start_all().unwrap();
+    }
 }
 
-async fn conforms(cluster: &KubernetesCluster, token: &str, use_endpoints: bool) {
+async fn clients(cluster: &KubernetesCluster, use_endpoints: bool) -> Clients<'_> {
+    let token = cluster.token(None).await.unwrap();
     let groups = Groups::default();
     let client = |number: usize| {
         let name = format!("{use_endpoints}-{number}");
         let mut config = config(
-            cluster.kubeconfig(&name, token).unwrap(),
+            cluster.kubeconfig(&name, &token).unwrap(),
             &name,
             use_endpoints,
         );
@@ -184,7 +228,14 @@ async fn conforms(cluster: &KubernetesCluster, token: &str, use_endpoints: bool)
             groups: groups.clone(),
         })
     };
-    let clients = Clients([0, 1, 2].map(client));
+    Clients {
+        keys: [0, 1, 2].map(client),
+        etcd: cluster.etcd(),
+    }
+}
+
+async fn conforms(cluster: &KubernetesCluster, use_endpoints: bool) {
+    let clients = clients(cluster, use_endpoints).await;
     conformance::writes(&clients).await;
     conformance::reads(&clients).await;
     conformance::leases(&clients).await;
@@ -194,7 +245,7 @@ async fn conforms(cluster: &KubernetesCluster, token: &str, use_endpoints: bool)
         key: "/conformance/demo/sync".into(),
         version: None,
     };
-    let both = clients.0[0]
+    let both = clients.keys[0]
         .store
         .write_all(&[condition], &[], soon())
         .await;
@@ -204,9 +255,33 @@ async fn conforms(cluster: &KubernetesCluster, token: &str, use_endpoints: bool)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_faults() {
     let cluster = KubernetesCluster::start().await.unwrap();
-    let token = cluster.token(None).await.unwrap();
-    tokio::join!(
-        conforms(&cluster, &token, true),
-        conforms(&cluster, &token, false)
-    );
+    tokio::join!(conforms(&cluster, true), conforms(&cluster, false));
+}
+
+async fn on_three_servers() -> KubernetesCluster {
+    let etcd = EtcdCluster::start(3).await.unwrap();
+    KubernetesCluster::start_on(etcd, Ipv4Addr::LOCALHOST)
+        .await
+        .unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "`make test-stores` runs it"]
+async fn leader_loss() {
+    let cluster = on_three_servers().await;
+    conformance::leader_loss(&clients(&cluster, false).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "`make test-stores` runs it"]
+async fn frozen_member() {
+    let cluster = on_three_servers().await;
+    conformance::frozen_member(&clients(&cluster, false).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "`make test-stores` runs it"]
+async fn quorum_loss() {
+    let cluster = on_three_servers().await;
+    conformance::quorum_loss(&clients(&cluster, false).await).await;
 }
