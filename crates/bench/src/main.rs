@@ -62,9 +62,8 @@ async fn main() -> Result<()> {
     let options = Options::parse();
     if options.stores {
         let period = Duration::from_secs(options.idle);
-        let idle = stores::measure(&options.executable, period).await?;
-        let tenants = tenants::measure(options.clusters, period).await?;
-        print!("{idle}\n{tenants}");
+        println!("{}", stores::measure(&options.executable, period).await?);
+        print!("{}", tenants::measure(options.clusters, period).await?);
         return Ok(());
     }
     let mut report = Report::default();

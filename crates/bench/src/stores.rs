@@ -40,7 +40,7 @@ struct Traffic {
 pub(crate) async fn measure(executable: &Path, period: Duration) -> Result<String> {
     isolate()?;
     let mut table = String::from(
-        "| store | requests per minute | kB per minute | resident memory, MB | start to first REST answer, ms |\n\
+        "| store | requests per minute | kB per minute | largest resident memory, MB | start to first REST answer, ms |\n\
          |---|---:|---:|---:|---:|\n",
     );
     for (name, kind) in STORES {
@@ -64,17 +64,20 @@ async fn measure_store(kind: StoreKind, executable: &Path, period: Duration) -> 
     count(&cluster.store.hosts())?;
     let with_agents = traffic_within(period).await?;
     let agents = cluster.agents.len() as f64;
-    let mut resident_mb = 0.0;
+    let mut resident_mb = 0.0_f64;
     for pid in cluster.agents.iter().filter_map(|agent| agent.pid()) {
-        resident_mb += idle::status(pid, "VmRSS")? / 1024.0 / agents;
+        resident_mb = resident_mb.max(idle::status(pid, "VmRSS")? / 1024.0);
     }
     let replica = cluster.others(cluster.leader().await?)[0];
     let start = start::first_answer(&mut cluster, replica).await?;
+    let mut without = Traffic::default();
     // An API server also sends requests to itself.
-    for agent in &mut cluster.agents {
-        agent.sigkill().await?;
+    if matches!(kind, StoreKind::Endpoints | StoreKind::ConfigMaps) {
+        for agent in &mut cluster.agents {
+            agent.sigkill().await?;
+        }
+        without = traffic_within(period).await?;
     }
-    let without = traffic_within(period).await?;
     cluster.pass();
     let per_minute =
         |with: f64, without: f64| (with - without).max(0.0) / agents / period.as_secs_f64() * 60.0;
