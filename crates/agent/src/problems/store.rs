@@ -52,7 +52,7 @@ pub(crate) async fn unreachable(section: &DcsSection, store: &dyn Store, error: 
         .filter(|it| it.responding() > 0);
     match majority.and_then(|it| it.loss()) {
         Some(problem) => format!("{error}; {problem}"),
-        None => format!("{error}; check its section of the configuration, and whether it runs"),
+        None => error.to_owned(),
     }
 }
 
