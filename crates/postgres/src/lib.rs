@@ -9,6 +9,7 @@
 //! takes it over without touching it.
 
 mod archive;
+mod backup_label;
 mod bootstrap;
 mod callbacks;
 mod citus;

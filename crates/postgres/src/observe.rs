@@ -11,6 +11,7 @@ use primacy_model::{
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::backup_label::is_backup;
 use crate::postmaster::Listens;
 use crate::replica::places;
 use crate::unfinished::Unfinished;
@@ -212,7 +213,7 @@ fn look(data_dir: &Path, last: Option<PostmasterIdentity>) -> Files {
             .iter()
             .any(|name| data_dir.join(name).exists()),
         left_read_only: read_only::is_left(data_dir),
-        backup_label: data_dir.join("backup_label").exists(),
+        backup_label: is_backup(data_dir),
         unfinished_bootstrap: Unfinished::Bootstrap.is_marked(data_dir),
         diverged: WalMarker::Diverged.is_set(data_dir),
         former_primary: WalMarker::FormerPrimary.is_set(data_dir),

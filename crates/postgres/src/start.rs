@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use crate::backup_label::is_backup;
 use crate::command::{Run, is_withheld};
 use crate::control::ControlFile;
 use crate::follow::RecoveryTarget;
@@ -336,7 +337,7 @@ impl Server {
             let was_primary = standby && control.data.state.is_a_primarys();
             self.disk("marking a former primary", deadline, move || {
                 // What was copied has the control file of where it comes from.
-                match was_primary && !data_dir.join("backup_label").exists() {
+                match was_primary && !is_backup(&data_dir) {
                     true => WalMarker::FormerPrimary.set(&data_dir),
                     false => Ok(()),
                 }

@@ -82,8 +82,7 @@ fn crash_recovery(
         state,
         ControlState::InProduction | ControlState::ShuttingDown | ControlState::InCrashRecovery
     );
-    let backup = s.server.backup_label && s.server.major_version.is_some_and(|major| major >= 15);
-    if !crashed || backup || s.memory.crash_recovery_tried {
+    if !crashed || s.server.backup_label || s.memory.crash_recovery_tried {
         return None;
     }
     if !cluster.is_unlocked() && !s.can_rewind() {

@@ -62,10 +62,12 @@ fn start_crash_recovery_comes_first() {
             .with(|w| w.memory.crash_recovery_tried = true);
         assert_ne!(tried.step(), Step::StartJob(Job::CrashRecovery));
     }
-    let backup = World::of("pg2")
-        .stopped(ControlState::InProduction)
-        .with(|w| w.server.backup_label = true);
-    assert_ne!(backup.step(), Step::StartJob(Job::CrashRecovery));
+    for major in 12..=18 {
+        let backup = World::of("pg2")
+            .stopped(ControlState::InProduction)
+            .with(|w| (w.server.backup_label, w.server.major_version) = (true, Some(major)));
+        assert_ne!(backup.step(), Step::StartJob(Job::CrashRecovery), "{major}");
+    }
 }
 
 #[test]
