@@ -91,7 +91,7 @@ async fn a_value_that_postgresql_cannot_start_with_stops_no_member() -> Result<(
         wait_pending(&cluster, member, &reason).await?;
     }
 
-    // The first replica fails, says why, and runs on; nobody else is restarted.
+    // The first replica refuses with the reason, and no server is stopped.
     let postmaster = |member: usize| cluster.agents[member].postmaster_pid();
     let before: Vec<_> = (0..cluster.agents.len()).map(postmaster).collect();
     let printed = cluster.control_ok(&["restart", SCOPE, "--force"]).await?;
@@ -99,13 +99,13 @@ async fn a_value_that_postgresql_cannot_start_with_stops_no_member() -> Result<(
         printed.contains("could not access file \"nosuch\"") && printed.contains("Not restarted: "),
         "{printed}"
     );
-    let restarted = |member: &usize| postmaster(*member) != before[*member];
-    let restarted: Vec<_> = (0..cluster.agents.len()).filter(restarted).collect();
-    ensure!(
-        restarted.len() == 1 && restarted[0] != leader,
-        "{restarted:?} were restarted, {leader} leads"
-    );
-    wait_pending(&cluster, restarted[0], &reason).await?;
+    for (member, before) in before.into_iter().enumerate() {
+        ensure!(
+            postmaster(member) == before,
+            "member {member} was restarted"
+        );
+        wait_pending(&cluster, member, &reason).await?;
+    }
     ensure!(cluster.wait_healthy().await? == leader, "the lead moved");
 
     // Nor does a crash leave a member without its server.
