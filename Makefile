@@ -10,7 +10,7 @@ help:
 	@echo 'make build     the executable, target/debug/primacy'
 	@echo 'make deb       a Debian package, below target/deb'
 	@echo 'make setup     what the others need and is missing (they call it themselves)'
-	@echo 'make test-versions  the tests with PostgreSQL, on versions 17 and 18'
+	@echo 'make test-versions  the tests with PostgreSQL, on versions 17 and 18, and some on 13'
 	@echo 'make test-deb  install that package in a Debian of its own, and run a cluster from it (as root)'
 	@echo 'make test-container  build the container image, and run a cluster from it (as root)'
 	@echo 'make test-stores  failures, switchovers, and mixed clusters on every store, and the faults of each'
@@ -51,6 +51,9 @@ test-versions:
 	    PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --locked -p primacy -p primacy-postgres --run-ignored all \
 	        -E 'not test(/^clients::pgbackrest::/)'; \
 	done
+	@echo '--- PostgreSQL 13: the other tests use parameters of later versions'
+	@set -e; bin=$$(scripts/pg-root.sh 13); PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --locked -p primacy \
+	    -E 'test(/^configurations::(container|playbook)|diverged_primary_returns|host_lost/)'
 
 # `make test` runs each scenario on one store, this what a store can change on every one. It writes the table in docs/stores.md.
 # PARTS="contract faults scenarios mixed": some of it.

@@ -30,6 +30,8 @@ bootstrap:
   initdb:
   - data-checksums
   - encoding: UTF8
+  # Before version 14, PostgreSQL would store passwords that the rules in pg_hba do not accept.
+  - auth-host: scram-sha-256
 
 postgresql:
   listen: 10.0.0.11,127.0.0.1:5432

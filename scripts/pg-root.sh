@@ -1,5 +1,5 @@
 #!/bin/bash
-# PostgreSQL of a later Debian, to test with, beside this system's and without touching it:
+# PostgreSQL of another Debian, to test with, beside this system's and without touching it:
 #
 #     scripts/pg-root.sh 17 [DIRECTORY]
 #
@@ -11,6 +11,7 @@ set -euo pipefail
 major=${1:?which major version?}
 root=${2:-/var/tmp/primacy-test-pg-$major}
 case $major in
+    13) suite=bullseye ;;
     17) suite=trixie ;;
     18) suite=forky ;;
     *) echo "no Debian suite is known to have PostgreSQL $major" >&2; exit 1 ;;
@@ -51,6 +52,12 @@ for package in "$work"/archives/*.deb; do
 done
 dpkg-deb --extract "$work"/own/patchelf_*.deb "$work/own"
 
+# Before Debian 12, the C library is outside of usr.
+if [[ ! -e $work/root/usr/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2 ]]; then
+    cp -a "$work/root/lib/x86_64-linux-gnu/." "$work/root/usr/lib/x86_64-linux-gnu/"
+    # The JIT compiler would load libraries of this system, which need a later C library.
+    rm "$work/root/usr/lib/postgresql/$major/lib/llvmjit.so"
+fi
 libraries=$root/usr/lib/x86_64-linux-gnu
 for program in "$work/root/usr/lib/postgresql/$major/bin"/*; do
     if "$work/own/usr/bin/patchelf" --print-interpreter "$program" >/dev/null 2>&1; then

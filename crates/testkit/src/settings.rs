@@ -97,6 +97,7 @@ bootstrap:
 {bootstrap}  initdb:
   - encoding: UTF8
   - locale: C.UTF-8
+  - auth-host: scram-sha-256
 
 postgresql:
   listen: '{listen}:{postgres_port}'

@@ -17,7 +17,8 @@ const QUERY_WITHIN: Duration = Duration::from_secs(30);
 /// the connection.
 const SETTINGS: &str = "SET search_path = public; SET default_transaction_isolation = 'read committed'; \
     SET default_transaction_deferrable = off; SET statement_timeout = 0; SET lock_timeout = 0; \
-    SET idle_session_timeout = 0; SET idle_in_transaction_session_timeout = 0";
+    SET idle_in_transaction_session_timeout = 0; \
+    SELECT set_config('idle_session_timeout', '0', false) WHERE current_setting('idle_session_timeout', true) IS NOT NULL";
 
 /// Connects as superuser to the server at 127.0.0.1:`port`. Dropping the client closes the connection.
 pub async fn connect(port: u16, application_name: &str) -> Result<Client> {
