@@ -53,6 +53,10 @@ impl<F: Future> Attempts<F> {
         self.pending.push(attempt);
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
     /// Waits for the next result, until `until` at most. `None` at once if nothing is pending.
     pub(crate) async fn next(&mut self, until: Instant) -> Option<F::Output> {
         timeout_at(until, self.pending.next()).await.ok().flatten()

@@ -8,6 +8,8 @@ use anyhow::Result;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
 
 /// Forwards connections to `upstream`, and returns the address to connect to. While `cut` is true, requests arrive and each
 /// connection breaks at the first byte of the response.
@@ -108,12 +110,25 @@ pub async fn slow(upstream: String, delay: Duration) -> Result<String> {
     Ok(address)
 }
 
+/// Continues to read while earlier data waits, so that the delays of the parts of a message do not add up.
 async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) {
-    let mut buffer = vec![0; 65536];
-    while let Ok(length @ 1..) = from.read(&mut buffer).await {
-        tokio::time::sleep(delay).await;
-        if to.write_all(&buffer[..length]).await.is_err() {
-            return;
+    let (sender, mut waiting) = mpsc::unbounded_channel();
+    let read = async move {
+        let mut buffer = vec![0; 65536];
+        while let Ok(length @ 1..) = from.read(&mut buffer).await {
+            let part = (Instant::now() + delay, buffer[..length].to_vec());
+            if sender.send(part).is_err() {
+                return;
+            }
         }
-    }
+    };
+    let write = async move {
+        while let Some((due, data)) = waiting.recv().await {
+            sleep_until(due).await;
+            if to.write_all(&data).await.is_err() {
+                return;
+            }
+        }
+    };
+    tokio::join!(read, write);
 }

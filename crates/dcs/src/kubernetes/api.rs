@@ -18,7 +18,7 @@ use super::KIND;
 use super::access::Login;
 use super::servers::Servers;
 use crate::StoreError;
-use crate::budget::Backoff;
+use crate::budget::{Attempts, Backoff, LAST_RESULTS_TIMEOUT};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -61,7 +61,7 @@ pub(super) struct Request<'a> {
 pub(super) struct Answer {
     pub(super) status: StatusCode,
     pub(super) body: Value,
-    /// An earlier attempt may have been applied.
+    /// Another attempt may have been applied.
     pub(super) is_repeated: bool,
 }
 
@@ -146,50 +146,70 @@ impl Api {
     ) -> Result<Answer, StoreError> {
         self.servers.refresh(&self.http, &self.login).await;
         let mut backoff = Backoff::new();
-        let mut is_repeated = false;
+        let mut attempts = Attempts::new();
+        // Whether an attempt that has failed may have been applied.
+        let mut may_be_applied = false;
         let mut has_new_token = false;
         loop {
+            let (http, server) = self.servers.current(&self.http);
+            attempts.add(self.send(request, http, server.clone(), deadline));
+            // The next attempt starts after half of the remaining time, and this one continues.
             let now = Instant::now();
-            let left = deadline.saturating_duration_since(now);
-            // The first attempt gets half of the time, each later one half of what is left.
-            let limit = deadline.min(now + SHORTEST_ATTEMPT.max(left / 2));
-            let (reason, next) = match self.send(request, limit).await {
-                Ok((status, body)) => {
-                    return Ok(Answer {
-                        status,
-                        body,
-                        is_repeated,
-                    });
-                }
-                Err(Failure::Unauthorized(_)) if !has_new_token && self.login.renew_token() => {
-                    has_new_token = true;
-                    continue;
-                }
-                // The refusal is of this attempt only.
-                Err(Failure::Refused(reason) | Failure::Unauthorized(reason)) => {
-                    return Err(match is_repeated && request.is_change() {
-                        true => unknown(reason),
-                        false => refused(reason),
-                    });
-                }
-                Err(Failure::Later {
-                    reason,
-                    delay,
-                    may_be_done,
-                }) => {
-                    is_repeated |= may_be_done;
-                    let next = Some(Instant::now() + delay).filter(|next| *next < deadline);
-                    (reason, next)
-                }
-                Err(Failure::NotDone(reason)) => (reason, backoff.next_round(deadline)),
-                Err(Failure::MaybeDone(reason)) => {
-                    is_repeated = true;
-                    (reason, backoff.next_round(deadline))
-                }
-            };
-            tracing::debug!(verb = request.verb.name(), resource = request.resource, %reason, "no answer from Kubernetes");
+            let delay = SHORTEST_ATTEMPT.max(deadline.saturating_duration_since(now) / 2);
+            let mut next = Some(now + delay).filter(|next| *next < deadline);
+            let mut failure = None;
+            while let Some(result) = attempts
+                .next(next.unwrap_or(deadline + LAST_RESULTS_TIMEOUT))
+                .await
+            {
+                let is_repeated = may_be_applied || !attempts.is_empty();
+                let reason;
+                (reason, next) = match result {
+                    Ok((status, body)) => {
+                        return Ok(Answer {
+                            status,
+                            body,
+                            is_repeated,
+                        });
+                    }
+                    Err(Failure::Unauthorized(reason))
+                        if !has_new_token && self.login.renew_token() =>
+                    {
+                        has_new_token = true;
+                        (reason, Some(Instant::now()))
+                    }
+                    // The refusal is of this attempt only.
+                    Err(Failure::Refused(reason) | Failure::Unauthorized(reason)) => {
+                        return Err(match is_repeated && request.is_change() {
+                            true => unknown(reason),
+                            false => refused(reason),
+                        });
+                    }
+                    Err(Failure::Later {
+                        reason,
+                        delay,
+                        may_be_done,
+                    }) => {
+                        may_be_applied |= may_be_done;
+                        let next = Some(Instant::now() + delay).filter(|next| *next < deadline);
+                        (reason, next)
+                    }
+                    Err(Failure::NotDone(reason)) => (reason, backoff.next_round(deadline)),
+                    Err(Failure::MaybeDone(reason)) => {
+                        may_be_applied = true;
+                        (reason, backoff.next_round(deadline))
+                    }
+                };
+                tracing::debug!(verb = request.verb.name(), resource = request.resource, %reason, "no answer from Kubernetes");
+                failure = Some(reason);
+            }
+            let reason = failure.unwrap_or_else(|| {
+                self.servers.fail(&server);
+                format!("{server} did not respond in time")
+            });
             let Some(next) = next else {
-                return Err(match is_repeated && request.is_change() {
+                may_be_applied |= !attempts.is_empty();
+                return Err(match may_be_applied && request.is_change() {
                     true => unknown(reason),
                     false => unavailable(reason),
                 });
@@ -224,9 +244,10 @@ impl Api {
     async fn send(
         &self,
         request: &Request<'_>,
+        http: &HttpClient,
+        server: String,
         limit: Instant,
     ) -> Result<(StatusCode, Value), Failure> {
-        let (http, server) = self.servers.current(&self.http);
         let url = format!("{server}{}", self.path(request));
         let headers = self.headers(request).await;
         let body = match &request.body {

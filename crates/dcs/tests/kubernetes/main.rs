@@ -358,6 +358,9 @@ async fn a_slow_store_is_waited_for() {
         let status = Status::default();
         done(slow.write_status(&name, &status, budget()).await);
     }
+    // A response also counts if it takes more than half of the time.
+    let renewal = slow.renew_lease(&lease, Instant::now() + 4 * delay).await;
+    assert_eq!(renewal.unwrap(), Renewal::Renewed { revision: None });
 }
 
 /// A request arrives and its response does not: the agent finds out what became of it.
