@@ -132,6 +132,9 @@ impl Gateway {
         let message = &error.message;
         let reason = match error.meaning() {
             Meaning::NotAuthenticated => format!("{url}: {message}; {CHECK_LOGIN}"),
+            Meaning::NotPermitted if self.session().credentials.is_none() => {
+                format!("{url}: {message}; {CHECK_LOGIN}")
+            }
             Meaning::NotPermitted => format!(
                 "{url}: {message}; give the user of the section etcd3 a role that may read and write the cluster's keys"
             ),
