@@ -9,6 +9,8 @@ use primacy_testkit::{StoreKind, TestCluster, wait_until};
 async fn three_agents_become_five() -> Result<()> {
     let builder = TestCluster::builder(StoreKind::Embedded, crate::EXECUTABLE);
     let builder = builder.members(5).founders(3).encrypted_store();
+    // The second member that is lost may be a synchronous standby, and only those can take over.
+    let builder = builder.dynamic("synchronous_node_count", 2.into());
     let mut cluster = builder.prepare().await?;
     for member in 0..3 {
         cluster.start_agent(member)?;
@@ -39,6 +41,16 @@ async fn three_agents_become_five() -> Result<()> {
         cluster.wait_healthy().await? == first,
         "the leader has changed"
     );
+    wait_until(
+        "two synchronous standbys",
+        cluster.timing.recovery(),
+        async || {
+            let members = cluster.agents[first].get("/cluster").await?.to_string();
+            ensure!(members.matches("sync_standby").count() == 2, "{members}");
+            Ok(())
+        },
+    )
+    .await?;
     let status = cluster.control_ok(&["store", "status"]).await?;
     ensure!(
         status.contains("5 of 5 members can decide, 3 are needed"),

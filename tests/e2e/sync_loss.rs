@@ -99,8 +99,12 @@ async fn standbys_then_primary() -> Result<()> {
     cluster.finish(ledger).await
 }
 
+/// Kills the synchronous standby last. Otherwise, the primary may begin to replace it with the other one.
 async fn lose_standbys(cluster: &mut TestCluster, primary: usize) -> Result<()> {
-    for standby in cluster.others(primary) {
+    let synchronous = cluster.synchronous_standby().await?;
+    let mut standbys = cluster.others(primary);
+    standbys.sort_by_key(|standby| *standby == synchronous);
+    for standby in standbys {
         cluster.agents[standby].kill_node().await?;
     }
     Ok(())
