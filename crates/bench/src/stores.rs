@@ -119,12 +119,12 @@ fn count(hosts: &[String]) -> Result<()> {
          delete table ip traffic\n\
          table ip traffic {{\n\
              counter requests {{}}\n\
-             counter bytes {{}}\n\
+             counter volume {{}}\n\
              chain output {{\n\
                  type filter hook output priority 0;\n\
                  tcp dport {{ {ports} }} tcp flags & psh == psh counter name requests\n\
-                 tcp dport {{ {ports} }} counter name bytes\n\
-                 tcp sport {{ {ports} }} counter name bytes\n\
+                 tcp dport {{ {ports} }} counter name volume\n\
+                 tcp sport {{ {ports} }} counter name volume\n\
              }}\n\
          }}\n"
     );
@@ -152,7 +152,7 @@ fn traffic() -> Result<Traffic> {
     };
     Ok(Traffic {
         requests: value("requests", "packets")?,
-        bytes: value("bytes", "bytes")?,
+        bytes: value("volume", "bytes")?,
     })
 }
 
