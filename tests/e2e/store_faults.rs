@@ -43,7 +43,12 @@ async fn one_server_lost(store: StoreKind) -> Result<()> {
     if !account::may_act_as_root()? {
         return Ok(());
     }
-    let cluster = crate::cluster(store).on_network().start().await?;
+    // An API server continues to send requests to an etcd server that is frozen or cut off, so all attempts of a renewal may fail.
+    let cluster = crate::cluster(store)
+        .on_network()
+        .dynamic("failsafe_mode", json!(store == StoreKind::ConfigMaps))
+        .start()
+        .await?;
     let writer = cluster.writer().await?;
     let mut writers = cluster.direct_writers();
 
