@@ -52,18 +52,20 @@ struct Options {
     /// Measure what idle agents cost each store, and what many clusters cost one etcd, instead
     #[arg(long)]
     stores: bool,
-    /// With --stores: the number of clusters on one etcd
-    #[arg(long, default_value_t = 1000)]
-    clusters: usize,
+    /// Measure what this many clusters cost one etcd, instead; 1000 with --stores
+    #[arg(long, default_value_if("stores", "true", "1000"))]
+    clusters: Option<usize>,
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> Result<()> {
     let options = Options::parse();
-    if options.stores {
+    if let Some(clusters) = options.clusters {
         let period = Duration::from_secs(options.idle);
-        println!("{}", stores::measure(&options.executable, period).await?);
-        print!("{}", tenants::measure(options.clusters, period).await?);
+        if options.stores {
+            println!("{}", stores::measure(&options.executable, period).await?);
+        }
+        print!("{}", tenants::measure(clusters, period).await?);
         return Ok(());
     }
     let mut report = Report::default();
