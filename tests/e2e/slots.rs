@@ -504,7 +504,8 @@ async fn slots_from_before_a_takeover_are_kept() -> Result<()> {
         wait_slot(&cluster, 0, "stray", false).await?;
         wait_slot(&cluster, 0, "backup_tool", true).await?;
         wait_slot(&cluster, 0, "subscription", true).await?;
-        wait_log(&cluster, 0, "backup_tool, subscription").await?;
+        wait_log(&cluster, 0, "slot backup_tool on pg1 belongs to no member").await?;
+        wait_log(&cluster, 0, "slot subscription on pg1 belongs to no member").await?;
         cluster.agents[0].sigkill().await?;
     }
     cluster.pass();
