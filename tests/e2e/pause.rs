@@ -79,8 +79,12 @@ async fn maintenance_by_hand() -> Result<()> {
         "the server was restarted"
     );
 
-    // In synchronous mode only the synchronous standby can take over.
-    let new = cluster.synchronous_standby().await?;
+    // In synchronous mode only the synchronous standby can take over. The restarted agent may still be taking its lease
+    // over, and until then it does not answer as the primary.
+    let new = wait_until("a synchronous standby", cluster.timing.failover(), || {
+        cluster.synchronous_standby()
+    })
+    .await?;
     let name = cluster.agents[new].name.clone();
     cluster
         .control_ok(&["switchover", SCOPE, "--candidate", &name, "--force"])
