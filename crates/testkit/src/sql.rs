@@ -17,8 +17,7 @@ const QUERY_WITHIN: Duration = Duration::from_secs(30);
 /// the connection.
 const SETTINGS: &str = "SET search_path = public; SET default_transaction_isolation = 'read committed'; \
     SET default_transaction_deferrable = off; SET statement_timeout = 0; SET lock_timeout = 0; \
-    SET idle_in_transaction_session_timeout = 0; \
-    SELECT set_config('idle_session_timeout', '0', false) WHERE current_setting('idle_session_timeout', true) IS NOT NULL";
+    SET idle_in_transaction_session_timeout = 0";
 
 /// Connects as superuser to the server at 127.0.0.1:`port`. Dropping the client closes the connection.
 pub async fn connect(port: u16, application_name: &str) -> Result<Client> {
@@ -38,9 +37,15 @@ pub async fn connect_to(port: u16, database: &str, application_name: &str) -> Re
         .connect_timeout(CONNECT_WITHIN);
     let connected = async {
         let (client, connection) = config.connect(NoTls).await?;
+        let has_idle_timeout = connection
+            .parameter("server_version")
+            .is_some_and(|version| version >= "14");
         // The user of the client notices when the connection ends.
         tokio::spawn(async move { drop(connection.await) });
         client.batch_execute(SETTINGS).await?;
+        if has_idle_timeout {
+            client.batch_execute("SET idle_session_timeout = 0").await?;
+        }
         Ok::<_, tokio_postgres::Error>(client)
     };
     tokio::time::timeout(CONNECT_WITHIN, connected)
