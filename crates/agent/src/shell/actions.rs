@@ -311,7 +311,7 @@ impl Shell {
         }
     }
 
-    /// Whom a worker of a Citus cluster tells what it does.
+    /// The coordinator that a Citus worker notifies.
     fn coordinator(&self) -> Option<CoordinatorClient> {
         let local = &self.configuration.effective().local;
         let global = self.machine.global();

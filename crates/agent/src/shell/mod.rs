@@ -66,7 +66,7 @@ pub(crate) struct Shell {
     logging: Logging,
     /// For log and API, which are reconfigured beside the loop.
     reconfigure: mpsc::UnboundedSender<reconfigure::Order>,
-    /// Where a reload tells what it read, and where that arrives.
+    /// The channel for the results of reloads.
     rereads: mpsc::UnboundedSender<Reread>,
     reread: mpsc::UnboundedReceiver<Reread>,
     published: watch::Sender<Arc<Published>>,
@@ -98,7 +98,7 @@ pub(crate) struct Shell {
     rules_changed: bool,
     /// The server is to read its files again even if none changes.
     reload_wanted: bool,
-    /// The address of PostgreSQL that the machine was told last, and whether another one waits for a restart.
+    /// The address of PostgreSQL that the machine received last, and whether another one waits for a restart.
     conn_url: String,
     address_waits: bool,
     failures: Failures,

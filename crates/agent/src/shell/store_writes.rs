@@ -27,9 +27,9 @@ pub(super) enum StoreWrite {
         data: Box<MemberData>,
         ttl: Duration,
         leads: bool,
-        /// As [`Self::Status`], of who leads.
+        /// As [`Self::Status`], for the leader.
         status: Option<primacy_model::Status>,
-        /// To be told when the key first shows a primary that accepts writes.
+        /// Notified when the key first shows a primary that accepts writes.
         coordinator: Option<CoordinatorClient>,
         service: Registration,
     },
