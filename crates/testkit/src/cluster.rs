@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
+use crate::etcd::EtcdCluster;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Map, Value, json};
 
@@ -135,6 +136,7 @@ pub struct ClusterBuilder {
     encrypted_store: bool,
     disk_megabytes: Option<u32>,
     store_on_disks: bool,
+    store_apart: bool,
     witness: bool,
     founders: Option<usize>,
     citus: Option<(String, Vec<u32>)>,
@@ -225,6 +227,12 @@ impl ClusterBuilder {
         self
     }
 
+    /// The store is etcd, with all its servers on one more machine. [`TestCluster::delay_store`] then delays only its clients.
+    pub fn store_apart(mut self) -> Self {
+        self.store_apart = true;
+        self.on_network()
+    }
+
     /// Adds to, or replaces in, the top level of `bootstrap.dcs`.
     pub fn dynamic(mut self, key: &str, value: Value) -> Self {
         self.dynamic.insert(key.to_owned(), value);
@@ -280,7 +288,7 @@ impl ClusterBuilder {
         }
         let synchronous = dynamic["synchronous_mode"] != json!(false);
         let network = match self.on_network {
-            true => Some(Network::new(self.members)?),
+            true => Some(Network::new(self.members + usize::from(self.store_apart))?),
             false => None,
         };
         let clients = match &network {
@@ -303,6 +311,13 @@ impl ClusterBuilder {
         let is_embedded = self.store == StoreKind::Embedded;
         let mut store = match self.store_on_disks && !is_embedded {
             true => Store::start_on_disks(self.store).await?,
+            false if self.store_apart => {
+                let network = network
+                    .as_ref()
+                    .context("the store is apart only on a network")?;
+                let machines = vec![Some(network.machine(self.members).clone()); 3];
+                Store::Etcd3(EtcdCluster::run(machines, &[], false).await?)
+            }
             false => Store::start(self.store, in_store, network.as_ref()).await?,
         };
         if let (Store::Embedded { founders, .. }, Some(first)) = (&mut store, self.founders) {
@@ -523,6 +538,7 @@ impl TestCluster {
             encrypted_store: false,
             disk_megabytes: None,
             store_on_disks: false,
+            store_apart: false,
             witness: false,
             founders: None,
             citus: None,
@@ -590,6 +606,12 @@ impl TestCluster {
             agent.start(&self.scratch)?;
         }
         Ok(())
+    }
+
+    /// Delays each packet to and from a store that is [apart](ClusterBuilder::store_apart).
+    pub fn delay_store(&self, delay: Duration) -> Result<()> {
+        self.network()?
+            .delay(self.agents.len(), delay, &self.store.ports())
     }
 
     /// The other members' indices.
@@ -725,7 +747,7 @@ impl TestCluster {
     pub fn direct_writers(&self) -> Vec<Writer> {
         (1..)
             .zip(&self.agents)
-            .map(|(number, agent)| Writer::start(number, Target::Port(agent.postgres_port)))
+            .map(|(number, agent)| Writer::start(number, Target::Server(agent.postgres_port)))
             .collect()
     }
 

@@ -85,7 +85,7 @@ impl EtcdCluster {
         Self::run(machines.collect(), extra_arguments, false).await
     }
 
-    async fn run(
+    pub(crate) async fn run(
         machines: Vec<Option<Machine>>,
         extra_arguments: &[&str],
         on_disks: bool,

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, anyhow};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
 
 use crate::http;
 use crate::ledger::{Acknowledged, Entry, Ledger};
@@ -19,7 +20,9 @@ pub enum Target {
     /// The server whose agent answers 200 to `OPTIONS /primary`, as a load balancer would choose: pairs of REST and
     /// PostgreSQL port.
     Primary(Vec<(u16, u16)>),
-    /// One fixed port, whatever is behind it: a server in any role, or a load balancer.
+    /// One server in any role. The session stays open while the server is a standby, because logins would keep a core busy.
+    Server(u16),
+    /// A load balancer.
     Port(u16),
 }
 
@@ -113,6 +116,9 @@ async fn write_until_stopped(
         };
         let pause = match write(&mut client, &target, entry, &shared).await {
             Ok(()) => PAUSE,
+            Err(error) if matches!(target, Target::Server(_)) && is_read_only(&error) => {
+                RETRY_PAUSE
+            }
             Err(_) => {
                 client = None;
                 RETRY_PAUSE
@@ -123,6 +129,11 @@ async fn write_until_stopped(
             _ = stopped.changed() => {}
         }
     }
+}
+
+fn is_read_only(error: &anyhow::Error) -> bool {
+    let error = error.downcast_ref::<tokio_postgres::Error>();
+    error.and_then(|error| error.code()) == Some(&SqlState::READ_ONLY_SQL_TRANSACTION)
 }
 
 async fn write(
@@ -170,7 +181,7 @@ async fn write(
 
 async fn port_of(target: &Target) -> Result<u16> {
     match target {
-        Target::Port(port) => Ok(*port),
+        Target::Server(port) | Target::Port(port) => Ok(*port),
         Target::Primary(members) => {
             for (rest_port, postgres_port) in members {
                 let check =
