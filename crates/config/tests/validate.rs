@@ -102,6 +102,10 @@ fn validation_errors_have_the_known_words() {
     let site = Site::new();
     let data = site.path("data");
     let store = site.store.local_addr().unwrap().to_string();
+    let two_stores = format!(
+        "etcd3 ({store}) and zookeeper ({store}) are configured, but a cluster has one store, and the agent would use etcd3. Remove \
+         the other sections, or the PATRONI_* variables that set them"
+    );
     for (changes, expected) in [
         (json!({"name": 5}), vec!["name 5 is not a string"]),
         // What Patroni 4.1.5 has no rules for is left alone, in both places.
@@ -163,13 +167,7 @@ fn validation_errors_have_the_known_words() {
             json!({"watchdog": {"mode": true}}),
             vec!["watchdog.mode True didn't pass validation: Wrong value"],
         ),
-        (
-            json!({"zookeeper": {"hosts": [store]}}),
-            vec![
-                "etcd3 and zookeeper are configured, but a cluster has one store, and the agent would use etcd3. Remove the \
-                 other sections, or the PATRONI_* variables that set them",
-            ],
-        ),
+        (json!({"zookeeper": {"hosts": [store]}}), vec![&two_stores]),
         (
             json!({"etcd3": null, "raft": {"self_addr": "10.0.0.1:1", "partner_addrs": "x"}}),
             vec!["raft.partner_addrs x is not an array"],

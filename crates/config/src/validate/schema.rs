@@ -103,11 +103,31 @@ fn stores(report: &mut Report, root: &Place<'_>) {
         [used, ..] => report.lines.push(format!(
             "{} are configured, but a cluster has one store, and the agent would use {used}. Remove the other sections, or the \
              PATRONI_* variables that set them",
-            configured.join(" and ")
+            configured.iter().map(|store| with_address(store, &root.map[*store])).collect::<Vec<_>>().join(" and ")
         )),
     }
     for store in STORES {
         section(report, root, store, false);
+    }
+}
+
+/// Returns the name of a store's section, and the address in it. URLs may contain passwords, so only their hosts are shown.
+fn with_address(store: &str, section: &Value) -> String {
+    let keys = [
+        "hosts",
+        "host",
+        "url",
+        "proxy",
+        "srv",
+        "self_addr",
+        "namespace",
+    ];
+    let address = keys
+        .iter()
+        .find_map(|key| section[key].as_str().or(section[key][0].as_str()));
+    match address.and_then(|address| address.rsplit('@').next()) {
+        Some(address) => format!("{store} ({address})"),
+        None => store.to_owned(),
     }
 }
 
