@@ -72,7 +72,11 @@ impl Base {
         let published = status.published;
         let replica = replica_passes(query, status);
         let role = status.role;
-        if published.view(status.now).is_none() && published.global.pause {
+        // A paused primary accepts writes without a lease, also while a new agent has not yet taken over the lease of its key.
+        let is_unopposed = published.view(status.now).is_none_or(|view| {
+            view.is_led_by(&published.name) && !published.holds_lock(status.now)
+        });
+        if is_unopposed && published.global.pause {
             let primary = role == Role::Primary;
             let standby = role == Role::StandbyLeader;
             return Base {
