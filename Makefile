@@ -76,10 +76,13 @@ test-all: test test-stores test-versions test-deb test-container
 	$(CARGO) test --workspace --locked --doc
 	$(CARGO) nextest run --workspace --exclude primacy --locked --run-ignored only --no-tests pass
 
+# A third of the simulator's time is spent in malloc, unless each thread keeps its freed blocks.
+sim sim-mutants: export GLIBC_TUNABLES = glibc.malloc.tcache_count=4096
+
 # Seeds that were never used, unless `--seed` says otherwise; `primacy-sim minimise SEED` makes a failing one smaller.
 sim:
 	@scripts/setup.sh
-	@exec $(CARGO) run --release --locked --quiet -p primacy-sim -- run $(ARGS)
+	@exec $(CARGO) run --profile sim --locked --quiet -p primacy-sim -- run $(ARGS)
 
 # docs/develop/simulator.md explains it. MUTANTS="NAME ..." for some of them.
 sim-mutants:
@@ -95,8 +98,8 @@ fuzz:
 # Optimized builds of both: the measuring client must not be what is measured.
 bench:
 	@scripts/setup.sh --with-tests
-	$(CARGO) build --release --locked --workspace --bins
-	@exec $(CARGO) run --release --locked --quiet -p primacy-bench -- $(ARGS)
+	$(CARGO) build --release --locked -p primacy -p primacy-bench
+	@exec "$${CARGO_TARGET_DIR:-target}/release/primacy-bench" $(ARGS)
 
 # The tests that compare these pages with the code write them.
 docs:

@@ -21,12 +21,11 @@ git ls-files -z --cached --others --exclude-standard |
     tar --create --null --ignore-failed-read --files-from=- 2> /dev/null | tar --extract --touch --directory="$work/source"
 cd "$work/source"
 
-# One target directory for all, and for nothing else: a mutant costs two crates. Whole-program optimization would cost more than it gains.
+# One target directory for all, and for nothing else: a mutant costs two crates.
 export CARGO_TARGET_DIR=$root/target/mutants
-export CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_INCREMENTAL=true CARGO_PROFILE_RELEASE_DEBUG=0
 build() {
-    "$root/scripts/cargo.sh" build --release --locked --quiet --package primacy-sim &&
-        cp "$CARGO_TARGET_DIR/release/primacy-sim" "$work/$1"
+    "$root/scripts/cargo.sh" build --profile sim --locked --quiet --package primacy-sim &&
+        cp "$CARGO_TARGET_DIR/sim/primacy-sim" "$work/$1"
 }
 
 # The first seed from $1 on, within $2 cluster-hours, that fails with the mutant, and the violated invariant's number; nothing if none does.
