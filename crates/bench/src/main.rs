@@ -2,12 +2,13 @@
 //! machine, printed as ratios. Numbers of different runs or machines say little; ratios of one run do.
 
 mod idle;
-mod lost;
+
 mod outage;
 mod report;
 mod requests;
 mod start;
 mod stores;
+mod targets;
 mod tenants;
 
 use std::path::PathBuf;
@@ -46,9 +47,12 @@ struct Options {
     /// How often each fault is inflicted; the median counts
     #[arg(long, default_value_t = 3)]
     faults: usize,
-    /// Measure only the loss of the primary's host, this many times for each store; needs root
+    /// Measure only write outages, this many for each fault; --faults for Patroni and for faults of the store. Needs root
     #[arg(long, default_value_t = 0)]
-    lost: usize,
+    outages: usize,
+    /// With --outages: only the rows whose names contain this text
+    #[arg(long, default_value = "")]
+    only: String,
     /// Measure what idle agents cost each store, and what many clusters cost one etcd, instead
     #[arg(long)]
     stores: bool,
@@ -68,18 +72,14 @@ async fn main() -> Result<()> {
         print!("{}", tenants::measure(clusters, period).await?);
         return Ok(());
     }
+    if options.outages > 0 {
+        print!("{}", targets::measure(&options).await?);
+        return Ok(());
+    }
     let mut report = Report::default();
     for implementation in [Implementation::Primacy, Implementation::Patroni] {
         eprintln!("measuring {implementation:?}");
-        if options.lost > 0 {
-            lost::measure(implementation, StoreKind::Etcd3, &options, &mut report).await?;
-        } else {
-            measure(implementation, &options, &mut report).await?;
-        }
-    }
-    if options.lost > 0 {
-        let (implementation, store) = (Implementation::Primacy, StoreKind::Embedded);
-        lost::measure(implementation, store, &options, &mut report).await?;
+        measure(implementation, &options, &mut report).await?;
     }
     print!("{report}");
     Ok(())
