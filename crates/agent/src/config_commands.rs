@@ -143,7 +143,7 @@ async fn of_running_server(dsn: Option<&str>) -> anyhow::Result<Map<String, Valu
         if Path::new(parameter(&description, parameter_name)) != path {
             continue;
         }
-        let text = std::fs::read_to_string(&path)
+        let text = primacy_postgres::read_lossy(&path)
             .map_err(|error| anyhow!("Failed to read {file}: {error}: {}", path.display()))?;
         let lines = match key {
             "pg_hba" => generate::hba_lines(&text, description.version),
@@ -266,7 +266,7 @@ fn parameter<'d>(description: &'d Description, name: &str) -> &'d str {
 /// Where the executable of the postmaster lies, which need not be the only PostgreSQL of this machine.
 fn directory_of_binaries(data_dir: &Path) -> anyhow::Result<String> {
     let file = data_dir.join("postmaster.pid");
-    let text = std::fs::read_to_string(&file).map_err(|error| {
+    let text = primacy_postgres::read_lossy(&file).map_err(|error| {
         anyhow!(
             "Error while reading postmaster.pid file: {error}: {}",
             file.display()

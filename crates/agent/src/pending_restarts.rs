@@ -31,7 +31,7 @@ pub(crate) async fn reasons(
         if !row.pending_restart || is_changed_by_agent(&row.name) {
             continue;
         }
-        let next = server.configured_value(&row.name, deadline).await.ok();
+        let next = server.value_after_start(&row.name, deadline).await.ok();
         // The agent's command line takes precedence over the files.
         if next.is_some() && (next == row.setting || next == row.display) {
             continue;

@@ -58,7 +58,7 @@ impl Server {
 
     /// `archive_command`, where WAL is archived by one.
     async fn archive_command(&self, deadline: Instant) -> Option<String> {
-        let value = async |name| self.configured_value(name, deadline).await.ok();
+        let value = async |name| self.value_after_start(name, deadline).await.ok();
         let mode = value("archive_mode").await?;
         let command = value("archive_command").await?;
         (matches!(mode.as_str(), "on" | "always") && !command.is_empty()).then_some(command)

@@ -261,7 +261,7 @@ impl Server {
             .with_credentials(&settings.superuser)
             .for_version(major);
         let passwords = self.password_file(&local, &settings.superuser)?;
-        let options = "-c synchronous_commit=local -c statement_timeout=0";
+        let options = "-c synchronous_commit=local -c statement_timeout=0 -c default_transaction_read_only=off";
         let mut run = Run::words(hook)?
             .arg(dsn.to_string())
             .env("PGOPTIONS", options)

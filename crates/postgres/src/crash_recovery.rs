@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::command::Run;
-use crate::{Error, Server, Until, files, postmaster};
+use crate::{Error, Server, Until, files, postmaster, read_lossy};
 
 impl Server {
     /// Crash recovery in single-user mode: removes the signal files, and lets a single backend bring the data directory to
@@ -61,7 +61,7 @@ impl Server {
 
 /// The `--name=value` options that the server last ran with.
 fn postmaster_options(data_dir: &Path) -> Vec<String> {
-    let text = std::fs::read_to_string(data_dir.join("postmaster.opts")).unwrap_or_default();
+    let text = read_lossy(data_dir.join("postmaster.opts")).unwrap_or_default();
     let words = shell_words::split(text.trim()).unwrap_or_default();
     words
         .into_iter()

@@ -1,7 +1,7 @@
 use primacy_model::{Lsn, Timeline};
 use tokio::time::Instant;
 
-use crate::{Error, Server};
+use crate::{Error, Server, read_lossy};
 
 /// A line of a timeline history file: the timeline ended there.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Server {
             .join("pg_wal")
             .join(format!("{:08X}.history", timeline.0));
         self.disk("reading the timeline history", deadline, move || {
-            let read = std::fs::read_to_string(&path)
+            let read = read_lossy(&path)
                 .and_then(|text| Ok((text, std::fs::metadata(&path)?.modified()?)));
             let (text, modified) = match read {
                 Ok(read) => read,

@@ -49,6 +49,7 @@ mod start;
 mod stop;
 mod survey;
 mod synchronous;
+mod text_file;
 mod trial_start;
 mod unfinished;
 mod version;
@@ -89,6 +90,7 @@ pub use stop::{StopEvent, StopMode, StopRequest, Stopped};
 pub use survey::{
     AlteredParameter, Archiver, DiskSpace, InvalidLine, ReplayBlocker, RetainedWal, Survey,
 };
+pub use text_file::read_lossy;
 pub use version::{MAX_MAJOR, MIN_MAJOR};
 pub use wal_marker::WalMarker;
 pub use walsender_client::{SystemIdentity, WalsenderClient};

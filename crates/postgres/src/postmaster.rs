@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::read_lossy;
 use primacy_model::{PostmasterIdentity, Process};
 use procfs::process::Process as Proc;
 use rustix::io::Errno;
@@ -79,7 +80,7 @@ pub(crate) struct Listens {
 /// Where this postmaster says that it listens: in its file, and on the command line with which agents start it. `None`
 /// while the file does not name it. Reads the disk.
 pub(crate) fn listens(data_dir: &Path, postmaster: PostmasterIdentity) -> Option<Listens> {
-    let text = std::fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
+    let text = read_lossy(data_dir.join("postmaster.pid")).ok()?;
     let file = parse_pid_file(&text).filter(|file| file.pid == postmaster.pid)?;
     let command_line = Proc::new(postmaster.pid).and_then(|process| process.cmdline());
     let given = command_line.ok().and_then(|arguments| {
@@ -99,7 +100,7 @@ pub(crate) fn listens(data_dir: &Path, postmaster: PostmasterIdentity) -> Option
 ///
 /// Errors: the file cannot be read, or the process that it names cannot be told from a postmaster.
 pub(crate) fn find(data_dir: &Path, last: Option<PostmasterIdentity>) -> io::Result<Process> {
-    let file = match std::fs::read_to_string(data_dir.join("postmaster.pid")) {
+    let file = match read_lossy(data_dir.join("postmaster.pid")) {
         Ok(text) => parse_pid_file(&text),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => return Err(error),
@@ -130,7 +131,7 @@ pub(crate) fn as_seen(last: Option<PostmasterIdentity>) -> Process {
 /// must be told to overlook it (`PG_GRANDPARENT_PID`): the number may belong to somebody else by now, or to
 /// a zombie that nobody has reaped yet, and PostgreSQL takes either for a postmaster that lives.
 pub(crate) fn stale_pid(data_dir: &Path) -> Option<i32> {
-    let text = std::fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
+    let text = read_lossy(data_dir.join("postmaster.pid")).ok()?;
     let file = parse_pid_file(&text)?;
     matches!(identify(&file, data_dir), Ok(None)).then_some(file.pid)
 }

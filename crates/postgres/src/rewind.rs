@@ -245,7 +245,7 @@ impl Server {
             .for_version(major);
         let passwords = self.password_file(&source.conninfo, credentials)?;
         let configured = self
-            .configured_value("restore_command", until.deadline)
+            .value_after_start("restore_command", until.deadline)
             .await
             .unwrap_or_default();
         let inside = settings.config_dir.starts_with(&settings.data_dir);

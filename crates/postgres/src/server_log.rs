@@ -20,7 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::Error;
+use crate::{Error, read_lossy};
 
 /// Length of the text that an error contains.
 const TAIL: usize = 4096;
@@ -286,7 +286,7 @@ fn inherited() -> Stdio {
 
 /// The file that the logging collector writes to now.
 fn collector_file(data_dir: &Path) -> Option<PathBuf> {
-    let text = std::fs::read_to_string(data_dir.join("current_logfiles")).ok()?;
+    let text = read_lossy(data_dir.join("current_logfiles")).ok()?;
     let path = text.lines().next()?.split_once(' ')?.1;
     Some(data_dir.join(path))
 }

@@ -49,6 +49,8 @@ pub(crate) struct Connection {
     address: String,
     /// The session began with a superuser's rights.
     superuser: bool,
+    /// Major version of the server.
+    major: u32,
 }
 
 impl Drop for Connection {
@@ -151,17 +153,27 @@ impl Connection {
         deadline: Instant,
     ) -> Result<Self, Error> {
         let deadline = deadline.min(Instant::now() + CONNECT_TIMEOUT);
-        let connect = |options: SessionOptions| {
-            let options = options.command_line();
-            Self::connect(target, credentials, application_name, options, deadline)
-        };
-        let connection = match connect(options).await {
-            Err(Error::Refused { code, problem, .. }) if OPTION_REFUSED.contains(&&*code) => {
-                tracing::debug!("connecting with fewer options: {problem}");
-                connect(options.without_refusable()).await?
+        let connect =
+            |options| Self::connect(target, credentials, application_name, options, deadline);
+        let is_refused = |result: &Result<Self, Error>| matches!(result, Err(Error::Refused { code, .. }) if OPTION_REFUSED.contains(&&**code));
+        let mut sent = options;
+        let mut result = connect(sent.command_line()).await;
+        if is_refused(&result) {
+            sent = options.without_refusable();
+            result = connect(sent.command_line()).await;
+        }
+        if is_refused(&result) {
+            // A connection pooler. It would pass the effect of `SET` on to other clients.
+            return connect(String::new()).await;
+        }
+        let connection = result?;
+        for (since, name, value) in PARAMETERS_SINCE {
+            if (sent.major + 1..=connection.major).contains(since) {
+                connection
+                    .query(&format!("SET {name} = {value}"), deadline)
+                    .await?;
             }
-            result => result?,
-        };
+        }
         if options.superuser && !connection.superuser {
             // `ALTER ROLE … SET role` may have taken the superuser's rights away. It may also have granted them.
             connection.query("SET ROLE NONE", deadline).await?;
@@ -211,6 +223,13 @@ impl Connection {
             }
         };
         let superuser = connection.parameter("is_superuser") == Some("on");
+        let version = connection.parameter("server_version").unwrap_or_default();
+        let major = version
+            .split(|letter: char| !letter.is_ascii_digit())
+            .next();
+        let major = major
+            .and_then(|major| major.parse().ok())
+            .unwrap_or(MIN_MAJOR);
         let driver = tokio::spawn(async move {
             // Its end shows in the client.
             let _ = connection.await;
@@ -220,6 +239,7 @@ impl Connection {
             driver,
             address,
             superuser,
+            major,
         })
     }
 
@@ -568,28 +588,6 @@ impl Server {
         let rows = self.query(&sql, deadline).await?;
         let names = rows.iter().filter_map(|row| row.get(0));
         Ok(names.map(str::to_owned).collect())
-    }
-
-    /// The value that a parameter would have after a restart: by the files as they are now, or by the agent's command line
-    /// (`postgres -C`).
-    pub async fn configured_value(&self, name: &str, deadline: Instant) -> Result<String, Error> {
-        let settings = self.settings();
-        let mut command_line = settings.command_line.iter();
-        let argument = command_line.find(|(own, _)| own == name);
-        let argument = argument.map(|(name, value)| format!("--{name}={value}"));
-        let output = Run::new(settings.binary("postgres"))
-            .arg("-D")
-            .arg(&settings.data_dir)
-            .args(["-C", name])
-            .arg(format!(
-                "--config-file={}",
-                settings.config_file().display()
-            ))
-            .args(argument)
-            .quiet()
-            .success(&Until::deadline(deadline))
-            .await?;
-        Ok(output.stdout.trim_end_matches('\n').to_owned())
     }
 
     /// Runs a hook (`pre_promote`, `before_stop`): words without a shell. `Ok` when it exited with 0.

@@ -25,7 +25,7 @@ use crate::server_log::StartLog;
 use crate::settings::{LocalAddress, Settings};
 use crate::wal_marker::WalMarker;
 use crate::working_settings::set_start_error;
-use crate::{Error, Server, Until, files, postmaster, read_only, session};
+use crate::{Error, Server, Until, files, postmaster, read_lossy, read_only, session};
 
 /// How often readiness is asked for.
 const POLL: Duration = Duration::from_millis(50);
@@ -656,7 +656,7 @@ fn started_for(data_dir: &Path) -> Option<PathBuf> {
 }
 
 fn last_command_line(data_dir: &Path) -> Option<Vec<String>> {
-    let text = std::fs::read_to_string(data_dir.join("postmaster.opts")).ok()?;
+    let text = read_lossy(data_dir.join("postmaster.opts")).ok()?;
     shell_words::split(text.trim()).ok()
 }
 

@@ -64,11 +64,11 @@ impl Server {
 
     async fn write_working_settings(&self, deadline: Instant) -> Result<(), Error> {
         // PostgreSQL computes some values itself if they are not set, such as wal_buffers: their default stands for that.
-        // The passphrase command may contain a secret, and the command line is public.
+        // The passphrase command and the texts of extensions may contain a secret, and the command line is public.
         let sql = "SELECT name, CASE source WHEN 'default' THEN boot_val ELSE setting END, \
                    CASE WHEN source = 'default' AND setting IS DISTINCT FROM boot_val THEN boot_val \
                    ELSE current_setting(name, true) END FROM pg_settings \
-                   WHERE source <> 'override' AND name NOT LIKE '%.%' \
+                   WHERE source <> 'override' AND (name NOT LIKE '%.%' OR vartype = 'integer') \
                    AND (context = 'postmaster' OR context = 'sighup' AND name LIKE 'ssl%') \
                    AND name NOT IN ('config_file', 'data_directory', 'hba_file', 'ident_file', 'hot_standby', \
                    'ssl_passphrase_command', 'unix_socket_permissions')";
@@ -111,12 +111,14 @@ impl Server {
         for (name, value) in working.parameters {
             let now = match self.value_after_start(&name, deadline).await {
                 Ok(now) => now,
+                // `postgres -C` loads no extension, so it knows their parameters only if a file sets them.
+                Err(_) if name.contains('.') => continue,
                 Err(error) => {
                     tracing::debug!("PostgreSQL cannot read its configuration: {error}");
                     return Vec::new();
                 }
             };
-            if now != value.base {
+            if now != value.base && now != value.shown {
                 let configured = settings.parameters.get(&name).cloned();
                 changed.push(RaisedParameter {
                     name,
@@ -129,11 +131,7 @@ impl Server {
     }
 
     /// Returns the value that a parameter would have after a start with the files as they are now, in its base unit.
-    pub(crate) async fn value_after_start(
-        &self,
-        name: &str,
-        deadline: Instant,
-    ) -> Result<String, Error> {
+    pub async fn value_after_start(&self, name: &str, deadline: Instant) -> Result<String, Error> {
         let settings = self.settings();
         let output = Run::new(settings.binary("postgres"))
             .args(arguments(&settings, &[], None))

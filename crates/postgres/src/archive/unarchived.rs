@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::run_command;
 use crate::history::{HistoryLine, parse_history};
 use crate::unfinished::Unfinished;
-use crate::{Conninfo, Error, Server, Until, WalMarker, WalsenderClient, files};
+use crate::{Conninfo, Error, Server, Until, WalMarker, WalsenderClient, files, read_lossy};
 
 /// Time between two attempts to archive what is left. PostgreSQL's archiver waits as long.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -112,14 +112,14 @@ impl Server {
         let control = self.control_file(until.deadline).await?.data;
         let is_primary = control.state.is_a_primarys();
         // Files wait, so the mode was not off, even if it cannot be read now.
-        let mode = self.configured_value("archive_mode", until.deadline).await;
+        let mode = self.value_after_start("archive_mode", until.deadline).await;
         let always = mode.as_deref().is_ok_and(|mode| mode == "always");
         let archives = self.process(until.deadline).await?.is_alive() && (is_primary || always);
         let concerned = is_primary || marked || always;
         if archives || !concerned || mode.is_ok_and(|mode| mode == "off") {
             return Ok(());
         }
-        let library = self.configured_value("archive_library", until.deadline);
+        let library = self.value_after_start("archive_library", until.deadline);
         if library.await.is_ok_and(|library| !library.is_empty()) {
             let reason = "archive_library works only while this member is the primary";
             self.report_lost(&waiting, reason);
@@ -411,7 +411,7 @@ impl Server {
 
     async fn archive_commands(&self, deadline: Instant) -> Commands {
         let value = async |name| {
-            let value = self.configured_value(name, deadline).await;
+            let value = self.value_after_start(name, deadline).await;
             value.unwrap_or_default()
         };
         let configured = value("restore_command").await;
@@ -603,7 +603,7 @@ fn history_before(wal: &Path, file: &str) -> Option<Vec<HistoryLine>> {
     if timeline == "00000001" {
         return Some(Vec::new());
     }
-    let text = std::fs::read_to_string(wal.join(format!("{timeline}.history"))).ok()?;
+    let text = read_lossy(wal.join(format!("{timeline}.history"))).ok()?;
     parse_history(&text).ok()
 }
 
@@ -623,7 +623,7 @@ fn newest_history(wal: &Path) -> Result<ClusterHistory, Error> {
         });
     };
     let path = wal.join(format!("{:08X}.history", timeline.0));
-    let text = std::fs::read_to_string(&path).map_err(Error::file("read", &path))?;
+    let text = read_lossy(&path).map_err(Error::file("read", &path))?;
     let lines = parse_history(&text).map_err(|error| Error::BadFile {
         path,
         problem: error.to_string(),

@@ -1,5 +1,7 @@
 //! Checks that a copy is possible, before it deletes the data that is there.
 
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use primacy_model::DataDirectory;
@@ -49,6 +51,17 @@ impl Server {
             directories.extend(places::wal_directory(
                 &settings.basebackup_options.arguments,
             ));
+            if let Some(source) = &request.source {
+                // An unreachable source is reported below.
+                let locations = self
+                    .tablespace_locations(source, deadline)
+                    .await
+                    .unwrap_or_default();
+                directories.extend(places::mapped(
+                    &settings.basebackup_options.arguments,
+                    locations,
+                ));
+            }
         }
         let (data_dir, config_dir) = (settings.data_dir.clone(), settings.config_dir.clone());
         let files = [settings.config_file(), settings.base_config_file()];
@@ -71,15 +84,17 @@ impl Server {
         if !has_data || method.keep_data {
             return Ok(());
         }
-        let program = match is_base_backup {
-            true => Run::new(settings.binary("pg_basebackup")),
-            false => return check_program(&method.command),
-        };
-        let until = Until::deadline(deadline);
-        program.arg("--version").quiet().success(&until).await?;
+        if is_base_backup {
+            let program = Run::new(settings.binary("pg_basebackup")).arg("--version");
+            program.quiet().success(&Until::deadline(deadline)).await?;
+        } else {
+            check_program(&method.command)?;
+        }
         match &request.source {
-            Some(source) => self.check_source(source, is_base_backup, deadline).await,
-            None => Ok(()),
+            Some(source) if !method.no_leader => {
+                self.check_source(source, is_base_backup, deadline).await
+            }
+            _ => Ok(()),
         }
     }
 
@@ -171,13 +186,20 @@ fn check_program(command: &str) -> Result<(), Error> {
 /// the file system may compress them.
 fn lacking_space(data_dir: &Path, needed: u64) -> Result<Option<String>, Error> {
     let mut available = 0;
+    let wal = data_dir.join("pg_wal").canonicalize().ok();
+    let mut devices = BTreeSet::new();
     for place in places::linked_directories(data_dir)
         .iter()
         .map(PathBuf::as_path)
+        .filter(|place| Some(*place) != wal.as_deref())
         .chain([data_dir])
     {
         let free = statvfs(place).map_err(|error| Error::file("read", place)(error.into()))?;
-        available += free.f_bavail * free.f_frsize + size(place);
+        let device = place.metadata().map_err(Error::file("read", place))?.dev();
+        if devices.insert(device) {
+            available += free.f_bavail * free.f_frsize;
+        }
+        available += size(place);
     }
     Ok((available < needed).then(|| {
         format!(
@@ -199,4 +221,25 @@ fn size(directory: &Path) -> u64 {
         }
     });
     sizes.sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn free_space_counts_once_for_each_file_system() {
+        let root = tempfile::tempdir().unwrap();
+        let data_dir = root.path().join("data");
+        std::fs::create_dir_all(data_dir.join("pg_tblspc")).unwrap();
+        for (number, link) in ["pg_tblspc/1", "pg_tblspc/2", "pg_wal"].iter().enumerate() {
+            let place = root.path().join(number.to_string());
+            std::fs::create_dir(&place).unwrap();
+            std::os::unix::fs::symlink(place, data_dir.join(link)).unwrap();
+        }
+        let disk = statvfs(&data_dir).unwrap();
+        let free = disk.f_bavail * disk.f_frsize;
+        assert_eq!(lacking_space(&data_dir, free / 4).unwrap(), None);
+        assert!(lacking_space(&data_dir, free * 2).unwrap().is_some());
+    }
 }

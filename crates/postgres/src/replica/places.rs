@@ -83,7 +83,7 @@ impl Server {
     ) -> Result<(), Error> {
         let data_dir = self.settings().data_dir.clone();
         let record = move || {
-            places.retain(|path| is_empty(path));
+            places.retain(|path| is_empty(path) || is_new_file_system(path));
             let recorded = record(&data_dir, &places);
             Ok((places, recorded))
         };
@@ -110,7 +110,7 @@ impl Server {
             .await
     }
 
-    async fn tablespace_locations(
+    pub(super) async fn tablespace_locations(
         &self,
         source: &Conninfo,
         deadline: Instant,
@@ -152,7 +152,7 @@ pub(super) fn wal_directory(arguments: &[String]) -> Option<PathBuf> {
 }
 
 /// Where pg_basebackup writes tablespaces with these locations.
-fn mapped(arguments: &[String], locations: Vec<String>) -> Vec<PathBuf> {
+pub(super) fn mapped(arguments: &[String], locations: Vec<String>) -> Vec<PathBuf> {
     let mappings: Vec<(PathBuf, PathBuf)> = arguments
         .iter()
         .filter_map(|argument| argument.strip_prefix("--tablespace-mapping="))
@@ -193,6 +193,12 @@ fn is_empty(directory: &Path) -> bool {
         Ok(mut entries) => entries.next().is_none(),
         Err(error) => error.kind() == ErrorKind::NotFound,
     }
+}
+
+fn is_new_file_system(directory: &Path) -> bool {
+    read_dir(directory).is_ok_and(|mut entries| {
+        entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"))
+    })
 }
 
 /// Whether a running server has its WAL in this directory: another member on the same host may be configured to use it.

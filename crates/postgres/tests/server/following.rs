@@ -361,10 +361,32 @@ server_test!(following, data_is_deleted_only_if_a_copy_is_possible, {
     assert!(problem().await.contains("no-such-program"));
     with(|_| ());
 
+    let space = primary.data_dir.with_file_name("space");
+    std::fs::create_dir(&space).unwrap();
+    primary.sql(&format!(
+        "CREATE TABLESPACE space LOCATION '{}'",
+        space.display()
+    ));
+    let mut mapped = (*settings).clone();
+    let mapping = format!("--tablespace-mapping={}=/usr/nowhere", space.display());
+    mapped.basebackup_options.arguments.push(mapping);
+    standby.server.replace_settings(mapped);
+    assert!(problem().await.contains("/usr"));
+    with(|_| ());
+
     let rules = primary.data_dir.join("pg_hba.conf");
     std::fs::write(rules, "local all all trust\n").unwrap();
     primary.sql("SELECT pg_reload_conf()");
     assert!(problem().await.contains("pg_hba.conf"));
+    with(|settings| {
+        settings.replica_methods = vec![ReplicaMethod {
+            name: "wrapper".into(),
+            command: "true".into(),
+            ..ReplicaMethod::default()
+        }];
+    });
+    assert!(problem().await.contains("pg_hba.conf"));
+    with(|_| ());
     standby.stop(StopMode::Fast).await;
     let copied = standby
         .server

@@ -553,6 +553,24 @@ server_test!(
             assert!(start_error().is_some(), "{name}");
         }
 
+        // A parameter of an extension.
+        node.stop(StopMode::Fast).await;
+        let mut extended = working.clone();
+        extended.parameters.insert(
+            "shared_preload_libraries".into(),
+            "pg_stat_statements".into(),
+        );
+        node.server.replace_settings(extended.clone());
+        node.start(None).await;
+        node.server.remember_working_settings(soon()).await;
+        node.stop(StopMode::Fast).await;
+        extended
+            .parameters
+            .insert("pg_stat_statements.max".into(), "1000000000".into());
+        node.server.replace_settings(extended);
+        node.start(None).await;
+        assert_eq!(node.sql("SHOW pg_stat_statements.max"), "5000");
+
         // Of a file that is not the agent's, and in a later agent.
         node.server.replace_settings(working.clone());
         node.sql("ALTER SYSTEM SET max_wal_size = '2GB'");

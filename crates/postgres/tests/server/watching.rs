@@ -208,7 +208,7 @@ server_test!(watching, a_changed_setting_waits_for_a_restart, {
     // `postgres -C` gives the base unit or the text, by version.
     let value = node
         .server
-        .configured_value("shared_buffers", soon())
+        .value_after_start("shared_buffers", soon())
         .await
         .unwrap();
     assert!(["64MB", "8192"].contains(&value.as_str()), "{value}");
@@ -220,7 +220,7 @@ server_test!(watching, a_changed_setting_waits_for_a_restart, {
     let expected = ["max_connections", "max_files_per_process", "shared_buffers"];
     assert_eq!(changed.into_iter().collect::<Vec<_>>(), expected);
     for (name, next) in [("max_connections", "50"), ("max_files_per_process", "500")] {
-        let value = node.server.configured_value(name, soon()).await.unwrap();
+        let value = node.server.value_after_start(name, soon()).await.unwrap();
         assert_eq!(value, next, "{name}");
     }
     node.server.checkpoint(soon()).await.unwrap();
@@ -259,7 +259,12 @@ server_test!(
         let primary = node("pg1");
         primary.server.initdb(&[], until()).await.unwrap();
         primary.start(None).await;
-        primary.server.post_bootstrap(None, until()).await.unwrap();
+        let script = Some("psql --no-psqlrc --command 'CREATE TABLE by_script ()' --dbname");
+        primary
+            .server
+            .post_bootstrap(script, until())
+            .await
+            .unwrap();
         let standby = node("pg2");
         let request = ReplicaRequest {
             source: Some(primary.conninfo()),

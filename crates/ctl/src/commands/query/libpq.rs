@@ -64,7 +64,8 @@ impl Login {
             .password_file
             .as_ref()
             .filter(|file| !is_open_to_others(file))?;
-        let text = std::fs::read_to_string(file).ok()?;
+        let bytes = std::fs::read(file).ok()?;
+        let text = String::from_utf8_lossy(&bytes);
         let port = server.port.to_string();
         let wanted = [server.host.as_str(), &port, &self.database, &self.user];
         text.lines().find_map(|line| password_in(line, wanted))
