@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::{
-    ClusterBuilder, Signal, StoreKind, TestCluster, Writer, account, processes, sql, wait_until,
+    ClusterBuilder, Network, Signal, StoreKind, TestCluster, Writer, account, processes, sql,
+    wait_until,
 };
 use serde_json::json;
 
@@ -204,4 +205,83 @@ async fn with_a_member_of_patroni_the_failover_waits_for_the_lease() -> Result<(
         .context(why)?;
     cluster.start_agent(scenario.old)?;
     scenario.finish(new).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
+async fn on_kubernetes_the_takeover_takes_two_writes() -> Result<()> {
+    let scenario = Scenario::start(crate::cluster(StoreKind::Endpoints)).await?;
+    let wake = scenario.freeze();
+    let new = scenario.wait_takeover().await;
+    wake();
+    scenario.finish(new?).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
+async fn one_way_partitions_replace_a_standby_and_depose_the_leader() -> Result<()> {
+    if !account::may_act_as_root()? {
+        return Ok(());
+    }
+    for cut in [Network::mute, Network::deafen] {
+        let scenario = Scenario::start(on_network(StoreKind::Embedded)).await?;
+        let (cluster, old) = (&scenario.cluster, scenario.old);
+        let network = cluster.network()?;
+        cut(network, old, None)?;
+        let new = scenario.wait_takeover().await?;
+        network.heal()?;
+        cluster.wait_healthy().await?;
+
+        // From then on, the standby could depose the new leader.
+        tokio::time::sleep(cluster.timing.ttl).await;
+        cut(
+            network,
+            cluster.synchronous_standby().await?,
+            Some(&cluster.member_ports()),
+        )?;
+        scenario.writers[1 + new]
+            .wait_progress(cluster.timing.failover())
+            .await?;
+        network.heal()?;
+        scenario.finish(new).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "two minutes, `make test-all` runs it"]
+async fn the_candidate_is_lost_while_a_slow_store_handles_its_takeover() -> Result<()> {
+    if !account::may_act_as_root()? {
+        return Ok(());
+    }
+    // The candidate requests a lease first, which takes a second. Then its transaction is on the way for half a second.
+    for (line, millis) in [("refusing WAL from", 200), ("taking over from", 1200)] {
+        let mut scenario = Scenario::start(on_network(StoreKind::Etcd3).store_apart()).await?;
+        let (cluster, old) = (&mut scenario.cluster, scenario.old);
+        let candidate = cluster.synchronous_standby().await?;
+        cluster.delay_store(Duration::from_millis(500))?;
+        tokio::time::sleep(2 * cluster.timing.loop_wait).await;
+        ensure!(
+            !cluster.agents[candidate].log().contains("refusing WAL"),
+            "a slow store caused a seal"
+        );
+
+        cluster.agents[old].kill_node().await?;
+        wait_until(line, cluster.timing.failover(), async || {
+            ensure!(cluster.agents[candidate].log().contains(line));
+            Ok(())
+        })
+        .await?;
+        tokio::time::sleep(Duration::from_millis(millis)).await;
+        cluster.agents[candidate].kill_node().await?;
+        cluster.start_agent(old)?;
+        let new = cluster
+            .wait_leader_other_than(candidate, cluster.timing.recovery())
+            .await?;
+        ensure!(new == old, "the asynchronous standby leads");
+        cluster.network()?.end_delays()?;
+        cluster.start_agent(candidate)?;
+        scenario.finish(new).await?;
+    }
+    Ok(())
 }

@@ -205,8 +205,14 @@ async fn clocks_changed(store: StoreKind) -> Result<()> {
         for (server, hours) in servers.iter().zip(hours) {
             clock::shift(*server, hours * 3600)?;
         }
-        stays(&cluster, &writer).await?;
+        match store {
+            // It deletes every key at once while its clocks differ, so no member can keep the lock.
+            StoreKind::Etcd => sleep(some_loops(&cluster)).await,
+            _ => stays(&cluster, &writer).await?,
+        }
     }
+    cluster.wait_healthy().await?;
+    writer.wait_progress(cluster.timing.failover()).await?;
     writers.push(writer);
     let ledger = TestCluster::collect(writers).await?;
     cluster.finish(ledger).await

@@ -14,7 +14,7 @@ use primacy_config::parameters::{
 use primacy_config::scalar::python_str;
 use primacy_config::{Effective, HostPort, SynchronousMode, Warning};
 use primacy_ha::Local;
-use primacy_model::{CitusGroup, ConnUrl, Role};
+use primacy_model::{CitusGroup, ConnUrl, Role, TakeoverMethod};
 use primacy_net::{
     ClientCertificate, ClientOptions, HttpClient, Passphrase, Roots, TlsClientOptions, Verify,
 };
@@ -24,7 +24,7 @@ use primacy_postgres as postgres;
 pub(crate) fn local(
     effective: &Effective,
     fence_required: bool,
-    store_has_transactions: bool,
+    takeover_method: TakeoverMethod,
 ) -> Local {
     let config = &effective.local;
     let postgresql = &config.postgresql;
@@ -45,7 +45,7 @@ pub(crate) fn local(
         watchdog: config.watchdog.clone(),
         fence_required,
         citus_database: config.citus.as_ref().map(|citus| citus.database.clone()),
-        store_has_transactions,
+        takeover_method,
     }
 }
 
@@ -383,7 +383,7 @@ mod tests {
         assert!(archive.no_leader && !archive.keep_data && archive.command == "archive");
         assert!(basebackup.name == "basebackup" && basebackup.arguments.is_empty());
         assert_eq!(
-            local(&effective, false, false).methods_without_source,
+            local(&effective, false, TakeoverMethod::Transaction).methods_without_source,
             ["archive".to_owned()].into()
         );
         assert_eq!(settings.initdb_options.arguments, ["--encoding=UTF8"]);

@@ -185,7 +185,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         settings::local(
             effective,
             fencing.is_required(),
-            store.store().has_transactions(),
+            store.store().takeover_method(),
         ),
         effective.global.clone(),
         configuration.limits(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use primacy_model::{
     CitusGroup, Cluster, DynamicConfig, FailoverRequest, History, Initialize, Leader, Member,
-    MemberData, MemberName, Session, Status, SyncState, SystemIdentifier, Version,
+    MemberData, MemberName, Session, Status, SyncState, SystemIdentifier, TakeoverMethod, Version,
 };
 use serde_json::{Map, Value};
 use tokio::sync::mpsc;
@@ -258,7 +258,7 @@ impl ClusterStore {
         let revision = snapshot.revision;
         let condition = match snapshot.entries.into_iter().find(|entry| entry.key == key) {
             None => match recreate {
-                Some(known_sync) if self.store.has_transactions() => {
+                Some(known_sync) if self.store.takeover_method() != TakeoverMethod::Unsupported => {
                     let created = self.recreate_leader(name, known_sync, lease, deadline);
                     return renewal(created.await);
                 }

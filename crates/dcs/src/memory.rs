@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use primacy_model::{Session, Version};
+use primacy_model::{Session, TakeoverMethod, Version};
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::sync::mpsc;
 use tokio::task::yield_now;
@@ -302,8 +302,8 @@ impl Store for MemoryStore {
         .await
     }
 
-    fn has_transactions(&self) -> bool {
-        true
+    fn takeover_method(&self) -> TakeoverMethod {
+        TakeoverMethod::Transaction
     }
 
     async fn grant_lease(&self, ttl: Duration, deadline: Instant) -> Result<Session, StoreError> {

@@ -17,7 +17,7 @@ use std::fmt;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use primacy_model::{Problem, Session, Version};
+use primacy_model::{Problem, Session, TakeoverMethod, Version};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -68,9 +68,9 @@ pub trait Store: Send + Sync + 'static {
         })
     }
 
-    /// Whether [`Self::write_all`] works.
-    fn has_transactions(&self) -> bool {
-        false
+    /// Returns how a silent leader is replaced. A transaction needs [`Self::write_all`].
+    fn takeover_method(&self) -> TakeoverMethod {
+        TakeoverMethod::Unsupported
     }
 
     /// Makes a lease that lapses `ttl` after its last renewal.

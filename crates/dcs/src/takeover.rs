@@ -1,11 +1,11 @@
 //! How synchronous standbys replace a silent leader: the writes of `/sync` that depose it, and what they mean for a leader
 //! whose key is gone.
 
-use primacy_model::{Cluster, Initialize, MemberName, Session, SyncState, Version};
+use primacy_model::{Cluster, Initialize, MemberName, Session, SyncState, TakeoverMethod, Version};
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 
-use crate::{Change, ClusterStore, Outcome, StoreError, Unchanged};
+use crate::{Change, ClusterStore, Condition, Outcome, StoreError, Unchanged, Write};
 
 /// What a new leader replaces. Each key must still have the version that was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +19,8 @@ pub struct Takeover {
 }
 
 impl ClusterStore {
-    /// Replaces the leader key and `/sync` in one transaction. `ConditionFailed` means that one of the keys has changed.
+    /// Replaces the leader key and `/sync`. `ConditionFailed` means that one of the keys has changed. Without transactions, `/sync`
+    /// may have been replaced nevertheless.
     pub async fn take_over(
         &self,
         name: &MemberName,
@@ -27,6 +28,11 @@ impl ClusterStore {
         lease: &Session,
         deadline: Instant,
     ) -> Result<Outcome, StoreError> {
+        if self.store().takeover_method() == TakeoverMethod::TwoWrites {
+            return self
+                .take_over_in_two_writes(name, takeover, lease, deadline)
+                .await;
+        }
         let versions = [
             ("sync", takeover.sync.version),
             ("leader", Some(takeover.leader)),
@@ -50,6 +56,34 @@ impl ClusterStore {
         self.store()
             .write_all(&conditions, &changes, deadline)
             .await
+    }
+
+    /// `/sync` comes first, because its version decides between this member and the old leader.
+    async fn take_over_in_two_writes(
+        &self,
+        name: &MemberName,
+        takeover: &Takeover,
+        lease: &Session,
+        deadline: Instant,
+    ) -> Result<Outcome, StoreError> {
+        let cluster = self.read(deadline).await?;
+        let is_unchanged = cluster.leader.map(|leader| leader.version) == Some(takeover.leader)
+            && cluster.config.map(|config| config.version) == takeover.config;
+        let sync = &takeover.sync;
+        if !is_unchanged
+            || self.write_sync(sync, sync.version, deadline).await? == Outcome::ConditionFailed
+        {
+            return Ok(Outcome::ConditionFailed);
+        }
+        let write = Write {
+            key: self.key("leader"),
+            change: Change::Put {
+                value: name.as_bytes().to_vec(),
+                lease: Some(lease.clone()),
+            },
+            condition: Condition::Version(takeover.leader),
+        };
+        self.store().write(write, deadline).await
     }
 
     /// Writes the content of `/sync` again, which gives the key a later version. The added field makes the value differ, because
@@ -81,6 +115,10 @@ impl ClusterStore {
         let cluster = self.read(deadline).await?;
         if !may_recreate(&cluster, name, known_sync) {
             return Ok(Outcome::ConditionFailed);
+        }
+        if self.store().takeover_method() == TakeoverMethod::TwoWrites {
+            // If another member leads in between, it names itself in /sync, and this member gives the key up again.
+            return self.acquire_leader(name, lease, deadline).await;
         }
         let unchanged = |key: &str, version| Unchanged {
             key: self.key(key),

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use primacy_config::{GlobalConfig, Watchdog};
 use primacy_model::{
     Cluster, FailoverRequest, Member, MemberName, Observation, Problem, ProblemKind, Role, State,
-    Version, WalStatus, readable_size,
+    TakeoverMethod, Version, WalStatus, readable_size,
 };
 
 use crate::decide::{lost_race, switchover_refusal};
@@ -203,6 +203,6 @@ fn local(name: &MemberName, report: &PeerReport) -> Local {
         watchdog: Watchdog::default(),
         fence_required: false,
         citus_database: None,
-        store_has_transactions: false,
+        takeover_method: TakeoverMethod::Unsupported,
     }
 }

@@ -35,7 +35,7 @@ pub use promotion::{PROMOTION_WAKE_INTERVAL, ends_promotion_blockers};
 pub use rules::Rule;
 pub use seal::{
     Contact, FollowedLeader, Pulse, Seal, SealAnswers, SealCounts, SealProgress, SealReport,
-    SealRequest, Silence, TakeOver,
+    SealRequest, Silence, SilentStandby, StandbyWatch, TakeOver,
 };
 pub use situation::{
     Demotion, Failsafe, FailsafeAnswer, FailsafeLeader, FailsafePromise, FailsafeReply,

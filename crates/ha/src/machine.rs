@@ -307,9 +307,7 @@ impl Machine {
                 self.cluster_read(result, now, actions);
             }
             Event::ClusterFollowed(cluster) => {
-                if cluster.leader.is_some() {
-                    self.last_healthy = Some(cluster.clone());
-                }
+                self.remember_view(&cluster);
                 self.view = Some(cluster);
                 self.has_view(now);
             }

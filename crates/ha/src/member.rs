@@ -1,7 +1,9 @@
 //! What this member publishes of itself.
 
 use primacy_config::GlobalConfig;
-use primacy_model::{MemberData, Observation, PATRONI_VERSION, Role, State, Tags, WalStatus};
+use primacy_model::{
+    MemberData, Observation, PATRONI_VERSION, Role, State, Tags, TakeoverMethod, WalStatus,
+};
 
 use crate::decision::Job;
 use crate::situation::{JobInFlight, Local, Memory};
@@ -23,7 +25,7 @@ pub(crate) fn tags(local: &Local, memory: &Memory) -> Tags {
 fn seals(local: &Local, server: &Observation) -> bool {
     let wal = server.wal.as_ref();
     let waits = |wal: &WalStatus| !matches!(wal.synchronous_commit.as_str(), "off" | "local");
-    local.store_has_transactions
+    local.takeover_method != TakeoverMethod::Unsupported
         && server.major_version.is_some_and(|major| major >= 13)
         && wal.is_none_or(waits)
 }

@@ -272,6 +272,11 @@ rules! {
         reason: "Only a later version of `/sync` proves that no delayed takeover can apply.",
         remedy: "None. `primacy why` prints why no member took over.",
     }
+    SealDeposed = "seal.deposed" {
+        condition: "On Kubernetes, a leader gives up the leader key if another member has named itself the leader in `/sync`.",
+        reason: "This store changes one key after the other, so the rest of the takeover may still arrive.",
+        remedy: "None. A leader race follows if the takeover is not completed.",
+    }
     SwitchoverCandidates = "switchover.candidates" {
         condition: "A leader gives up the lock only if there is a candidate.",
         reason: "Otherwise the cluster would have no primary.",
@@ -360,13 +365,14 @@ rules! {
         remedy: "Check whether the key was deleted by hand, and whether the store or this host was out of service for longer than `ttl`.",
     }
     LeaseNotRenewed = "lease.not-renewed" {
-        condition: "A primary is demoted if its leader lease could not be renewed for `retry_timeout`, even if the store can be read.",
+        condition: "A primary is demoted if its leader lease could not be renewed for `retry_timeout`, even if the store can be read. \
+                    Without failsafe mode, it continues while more than twice that time is left of the lease.",
         reason: "PostgreSQL needs the rest of the lease for a clean shutdown.",
         remedy: "Check whether the store accepts writes: it may have lost its majority, or have a full disk.",
     }
     LeaseStoreUnreachable = "lease.store-unreachable" {
         condition: "A primary that cannot reach the store for `retry_timeout` is demoted, unless all members promised in failsafe mode not \
-                    to replace it.",
+                    to replace it. Without failsafe mode, it continues while more than twice that time is left of the lease.",
         reason: "Other members may reach the store and elect a new primary.",
         remedy: "Restore the connection to the store. With `failsafe_mode: true`, the primary continues if it reaches all members.",
     }

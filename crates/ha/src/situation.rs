@@ -6,7 +6,7 @@ use primacy_config::scalar::truthy;
 use primacy_config::{GlobalConfig, SynchronousMode, Watchdog};
 use primacy_model::{
     Cluster, Lsn, Member, MemberName, Observation, PendingRestart, PostmasterIdentity, Role,
-    ScheduledRestart, State, Tags, Timeline, Version, WalStatus,
+    ScheduledRestart, State, Tags, TakeoverMethod, Timeline, Version, WalStatus,
 };
 use serde_json::Value;
 
@@ -87,8 +87,8 @@ pub struct Local {
     pub fence_required: bool,
     /// The database that is distributed, in a Citus cluster.
     pub citus_database: Option<String>,
-    /// The store can change several keys together.
-    pub store_has_transactions: bool,
+    /// How the store replaces a silent leader.
+    pub takeover_method: TakeoverMethod,
 }
 
 /// What this member knows of its leadership. Only a renewal that was answered in time makes it true.

@@ -41,11 +41,11 @@ pub use problem::{Problem, ProblemKind, Severity, readable_size};
 pub use role::{Role, State};
 pub use server::{
     ControlData, ControlState, DataDirectory, Observation, PostmasterIdentity, Process, Readiness,
-    ReplicationSlot, SlotKind, WalReceiver, WalSender, WalStatus,
+    ReplicationSlot, SlotKind, StandbyConnection, WalReceiver, WalSender, WalStatus,
 };
 pub use slot::slot_name;
 pub use status::Status;
-pub use sync::SyncState;
+pub use sync::{SyncState, TakeoverMethod};
 pub use tags::Tags;
 pub use time::parse_time;
 

@@ -335,3 +335,18 @@ impl ControlState {
         )
     }
 }
+
+/// A connection to a standby.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StandbyConnection {
+    /// Process id of the walsender.
+    pub pid: i32,
+    /// The standby's `application_name`.
+    pub application_name: String,
+    /// Commits wait for this standby, and it has not confirmed all WAL that was sent to it.
+    pub holds_up_commits: bool,
+    /// The end of the WAL that it has flushed.
+    pub flushed: Lsn,
+    /// When it sent its last message, by its own clock: only good for comparisons.
+    pub last_message: String,
+}

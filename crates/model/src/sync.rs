@@ -110,6 +110,17 @@ impl SyncState {
     }
 }
 
+/// How a store replaces the leader key and `/sync` when standbys depose a silent leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TakeoverMethod {
+    /// The failover waits for the lease.
+    Unsupported,
+    /// Both keys change at one instant.
+    Transaction,
+    /// `/sync` changes first, then the leader key. A read shows both keys at one instant.
+    TwoWrites,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -84,7 +84,6 @@ pub use settings::{
 };
 pub use slot_files::{SlotFile, SlotXmin};
 pub use slots::{LogicalSlotSession, SlotError};
-pub use standbys::StandbyConnection;
 pub use start::{RaisedParameter, Spawning, StartRequest, Started, StartedState};
 pub use stop::{StopEvent, StopMode, StopRequest, Stopped};
 pub use survey::{

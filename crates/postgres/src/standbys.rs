@@ -1,24 +1,9 @@
 //! The primary's connections to its standbys, for which commits may wait.
 
-use primacy_model::Lsn;
+use primacy_model::StandbyConnection;
 use tokio::time::Instant;
 
 use crate::{Error, Server};
-
-/// A connection to a standby.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StandbyConnection {
-    /// Process id of the walsender.
-    pub pid: i32,
-    /// The standby's `application_name`.
-    pub application_name: String,
-    /// Commits wait for this standby, and it has not confirmed all WAL that was sent to it.
-    pub holds_up_commits: bool,
-    /// The end of the WAL that it has flushed.
-    pub flushed: Lsn,
-    /// When it sent its last message, by its own clock: only good for comparisons.
-    pub last_message: String,
-}
 
 impl Server {
     /// Returns the connections to all standbys that receive WAL as it is written.

@@ -9,7 +9,7 @@ use primacy_dcs::{
     Change, Outcome, Renewal, Snapshot, Store, StoreError, StoreMember, Unchanged, WatchEvent,
     Write,
 };
-use primacy_model::{Session, Version};
+use primacy_model::{Session, TakeoverMethod, Version};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -257,8 +257,8 @@ impl<R: Route> Store for RaftStore<R> {
         }
     }
 
-    fn has_transactions(&self) -> bool {
-        true
+    fn takeover_method(&self) -> TakeoverMethod {
+        TakeoverMethod::Transaction
     }
 
     async fn grant_lease(&self, ttl: Duration, deadline: Instant) -> Result<Session, StoreError> {

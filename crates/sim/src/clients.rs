@@ -7,7 +7,7 @@ use primacy_config::SynchronousMode;
 use crate::history::Branch;
 use crate::invariants;
 use crate::postgres::Level;
-use crate::world::{NodeId, World};
+use crate::world::{Instant, NodeId, World};
 
 /// Between two tries of one client, on average.
 const PAUSE_MS: u64 = 3_000;
@@ -24,6 +24,8 @@ pub(crate) struct Clients {
     pub(crate) scripted: Option<Vec<(NodeId, u64)>>,
     /// The branch of the newest acknowledged commit.
     pub(crate) newest: Option<Branch>,
+    /// Time of the last acknowledged commit with `synchronous_commit: on`.
+    pub(crate) confirmed_at: Instant,
     /// Up to where commits are promised to survive, by branch.
     pub(crate) guaranteed: BTreeMap<Branch, u64>,
 }
@@ -111,6 +113,9 @@ impl World {
             |_| format!("{} acknowledges {position:X} ({level:?})", Self::name(node)),
             [30, node as u64, position],
         );
+        if level == Level::On {
+            self.clients.confirmed_at = self.now();
+        }
         let waited = (level == Level::On).then_some(position);
         invariants::single_writer::acknowledged(self, node, branch, waited);
         // What a second primary does in pause is up to people.
@@ -149,6 +154,11 @@ impl World {
     /// A server takes writes from now on.
     pub(crate) fn became_primary(&mut self, node: NodeId) {
         invariants::no_lost_commit::became_primary(self, node);
+        self.hurry_clients();
+    }
+
+    /// All clients write often for a while.
+    pub(crate) fn hurry_clients(&mut self) {
         for node in 0..self.nodes.len() {
             self.schedule_eager(node, EAGER_TRIES);
         }

@@ -8,6 +8,7 @@ use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+use crate::invariants::short_outage;
 use crate::network::{End, Network};
 use crate::themes;
 use crate::world::{NodeId, World};
@@ -39,6 +40,15 @@ pub struct Plan {
     /// Some commits are cancelled while they wait for standbys, or their backends are terminated.
     #[serde(default)]
     pub impatient_clients: bool,
+    /// The store has no transactions, like Kubernetes.
+    #[serde(default)]
+    pub two_writes: bool,
+    /// Primaries end their connections to silent standbys.
+    #[serde(default)]
+    pub watches_standbys: bool,
+    /// The member whose server reports `synchronous_commit: local`.
+    #[serde(default)]
+    pub local_commits: Option<usize>,
     /// The tags of a member, if one has any.
     #[serde(default)]
     pub tags: Option<(usize, Value)>,
@@ -244,6 +254,10 @@ impl Plan {
             fence_required,
             rewinds_break: false,
             impatient_clients: false,
+            two_writes: seed >= TAKEOVERS && apart.random_bool(0.4),
+            watches_standbys: seed >= TAKEOVERS,
+            local_commits: (seed >= TAKEOVERS && apart.random_bool(0.08))
+                .then(|| apart.random_range(0..nodes)),
             tags,
             faults,
         };
@@ -257,6 +271,9 @@ impl Plan {
 
 /// Seeds before this one keep what was drawn for them when there were fewer faults: what they found is written down.
 pub(crate) const LATER: u64 = 990_000;
+
+/// The first seed with takeovers in two writes, silent standbys, and the themes for them.
+pub(crate) const TAKEOVERS: u64 = 10_000_000;
 
 /// What came into the model later.
 fn add_later(plan: &mut Plan) {
@@ -389,7 +406,9 @@ fn begin(world: &mut World, index: usize) {
         move |_| format!("FAULT {} {told:?} for {:?}", World::name(node), fault.lasts),
         [40, index as u64, node as u64],
     );
+    world.is_single_fault = short_outage::is_settled(world);
     world.disturbed_at = world.now();
+    short_outage::fault_begins(world, node, &what, fault.lasts);
     apply(world, node, &what, fault.lasts, true);
     world.active.push((index, node, what));
     world.after(fault.lasts, move |world| end(world, index));

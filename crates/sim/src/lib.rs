@@ -17,6 +17,7 @@ mod node;
 mod postgres;
 mod report;
 mod seal;
+mod silent_standbys;
 mod store;
 mod synchronous;
 mod themes;

@@ -51,6 +51,9 @@ impl ModelledServers {
             fence_required: false,
             rewinds_break: false,
             impatient_clients: false,
+            two_writes: false,
+            watches_standbys: false,
+            local_commits: None,
             tags: None,
             faults: Vec::new(),
         };

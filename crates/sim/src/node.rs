@@ -6,11 +6,12 @@ use std::time::Duration;
 use primacy_config::{GlobalConfig, TimingLimits};
 use primacy_ha::{
     Action, Contact, DemotionMode, Event, FailsafeLeader, FenceOrder, FenceState, Job, JobProgress,
-    Lease, Local, Machine, Moment, OperatorRequest, Over, PeerReport, Peers, RenewalResult, Step,
-    StepOutcome, StopReason, StoreKey,
+    Lease, Local, Machine, Moment, OperatorRequest, Over, PeerReport, Peers, RenewalResult,
+    StandbyWatch, Step, StepOutcome, StopReason, StoreKey,
 };
 use primacy_model::{
-    Cluster, MemberData, Observation, PostmasterIdentity, Process, Status, Tags, Version,
+    Cluster, MemberData, Observation, PostmasterIdentity, Process, Status, Tags, TakeoverMethod,
+    Version,
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -80,6 +81,7 @@ pub(crate) struct Node {
     fence_required: bool,
     /// `use_pg_rewind` is off.
     without_rewind: bool,
+    takeover_method: TakeoverMethod,
     /// The agent that was last here took the cluster for paused.
     last_paused: bool,
     /// When an agent here last learned that a pause is over.
@@ -188,6 +190,10 @@ impl Node {
                 _ => Tags::default(),
             },
             without_rewind: plan.without_rewind,
+            takeover_method: match plan.two_writes {
+                true => TakeoverMethod::TwoWrites,
+                false => TakeoverMethod::Transaction,
+            },
             fence_required: plan.fence_required,
             remove_diverged: plan.remove_diverged,
             last_paused: false,
@@ -208,7 +214,7 @@ impl Node {
             watchdog: Default::default(),
             fence_required: self.fence_required,
             citus_database: None,
-            store_has_transactions: true,
+            takeover_method: self.takeover_method,
             may_bootstrap: true,
             custom_bootstrap: false,
             replica_methods: Vec::new(),
@@ -305,6 +311,9 @@ impl World {
         );
         self.for_agent(task, move |world| world.step(task, Event::Tick));
         self.agent_after(task, Duration::ZERO, move |world| world.send_pulse(task));
+        if self.plan.watches_standbys {
+            self.watch_standbys(task, StandbyWatch::default());
+        }
     }
 
     /// SIGKILL of the agent. The fence and the server go on.

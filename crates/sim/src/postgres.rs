@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use primacy_model::{
     ControlData, ControlState, DataDirectory, Lsn, Observation, PostmasterIdentity, Process,
-    Readiness, SystemIdentifier, WalReceiver, WalSender, WalStatus,
+    Readiness, StandbyConnection, SystemIdentifier, WalReceiver, WalSender, WalStatus,
 };
 
 use crate::history::Branch;
@@ -1127,6 +1127,44 @@ impl World {
         self.end_if_sent(node);
     }
 
+    /// Returns the rows of `pg_stat_replication`. The process id is the number of the standby.
+    pub(crate) fn standby_connections(&self, node: NodeId) -> Vec<StandbyConnection> {
+        let server = &self.servers[node];
+        let Some(running) = &server.running else {
+            return Vec::new();
+        };
+        let connection = |(standby, sender): (&NodeId, &Sender)| {
+            let name = World::name(*standby);
+            StandbyConnection {
+                pid: *standby as i32,
+                holds_up_commits: running.sender_names.contains(&name)
+                    && sender.flushed < server.disk.flushed,
+                application_name: name,
+                flushed: Lsn(sender.flushed),
+                last_message: sender.connection.to_string(),
+            }
+        };
+        running.senders.iter().map(connection).collect()
+    }
+
+    /// `pg_terminate_backend` of a walsender, unless its standby has confirmed more.
+    pub(crate) fn end_standby_connection(&mut self, node: NodeId, connection: &StandbyConnection) {
+        let standby = connection.pid as NodeId;
+        let running = self.servers[node].running.as_ref();
+        if let Some(sender) = running.and_then(|running| running.senders.get(&standby))
+            && sender.flushed == connection.flushed.0
+        {
+            self.sender_lost(node, standby, sender.connection);
+            let delay = match self.network.connects(node, standby) {
+                true => self.delay_between(node, standby),
+                false => STREAM_TIMEOUT,
+            };
+            self.server_after(standby, delay, move |world| {
+                world.receiver_lost(standby, node)
+            });
+        }
+    }
+
     /// The walsender notices that its standby is gone.
     fn sender_lost(&mut self, node: NodeId, standby: NodeId, connection: u64) {
         if let Some(running) = self.servers[node].running.as_mut()
@@ -1260,7 +1298,10 @@ impl World {
         let mut wal = WalStatus {
             server_version: 150_000,
             postmaster_start_time_text: format!("{:?}", running.since),
-            synchronous_commit: "on".into(),
+            synchronous_commit: match self.plan.local_commits == Some(node) {
+                true => "local".into(),
+                false => "on".into(),
+            },
             synchronous_standby_names: running.session_names.clone(),
             checkpoint_timeline: Some(primacy_model::Timeline(disk.checkpoint_timeline)),
             slots: Some(Vec::new()),

@@ -12,7 +12,7 @@ use primacy_model::MemberName;
 use crate::invariants::sealed;
 use crate::network::End;
 use crate::node::AgentTask;
-use crate::store::Unknown;
+use crate::store::{LeaseId, Unknown};
 use crate::world::{Instant, NodeId, World};
 
 /// Time between two looks while there is nobody to send messages to.
@@ -72,12 +72,17 @@ impl World {
 
     /// The agent of the leader, or its PostgreSQL, responds to a member.
     fn responds(&self, node: NodeId, leader: NodeId) -> bool {
-        let place = &self.nodes[leader];
-        let agent =
-            place.agent.is_some() && !place.still() && self.network.reaches_api(node, leader);
-        let server = &self.servers[leader];
-        let server = place.suspended == 0 && server.accepts_connections();
-        self.network.connects(node, leader) && (agent || server)
+        let server =
+            self.nodes[leader].suspended == 0 && self.servers[leader].accepts_connections();
+        self.agent_responds(node, leader) || server && self.network.connects(node, leader)
+    }
+
+    pub(crate) fn agent_responds(&self, node: NodeId, peer: NodeId) -> bool {
+        let place = &self.nodes[peer];
+        place.agent.is_some()
+            && !place.still()
+            && self.network.reaches_api(node, peer)
+            && self.network.connects(node, peer)
     }
 
     pub(crate) fn ask_pulses(&mut self, task: AgentTask, members: Vec<MemberName>) {
@@ -256,27 +261,31 @@ impl World {
         deadline: Instant,
     ) {
         let node = task.node;
-        self.ask_store(
-            task,
-            deadline,
-            move |world| world.grant(ttl),
-            move |world, granted| {
-                let Ok(lease) = granted else {
-                    return world.acquired(task, Err(Unknown));
-                };
-                world.set_leader_lease(task, Some((lease, ttl)));
-                world.ask_store(
-                    task,
-                    deadline,
-                    move |world| world.replace_leader(node, lease, takeover),
-                    move |world, taken| {
-                        if let Ok(false) = taken {
-                            world.set_leader_lease(task, None);
-                        }
-                        world.acquired(task, taken);
-                    },
-                );
-            },
-        );
+        sealed::takeover_begins(self, node);
+        let granted = move |world: &mut World, granted: Result<LeaseId, Unknown>| {
+            let Ok(lease) = granted else {
+                return world.acquired(task, Err(Unknown));
+            };
+            world.set_leader_lease(task, Some((lease, ttl)));
+            let done = move |world: &mut World, taken| {
+                if let Ok(false) = taken {
+                    world.set_leader_lease(task, None);
+                }
+                world.acquired(task, taken);
+            };
+            if !world.plan.two_writes {
+                let both = move |world: &mut World| world.replace_leader(node, lease, takeover);
+                return world.ask_store(task, deadline, both, done);
+            }
+            // The read before the two writes is omitted, because anything may happen after it.
+            let first = move |world: &mut World| world.write_sync(node, takeover.sync);
+            let second =
+                move |world: &mut World| world.replace_leader_key(node, lease, takeover.leader);
+            world.ask_store(task, deadline, first, move |world, written| match written {
+                Ok(true) => world.ask_store(task, deadline, second, done),
+                other => done(world, other),
+            });
+        };
+        self.ask_store(task, deadline, move |world| world.grant(ttl), granted);
     }
 }

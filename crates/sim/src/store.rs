@@ -375,13 +375,23 @@ impl World {
         takeover: TakeOver,
     ) -> bool {
         let store = &self.store;
-        let unchanged = store.sync.as_ref().and_then(|sync| sync.version) == takeover.sync.version
-            && store.leader.as_ref().map(|leader| leader.version) == Some(takeover.leader)
-            && store.config.as_ref().map(|config| config.version) == takeover.config;
-        let Some(ttl) = store.leases.get(&lease).map(|lease| lease.ttl) else {
+        store.sync.as_ref().and_then(|sync| sync.version) == takeover.sync.version
+            && store.config.as_ref().map(|config| config.version) == takeover.config
+            && self.replace_leader_key(node, lease, takeover.leader)
+            && self.write_sync(node, takeover.sync)
+    }
+
+    /// Replaces this version of the leader key.
+    pub(crate) fn replace_leader_key(
+        &mut self,
+        node: NodeId,
+        lease: LeaseId,
+        version: Version,
+    ) -> bool {
+        let Some(ttl) = self.store.leases.get(&lease).map(|lease| lease.ttl) else {
             return false;
         };
-        if !unchanged {
+        if self.store.leader.as_ref().map(|leader| leader.version) != Some(version) {
             return false;
         }
         invariants::sealed::taken_over(self, node, ttl);
@@ -389,7 +399,7 @@ impl World {
         self.report.takeovers += 1;
         self.depose_leader();
         self.set_leader(Some((node, lease)));
-        self.write_sync(node, takeover.sync)
+        true
     }
 
     fn depose_leader(&mut self) {

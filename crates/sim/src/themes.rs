@@ -9,7 +9,8 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
-use crate::faults::{Fault, LATER, Plan, What, Whom, whole_millis};
+use crate::faults::{Fault, LATER, Plan, TAKEOVERS, What, Whom, whole_millis};
+use crate::invariants::short_outage::SETTLING;
 
 /// The seeds up to here are those of every test run. They keep the faults that they had before there were themes.
 const WITHOUT_THEME: u64 = 120;
@@ -100,6 +101,25 @@ const LATER_THEMES: &[Theme] = &[
     },
 ];
 
+/// Half of the themes from [`TAKEOVERS`] on.
+const TAKEOVER_THEMES: &[Theme] = &[
+    Theme {
+        prepare: synchronous,
+        storm: one_host_lost,
+    },
+    Theme {
+        prepare: synchronous,
+        storm: disturbed_takeover,
+    },
+    Theme {
+        prepare: |plan, rng| {
+            synchronous(plan, rng);
+            quorum_of_many(plan, rng);
+        },
+        storm: disturbed_takeover,
+    },
+];
+
 /// Gives every second plan a theme.
 pub(crate) fn direct(plan: &mut Plan) {
     let mut rng = ChaCha8Rng::seed_from_u64(plan.seed ^ 0x7e3e_5707_12a9_c0de);
@@ -110,7 +130,10 @@ pub(crate) fn direct(plan: &mut Plan) {
         true => &[],
         false => LATER_THEMES,
     };
-    let themes: Vec<&Theme> = THEMES.iter().chain(later).collect();
+    let themes: Vec<&Theme> = match plan.seed >= TAKEOVERS && rng.random_bool(0.5) {
+        true => TAKEOVER_THEMES.iter().collect(),
+        false => THEMES.iter().chain(later).collect(),
+    };
     let theme = themes[rng.random_range(0..themes.len())];
     (theme.prepare)(plan, &mut rng);
     plan.faults.retain(|_| rng.random_bool(KEPT));
@@ -568,4 +591,60 @@ fn promotions_that_outlive_their_agent(storm: &mut Storm<'_>) {
         storm.ttl * storm.between(0.1, 3.0),
     );
     storm.add(asked + soon, lasts, Whom::Leader, blow);
+}
+
+/// A cluster that has recovered from earlier faults loses one host or one link.
+fn one_host_lost(storm: &mut Storm<'_>) {
+    let (other, peer) = (storm.other(), storm.rng.random_range(0..storm.nodes));
+    let whom = storm.one_of(&[Whom::Leader, other]);
+    let what = storm.one_of(&[
+        What::KillNode,
+        What::Isolate,
+        What::SuspendNode,
+        What::CutFromOne(peer),
+    ]);
+    let lasts = storm.between(10.0, 40.0);
+    storm.add(SETTLING.as_secs_f64(), lasts, whom, what);
+}
+
+/// The leader is silent for a few seconds. Some standbys are behind, and something happens in the middle of their takeover.
+fn disturbed_takeover(storm: &mut Storm<'_>) {
+    const SILENT_AT: f64 = 8.0;
+    for _ in 0..storm.rng.random_range(0..4) {
+        let (whom, at) = (storm.other(), storm.between(4.0, SILENT_AT + 1.0));
+        let what = storm.one_of(&[
+            What::SlowDisk,
+            What::RequestsToStoreLate,
+            What::AnswersOfStoreLate,
+        ]);
+        storm.add(at, 15.0, whom, what);
+    }
+    let silence = storm.one_of(&[What::CutFromMembers, What::Isolate, What::SuspendNode]);
+    let lasts = storm.between(1.0, 6.0);
+    storm.add(SILENT_AT, lasts, Whom::Leader, silence);
+    if storm.rng.random_bool(0.5) {
+        let lasts = storm.between(1.0, storm.ttl);
+        storm.add(
+            SILENT_AT + 0.01,
+            lasts,
+            Whom::LastLeader,
+            What::CutFromStore,
+        );
+    }
+    for _ in 0..storm.rng.random_range(0..3) {
+        let (whom, at) = (storm.other(), SILENT_AT + storm.between(0.5, 3.0));
+        let what = storm.one_of(&[
+            What::KillAgent,
+            What::KillAgent,
+            What::TerminateAgent,
+            What::KillPostmaster,
+            What::CrashBackend,
+            What::FreezeAgent,
+            What::CutFromStore,
+            What::RequestsToStoreLate,
+            What::Pause,
+        ]);
+        let lasts = storm.between(0.1, 3.0);
+        storm.add(at, lasts, whom, what);
+    }
 }

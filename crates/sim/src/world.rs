@@ -73,6 +73,8 @@ pub(crate) struct World {
     pub(crate) active: Vec<(usize, NodeId, What)>,
     /// When a fault began or ended last.
     pub(crate) disturbed_at: Instant,
+    /// The last fault began in a cluster that had recovered from all earlier ones.
+    pub(crate) is_single_fault: bool,
     /// The leader that was replaced last because it was silent.
     pub(crate) deposed: Option<Deposed>,
     /// When a member took over from a silent leader last.
@@ -136,6 +138,7 @@ impl World {
             violation: None,
             active: Vec::new(),
             disturbed_at: Duration::ZERO,
+            is_single_fault: false,
             deposed: None,
             taken_over_at: None,
             last_hit: 0,

@@ -171,7 +171,9 @@ impl Shell {
             parts.published.subscribe(),
             events.clone(),
         ));
-        let conn_url = settings::local(parts.configuration.effective(), false, false).conn_url;
+        let takeover_method = parts.store.store().takeover_method();
+        let conn_url =
+            settings::local(parts.configuration.effective(), false, takeover_method).conn_url;
         let shell = Shell {
             role: parts.machine.memory().role,
             machine: parts.machine,

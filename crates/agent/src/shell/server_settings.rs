@@ -94,7 +94,7 @@ impl Shell {
         let mut local = settings::local(
             effective,
             self.fencing.is_required(),
-            self.store.store().has_transactions(),
+            self.store.store().takeover_method(),
         );
         self.address_waits = self.server.listens_elsewhere();
         if self.address_waits {

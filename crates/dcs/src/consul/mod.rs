@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use primacy_model::{Session, Version};
+use primacy_model::{Session, TakeoverMethod, Version};
 use primacy_net::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -288,8 +288,8 @@ impl Store for Consul {
         self.api.transact(&transaction, deadline).await
     }
 
-    fn has_transactions(&self) -> bool {
-        true
+    fn takeover_method(&self) -> TakeoverMethod {
+        TakeoverMethod::Transaction
     }
 
     async fn grant_lease(&self, ttl: Duration, deadline: Instant) -> Result<Session, StoreError> {

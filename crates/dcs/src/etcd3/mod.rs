@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use primacy_model::{Problem, ProblemKind, Session, Version};
+use primacy_model::{Problem, ProblemKind, Session, TakeoverMethod, Version};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -132,8 +132,8 @@ impl Store for Etcd3 {
         self.transact(&transaction, deadline).await
     }
 
-    fn has_transactions(&self) -> bool {
-        true
+    fn takeover_method(&self) -> TakeoverMethod {
+        TakeoverMethod::Transaction
     }
 
     async fn grant_lease(&self, ttl: Duration, deadline: Instant) -> Result<Session, StoreError> {

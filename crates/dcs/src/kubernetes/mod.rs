@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use primacy_model::{Session, Version};
+use primacy_model::{Session, TakeoverMethod, Version};
 use primacy_net::StatusCode;
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
@@ -862,6 +862,10 @@ impl Store for Kubernetes {
         let shared = Arc::clone(&self.shared);
         tokio::spawn(watch::run(shared, prefix.to_owned(), sender));
         receiver
+    }
+
+    fn takeover_method(&self) -> TakeoverMethod {
+        TakeoverMethod::TwoWrites
     }
 
     fn member_keys_expire(&self) -> bool {

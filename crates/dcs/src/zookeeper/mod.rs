@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use primacy_config::HostPort;
-use primacy_model::{Session, Version};
+use primacy_model::{Session, TakeoverMethod, Version};
 use primacy_net::TlsClientOptions;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -296,8 +296,8 @@ impl Store for ZooKeeper {
         self.transact(&transaction, deadline).await
     }
 
-    fn has_transactions(&self) -> bool {
-        true
+    fn takeover_method(&self) -> TakeoverMethod {
+        TakeoverMethod::Transaction
     }
 
     async fn grant_lease(&self, ttl: Duration, deadline: Instant) -> Result<Session, StoreError> {

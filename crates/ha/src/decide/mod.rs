@@ -40,7 +40,7 @@ use primacy_model::{Cluster, DataDirectory, Initialize, MemberName, Process, Rol
 use crate::decision::{Decision, DemotionMode, Exit, Job, Reason, Step, StopMode, StopReason};
 use crate::machine::LogLevel;
 use crate::rules::Rule;
-use crate::seal::rules as seal;
+use crate::seal::{rules as seal, two_writes};
 use crate::situation::{Lease, RewindState, Situation, StoreView};
 
 /// The one next step.
@@ -137,6 +137,9 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> Verdict<Step> {
     if let Some(demotion) = &s.memory.demotion
         && let Some(step) = demotion::decide(s, cluster, demotion, why)
     {
+        return Ok(step);
+    }
+    if owner && let Some(step) = two_writes::give_up(s, cluster, why) {
         return Ok(step);
     }
     if !owner && let Some(step) = promotion_without_lock(s, cluster, why) {
@@ -246,15 +249,9 @@ fn unreachable_store(s: &Situation<'_>, why: &mut Reasons) -> Step {
         return slots_without_store(s, why).unwrap_or(Step::Wait);
     }
     let lost = match s.lease {
-        Lease::Held {
-            until,
-            failing_since,
-        } => {
-            s.now >= until
-                || failing_since.is_some_and(|since| s.now.since(since) >= s.global.retry_timeout)
-        }
-        // A lock that an agent before this one held lasts for a ttl at most: so long the store may take to answer an agent
-        // that begins, and the server to stop in good order before it is fenced.
+        Lease::Held { .. } => is_out_of_time(s),
+        // A leader key left by the previous agent expires within `ttl`. Stop waiting for the store `retry_timeout` before that
+        // point, so that PostgreSQL has time for a clean shutdown.
         Lease::None => {
             let patience = s.global.ttl.saturating_sub(s.global.retry_timeout);
             s.memory.store_seen || s.now.since(s.memory.began) >= patience
@@ -273,10 +270,26 @@ fn unreachable_store(s: &Situation<'_>, why: &mut Reasons) -> Step {
     }
     why.note(
         Rule::LeaseStoreUnreachable,
-        "primary, no store, no failsafe: nobody may be told, so nobody may write here",
+        "this primary cannot reach the store and holds no failsafe promises, so it must stop accepting writes",
     );
     why.outcome("demoting self because DCS is not accessible and I was a leader");
     demote(s, DemotionMode::Offline)
+}
+
+/// Returns whether the leader can wait no longer for a renewal. It waits for `retry_timeout`, and beyond that while the lease has
+/// time for another attempt and a clean shutdown. In failsafe mode, the responses of the members decide instead.
+fn is_out_of_time(s: &Situation<'_>) -> bool {
+    let Lease::Held {
+        until,
+        failing_since,
+    } = s.lease
+    else {
+        return false;
+    };
+    let timeout = s.global.retry_timeout;
+    let is_failing = failing_since.is_some_and(|since| s.now.since(since) >= timeout);
+    let has_time = !s.global.failsafe_mode && until.since(s.now) > 2 * timeout;
+    s.now >= until || is_failing && !has_time
 }
 
 /// In failsafe mode slots are kept moving.
@@ -287,21 +300,13 @@ fn slots_without_store(s: &Situation<'_>, why: &mut Reasons) -> Option<Step> {
 
 /// The lease ran out, or the key is somebody else's, while the server may still accept writes.
 fn lost_lease(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
-    let Lease::Held {
-        until,
-        failing_since,
-    } = s.lease
-    else {
-        return None;
-    };
-    let failing = failing_since.is_some_and(|since| s.now.since(since) >= s.global.retry_timeout);
     if s.global.pause
         || s.job.is_some()
         || s.memory.demotion.is_some()
         || !s.is_primary()
         || !s.server.process.is_alive()
         || !cluster.is_led_by(s.me())
-        || !(s.now >= until || failing)
+        || !is_out_of_time(s)
         || failsafe::stays(s, why)
     {
         return None;

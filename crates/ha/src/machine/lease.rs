@@ -30,7 +30,10 @@ impl Machine {
             if self.goes_with_the_lease() {
                 let reason = Reason {
                     rule: Rule::LeaseExpired,
-                    text: format!("the lease ends at {until:?}, it is {now:?}"),
+                    text: format!(
+                        "the leader lease expires in {:.1} s and could not be renewed",
+                        until.since(now).as_secs_f64()
+                    ),
                 };
                 let outcome = "the leader lock could not be renewed in time: killed PostgreSQL";
                 self.journal_forced(KILL, outcome, reason, wall, actions);

@@ -42,6 +42,12 @@ impl Machine {
         }
         let done = outcome == StepOutcome::Done;
         self.last_failure.take_if(|_| done);
+        if matches!(step, Step::WriteSync(_)) && outcome != StepOutcome::Refused {
+            self.memory.seal.may_claim_sync = false;
+        }
+        if done && self.continue_failover(&step, now, actions) {
+            self.again = woken;
+        }
         match step {
             Step::TakeOver(_) if matches!(outcome, StepOutcome::Failed(_)) => {
                 self.acquisition_in_doubt = true;
@@ -55,6 +61,9 @@ impl Machine {
                 self.memory.unheard_acquisition = false;
                 self.memory.seal.takeover_outcome_unknown = false;
                 let taken_over = matches!(step, Step::TakeOver(_));
+                let sync = self.view.as_ref().map(|view| &view.sync);
+                self.memory.seal.may_claim_sync =
+                    !taken_over && sync.is_none_or(|sync| !sync.has_leader(&self.local.name));
                 self.memory.seal.counts.takeovers += u64::from(taken_over);
                 self.leave_failsafe();
                 // Counted from before the lease was granted.

@@ -17,6 +17,9 @@ use crate::seal::SealAnswers;
 use crate::situation::{Lease, Situation, StoreView};
 use crate::time::Moment;
 
+/// Maximum age of a cluster view on which a failover continues. The local steps in between take a tenth of it.
+const FAILOVER_VIEW_MAX_AGE: Duration = Duration::from_secs(1);
+
 impl Machine {
     /// What the pass under way saw is not what there is.
     pub(super) fn begin_anew(&mut self) {
@@ -44,6 +47,40 @@ impl Machine {
             self.ask_for_view(now, actions);
             self.again = false;
         }
+        self.observe(now, actions);
+    }
+
+    /// Starts the next pass without a read of the store, if a step of a failover has changed only the local server. That is as safe
+    /// as a response of the store that arrives late, and saves a round trip while no member accepts writes.
+    pub(super) fn continue_failover(
+        &mut self,
+        step: &Step,
+        now: Moment,
+        actions: &mut Vec<Action>,
+    ) -> bool {
+        let is_standby = self
+            .server
+            .wal
+            .as_ref()
+            .is_some_and(|wal| !wal.is_primary());
+        let continues = matches!(step, Step::Seal(_) | Step::SetSynchronousStandbyNames(_))
+            && is_standby
+            && !self.reading
+            && now.since(self.view_at) < FAILOVER_VIEW_MAX_AGE;
+        if continues {
+            self.peers = None;
+            self.answers = SealAnswers::default();
+            self.acting_since = self.gathering_since;
+            self.pass = Pass::Gathering {
+                cluster: true,
+                server: false,
+            };
+            self.observe(now, actions);
+        }
+        continues
+    }
+
+    fn observe(&mut self, now: Moment, actions: &mut Vec<Action>) {
         self.looking_since = now;
         self.job_ended = false;
         actions.push(Action::Observe {
@@ -95,9 +132,7 @@ impl Machine {
         match result {
             Ok(cluster) => {
                 self.memory.store_seen = true;
-                if cluster.leader.is_some() || self.last_healthy.is_none() {
-                    self.last_healthy = Some(cluster.clone());
-                }
+                self.remember_view(&cluster);
                 // In failsafe mode the lock may lapse; the heartbeat takes it again.
                 let kept = cluster.is_unlocked()
                     && (self.failsafe_holds(now)
@@ -122,6 +157,21 @@ impl Machine {
         if let Pass::Gathering { cluster, .. } = &mut self.pass {
             *cluster = true;
         }
+    }
+
+    /// Keeps the last view that has a leader. The leader's member key may expire first, and the next leader race needs its address
+    /// to find out whether it is still a primary.
+    pub(super) fn remember_view(&mut self, cluster: &Cluster) {
+        if cluster.is_unlocked() && self.last_healthy.is_some() {
+            return;
+        }
+        let mut view = cluster.clone();
+        if cluster.leader_member().is_none()
+            && let (Some(leader), Some(before)) = (cluster.leader_name(), &self.last_healthy)
+        {
+            view.members.extend(before.member(leader).cloned());
+        }
+        self.last_healthy = Some(view);
     }
 
     fn take_configuration(&mut self, cluster: &Cluster, now: Moment, actions: &mut Vec<Action>) {

@@ -1,7 +1,7 @@
 //! What the machine remembers for the rules in `seal`, and its responses to other members.
 
 use jiff::Timestamp;
-use primacy_model::{Cluster, JournalKind};
+use primacy_model::{Cluster, JournalKind, TakeoverMethod};
 
 use super::sight::comes_from;
 use super::{Action, Machine, Pass};
@@ -41,6 +41,7 @@ impl Machine {
     /// Updates what depends on the state of the store.
     pub(super) fn follow_seal(&mut self, cluster: &Cluster, now: Moment) {
         let memory = &mut self.memory.seal;
+        memory.may_claim_sync &= !cluster.sync.has_leader(&self.local.name);
         if memory.current(cluster).is_none()
             && let Some(seal) = memory.seal.take()
         {
@@ -71,7 +72,7 @@ impl Machine {
         self.memory.seal.checked_at_start = true;
         let wal = self.server.wal.as_ref();
         let receives = wal.is_some_and(|wal| wal.receiver.is_some() || wal.is_primary());
-        if self.local.store_has_transactions
+        if self.local.takeover_method != TakeoverMethod::Unsupported
             && !receives
             && cluster.sync.has_standby(&self.local.name)
             && let Some(version) = cluster.sync.version

@@ -3,7 +3,7 @@
 use primacy_config::SynchronousMode;
 use primacy_model::{
     Cluster, DataDirectory, Member, MemberName, Observation, Process, Readiness, Role, State,
-    Timeline, WalReceiver, WalStatus,
+    TakeoverMethod, Timeline, WalReceiver, WalStatus,
 };
 
 use super::standby_cluster::COMPARISON_INTERVAL;
@@ -351,7 +351,11 @@ impl Machine {
             StoreKey::Config | StoreKey::Failover | StoreKey::Initialize | StoreKey::Unknown => {
                 true
             }
-            StoreKey::Sync => self.memory.sync_withdrawn_at.is_some(),
+            StoreKey::Sync => {
+                self.memory.sync_withdrawn_at.is_some()
+                    || self.memory.seal.seal.is_some()
+                    || self.local.takeover_method == TakeoverMethod::TwoWrites
+            }
             StoreKey::Member(name, data) => {
                 if self.local.name == *name.as_str() {
                     return data.is_none();

@@ -35,6 +35,11 @@ impl Contact {
         now.since(self.last)
     }
 
+    /// Returns whether a wrong suspicion has raised the timeout.
+    pub fn is_backing_off(&self) -> bool {
+        self.factor > 1
+    }
+
     /// Records one exchange: `response` is when the message was sent that the leader has responded to. Returns what the
     /// machine must know.
     pub fn record(

@@ -19,6 +19,8 @@
 
 mod contact;
 pub(crate) mod rules;
+mod standbys;
+pub(crate) mod two_writes;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,6 +30,7 @@ use primacy_model::{Cluster, Lsn, MemberName, PostmasterIdentity, SyncState, Tim
 use crate::time::Moment;
 
 pub use contact::Contact;
+pub use standbys::{SilentStandby, StandbyWatch};
 
 /// What this member knows about the silence of the leader, and its own seal.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -44,6 +47,8 @@ pub struct SealProgress {
     pub leader_since: Option<(MemberName, Moment)>,
     /// The takeover was sent, and its outcome is unknown.
     pub takeover_outcome_unknown: bool,
+    /// This member has won a leader race, and has not named itself in `/sync` since.
+    pub may_claim_sync: bool,
     /// An earlier agent may have sealed this member. That was checked.
     pub checked_at_start: bool,
     /// What has happened since the agent started.

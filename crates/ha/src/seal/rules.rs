@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use primacy_config::SynchronousMode;
-use primacy_model::{Cluster, Lsn, MemberName, Process, SyncState, WalReceiver};
+use primacy_model::{Cluster, Lsn, MemberName, Process, SyncState, TakeoverMethod, WalReceiver};
 
-use super::{Contact, FollowedLeader, Pulse, Seal, SealReport, SealRequest, TakeOver};
+use super::{Contact, FollowedLeader, Pulse, Seal, SealReport, SealRequest, TakeOver, two_writes};
 use crate::decide::{self, Reasons};
 use crate::decision::{Job, Step, Upstream};
 use crate::rules::Rule;
@@ -110,7 +110,7 @@ fn closed(s: &Situation<'_>, cluster: &Cluster) -> Option<String> {
     let seen = s.memory.seal.leader_since.as_ref();
     let is_new =
         seen.is_none_or(|(name, since)| name != leader || s.now.since(*since) < s.global.ttl);
-    let reason = if !s.local.store_has_transactions {
+    let reason = if s.local.takeover_method == TakeoverMethod::Unsupported {
         "this store cannot change several keys together"
     } else if s.global.primary_silence_timeout.is_zero() {
         "primary_silence_timeout is 0"
@@ -379,7 +379,9 @@ fn take_over(s: &Situation<'_>, cluster: &Cluster, leader: &MemberName) -> Optio
 /// Changes a step so that a sealed member receives no WAL by it.
 pub(crate) fn without_upstream(s: &Situation<'_>, step: Step) -> Step {
     let sealed = match s.store {
-        StoreView::Seen(cluster) => s.memory.seal.current(cluster).is_some(),
+        StoreView::Seen(cluster) => {
+            s.memory.seal.current(cluster).is_some() || two_writes::successor(s, cluster).is_some()
+        }
         StoreView::Unreachable => s.memory.seal.seal.is_some(),
     };
     if !sealed {

@@ -8,7 +8,9 @@ use primacy_ha::{
     FailsafeLeader, FailsafePromise, FollowedLeader, Job, Pulse, RewindState, Rule, Seal,
     SealReport, SealRequest, Silence, Step, Upstream,
 };
-use primacy_model::{ControlState, DataDirectory, Lsn, SyncState, Timeline, Version, WalReceiver};
+use primacy_model::{
+    ControlState, DataDirectory, Lsn, SyncState, TakeoverMethod, Timeline, Version, WalReceiver,
+};
 use serde_json::json;
 
 use crate::world::{NOW, POSITION, POSTMASTER, World};
@@ -128,7 +130,7 @@ fn seal_closed_where_seals_cannot_depose_the_leader() {
             w.cluster.members[2].data.seals = false;
         }),
         ("a store without transactions", |w| {
-            w.local.store_has_transactions = false;
+            w.local.takeover_method = TakeoverMethod::Unsupported;
         }),
         ("a new leader", |w| {
             w.memory.seal.leader_since = Some(("pg1".into(), NOW - Duration::from_secs(29)));
@@ -260,4 +262,35 @@ fn seal_ineligible_member_does_not_take_over() {
         .with(answered("pg3", Ok(report(POSITION))));
     let step = tagged.because(Rule::SealIneligible);
     assert!(matches!(step, Step::WaitUntil(_)), "{step:?}");
+}
+
+/// pg2 has replaced `/sync`, and the leader key still names pg1.
+fn between_two_writes(me: &str) -> World {
+    World::of(me)
+        .sync("pg2", &["pg1", "pg3"])
+        .with(|w| w.local.takeover_method = TakeoverMethod::TwoWrites)
+}
+
+#[test]
+fn seal_deposed_leader_leaves_sync_alone() {
+    let step = between_two_writes("pg1").because(Rule::SealDeposed);
+    assert!(matches!(step, Step::StartJob(Job::Stop { .. })), "{step:?}");
+    let paused = between_two_writes("pg1").with(|w| w.global.pause = true);
+    assert_eq!(
+        paused.because(Rule::SealDeposed),
+        Step::ReleaseLeader { optime: None }
+    );
+    let winner = between_two_writes("pg1").with(|w| w.memory.seal.may_claim_sync = true);
+    assert!(matches!(
+        winner.because(Rule::SyncClaim),
+        Step::WriteSync(_)
+    ));
+}
+
+#[test]
+fn seal_deposed_leader_gets_no_standby_back() {
+    let standby = || between_two_writes("pg3").with(|w| w.memory.following = None);
+    assert!(matches!(standby().step(), Step::WaitUntil(_)));
+    let agreed = standby().sync("pg1", &["pg3"]);
+    assert!(matches!(agreed.step(), Step::Follow(_)));
 }

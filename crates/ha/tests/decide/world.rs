@@ -12,8 +12,8 @@ use primacy_ha::{
 use primacy_model::{
     Cluster, ControlData, ControlState, DataDirectory, DynamicConfig, FailoverRequest, History,
     Initialize, Leader, Lsn, Member, MemberData, Observation, PostmasterIdentity, Process,
-    Readiness, Role, State, Status, SyncState, SystemIdentifier, Tags, Timeline, Version,
-    WalReceiver, WalSender, WalStatus,
+    Readiness, Role, State, Status, SyncState, SystemIdentifier, Tags, TakeoverMethod, Timeline,
+    Version, WalReceiver, WalSender, WalStatus,
 };
 use serde_json::{Map, Value, json};
 
@@ -71,7 +71,7 @@ impl World {
                 watchdog: Default::default(),
                 fence_required: false,
                 citus_database: None,
-                store_has_transactions: true,
+                takeover_method: TakeoverMethod::Transaction,
             },
             global: GlobalConfig {
                 use_slots: false,

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use primacy_ha::{
     Action, Answer, CallbackEvent, Event, FenceOrder, Job, JobProgress, JobReport, Lease,
-    OperatorRequest, RenewalResult, Step, StepOutcome,
+    OperatorRequest, RenewalResult, Step, StepOutcome, StoreKey,
 };
 use primacy_model::{ControlState, DataDirectory, Lsn, Process, Readiness, Role};
 
@@ -555,6 +555,22 @@ fn lease_adopt_needs_a_new_cluster_view() {
         driver.saw(acquires),
         "with the lock free, it races for it like everybody"
     );
+}
+
+#[test]
+fn race_asks_a_former_leader_whose_member_key_expired_first() {
+    let mut driver = Driver::starting(World::of("pg2"));
+    let changes: [fn(&mut Driver); 3] = [
+        |_| {},
+        |it| it.cluster.members.clear(),
+        |it| it.cluster.leader = None,
+    ];
+    for change in changes {
+        change(&mut driver);
+        let actions = driver.step(Event::StoreChanged(StoreKey::Unknown));
+        driver.finish(actions);
+    }
+    assert!(driver.saw(|action| matches!(action, Action::AskPeers { members, .. } if members.keys().any(|name| name.as_str() == "pg1"))));
 }
 
 fn begins_anew(meanwhile: impl FnOnce(&mut Driver)) {

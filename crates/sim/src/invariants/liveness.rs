@@ -42,7 +42,7 @@ pub(crate) fn check(world: &mut World) {
     }
 }
 
-fn healed(world: &World) -> Result<(), String> {
+pub(super) fn healed(world: &World) -> Result<(), String> {
     let Some(leader) = world.store.leader.as_ref().map(|leader| leader.value) else {
         return Err(format!("nobody leads; {}", summary(world)));
     };
@@ -65,7 +65,7 @@ fn healed(world: &World) -> Result<(), String> {
     }
 }
 
-fn summary(world: &World) -> String {
+pub(super) fn summary(world: &World) -> String {
     let one = |node: NodeId| {
         let server = &world.servers[node];
         format!(

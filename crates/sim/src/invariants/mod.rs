@@ -8,6 +8,7 @@ pub(crate) mod liveness;
 pub(crate) mod no_lost_commit;
 pub(crate) mod published_first;
 pub(crate) mod sealed;
+pub(crate) mod short_outage;
 pub(crate) mod single_writer;
 
 use crate::world::Instant;

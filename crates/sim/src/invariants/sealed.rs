@@ -1,10 +1,11 @@
 //! Takeovers from silent leaders: a member that has promised to refuse WAL gets none before `/sync` has changed, and no leader is
-//! deposed in a pause, within a `ttl` after another one, or while nothing disturbs the cluster.
+//! deposed in a pause, within a `ttl` after another one, or while it responds to other members.
 
 use std::time::Duration;
 
 use primacy_model::Version;
 
+use crate::faults::What;
 use crate::world::{NodeId, World};
 
 /// After a fault, members may still suspect each other for this time.
@@ -32,17 +33,39 @@ pub(crate) fn received(world: &mut World, node: NodeId) {
     }
 }
 
+/// A member has decided to take over. A wrong suspicion would lose the commits that wait for no standby.
+pub(crate) fn takeover_begins(world: &mut World, node: NodeId) {
+    let Some(name) = world.plan.local_commits.map(World::name) else {
+        return;
+    };
+    let view = world.machine(node).and_then(|machine| machine.view());
+    let member = view.and_then(|(view, _)| view.member(&name));
+    if member.is_some_and(|member| member.data.receive_lsn.is_some()) {
+        let text = format!(
+            "{} takes over although {name} has synchronous_commit: local",
+            World::name(node)
+        );
+        world.violate("I2 no lost commit", text);
+    }
+}
+
 /// A member is about to replace the leader in the store.
 pub(crate) fn taken_over(world: &mut World, node: NodeId, ttl: Duration) {
     let now = world.now();
     let config = world.store.config.as_ref();
-    let paused = config.is_some_and(|config| config.value.get("pause") == Some(&true.into()));
+    // Without a transaction, a pause may begin between the last read and the writes.
+    let paused = !world.plan.two_writes
+        && config.is_some_and(|config| config.value.get("pause") == Some(&true.into()));
     let again = world.taken_over_at.is_some_and(|at| now < at + ttl);
-    let calm = world.active.is_empty() && now > world.disturbed_at + AFTERMATH;
+    let calm = match world.active[..] {
+        [] => now > world.disturbed_at + AFTERMATH,
+        [(_, _, What::CutFromOne(_))] => world.is_single_fault && world.nodes.len() > 2,
+        _ => false,
+    };
     let why = match (paused, again, calm) {
         (true, ..) => "in a pause",
         (_, true, _) => "less than ttl after another takeover",
-        (.., true) => "although nothing disturbs the cluster",
+        (.., true) => "although other members have contact with it",
         _ => {
             world.taken_over_at = Some(now);
             return;
