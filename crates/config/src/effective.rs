@@ -3,7 +3,7 @@ use std::fmt;
 use serde_json::Value;
 
 use crate::command_line::{self, ENFORCED};
-use crate::local::{self, Ctl, DcsSection, LocalConfig, RestApi};
+use crate::local::{self, Ctl, DcsSection, Fencing, LocalConfig, RestApi};
 use crate::scalar::{python_repr, python_str, truthy};
 use crate::section::Section;
 use crate::settings::{self, Layer, TakesEffect};
@@ -80,7 +80,7 @@ impl Effective {
         // The timings are within the limits already, so what is told here is told once.
         let (global, global_warnings) = GlobalConfig::from_dynamic(&dynamic, limits);
         warnings.extend(global_warnings);
-        pitfalls::of_fencing(&local_config.fencing, &global, warnings);
+        check_fencing_margin(&local_config.fencing, &global, warnings);
         Ok(Effective {
             local: local_config,
             global,
@@ -374,5 +374,18 @@ impl ClientConfig {
             citus: root.get("citus").and_then(local::citus),
             tree: local.clone(),
         })
+    }
+}
+
+/// Warns about a fence that leaves the leader no time to renew its lease.
+fn check_fencing_margin(fencing: &Fencing, global: &GlobalConfig, warnings: &mut Vec<Warning>) {
+    let longest = global.longest_fencing_margin();
+    if fencing.safety_margin > longest {
+        warnings.push(Warning(format!(
+            "Violated the rule \"fencing.safety_margin <= ttl - loop_wait - retry_timeout\": the fence would kill PostgreSQL while \
+             its agent may still renew the lock. Adjusting fencing.safety_margin from {} to {}",
+            fencing.safety_margin.as_secs_f64(),
+            longest.as_secs_f64()
+        )));
     }
 }

@@ -1,7 +1,7 @@
-use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
+use crate::Warning;
 use crate::yaml::YamlError;
 
 /// Why a configuration cannot be used. Each text names the file or the key and says what to do.
@@ -77,15 +77,5 @@ impl ConfigError {
             found: found.into(),
             expected: expected.into(),
         }
-    }
-}
-
-/// Something in the configuration that was set aside or adjusted; to be logged once.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Warning(pub String);
-
-impl fmt::Display for Warning {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }

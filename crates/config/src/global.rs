@@ -4,11 +4,12 @@ use indexmap::IndexMap;
 use primacy_model::SlotKind;
 use serde_json::Value;
 
+use crate::parameters::values::{recovery_parameter, unusable_values};
 use crate::scalar::{
     parse_bool, parse_int, parse_int_in, parse_real, python_repr, python_str, truthy,
 };
 use crate::tree::object;
-use crate::{ConfigError, Map, TimingLimits, Warning, parameters, pitfalls, settings, timing};
+use crate::{ConfigError, Map, TimingLimits, Warning, pitfalls, settings, timing};
 
 /// Minimum of `primary_silence_timeout`: the members exchange two messages in this time.
 const PRIMARY_SILENCE_TIMEOUT_MIN: Duration = Duration::from_millis(500);
@@ -162,7 +163,7 @@ impl GlobalConfig {
         pitfalls::of_cluster(dynamic, &mut warnings);
         warnings.extend(GlobalConfig::from_dynamic(dynamic, limits).1);
         let parameters = object(object(dynamic, "postgresql"), "parameters");
-        warnings.extend(parameters::unusable_values(parameters));
+        warnings.extend(unusable_values(parameters));
         Ok(warnings)
     }
 
@@ -449,7 +450,7 @@ impl StandbyCluster {
         let delay = section
             .get(name)
             .filter(|value| truthy(value))
-            .and_then(|value| parameters::recovery_parameter(name, value, warnings));
+            .and_then(|value| recovery_parameter(name, value, warnings));
         Some(StandbyCluster {
             host: text("host"),
             port,

@@ -22,6 +22,7 @@ mod secret;
 mod section;
 mod timing;
 mod tree;
+mod warning;
 mod witness;
 
 pub mod generate;
@@ -37,7 +38,7 @@ pub mod yaml;
 pub use address::{HostPort, Listen};
 pub use effective::{ClientConfig, Effective};
 pub use environment::{Environment, from_environment};
-pub use error::{ConfigError, Warning};
+pub use error::ConfigError;
 pub use global::{
     ClusterType, GlobalConfig, PermanentSlot, SlotMatcher, StandbyCluster, SynchronousMode,
 };
@@ -45,6 +46,7 @@ pub use guc_map::GucMap;
 pub use local::{DcsSection, LocalConfig, Watchdog, WatchdogMode};
 pub use secret::Secret;
 pub use timing::TimingLimits;
+pub use warning::Warning;
 pub use witness::WitnessConfig;
 
 /// A mapping of configuration keys, in the order written.

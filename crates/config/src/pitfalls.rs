@@ -4,12 +4,12 @@
 use serde_json::Value;
 
 use crate::command_line;
-use crate::local::{self, Fencing, STORES};
-use crate::parameters::is_recovery_parameter;
+use crate::local::{self, STORES};
+use crate::parameters::values::is_recovery_parameter;
 use crate::scalar::{parse_bool, truthy};
 use crate::settings::{self, Kind, Layer, TakesEffect};
 use crate::tree::object;
-use crate::{GlobalConfig, Map, Warning, invisible};
+use crate::{Map, Warning, invisible};
 
 /// Returns the keys below a section that count only in this layer.
 fn only_in(layer: Layer, section: &str) -> impl Iterator<Item = &'static str> {
@@ -149,19 +149,6 @@ fn follows(dynamic: &Map) -> bool {
     let section = object(dynamic, "standby_cluster");
     let filled = |key: &&str| section.get(*key).is_some_and(truthy);
     ["host", "port", "restore_command"].iter().any(filled)
-}
-
-/// Warns about a fence that leaves the leader no time to renew its lease.
-pub(crate) fn of_fencing(fencing: &Fencing, global: &GlobalConfig, warnings: &mut Vec<Warning>) {
-    let longest = global.longest_fencing_margin();
-    if fencing.safety_margin > longest {
-        warnings.push(Warning(format!(
-            "Violated the rule \"fencing.safety_margin <= ttl - loop_wait - retry_timeout\": the fence would kill PostgreSQL while \
-             its agent may still renew the lock. Adjusting fencing.safety_margin from {} to {}",
-            fencing.safety_margin.as_secs_f64(),
-            longest.as_secs_f64()
-        )));
-    }
 }
 
 struct Teller<'a>(&'a mut Vec<Warning>);

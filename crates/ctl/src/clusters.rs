@@ -3,7 +3,7 @@ use primacy_model::{Cluster, Member, Problem};
 use crate::Failure;
 use crate::context::{Context, Remote, Target, store_deadline};
 use crate::members::{Wanted, of_role};
-use crate::render::View;
+use crate::render::{Format, View};
 
 /// What a command is about: one cluster, or every group of a Citus cluster where none is named.
 pub(crate) enum Clusters {
@@ -93,3 +93,10 @@ async fn numbers(remote: &Remote, target: &Target) -> Result<Vec<u32>, Failure> 
 
 /// The group of a Citus cluster's coordinator.
 pub(crate) const COORDINATOR: u32 = 0;
+
+impl Context {
+    /// Draws the members of all clusters that a command is about.
+    pub(crate) fn show_all(&mut self, target: &Target, clusters: &Clusters) -> Result<(), Failure> {
+        self.show(target, clusters.view(target), Format::Pretty)
+    }
+}

@@ -13,7 +13,6 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::cli::{Options, Parsed};
-use crate::clusters::Clusters;
 use crate::http::MemberApi;
 use crate::render::{Format, Style, View, member_table};
 use crate::store::override_store;
@@ -197,11 +196,6 @@ impl Context {
         cluster: &Cluster,
     ) -> Result<(), Failure> {
         self.show(target, target.view(cluster), Format::Pretty)
-    }
-
-    /// Draws the members of all clusters that a command is about.
-    pub(crate) fn show_all(&mut self, target: &Target, clusters: &Clusters) -> Result<(), Failure> {
-        self.show(target, clusters.view(target), Format::Pretty)
     }
 
     pub(crate) fn show(

@@ -7,6 +7,7 @@
 //! on the [`Console`], and then asks members over REST or writes the store. Nothing waits without a bound.
 
 mod check;
+mod choice;
 mod cli;
 mod clusters;
 mod commands;

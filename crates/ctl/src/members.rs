@@ -1,9 +1,5 @@
 use primacy_model::{Cluster, Member, MemberData, Role, Version};
 
-use crate::Failure;
-use crate::clusters::Clusters;
-use crate::context::{Context, Target};
-
 /// Which members a command is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wanted {
@@ -63,101 +59,6 @@ pub(crate) fn leader_first(cluster: &Cluster) -> Vec<Member> {
     members.extend(of_role(cluster, Wanted::Replica));
     members.retain(|member| member.data.api_url.is_some());
     members
-}
-
-/// What members are chosen for.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Purpose<'a> {
-    /// The verb in questions: `restart`.
-    pub(crate) action: &'a str,
-    /// The role as the operator wrote it.
-    pub(crate) role: &'a str,
-    /// Ask whom to act on when nobody was named: `reinit`.
-    pub(crate) ask: bool,
-}
-
-/// Shows the members and chooses those to act on. Unknown names among known ones are dropped with a
-/// warning.
-pub(crate) async fn choose(
-    context: &mut Context,
-    target: &Target,
-    clusters: &Clusters,
-    purpose: Purpose<'_>,
-) -> Result<Vec<Member>, Failure> {
-    let names = context.options.texts("MEMBER_NAMES");
-    choose_among(context, target, clusters, purpose, names).await
-}
-
-pub(crate) async fn choose_among(
-    context: &mut Context,
-    target: &Target,
-    clusters: &Clusters,
-    purpose: Purpose<'_>,
-    names: Vec<String>,
-) -> Result<Vec<Member>, Failure> {
-    let candidates = clusters.of_role(Wanted::parse(purpose.role));
-    if candidates.is_empty() && names.is_empty() {
-        return Err(Failure::refused(format!(
-            "{} cluster doesn't have any members",
-            target.scope
-        )));
-    }
-    context.show_all(target, clusters)?;
-
-    let named = |names: &[String]| -> Vec<Member> {
-        candidates
-            .iter()
-            .filter(|member| names.iter().any(|name| member.name == **name))
-            .cloned()
-            .collect()
-    };
-    if !names.is_empty() {
-        let chosen = named(&names);
-        if chosen.is_empty() {
-            let role = purpose.role;
-            let role = if purpose.ask {
-                role.to_owned()
-            } else {
-                format!("'{role}'")
-            };
-            return Err(Failure::refused(format!(
-                "No {role} among provided members"
-            )));
-        }
-        for name in names
-            .iter()
-            .filter(|name| !chosen.iter().any(|member| member.name == ***name))
-        {
-            context.console.warn(&format!(
-                "{name} is left out: it is no member in the role {}",
-                purpose.role
-            ));
-        }
-        return Ok(chosen);
-    }
-    if !purpose.ask {
-        return Ok(candidates);
-    }
-    if context.options.is_set("force") {
-        return Ok(Vec::new());
-    }
-    let all: Vec<&str> = candidates
-        .iter()
-        .map(|member| member.name.as_str())
-        .collect();
-    let question = format!(
-        "Which member do you want to {} [{}]?",
-        purpose.action,
-        all.join(", ")
-    );
-    let name = context.console.prompt(&question, Some("")).await?;
-    let chosen = named(std::slice::from_ref(&name));
-    if chosen.is_empty() {
-        return Err(Failure::refused(format!(
-            "{name} is not a member of cluster"
-        )));
-    }
-    Ok(chosen)
 }
 
 /// `a, b`.

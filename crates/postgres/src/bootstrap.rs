@@ -11,9 +11,9 @@ use tokio::time::Instant;
 
 use self::verifier::verifier;
 use crate::command::Run;
+use crate::connection::{Connection, identifier, literal};
 use crate::recovery::{bootstrap_settings, wants_standby};
 use crate::server::BootstrapFiles;
-use crate::session::{Connection, identifier, literal};
 use crate::settings::Credentials;
 use crate::{Error, Server, StartRequest, Started, StopMode, StopRequest, Until, files};
 

@@ -6,22 +6,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::bootstrap::QUIET;
+use crate::connection::{Connection, identifier, literal};
 use crate::conninfo::Conninfo;
-use crate::session::{Connection, identifier, literal};
-use crate::settings::Settings;
+use crate::settings::{CitusDatabase, Settings};
 use crate::{Error, Server};
 
 /// `duplicate_database`.
 const DUPLICATE_DATABASE: &str = "42P04";
-
-/// What is distributed, and where.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CitusDatabase {
-    /// The database.
-    pub name: String,
-    /// The coordinator's group: host and port where the workers find this server.
-    pub coordinator: Option<(String, u16)>,
-}
 
 /// A row of `pg_dist_node`.
 #[derive(Clone, Debug, PartialEq, Eq)]

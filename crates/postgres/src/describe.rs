@@ -3,7 +3,7 @@
 
 use tokio::time::Instant;
 
-use crate::session::{Connection, literal};
+use crate::connection::{Connection, literal};
 use crate::settings::Credentials;
 use crate::{Conninfo, Error};
 
@@ -45,7 +45,7 @@ pub async fn describe(
         target.set("host", directory.unwrap_or(&SOCKET_DIRECTORIES[0]));
     }
     if target.get("dbname").is_none() {
-        target.set("dbname", &crate::session::user(credentials));
+        target.set("dbname", &crate::connection::user(credentials));
     }
     // Without options: a parameter of the session would hide the server's value. A standby refuses the isolation level
     // that may be the server's default.

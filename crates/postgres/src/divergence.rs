@@ -3,9 +3,9 @@
 use primacy_model::{ControlState, Lsn, Process, Timeline};
 use tokio::time::Instant;
 
+use crate::connection::Connection;
 use crate::conninfo::Conninfo;
 use crate::history::{HistoryLine, parse_history};
-use crate::session::Connection;
 use crate::walsender_client::WalsenderClient;
 use crate::{Error, Server};
 

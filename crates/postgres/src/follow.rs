@@ -1,11 +1,10 @@
 //! Following another source.
 
-use indexmap::IndexMap;
 use primacy_model::Process;
 use tokio::time::Instant;
 
 use crate::conninfo::Conninfo;
-use crate::recovery::{RECOVERY_GUCS, parse_recovery_section, standby_settings};
+use crate::recovery::{RECOVERY_GUCS, RecoveryTarget, parse_recovery_section, standby_settings};
 use crate::session::SettingRow;
 use crate::{Error, Server, pgpass};
 
@@ -17,19 +16,6 @@ const FROM_INCLUDED_FILES: &[&str] = &[
     "recovery_min_apply_delay",
     "restore_command",
 ];
-
-/// What a standby receives WAL from.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct RecoveryTarget {
-    /// Host, port and database of the source, and `target_session_attrs` where it is wanted. User,
-    /// password file, TLS and `application_name` are added by the server. `None`: archive only.
-    pub primary: Option<Conninfo>,
-    /// Slot on the source.
-    pub slot: Option<String>,
-    /// Settings over those of `recovery_conf`: `restore_command`, `archive_cleanup_command`,
-    /// `recovery_min_apply_delay` of a standby cluster.
-    pub settings: IndexMap<String, String>,
-}
 
 /// What it takes to follow a target.
 #[derive(Clone, Debug, PartialEq, Eq)]

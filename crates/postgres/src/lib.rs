@@ -9,13 +9,16 @@
 //! takes it over without touching it.
 
 mod archive;
+mod arguments;
 mod backup_label;
 mod bootstrap;
 mod callbacks;
 mod citus;
 mod command;
+mod connection;
 mod conninfo;
 mod control;
+mod copy_marker;
 mod crash_recovery;
 mod describe;
 mod divergence;
@@ -35,6 +38,7 @@ mod promoting;
 mod read_only;
 mod recovery;
 mod refuse_wal;
+mod replace_file;
 mod replica;
 mod rewind;
 mod same_wal;
@@ -59,38 +63,40 @@ mod walsender_client;
 mod wipe;
 mod working_settings;
 
+pub use arguments::RaisedParameter;
 pub use bootstrap::{CustomBootstrap, Initialized};
 pub use callbacks::{Callback, CallbackRunner};
-pub use citus::{CitusDatabase, CitusNode, CitusSession};
+pub use citus::{CitusNode, CitusSession};
 pub use command::{CommandError, Until, withhold};
 pub use conninfo::{Conninfo, ConninfoError};
 pub use control::{ControlFile, parse_controldata};
 pub use describe::{Description, describe};
 pub use divergence::{Divergence, LocalPosition, divergence};
 pub use error::Error;
-pub use follow::{FollowChange, RecoveryTarget};
+pub use follow::FollowChange;
 pub use history::{HistoryLine, HistoryParseError, parse_history};
 pub use observe::ObserveOptions;
 pub use postmaster::{kill_leftovers, kill_now, postmaster_death};
 pub use probe::responds_to_connections;
-pub use recovery::is_recovery_guc;
+pub use recovery::{RecoveryTarget, is_recovery_guc};
 pub use replica::{BackupProgress, ReplicaRequest};
 pub use rewind::{RewindOutcome, RewindSource};
 pub use server::Server;
 pub use server_log::{relay_server_log, relay_server_log_by};
-pub use session::{LoginRole, SettingRow};
+pub use session::SettingRow;
 pub use settings::{
-    Callbacks, Credentials, LocalAddress, ReplicaMethod, Secret, Settings, ToolOptions,
+    Callbacks, CitusDatabase, Credentials, LocalAddress, LoginRole, MAX_MAJOR, MIN_MAJOR,
+    ReplicaMethod, Secret, Settings, ToolOptions,
 };
 pub use slot_files::{SlotFile, SlotXmin};
 pub use slots::{LogicalSlotSession, SlotError};
-pub use start::{RaisedParameter, Spawning, StartRequest, Started, StartedState};
+pub use start::{Spawning, StartRequest, Started, StartedState};
 pub use stop::{StopEvent, StopMode, StopRequest, Stopped};
 pub use survey::{
     AlteredParameter, Archiver, DiskSpace, InvalidLine, ReplayBlocker, RetainedWal, Survey,
 };
 pub use text_file::read_lossy;
-pub use version::{MAX_MAJOR, MIN_MAJOR};
+
 pub use wal_marker::WalMarker;
 pub use walsender_client::{SystemIdentity, WalsenderClient};
 pub use working_settings::start_error;

@@ -12,8 +12,8 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::backup_label::is_backup;
+use crate::copy_marker;
 use crate::postmaster::Listens;
-use crate::replica::places;
 use crate::unfinished::Unfinished;
 use crate::wal_marker::WalMarker;
 use crate::{Error, Server, postmaster, promoting, read_only, session};
@@ -250,10 +250,10 @@ pub(crate) fn data_directory(data_dir: &Path) -> DataDirectory {
             Unfinished::Rewind.marker(data_dir).display()
         )),
         Ok(true) => DataDirectory::Valid,
-        Ok(false) if places::is_incomplete(data_dir) => DataDirectory::Incomplete(format!(
+        Ok(false) if copy_marker::is_incomplete(data_dir) => DataDirectory::Incomplete(format!(
             "{} is incomplete, as {} says",
             data_dir.display(),
-            places::record_file(data_dir).display()
+            copy_marker::record_file(data_dir).display()
         )),
         Ok(false) => DataDirectory::Foreign(format!(
             "{} holds files, but no global/pg_control",

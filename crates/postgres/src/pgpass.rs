@@ -7,7 +7,7 @@ use std::path::Path;
 use tempfile::NamedTempFile;
 
 use crate::conninfo::Conninfo;
-use crate::files;
+use crate::replace_file::replace;
 use crate::settings::Credentials;
 
 /// Lines for every host of a target; empty when there is no password.
@@ -48,7 +48,7 @@ pub(crate) fn write(path: &Path, content: &str) -> io::Result<bool> {
     if private(path) && std::fs::read(path).is_ok_and(|present| present == content.as_bytes()) {
         return Ok(false);
     }
-    files::replace(path, content.as_bytes(), 0o600)?;
+    replace(path, content.as_bytes(), 0o600)?;
     Ok(true)
 }
 

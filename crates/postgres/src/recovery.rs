@@ -2,7 +2,7 @@
 
 use indexmap::IndexMap;
 
-use crate::follow::RecoveryTarget;
+use crate::conninfo::Conninfo;
 use crate::settings::Settings;
 
 /// Settings that belong to recovery (version 12 and later), with the last major version that has them.
@@ -169,6 +169,19 @@ fn unquote(value: &str) -> String {
         }
     }
     text
+}
+
+/// What a standby receives WAL from.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct RecoveryTarget {
+    /// Host, port and database of the source, and `target_session_attrs` where it is wanted. User,
+    /// password file, TLS and `application_name` are added by the server. `None`: archive only.
+    pub primary: Option<Conninfo>,
+    /// Slot on the source.
+    pub slot: Option<String>,
+    /// Settings over those of `recovery_conf`: `restore_command`, `archive_cleanup_command`,
+    /// `recovery_min_apply_delay` of a standby cluster.
+    pub settings: IndexMap<String, String>,
 }
 
 #[cfg(test)]

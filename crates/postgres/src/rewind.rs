@@ -11,9 +11,9 @@ use primacy_model::ControlState;
 use tokio::time::Instant;
 
 use crate::command::Run;
+use crate::connection::{Connection, literal};
 use crate::conninfo::Conninfo;
 use crate::divergence::{Divergence, LocalPosition};
-use crate::session::{Connection, literal};
 use crate::unfinished::Unfinished;
 use crate::{CommandError, Error, Server, StopMode, StopRequest, Until};
 

@@ -13,8 +13,8 @@ use primacy_model::{Lsn, Timeline};
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
+use crate::connection::Connection;
 use crate::divergence::LocalPosition;
-use crate::session::Connection;
 use crate::wal::{ValidWal, segment_name};
 use crate::{Error, Server};
 

@@ -3,15 +3,15 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use indexmap::IndexMap;
-use primacy_model::{Lsn, PostmasterIdentity, Probes, Process, Timeline};
+use primacy_model::{Lsn, PostmasterIdentity, Probes, Process, RefusedLogins, Timeline};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 
+use crate::connection::Connection;
 use crate::listening::{self, Listening};
 use crate::postmaster::Listens;
 use crate::server_log::StartLog;
-use crate::session::{LoginRole, Session};
-use crate::settings::Settings;
+use crate::settings::{LoginRole, Settings};
 use crate::{Error, postmaster};
 
 /// Disk operations at once. A hung disk holds at most so many threads; later ones fail at their deadline.
@@ -287,4 +287,13 @@ impl Server {
 fn discards_log(pid: i32) -> bool {
     std::fs::read_link(format!("/proc/{pid}/fd/2"))
         .is_ok_and(|place| place.as_os_str() == "/dev/null")
+}
+
+/// The sessions that stay open, and the roles that could not open a new one.
+#[derive(Default)]
+pub(crate) struct Session {
+    pub(crate) pooled: tokio::sync::Mutex<Option<Connection>>,
+    /// An older session that is used only while PostgreSQL refuses new ones.
+    pub(crate) spare: tokio::sync::Mutex<Option<Connection>>,
+    pub(crate) refused: Mutex<RefusedLogins>,
 }

@@ -5,7 +5,11 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 
-use crate::citus::CitusDatabase;
+/// The oldest PostgreSQL that is managed.
+pub const MIN_MAJOR: u32 = 12;
+
+/// The newest PostgreSQL that is managed.
+pub const MAX_MAJOR: u32 = 18;
 
 /// Everything that the operations need to know of this server. Values are final: the configuration's
 /// layers are merged, defaults filled in, parameters validated. Replaced as a whole at a reload.
@@ -248,4 +252,21 @@ pub struct ToolOptions {
     pub arguments: Vec<String>,
     /// What was configured and cannot be used, in words.
     pub problems: Vec<String>,
+}
+
+/// The roles that the agent logs in with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum LoginRole {
+    Superuser,
+    Replication,
+    Rewind,
+}
+
+/// What is distributed, and where.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CitusDatabase {
+    /// The database.
+    pub name: String,
+    /// The coordinator's group: host and port where the workers find this server.
+    pub coordinator: Option<(String, u16)>,
 }

@@ -15,8 +15,8 @@ use std::path::Path;
 use primacy_model::Lsn;
 use tokio::time::Instant;
 
+use crate::connection::literal;
 use crate::conninfo::Conninfo;
-use crate::session::literal;
 use crate::wal::segment_name;
 use crate::{Error, Server, files};
 

@@ -4,7 +4,7 @@ use primacy_model::Lsn;
 use tokio::time::Instant;
 use tokio_postgres::SimpleQueryRow;
 
-use crate::session::{Connection, literal};
+use crate::connection::{Connection, literal};
 use crate::{Error, Server};
 
 /// SQLSTATE of a slot that is there already, is missing, is in use.

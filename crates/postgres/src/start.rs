@@ -1,6 +1,6 @@
 //! Starting the postmaster.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use crate::arguments::{RaisedParameter, arguments, config_file_argument};
 use crate::backup_label::is_backup;
 use crate::command::{Run, is_withheld};
 use crate::control::ControlFile;
-use crate::follow::RecoveryTarget;
 use crate::postmaster::Listens;
-use crate::server::BootstrapFiles;
+use crate::recovery::RecoveryTarget;
 use crate::server_log::StartLog;
-use crate::settings::{LocalAddress, Settings};
+use crate::settings::Settings;
 use crate::wal_marker::WalMarker;
 use crate::working_settings::set_start_error;
 use crate::{Error, Server, Until, files, postmaster, read_lossy, read_only, session};
@@ -94,18 +94,6 @@ pub enum StartedState {
     Ready,
     /// Alive, not accepting yet: recovery takes long.
     StillStarting,
-}
-
-/// A parameter with another value than configured: a standby needs at least that of its primary, and PostgreSQL may have
-/// refused the new value.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RaisedParameter {
-    /// Which.
-    pub name: String,
-    /// In effect: from the control file, or of the last start.
-    pub control: String,
-    /// As configured.
-    pub configured: String,
 }
 
 impl Server {
@@ -563,72 +551,6 @@ fn hand_on(environment: impl Iterator<Item = (OsString, OsString)>, command: &mu
             command.env_remove(&name).env("MALLOC_ARENA_MAX", value);
         }
     }
-}
-
-/// The postmaster's arguments, and behind them the places that the agent relies on. PostgreSQL's files may name others,
-/// and the command line outranks them all, `postgresql.auto.conf` included.
-///
-/// They have the form `-c name=value`, because single-user mode repeats every `--name=value` of `postmaster.opts`, here and in
-/// Patroni. In a copy of the data directory it would use the places of the original.
-pub(crate) fn arguments(
-    settings: &Settings,
-    raised: &[RaisedParameter],
-    bootstrap: Option<BootstrapFiles>,
-) -> Vec<OsString> {
-    let mut arguments: Vec<OsString> = vec!["-D".into(), settings.data_dir.clone().into()];
-    arguments.push(config_file_argument(settings));
-    for (name, value) in &settings.command_line {
-        let control = raised.iter().find(|parameter| parameter.name == *name);
-        let value = match control {
-            Some(raised) => &raised.control,
-            None if bootstrap.is_some_and(|files| files.hot_standby_off)
-                && name == "hot_standby" =>
-            {
-                "off"
-            }
-            None => value,
-        };
-        arguments.push(format!("--{name}={value}").into());
-    }
-    for parameter in raised {
-        let given = |(name, _): &(String, String)| *name == parameter.name;
-        if !settings.command_line.iter().any(given) {
-            arguments.push(format!("--{}={}", parameter.name, parameter.control).into());
-        }
-    }
-    let mut place = |name: &str, path: &OsStr| {
-        let mut setting = OsString::from(format!("{name}="));
-        setting.push(path);
-        arguments.extend(["-c".into(), setting]);
-    };
-    place("data_directory", settings.data_dir.as_os_str());
-    for (name, file, lines) in [
-        ("hba_file", "pg_hba.conf", &settings.pg_hba),
-        ("ident_file", "pg_ident.conf", &settings.pg_ident),
-    ] {
-        let configured = settings.parameters.get(name);
-        match configured.filter(|_| bootstrap.is_none()) {
-            Some(path) => place(name, OsStr::new(path)),
-            // Without lines of its own, the agent leaves the rules to the administrator, and also where they are.
-            None if lines.is_empty() && bootstrap.is_none() => {}
-            None => place(name, settings.config_dir.join(file).as_os_str()),
-        }
-    }
-    let by_socket = [&settings.local, &settings.local_replication]
-        .iter()
-        .any(|address| matches!(address, LocalAddress::Unix(_)));
-    if let Some(directories) = settings
-        .parameters
-        .get("unix_socket_directories")
-        .filter(|_| by_socket)
-    {
-        place("unix_socket_directories", OsStr::new(directories));
-    }
-    arguments
-}
-
-fn config_file_argument(settings: &Settings) -> OsString {
-    format!("--config-file={}", settings.config_file().display()).into()
 }
 
 /// Where a server listens that starts with older settings than configured.

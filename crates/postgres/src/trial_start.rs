@@ -14,8 +14,8 @@ use std::path::Path;
 use procfs::{Current, Meminfo};
 use tokio::time::Instant;
 
+use crate::arguments::arguments;
 use crate::command::Run;
-use crate::start::arguments;
 use crate::working_settings::set_start_error;
 use crate::{Error, Server, Until};
 

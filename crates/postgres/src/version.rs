@@ -3,12 +3,7 @@ use std::path::{Path, PathBuf};
 use tokio::time::Instant;
 
 use crate::command::Run;
-use crate::{Error, Server, Until};
-
-/// The oldest PostgreSQL that is managed.
-pub const MIN_MAJOR: u32 = 12;
-/// The newest PostgreSQL that is managed.
-pub const MAX_MAJOR: u32 = 18;
+use crate::{Error, MAX_MAJOR, MIN_MAJOR, Server, Until};
 
 impl Server {
     /// Major version of the installed binaries (`postgres --version`).

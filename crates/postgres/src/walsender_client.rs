@@ -16,8 +16,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_postgres::fallible_iterator::FallibleIterator;
 
 use crate::Error;
+use crate::connection::{CONNECT_TIMEOUT, session_tls, user};
 use crate::conninfo::Conninfo;
-use crate::session::{CONNECT_TIMEOUT, session_tls, user};
 use crate::settings::Credentials;
 
 /// The longest message taken; a timeline history is far shorter.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use primacy_model::{PostmasterIdentity, Process};
 use tokio::time::Instant;
 
-use crate::replica::places;
+use crate::copy_marker;
 use crate::unfinished::Unfinished;
 use crate::{Error, Server, postmaster};
 
@@ -28,9 +28,9 @@ impl Server {
         let (last, places) = self.memory(|memory| (memory.postmaster, memory.places.clone()));
         self.disk("removing the data directory", deadline, move || {
             refuse_while_used(&data_dir, last)?;
-            let recorded = places::recorded(&data_dir)?;
+            let recorded = copy_marker::recorded(&data_dir)?;
             // First, so that nobody takes what is left after an interruption for a cluster.
-            if let Err(error) = places::record(&data_dir, &recorded) {
+            if let Err(error) = copy_marker::record(&data_dir, &recorded) {
                 tracing::warn!(
                     "if the agent ends before the data is deleted, delete the rest by hand: {error}"
                 );
@@ -52,7 +52,7 @@ impl Server {
             }
             empty(&data_dir)?;
             Unfinished::Rewind.unmark(&data_dir)?;
-            places::forget(&data_dir)?;
+            copy_marker::forget(&data_dir)?;
             close(&data_dir)
         })
         .await?;
@@ -350,13 +350,13 @@ mod tests {
         create_dir_all(data_dir.join("global")).unwrap();
         write(data_dir.join("global/pg_control"), "x").unwrap();
         assert_eq!(data_directory(&data_dir), DataDirectory::Valid);
-        places::record(&data_dir, &[]).unwrap();
+        copy_marker::record(&data_dir, &[]).unwrap();
         remove_control_file(&data_dir).unwrap();
         assert!(matches!(
             data_directory(&data_dir),
             DataDirectory::Incomplete(_)
         ));
-        places::forget(&data_dir).unwrap();
+        copy_marker::forget(&data_dir).unwrap();
         assert!(matches!(
             data_directory(&data_dir),
             DataDirectory::Foreign(_)

@@ -9,8 +9,8 @@ use primacy_model::PostmasterIdentity;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use crate::arguments::{RaisedParameter, arguments};
 use crate::command::Run;
-use crate::start::{RaisedParameter, arguments};
 use crate::{Error, Server, Until, is_recovery_guc};
 
 /// In the data directory.

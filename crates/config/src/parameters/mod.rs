@@ -1,17 +1,19 @@
 //! The parameters handed to PostgreSQL.
 
 mod rules;
+pub(crate) mod values;
 
 use std::collections::BTreeMap;
 
 use indexmap::IndexMap;
 use primacy_model::Role;
-use serde_json::Value;
 
-use self::rules::{Table, Verdict};
+use self::rules::Table;
+pub use self::values::is_recovery_parameter;
+use self::values::judged;
 use crate::command_line::{self, ENFORCED};
 use crate::scalar::{parse_bool, parse_int, parse_int_in, python_str};
-use crate::{Effective, GucMap, Map, SynchronousMode, Warning};
+use crate::{Effective, GucMap, SynchronousMode, Warning};
 
 /// What the caller knows beside the configuration.
 #[derive(Clone, Debug, Default)]
@@ -158,22 +160,6 @@ pub fn server_parameters(
     }
 }
 
-/// A recovery setting as the newest servers take it; what they do not take is told and left out (A.1).
-pub(crate) fn recovery_parameter(
-    name: &str,
-    value: &Value,
-    warnings: &mut Vec<Warning>,
-) -> Option<String> {
-    judged(
-        Table::recovery(),
-        name,
-        value,
-        u32::MAX,
-        |_| false,
-        warnings,
-    )
-}
-
 /// Recovery settings as a server of this version takes them: old names translated, values judged.
 pub fn recovery_parameters(
     settings: &GucMap,
@@ -216,63 +202,9 @@ pub fn recovery_parameters(
     (written, warnings)
 }
 
-/// Returns a warning for each parameter whose value no server accepts and that is therefore left out.
-pub(crate) fn unusable_values(parameters: &Map) -> Vec<Warning> {
-    let newest = u32::MAX - 1;
-    let judged = parameters
-        .iter()
-        .filter(|(_, value)| !value.is_null())
-        .map(|(name, value)| Table::ordinary().judge(name, value, newest));
-    judged
-        .filter_map(|verdict| match verdict {
-            Verdict::Removed(warning) => Some(warning),
-            Verdict::Kept(_) | Verdict::Clamped(..) | Verdict::Unknown => None,
-        })
-        .collect()
-}
-
-/// Whether the parameter is one of recovery: never written as an ordinary one.
-pub fn is_recovery_parameter(name: &str) -> bool {
-    Table::recovery().contains(name)
-}
-
 /// Whether only the dynamic configuration may set the parameter.
 pub fn is_enforced(name: &str) -> bool {
     command_line::find(name).is_some()
-}
-
-/// The text to write, if any. `known` tells of parameters without a rule.
-fn judged(
-    table: &Table,
-    name: &str,
-    value: &Value,
-    server_version: u32,
-    known: impl Fn(&str) -> bool,
-    warnings: &mut Vec<Warning>,
-) -> Option<String> {
-    // Taken back: the server's own default.
-    if value.is_null() {
-        return None;
-    }
-    match table.judge(name, value, server_version) {
-        Verdict::Kept(text) => Some(text),
-        Verdict::Clamped(text, warning) => {
-            warnings.push(warning);
-            Some(text)
-        }
-        Verdict::Removed(warning) => {
-            warnings.push(warning);
-            None
-        }
-        Verdict::Unknown if known(name) => Some(python_str(value)),
-        Verdict::Unknown => {
-            warnings.push(Warning(format!(
-                "Removing unexpected parameter={name} value={} from the config",
-                python_str(value)
-            )));
-            None
-        }
-    }
 }
 
 /// In synchronous mode the agent alone decides this one.

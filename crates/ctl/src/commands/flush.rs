@@ -4,10 +4,11 @@ use primacy_net::Method;
 
 use super::written;
 use crate::Failure;
+use crate::choice::{Purpose, choose_among};
 use crate::clusters::{COORDINATOR, Clusters};
 use crate::context::{Context, Remote, Target, store_deadline};
 use crate::http::PROMPT;
-use crate::members::{Purpose, choose_among, leader_first, names};
+use crate::members::{leader_first, names};
 use crate::schedule::precise_timestamp;
 
 /// `flush`: what to discard is the last argument.

@@ -8,10 +8,11 @@ use tokio::time::{Instant, sleep};
 
 use super::all_answered;
 use crate::Failure;
+use crate::choice::{Purpose, choose};
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote};
 use crate::http::PROMPT;
-use crate::members::{Purpose, choose, names};
+use crate::members::names;
 
 /// Between two looks at the members.
 const PERIOD: Duration = Duration::from_secs(2);

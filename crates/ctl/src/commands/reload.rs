@@ -2,10 +2,11 @@ use primacy_net::Method;
 
 use super::all_answered;
 use crate::Failure;
+use crate::choice::{Purpose, choose};
 use crate::clusters::Clusters;
 use crate::context::{Context, global_config};
 use crate::http::PROMPT;
-use crate::members::{Purpose, choose, names};
+use crate::members::names;
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let target = context.target()?;

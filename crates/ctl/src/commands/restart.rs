@@ -9,10 +9,11 @@ use serde_json::{Map, Value, json};
 use super::all_answered;
 use super::flush::discard_restart;
 use crate::Failure;
+use crate::choice::{Purpose, choose};
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote, global_config};
 use crate::http::{Answer, PROMPT};
-use crate::members::{Purpose, choose, names};
+use crate::members::names;
 use crate::schedule::{iso_8601, parse, suggestion};
 
 /// How long an immediate restart may take when no timeout is given: the checkpoint before the shutdown

@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 use super::places;
 use crate::command::Run;
+use crate::connection::Connection;
 use crate::conninfo::Conninfo;
 use crate::observe::data_directory;
-use crate::session::Connection;
 use crate::settings::ReplicaMethod;
 use crate::{Error, ReplicaRequest, Server, Until, WalsenderClient};
 

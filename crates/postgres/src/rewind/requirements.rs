@@ -3,7 +3,7 @@
 use tokio::time::Instant;
 
 use crate::command::Run;
-use crate::session::{literal, user};
+use crate::connection::{literal, user};
 use crate::version::parse_major;
 use crate::{Error, Server, Until};
 

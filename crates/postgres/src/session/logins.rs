@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Connection, HEARTBEAT};
 
-use crate::{Conninfo, Error, Server, WalsenderClient};
+use crate::{Conninfo, Error, LoginRole, Server, WalsenderClient};
 
 /// Time between two tests. Each starts up to three server processes, and is most of an idle agent's work. A reload and `check`
 /// test at once.
@@ -32,14 +32,6 @@ const NOT_PERMITTED: &str = "28000";
 const TOO_MANY_CONNECTIONS: &str = "53300";
 /// Class of SQLSTATEs that a server reports while it starts or stops.
 const OPERATOR_INTERVENTION: &str = "57";
-
-/// The roles that the agent logs in with.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum LoginRole {
-    Superuser,
-    Replication,
-    Rewind,
-}
 
 impl Server {
     /// Returns the roles whose last login was refused.

@@ -2,7 +2,7 @@
 
 use tokio::time::Instant;
 
-use crate::session::literal;
+use crate::connection::literal;
 use crate::{Error, Server};
 
 /// The lines with errors, if they make PostgreSQL ignore all files. A syntax error, an unknown parameter, or a missing file

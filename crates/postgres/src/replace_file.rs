@@ -1,0 +1,60 @@
+//! Replaces the content of a file, which may be a link or a mount point.
+
+use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+/// Replaces a file, or the target of a symbolic link. A mount point, and a file in a directory where the agent may create
+/// nothing, cannot be replaced: they are overwritten.
+pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    let target = link_target(path);
+    let directory = target
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
+    let permissions = std::fs::Permissions::from_mode(mode);
+    let replaced = (|| {
+        // Created with mode 0600.
+        let mut file = tempfile::Builder::new()
+            .prefix(".new")
+            .tempfile_in(directory)?;
+        file.write_all(content)?;
+        file.as_file().set_permissions(permissions.clone())?;
+        file.as_file().sync_all()?;
+        file.persist(&target)?;
+        std::fs::File::open(directory)?.sync_all()
+    })();
+    let Err(error) = replaced else {
+        return Ok(());
+    };
+    let may_overwrite = matches!(
+        error.kind(),
+        io::ErrorKind::ResourceBusy
+            | io::ErrorKind::PermissionDenied
+            | io::ErrorKind::ReadOnlyFilesystem
+    );
+    if !may_overwrite || !target.exists() {
+        return Err(error);
+    }
+    let mut file = std::fs::OpenOptions::new().write(true).open(&target)?;
+    // The mode of another owner's file cannot be changed. It may hold a password, so everybody must not be able to read it.
+    let present = file.metadata()?.permissions().mode();
+    if let Err(error) = file.set_permissions(permissions)
+        && present & 0o007 & !mode != 0
+    {
+        return Err(error);
+    }
+    file.write_all(content)?;
+    file.set_len(content.len() as u64)?;
+    file.sync_all()
+}
+
+/// The file that a symbolic link means, also if it does not exist yet.
+fn link_target(path: &Path) -> PathBuf {
+    path.canonicalize()
+        .or_else(|_| {
+            let link = std::fs::read_link(path)?;
+            Ok::<_, io::Error>(path.parent().unwrap_or(Path::new("")).join(link))
+        })
+        .unwrap_or_else(|_| path.to_path_buf())
+}
