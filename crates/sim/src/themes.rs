@@ -104,6 +104,21 @@ const LATER_THEMES: &[Theme] = &[
 /// Half of the themes from [`TAKEOVERS`] on.
 const TAKEOVER_THEMES: &[Theme] = &[
     Theme {
+        prepare: |plan, rng| {
+            synchronous(plan, rng);
+            plan.two_writes = true;
+        },
+        storm: slow_takeover,
+    },
+    Theme {
+        prepare: |plan, rng| {
+            patient(plan, rng);
+            set(plan, "synchronous_mode", json!(true));
+            plan.nodes = 2;
+        },
+        storm: successor_leaves,
+    },
+    Theme {
         prepare: synchronous,
         storm: one_host_lost,
     },
@@ -647,4 +662,24 @@ fn disturbed_takeover(storm: &mut Storm<'_>) {
         let lasts = storm.between(0.1, 3.0);
         storm.add(at, lasts, whom, what);
     }
+}
+
+/// The leader loses only its standbys. The writes of both sides take so long that they overlap.
+fn slow_takeover(storm: &mut Storm<'_>) {
+    let lasts = storm.between(2.0, 8.0);
+    storm.add(0.0, lasts, Whom::Leader, What::CutFromMembers);
+    let late = storm.between(0.5, 3.0);
+    storm.add(late, 10.0, Whom::LastLeader, What::RequestsToStoreLate);
+    let slow = storm.between(0.5, 1.3);
+    storm.add(slow, 3.0, Whom::LastLeader, What::StoreSlow);
+}
+
+/// The new leader has released the key when the deposed one returns with a valid lease.
+fn successor_leaves(storm: &mut Storm<'_>) {
+    let lasts = storm.between(10.0, 20.0);
+    let silence = storm.one_of(&[What::Isolate, What::SuspendNode]);
+    storm.add(0.0, lasts, Whom::Leader, silence);
+    storm.add(6.0, 0.0, Whom::Leader, What::TerminateAgent);
+    let gone = storm.between(7.0, 10.0);
+    storm.add(gone, storm.ttl, Whom::LastLeader, What::KillNode);
 }

@@ -45,8 +45,9 @@ impl Machine {
         if matches!(step, Step::WriteSync(_)) && outcome != StepOutcome::Refused {
             self.memory.seal.may_claim_sync = false;
         }
-        if done && self.continue_failover(&step, now, actions) {
-            self.again = woken;
+        if done && matches!(step, Step::Seal(_) | Step::SetSynchronousStandbyNames(_)) {
+            // The store has not changed by it.
+            self.acting_since = self.gathering_since;
         }
         match step {
             Step::TakeOver(_) if matches!(outcome, StepOutcome::Failed(_)) => {

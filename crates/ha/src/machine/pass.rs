@@ -36,51 +36,22 @@ impl Machine {
             self.steps_in_a_row = 0;
         }
         self.next_pass = self.next_regular_pass;
+        let reused_until = self.reusable_until().filter(|until| now < *until);
         self.pass = Pass::Gathering {
-            cluster: false,
+            cluster: reused_until.is_some(),
             server: false,
         };
-        if self.reading {
+        if let Some(until) = reused_until {
+            self.next_pass = self.next_pass.min(until);
+            self.again = false;
+        } else if self.reading {
             // Where that may say that the last view holds, what happened since then asks for more.
             self.again &= self.view_is_earlier;
         } else {
             self.ask_for_view(now, actions);
             self.again = false;
         }
-        self.observe(now, actions);
-    }
 
-    /// Starts the next pass without a read of the store, if a step of a failover has changed only the local server. That is as safe
-    /// as a response of the store that arrives late, and saves a round trip while no member accepts writes.
-    pub(super) fn continue_failover(
-        &mut self,
-        step: &Step,
-        now: Moment,
-        actions: &mut Vec<Action>,
-    ) -> bool {
-        let is_standby = self
-            .server
-            .wal
-            .as_ref()
-            .is_some_and(|wal| !wal.is_primary());
-        let continues = matches!(step, Step::Seal(_) | Step::SetSynchronousStandbyNames(_))
-            && is_standby
-            && !self.reading
-            && now.since(self.view_at) < FAILOVER_VIEW_MAX_AGE;
-        if continues {
-            self.peers = None;
-            self.answers = SealAnswers::default();
-            self.acting_since = self.gathering_since;
-            self.pass = Pass::Gathering {
-                cluster: true,
-                server: false,
-            };
-            self.observe(now, actions);
-        }
-        continues
-    }
-
-    fn observe(&mut self, now: Moment, actions: &mut Vec<Action>) {
         self.looking_since = now;
         self.job_ended = false;
         actions.push(Action::Observe {
@@ -88,6 +59,28 @@ impl Machine {
             deadline: now + self.observation_budget(),
             slots: true,
         });
+    }
+
+    /// Returns until when a failover continues on the last cluster view, if this member has written nothing since. A view is used
+    /// for as long as it took to read. That is as safe as a later response, and saves round trips to a slow store.
+    fn reusable_until(&self) -> Option<Moment> {
+        let is_failing_over = match self.lease {
+            Lease::Held { .. } => self
+                .server
+                .wal
+                .as_ref()
+                .is_some_and(|wal| !wal.is_primary()),
+            Lease::None => self.memory.seal.silence.is_some() && !self.leader_changed,
+        };
+        let was_read = self.view.is_some()
+            && !self.reading
+            && !self.view_is_earlier
+            && self.acting_since <= self.gathering_since;
+        let max_age = self
+            .view_at
+            .since(self.gathering_since)
+            .min(FAILOVER_VIEW_MAX_AGE);
+        (is_failing_over && was_read).then(|| self.view_at + max_age)
     }
 
     pub(super) fn ask_for_view(&mut self, now: Moment, actions: &mut Vec<Action>) {

@@ -22,7 +22,8 @@ impl Machine {
             let text = format!("{} has not responded for {seconds:.2} s", silence.leader);
             self.tell(JournalKind::Event, text, now, wall, actions);
         }
-        self.again |= silence.is_suspicious;
+        // A slow store is read while the second half of the timeout passes.
+        self.again = true;
         self.memory.seal.silence = Some(silence);
     }
 
