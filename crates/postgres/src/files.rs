@@ -4,7 +4,7 @@
 //! So they are read and written as bytes, and a file that cannot be replaced is overwritten.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 

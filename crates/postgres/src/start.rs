@@ -657,6 +657,8 @@ fn make_directories(settings: &Settings) -> Result<(), Error> {
 mod tests {
     use super::*;
     use crate::control::parse_controldata;
+    use crate::server::BootstrapFiles;
+    use crate::settings::LocalAddress;
 
     fn settings() -> Settings {
         let mut settings = Settings::new("pg1", "batman", "/data");
