@@ -31,9 +31,8 @@ fn a_seed_is_one_run_to_the_letter() {
     }
 }
 
-/// Those by which the mutants are found : without themes up to 120, with them from there on, and with
-/// everything that there is from 990,000 on.
-const ALWAYS: [RangeInclusive<u64>; 10] = [
+/// Those by which the mutants are found. Themes begin after 120, and further faults at 990,000 and 10,000,000.
+const ALWAYS: [RangeInclusive<u64>; 11] = [
     1..=38,
     48..=48,
     53..=53,
@@ -44,6 +43,7 @@ const ALWAYS: [RangeInclusive<u64>; 10] = [
     188..=188,
     334..=334,
     990_000..=990_034,
+    10_000_025..=10_000_034,
 ];
 
 #[test]

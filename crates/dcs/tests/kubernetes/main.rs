@@ -341,7 +341,8 @@ async fn a_slow_store_is_waited_for() {
     let kubeconfig = pods.cluster.kubeconfig_for("slow", &token, &address);
     let slow = store(config(kubeconfig.unwrap(), "pg1", true), pods.scope);
     let name = MEMBERS[0].into();
-    let budget = || Instant::now() + Duration::from_secs(3);
+    // A renewal takes two round trips, and each may need a TLS handshake.
+    let budget = || Instant::now() + Duration::from_secs(6);
     // The first connection takes three round trips more.
     slow.read(soon()).await.unwrap();
     let lease = slow.grant_lease(TTL * 5, soon()).await.unwrap();
