@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use primacy_dcs::{ClusterStore, Expected, Outcome, StoreError, Takeover};
-use primacy_ha::{Over, SlotChange, Step, StepOutcome, Upstream, merge_history};
+use primacy_ha::{InitializePrecondition, SlotChange, Step, StepOutcome, Upstream, merge_history};
 use primacy_model::{FailoverRequest, MemberName, Timeline};
 use primacy_postgres::{FollowChange, Server};
 use serde_json::{Map, Value};
@@ -102,11 +102,11 @@ async fn write(step: Step, context: &StepContext, deadline: Instant) -> Result<b
         }
         Step::WriteInitialize { identifier, over } => {
             let expected = match over {
-                Over::Nothing => Expected::Absent,
-                Over::OwnClaim => {
+                InitializePrecondition::Absent => Expected::Absent,
+                InitializePrecondition::OwnClaim => {
                     return context.leases.complete_claim(&identifier, deadline).await;
                 }
-                Over::Anything => Expected::Anything,
+                InitializePrecondition::Any => Expected::Anything,
             };
             done(
                 store

@@ -1,10 +1,11 @@
 //! Selects the members that a command acts on, and asks the operator for a confirmation.
 
+use primacy_model::Member;
+
 use crate::Failure;
 use crate::clusters::Clusters;
 use crate::context::{Context, Target};
 use crate::members::Wanted;
-use primacy_model::Member;
 
 /// What members are chosen for.
 #[derive(Clone, Copy, Debug)]

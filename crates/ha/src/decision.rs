@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use primacy_model::{ConnUrl, Lsn, MemberName, SyncState, SystemIdentifier, Timeline, Version};
 
-use crate::decide::slots::{LogicalSlot, LogicalSlotChange, SlotChange};
-use crate::machine::LogLevel;
 use crate::rules::Rule;
 use crate::seal::{SealRequest, TakeOver};
+use crate::slots::{LogicalSlot, LogicalSlotChange, SlotChange};
 use crate::time::Moment;
 
 /// One next step and why.
@@ -23,7 +22,7 @@ pub struct Decision {
     pub said: Vec<(LogLevel, String)>,
 }
 
-/// A rule that had a say.
+/// A rule that contributed to a decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reason {
     /// The rule that was applied.
@@ -37,7 +36,7 @@ pub struct Reason {
 pub enum Step {
     /// Nothing until the next pass.
     Wait,
-    /// Nothing until then, at the latest.
+    /// Start the next pass at this time or earlier.
     WaitUntil(Moment),
     /// Ask these members for their status (name to API address), then decide again.
     AskPeers(BTreeMap<MemberName, String>),
@@ -56,16 +55,16 @@ pub enum Step {
     TouchSync(SyncState),
     /// Replace a silent leader.
     TakeOver(TakeOver),
-    /// The leader key names me, and I hold no lease: make it hang on mine.
+    /// The leader key names me, and I hold no lease: attach it to a new lease.
     AdoptLease,
     /// Create the leader key; if that succeeds, change `/failover`.
     AcquireLeader {
         /// The version that `/failover` must still have, and its new value.
         failover: Option<(Version, String)>,
     },
-    /// Delete the leader key, having told this position in `/status`.
+    /// Delete the leader key, after writing this position to `/status`.
     ReleaseLeader {
-        /// Position to tell.
+        /// The final WAL position.
         optime: Option<Lsn>,
     },
     /// Create an empty `/initialize`.
@@ -75,7 +74,7 @@ pub enum Step {
         /// The cluster's system identifier.
         identifier: SystemIdentifier,
         /// What may be there before.
-        over: Over,
+        over: InitializePrecondition,
     },
     /// The bootstrap failed: give the claim in `/initialize` up, move the data directory aside, end.
     CancelBootstrap,
@@ -151,13 +150,13 @@ impl Step {
 
 /// What a write of `/initialize` may take the place of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Over {
+pub enum InitializePrecondition {
     /// Nothing: somebody else may be writing another one.
-    Nothing,
+    Absent,
     /// This member's claim to the bootstrap.
     OwnClaim,
     /// Whatever is there.
-    Anything,
+    Any,
 }
 
 /// How the process ends.
@@ -410,4 +409,17 @@ impl DemotionMode {
     pub fn releases(self) -> bool {
         matches!(self, DemotionMode::Graceful | DemotionMode::Immediate)
     }
+}
+
+/// How loud a line is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogLevel {
+    /// Someone must look.
+    Error,
+    /// Something degrades.
+    Warning,
+    /// Role or decision.
+    Info,
+    /// Details.
+    Debug,
 }

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use crate::decide::slots;
 use crate::decision::Step;
+use crate::slots;
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

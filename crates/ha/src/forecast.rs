@@ -10,11 +10,14 @@ use primacy_model::{
     TakeoverMethod, Version, WalStatus, readable_size,
 };
 
-use crate::decide::{lost_race, switchover_refusal};
 use crate::decision::Reason;
+use crate::lease::state::Lease;
+use crate::race::lost_race;
+use crate::race::state::{PeerReport, Peers};
 use crate::rules::Rule;
 use crate::seal::SealAnswers;
-use crate::situation::{Lease, Local, Memory, PeerReport, Peers, Situation, StoreView};
+use crate::situation::{Local, Memory, Situation, StoreView};
+use crate::switchover::refusal as switchover_refusal;
 use crate::time::Moment;
 
 /// The predicted result of a leader race.

@@ -6,41 +6,64 @@
 //! looks again, until there is nothing to do. "Acquired the lock" is never followed by "so promote" in the
 //! code: the next look sees a replica that owns the lock.
 
+mod bootstrap;
 pub mod citus;
 mod decide;
 mod decision;
 mod describe;
+mod failsafe;
+mod follow;
 mod forecast;
+mod leader;
+mod lease;
 mod machine;
 mod member;
+mod operation;
 mod promotion;
+mod race;
+mod reasons;
+mod replication;
+mod rewind;
 mod rules;
 mod seal;
+mod server;
 mod situation;
+mod slots;
+mod standby_cluster;
+mod switchover;
 mod time;
+mod watchdog;
 
 pub use decide::decide;
-pub use decide::history::merge as merge_history;
-pub use decide::slots::{LogicalSlot, LogicalSlotChange, SlotChange, unknown_slots};
 pub use decision::{
-    Address, Decision, DemotionMode, Exit, Job, Over, Reason, Remote, Source, Step, StopMode,
-    StopReason, Upstream,
+    Address, Decision, DemotionMode, Exit, InitializePrecondition, Job, LogLevel, Reason, Remote,
+    Source, Step, StopMode, StopReason, Upstream,
 };
+pub use failsafe::state::{
+    Failsafe, FailsafeAnswer, FailsafeLeader, FailsafePromise, FailsafeReply, FailsafeVerdict,
+};
+pub use follow::state::FollowProgress;
 pub use forecast::Forecast;
+pub use leader::history::merge as merge_history;
+pub use leader::state::{Demotion, PromotionProgress};
+pub use lease::state::{FenceState, Lease};
 pub use machine::{
     Action, Answer, CallbackEvent, Event, FenceOrder, JobProgress, JobReport, JournalEntry,
-    LogLevel, Machine, OperatorRequest, PrimarySlots, RenewalResult, StepOutcome, StoreKey,
+    Machine, OperatorRequest, PrimarySlots, RenewalResult, StepOutcome, StoreKey,
 };
+pub use operation::state::{PendingOperation, Shutdown};
 pub use promotion::{PROMOTION_WAKE_INTERVAL, ends_promotion_blockers};
+pub use race::state::{PeerReport, Peers, RaceProgress};
+pub use replication::state::SyncProgress;
+pub use rewind::state::{Divergence, RewindState};
 pub use rules::Rule;
 pub use seal::{
     Contact, FollowedLeader, Pulse, Seal, SealAnswers, SealCounts, SealProgress, SealReport,
     SealRequest, Silence, SilentStandby, StandbyWatch, TakeOver,
 };
-pub use situation::{
-    Demotion, Failsafe, FailsafeAnswer, FailsafeLeader, FailsafePromise, FailsafeReply,
-    FailsafeVerdict, FenceState, JobInFlight, Lease, Local, Memory, PeerReport, Peers,
-    PendingOperation, RewindState, Shutdown, Situation, SlotsProgress, StoreView, SyncProgress,
-    WatchdogProgress,
-};
+pub use server::state::{JobInFlight, StartProgress};
+pub use situation::{Local, Memory, Situation, StoreView};
+pub use slots::state::SlotsProgress;
+pub use slots::{LogicalSlot, LogicalSlotChange, SlotChange, unknown_slots};
 pub use time::Moment;
+pub use watchdog::state::WatchdogProgress;

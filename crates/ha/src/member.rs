@@ -6,7 +6,8 @@ use primacy_model::{
 };
 
 use crate::decision::Job;
-use crate::situation::{JobInFlight, Local, Memory};
+use crate::server::state::JobInFlight;
+use crate::situation::{Local, Memory};
 
 /// The configured tags, and what holds for a while: a member that leaves synchronous replication for a planned stop is
 /// no synchronous standby, and one whose WAL left the leader's is no candidate, however much of it there is.
@@ -15,7 +16,7 @@ pub(crate) fn tags(local: &Local, memory: &Memory) -> Tags {
     if memory.sync_withdrawn_at.is_some() {
         tags = tags.without_sync();
     }
-    if memory.is_no_candidate().is_some() {
+    if memory.disqualification().is_some() {
         tags = tags.without_failover();
     }
     tags
@@ -63,7 +64,7 @@ pub(crate) fn data(
             .filter_map(|(role, reason)| reason.map(|_| role.to_owned()))
             .collect(),
         withdrawn: memory
-            .is_no_candidate()
+            .disqualification()
             .filter(|_| !local.tags.nofailover())
             .map(|(_, why)| why),
         seals: seals(local, server),
@@ -79,7 +80,7 @@ pub(crate) fn data(
         if let Some(timeline) = wal.timeline {
             data.timeline = Some(timeline);
             // Withdrawn only once the control file has the new timeline.
-            data.checkpoint_pending = memory.checkpoint_done != Some(timeline)
+            data.checkpoint_pending = memory.promotion.checkpoint_done != Some(timeline)
                 && wal.checkpoint_timeline != Some(timeline);
         } else {
             // One that reads an archive receives nothing: the control file tells.

@@ -1,8 +1,9 @@
 //! The command line of the postmaster.
 
+use std::ffi::{OsStr, OsString};
+
 use crate::server::BootstrapFiles;
 use crate::settings::{LocalAddress, Settings};
-use std::ffi::{OsStr, OsString};
 
 /// A parameter with another value than configured: a standby needs at least that of its primary, and PostgreSQL may have
 /// refused the new value.

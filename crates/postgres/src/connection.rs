@@ -1,14 +1,16 @@
 //! One SQL session with any server. Its options override the defaults that a server, a database, or a role may have.
 
-use crate::conninfo::Conninfo;
-use crate::settings::Credentials;
-use crate::{Error, MIN_MAJOR};
-use primacy_net::{SessionError, SessionTls};
 use std::sync::LazyLock;
 use std::time::Duration;
+
+use primacy_net::{SessionError, SessionTls};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::{Client, Config, SimpleQueryMessage, SimpleQueryRow};
+
+use crate::conninfo::Conninfo;
+use crate::settings::Credentials;
+use crate::{Error, MIN_MAJOR};
 
 /// For a connection to be there.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

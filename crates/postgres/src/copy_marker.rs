@@ -1,8 +1,9 @@
 //! The file beside the data directory that marks an unfinished copy, and lists the other directories that the copy fills.
 
-use crate::{Error, files};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+
+use crate::{Error, files};
 
 /// `/var/lib/postgresql/15/main.copy`
 pub(crate) fn record_file(data_dir: &Path) -> PathBuf {

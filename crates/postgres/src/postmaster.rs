@@ -6,7 +6,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::read_lossy;
 use primacy_model::{PostmasterIdentity, Process};
 use procfs::process::Process as Proc;
 use rustix::io::Errno;
@@ -16,6 +15,7 @@ use rustix::process::{
 use rustix::time::{ClockId, clock_gettime};
 use tokio::io::unix::AsyncFd;
 
+use crate::read_lossy;
 use crate::settings::Settings;
 
 /// How far the start time in `postmaster.pid` may be from that of the process.

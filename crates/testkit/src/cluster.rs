@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use crate::etcd::EtcdCluster;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Map, Value, json};
 
 use crate::agent::Agent;
 use crate::certificates::Certificates;
 use crate::disk::Disk;
+use crate::etcd::EtcdCluster;
 use crate::ledger::{self, Ledger};
 use crate::network::{Network, address_of, free_port};
 use crate::programs::{self, CommandLine};

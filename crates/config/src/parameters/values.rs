@@ -1,9 +1,10 @@
 //! Checks the values of single parameters.
 
+use serde_json::Value;
+
 use super::rules::{Table, Verdict};
 use crate::scalar::python_str;
 use crate::{Map, Warning};
-use serde_json::Value;
 
 /// A recovery setting as the newest servers take it; what they do not take is told and left out (A.1).
 pub(crate) fn recovery_parameter(

@@ -7,9 +7,9 @@ use primacy_model::{MemberData, MemberName, Role, Status};
 use serde_json::{Map, Value};
 
 use super::JournalEntry;
-use crate::decision::{Exit, Job, Step};
+use crate::decision::{Exit, Job, LogLevel, Step};
+use crate::failsafe::state::{FailsafeAnswer, FailsafeLeader};
 use crate::seal::{SealReport, SealRequest};
-use crate::situation::{FailsafeAnswer, FailsafeLeader};
 use crate::time::Moment;
 
 /// The answer to an operator's request.
@@ -183,17 +183,4 @@ pub enum CallbackEvent {
     OnRestart,
     /// It was promoted or demoted.
     OnRoleChange,
-}
-
-/// How loud a line is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogLevel {
-    /// Someone must look.
-    Error,
-    /// Something degrades.
-    Warning,
-    /// Role or decision.
-    Info,
-    /// Details.
-    Debug,
 }

@@ -8,8 +8,11 @@ use primacy_model::{
     ScheduledRestart,
 };
 
+use crate::failsafe::state::{FailsafeLeader, FailsafeReply};
+use crate::lease::state::FenceState;
+use crate::race::state::Peers;
 use crate::seal::{Pulse, SealReport, SealRequest, Silence};
-use crate::situation::{FailsafeLeader, FailsafeReply, FenceState, Local, Peers};
+use crate::situation::Local;
 use crate::time::Moment;
 
 /// What the world reports.

@@ -11,17 +11,17 @@ use std::time::Duration;
 use jiff::Timestamp;
 use primacy_model::{JournalKind, JournalPeer, JournalReason, JournalRecord, Lsn, MemberName};
 
-use super::{Action, LogLevel, Machine};
-use crate::decide::limitation;
-use crate::decision::{Decision, Reason, Step};
-use crate::situation::Lease;
+use super::{Action, Machine};
+use crate::decision::{Decision, LogLevel, Reason, Step};
+use crate::lease::state::Lease;
+use crate::race::limitation;
 use crate::time::Moment;
 
 /// A kind's ration is for so long. Six entries an hour tell that a state lasts.
 const WINDOW: Duration = Duration::from_secs(600);
 /// Steps, results and events of one kind per window. A cluster that flaps does not do so more often than it can
 /// be told in whole, one that retries each second does.
-const TOLD_MAX: u32 = 5;
+const MAX_PER_WINDOW: u32 = 5;
 /// Kinds that are remembered; more than a situation has.
 const KINDS_MAX: usize = 256;
 
@@ -71,7 +71,7 @@ impl JournalEntry {
 
 /// What was told of late.
 #[derive(Debug, Default)]
-pub(super) struct Rations {
+pub(crate) struct RateLimiter {
     kinds: BTreeMap<String, Told>,
     /// The kind of the last pass without a step.
     rest: String,
@@ -87,7 +87,7 @@ struct Told {
     rest: bool,
 }
 
-impl Rations {
+impl RateLimiter {
     /// Whether to tell it, and how often it was withheld before.
     fn admit(&mut self, kind: String, most: u32, rest: bool, now: Moment) -> Option<u32> {
         if self.kinds.len() >= KINDS_MAX {
@@ -115,7 +115,7 @@ impl Rations {
     }
 
     /// Another leader, or none: why nothing is done is news again.
-    pub(super) fn begin_episode(&mut self) {
+    pub(crate) fn begin_episode(&mut self) {
         self.rest.clear();
         self.kinds.retain(|_, told| !told.rest);
     }
@@ -123,7 +123,7 @@ impl Rations {
 
 impl Machine {
     /// A pass came to this.
-    pub(super) fn journal(
+    pub(crate) fn journal(
         &mut self,
         decision: &Decision,
         now: Moment,
@@ -134,29 +134,29 @@ impl Machine {
             return;
         }
         if !decision.outcome.is_empty() {
-            self.outcome.clone_from(&decision.outcome);
+            self.log.outcome.clone_from(&decision.outcome);
         }
         let requests_lock = matches!(
             decision.step,
             Step::AcquireLeader { .. } | Step::TakeOver(_)
         );
-        let requested_lock = std::mem::replace(&mut self.rations.requested_lock, requests_lock);
+        let requested_lock = std::mem::replace(&mut self.log.limiter.requested_lock, requests_lock);
         if requested_lock && self.lease != Lease::None {
             // Not earlier: another member may win the race.
             let text = "acquired session lock as a leader".to_owned();
             actions.push(Action::Log(LogLevel::Info, text));
         }
         let resting = matches!(decision.step, Step::Wait | Step::WaitUntil(_));
-        if self.line_due || decision.said != self.said {
+        if self.log.line_due || decision.said != self.log.lines {
             let said = decision.said.iter().cloned();
             actions.extend(said.map(|(level, text)| Action::Log(level, text)));
-            self.said.clone_from(&decision.said);
+            self.log.lines.clone_from(&decision.said);
         }
-        if resting && (self.line_due || self.outcome != self.logged) {
-            self.line_due = false;
-            self.logged.clone_from(&self.outcome);
+        if resting && (self.log.line_due || self.log.outcome != self.log.logged) {
+            self.log.line_due = false;
+            self.log.logged.clone_from(&self.log.outcome);
             actions.push(self.lock_owner());
-            actions.push(Action::Log(LogLevel::Info, self.outcome.clone()));
+            actions.push(Action::Log(LogLevel::Info, self.log.outcome.clone()));
         }
         let kind = kind_of(decision);
         let repeated = if !resting {
@@ -165,15 +165,15 @@ impl Machine {
                 Step::ChangeSlots(_)
                 | Step::ChangeLogicalSlots { .. }
                 | Step::CompareLogicalSlots { .. } => 1,
-                _ => TOLD_MAX,
+                _ => MAX_PER_WINDOW,
             };
-            self.rations.admit(kind, most, false, now)
-        } else if self.rations.rest != kind {
+            self.log.limiter.admit(kind, most, false, now)
+        } else if self.log.limiter.rest != kind {
             // The state changed. It may have been the same earlier, and another one in between.
-            self.rations.rest.clone_from(&kind);
-            self.rations.admit(kind, TOLD_MAX, true, now)
+            self.log.limiter.rest.clone_from(&kind);
+            self.log.limiter.admit(kind, MAX_PER_WINDOW, true, now)
         } else if !decision.reasons.is_empty() {
-            self.rations.admit(kind, 1, true, now)
+            self.log.limiter.admit(kind, 1, true, now)
         } else {
             // No rule had anything to say: only a change is news.
             None
@@ -181,7 +181,7 @@ impl Machine {
         let Some(repeated) = repeated else {
             return;
         };
-        let peers = self.peers.iter().flatten();
+        let peers = self.passes.peers.iter().flatten();
         let peers = peers
             .map(|(name, peer)| {
                 let peer = peer.as_ref().map(|peer| JournalPeer {
@@ -203,7 +203,7 @@ impl Machine {
             } else {
                 JournalKind::Step
             },
-            outcome: self.outcome.clone(),
+            outcome: self.log.outcome.clone(),
             step: if resting {
                 String::new()
             } else {
@@ -217,7 +217,7 @@ impl Machine {
     }
 
     /// Something happened, or came of what was done.
-    pub(super) fn tell(
+    pub(crate) fn tell(
         &mut self,
         kind: JournalKind,
         text: String,
@@ -226,7 +226,7 @@ impl Machine {
         actions: &mut Vec<Action>,
     ) {
         let key = format!("{kind:?} {}", without_values(&text));
-        if let Some(repeated) = self.rations.admit(key, TOLD_MAX, false, now) {
+        if let Some(repeated) = self.log.limiter.admit(key, MAX_PER_WINDOW, false, now) {
             actions.push(Action::Journal(JournalEntry {
                 at: wall,
                 kind,
@@ -241,7 +241,7 @@ impl Machine {
     }
 
     /// A step that no pass decided on: the clock or the store left no choice.
-    pub(super) fn journal_forced(
+    pub(crate) fn journal_forced(
         &self,
         step: &str,
         outcome: &str,
@@ -269,7 +269,7 @@ impl Machine {
         Action::Log(LogLevel::Info, text)
     }
 
-    pub(super) fn known_leader(&self) -> Option<MemberName> {
+    pub(crate) fn known_leader(&self) -> Option<MemberName> {
         let view = self.view.as_ref()?;
         view.leader_name().cloned()
     }
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn a_kind_has_its_ration_and_the_rest_is_counted() {
-        let mut rations = Rations::default();
+        let mut rations = RateLimiter::default();
         let at = |seconds| Moment(Duration::from_secs(seconds));
         let mut told = Vec::new();
         for second in 0..3600 {
@@ -355,7 +355,7 @@ mod tests {
 
     #[test]
     fn remembered_kinds_are_bounded() {
-        let mut rations = Rations::default();
+        let mut rations = RateLimiter::default();
         for number in 0..10 * KINDS_MAX {
             let now = Moment(Duration::from_secs(number as u64));
             rations.admit(format!("kind {number}"), 1, false, now);

@@ -6,30 +6,33 @@ use primacy_config::SynchronousMode;
 use primacy_model::{ControlState, Process, Role, State};
 
 use super::pass::is_safe_on_cached_view;
-use super::{Action, Answer, CallbackEvent, JobReport, LogLevel, Machine, StepOutcome};
-use crate::decide::{bootstrap, sync};
-use crate::decision::{DemotionMode, Exit, Job, Step, StopReason, Upstream};
-use crate::situation::{JobInFlight, Lease, PendingOperation, RewindState};
+use super::{Action, Answer, CallbackEvent, JobReport, Machine, StepOutcome};
+use crate::decision::{DemotionMode, Exit, Job, LogLevel, Step, StopReason, Upstream};
+use crate::lease::state::Lease;
+use crate::operation::state::PendingOperation;
+use crate::rewind::state::RewindState;
+use crate::server::state::JobInFlight;
 use crate::time::Moment;
+use crate::{bootstrap, replication};
 
 /// Time between two log lines about a step that fails in the same way every second.
 const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 impl Machine {
-    pub(super) fn step_done(
+    pub(crate) fn step_done(
         &mut self,
         step: Step,
         outcome: StepOutcome,
         now: Moment,
         actions: &mut Vec<Action>,
     ) {
-        let woken = std::mem::replace(&mut self.again, true);
+        let woken = std::mem::replace(&mut self.passes.rerun_requested, true);
         if let StepOutcome::Failed(reason) = &outcome {
             let text = format!("{step} failed: {reason}");
-            let last = self.last_failure.as_ref();
+            let last = self.log.last_failure.as_ref();
             if last.is_none_or(|(last, at)| *last != text || now.since(*at) >= FAILURE_LOG_INTERVAL)
             {
-                self.last_failure = Some((text.clone(), now));
+                self.log.last_failure = Some((text.clone(), now));
                 actions.push(Action::Log(LogLevel::Warning, text));
             }
             // These are tried again later; what to do without them is decided at once.
@@ -41,25 +44,25 @@ impl Machine {
             }
         }
         let done = outcome == StepOutcome::Done;
-        self.last_failure.take_if(|_| done);
+        self.log.last_failure.take_if(|_| done);
         if matches!(step, Step::WriteSync(_)) && outcome != StepOutcome::Refused {
             self.memory.seal.may_claim_sync = false;
         }
         if done && matches!(step, Step::Seal(_) | Step::SetSynchronousStandbyNames(_)) {
             // The store has not changed by it.
-            self.acting_since = self.gathering_since;
+            self.passes.acting_since = self.read.sent_at;
         }
         match step {
             Step::TakeOver(_) if matches!(outcome, StepOutcome::Failed(_)) => {
-                self.acquisition_in_doubt = true;
+                self.heartbeat.acquisition_unverified = true;
                 self.memory.seal.takeover_outcome_unknown = true;
             }
             Step::AcquireLeader { .. } if matches!(outcome, StepOutcome::Failed(_)) => {
-                self.acquisition_in_doubt = true;
-                self.memory.unheard_acquisition = true;
+                self.heartbeat.acquisition_unverified = true;
+                self.memory.race.acquisition_outcome_unknown = true;
             }
             Step::AcquireLeader { .. } | Step::TakeOver(_) if done => {
-                self.memory.unheard_acquisition = false;
+                self.memory.race.acquisition_outcome_unknown = false;
                 self.memory.seal.takeover_outcome_unknown = false;
                 let taken_over = matches!(step, Step::TakeOver(_));
                 let sync = self.view.as_ref().map(|view| &view.sync);
@@ -68,23 +71,23 @@ impl Machine {
                 self.memory.seal.counts.takeovers += u64::from(taken_over);
                 self.leave_failsafe();
                 // Counted from before the lease was granted.
-                let sent = self.acting_since;
+                let sent = self.passes.acting_since;
                 self.lease = Lease::Held {
-                    until: sent + self.requested_ttl,
+                    until: sent + self.heartbeat.requested_ttl,
                     failing_since: None,
                 };
-                self.next_renewal = sent + self.global.loop_wait;
-                self.renewing = false;
+                self.heartbeat.next_renewal = sent + self.global.loop_wait;
+                self.heartbeat.renewing = false;
                 self.memory.bootstrapping = None;
                 self.memory.demotion = None;
                 self.memory.slots.seen.clear();
                 // The takeover has written /sync, so an earlier write can no longer apply.
-                self.memory.sync.doubtful = !taken_over;
-                self.status = None;
+                self.memory.sync.write_outcome_unknown = !taken_over;
+                self.published.status = None;
             }
             Step::WriteSync(_) | Step::DeleteSync(_) => match outcome {
-                StepOutcome::Done => self.memory.sync.doubtful = false,
-                StepOutcome::Failed(_) => self.memory.sync.doubtful = true,
+                StepOutcome::Done => self.memory.sync.write_outcome_unknown = false,
+                StepOutcome::Failed(_) => self.memory.sync.write_outcome_unknown = true,
                 _ => {}
             },
             Step::ReleaseLeader { .. } => {
@@ -93,7 +96,7 @@ impl Machine {
                 {
                     demotion.released_at = Some(now);
                 }
-                self.published = None;
+                self.published.member = None;
             }
             Step::ClaimInitialize if done => {
                 self.memory.bootstrapping = Some(None);
@@ -113,7 +116,7 @@ impl Machine {
             }
             Step::SetSynchronousStandbyNames(value) => {
                 // Not done, it may still come into force.
-                self.memory.sync.obeyed = done.then(|| value.clone().unwrap_or_default());
+                self.memory.sync.effective_names = done.then(|| value.clone().unwrap_or_default());
                 self.memory.sync.names_failed_at = (!done).then_some(now);
                 let wal = self.server.wal.as_ref();
                 self.memory.sync.names_prevent_promotion = !done
@@ -128,15 +131,15 @@ impl Machine {
                 self.memory.slots.retry_at = (!done).then(|| now + self.global.loop_wait);
                 if done && is_safe_on_cached_view(&step) {
                     // The next pass goes on at once, and needs no other view than this one did.
-                    self.again = woken;
-                    self.next_pass = now;
+                    self.passes.rerun_requested = woken;
+                    self.passes.next = now;
                 }
             }
             Step::WriteHistory(timeline) => {
-                self.memory.history_done = done.then_some(timeline);
-                self.memory.history_failed_at = (!done).then_some(now);
+                self.memory.promotion.history_done = done.then_some(timeline);
+                self.memory.promotion.history_failed_at = (!done).then_some(now);
             }
-            Step::Reconnect => self.memory.reconnected_at = Some(now),
+            Step::Reconnect => self.memory.follow.reconnected_at = Some(now),
             Step::Seal(version) => {
                 if let Some(seal) = &mut self.memory.seal.seal {
                     seal.is_effective = done && seal.version == version;
@@ -145,19 +148,19 @@ impl Machine {
             Step::ActivateWatchdog { .. } => self.watchdog_activated(&outcome, now),
             Step::Follow(upstream) => match outcome {
                 StepOutcome::Done => {
-                    self.memory.follow_needs_restart = None;
+                    self.memory.follow.needs_restart = None;
                     if let Process::Running(identity) = self.server.process {
-                        self.memory.following = Some((upstream, identity));
+                        self.memory.follow.configured = Some((upstream, identity));
                     }
                 }
-                StepOutcome::NeedsRestart => self.memory.follow_needs_restart = Some(upstream),
+                StepOutcome::NeedsRestart => self.memory.follow.needs_restart = Some(upstream),
                 _ => {}
             },
             _ => {}
         }
     }
 
-    pub(super) fn start_job(&mut self, job: Job, now: Moment, actions: &mut Vec<Action>) {
+    pub(crate) fn start_job(&mut self, job: Job, now: Moment, actions: &mut Vec<Action>) {
         let as_primary = matches!(
             job,
             Job::StartPrimary { .. } | Job::Restart { upstream: None, .. }
@@ -168,7 +171,7 @@ impl Machine {
             && (self.global.synchronous_mode != SynchronousMode::Off || cluster.sync.is_active())
         {
             // An earlier agent set the names. Files without them let commits through that nobody else has.
-            let names = sync::names_by_sync(&self.global, &self.local.name, cluster);
+            let names = replication::names_by_sync(&self.global, &self.local.name, cluster);
             self.memory.sync.managed = Some(names);
         }
         let is_optional = matches!(
@@ -201,13 +204,13 @@ impl Machine {
             Job::CopyLogicalSlots { .. } => memory.state = State::Restarting,
             Job::Restart { .. } => {
                 memory.state = State::Restarting;
-                memory.start_timeout = match memory.operation {
+                memory.start.timeout = match memory.operation {
                     Some(PendingOperation::Restart { timeout }) => timeout,
                     _ => None,
                 };
                 memory.operation = None;
                 memory.pending_restart = None;
-                memory.follow_needs_restart = None;
+                memory.follow.needs_restart = None;
             }
             Job::Stop { reason, .. } => {
                 memory.state = State::Stopping;
@@ -231,12 +234,12 @@ impl Machine {
         actions.push(Action::StartJob(job));
     }
 
-    pub(super) fn job_done(&mut self, report: JobReport, now: Moment, actions: &mut Vec<Action>) {
+    pub(crate) fn job_done(&mut self, report: JobReport, now: Moment, actions: &mut Vec<Action>) {
         let Some(JobInFlight { job, .. }) = self.job.take() else {
             return;
         };
-        self.again = true;
-        self.job_ended = true;
+        self.passes.rerun_requested = true;
+        self.passes.job_ended = true;
         if let JobReport::Failed(reason) | JobReport::RestartRefused(reason) = &report {
             actions.push(Action::Log(
                 LogLevel::Error,
@@ -264,16 +267,16 @@ impl Machine {
                 let copied = matches!(report, JobReport::Started { .. });
                 self.memory.bootstrapping = Some(Some(copied));
                 self.memory.rewind = RewindState::NotNeeded;
-                self.memory.former_primary = false;
+                self.memory.divergence.former_primary = false;
             }
             Job::CreateReplica { .. } => {
                 self.memory.state = State::Stopped;
                 self.memory.rewind = RewindState::Initial;
-                self.memory.crash_recovery_tried = false;
-                self.memory.start_failed_at = None;
+                self.memory.start.crash_recovery_tried = false;
+                self.memory.start.failed_at = None;
                 if report == JobReport::Done {
-                    self.memory.copied = true;
-                    self.memory.former_primary = false;
+                    self.memory.start.copied = true;
+                    self.memory.divergence.former_primary = false;
                     self.memory.rewind = RewindState::NotNeeded;
                     self.memory.role = Role::Replica;
                 } else {
@@ -284,9 +287,9 @@ impl Machine {
                 self.started(&job, report, now, actions);
             }
             Job::CopyLogicalSlots { .. } => self.slots_copied(&job, report, now, actions),
-            Job::CrashRecovery => self.memory.crash_recovery_tried = true,
+            Job::CrashRecovery => self.memory.start.crash_recovery_tried = true,
             Job::CheckDivergence { .. } => {
-                self.memory.former_primary &= report != JobReport::Compared(Some(false));
+                self.memory.divergence.former_primary &= report != JobReport::Compared(Some(false));
                 self.memory.rewind = match (report, self.memory.rewind) {
                     (JobReport::Compared(Some(true)), _) => RewindState::Needed,
                     (JobReport::Compared(Some(false)), _) if self.is_standby_at_rest() => {
@@ -311,7 +314,7 @@ impl Machine {
                 match report {
                     JobReport::Done => {
                         self.memory.rewind = RewindState::Succeeded;
-                        self.memory.former_primary = false;
+                        self.memory.divergence.former_primary = false;
                     }
                     JobReport::RewindLater(reason) => {
                         actions.push(Action::Log(LogLevel::Info, reason));
@@ -333,7 +336,9 @@ impl Machine {
                     self.memory.rewind = RewindState::Initial;
                     actions.push(Action::Callback(CallbackEvent::OnRoleChange, Role::Primary));
                 }
-                JobReport::PrePromoteFailed => self.memory.pre_promote_failed_at = Some(now),
+                JobReport::PrePromoteFailed => {
+                    self.memory.promotion.pre_promote_failed_at = Some(now)
+                }
                 _ => self.retry_later(now),
             },
             Job::Stop { reason, .. } => {
@@ -355,7 +360,7 @@ impl Machine {
             })
     }
 
-    pub(super) fn started(
+    pub(crate) fn started(
         &mut self,
         job: &Job,
         report: JobReport,
@@ -373,14 +378,14 @@ impl Machine {
                 if pending_restart.is_some() {
                     self.memory.pending_restart = pending_restart;
                 }
-                self.memory.start_failed_at = None;
+                self.memory.start.failed_at = None;
                 self.memory.state = if ready {
                     State::Running
                 } else {
                     State::Starting
                 };
                 self.memory.demotion = None;
-                self.memory.following = None;
+                self.memory.follow.configured = None;
                 if self.memory.rewind == RewindState::Succeeded {
                     self.memory.rewind = RewindState::Initial;
                 }
@@ -398,7 +403,7 @@ impl Machine {
                     _ => CallbackEvent::OnStart,
                 };
                 if self.memory.joined || event != CallbackEvent::OnStart {
-                    self.call_when_ready = Some(event);
+                    self.callbacks.when_ready = Some(event);
                 }
                 if ready {
                     self.call_waiting(actions);
@@ -415,7 +420,7 @@ impl Machine {
             }
             _ => {
                 self.lost_by_a_failed_start(actions);
-                self.memory.start_failed_at = Some(now);
+                self.memory.start.failed_at = Some(now);
                 self.memory.state = if restart {
                     State::RestartFailed
                 } else {
@@ -430,13 +435,13 @@ impl Machine {
     }
 
     /// The callback of a start is called once the server accepts connections.
-    pub(super) fn call_waiting(&mut self, actions: &mut Vec<Action>) {
-        if let Some(event) = self.call_when_ready.take() {
+    pub(crate) fn call_waiting(&mut self, actions: &mut Vec<Action>) {
+        if let Some(event) = self.callbacks.when_ready.take() {
             actions.push(Action::Callback(event, self.memory.role.for_callbacks()));
         }
     }
 
-    pub(super) fn stopped(
+    pub(crate) fn stopped(
         &mut self,
         reason: StopReason,
         report: JobReport,

@@ -7,53 +7,54 @@ use primacy_config::SynchronousMode;
 use primacy_model::Cluster;
 
 use super::{
-    Action, CallbackEvent, LogLevel, Machine, Pass, RACE_VIEW_LIMIT, RENEWAL_RETRY, RETRY,
-    STEPS_IN_A_ROW_MAX,
+    Action, CallbackEvent, Machine, Pass, RACE_VIEW_LIMIT, RENEWAL_RETRY, RETRY, STEPS_IN_A_ROW_MAX,
 };
-use crate::decide::slots::SlotChange;
-use crate::decide::{decide, failsafe as failsafe_rules, slots as slot_rules};
-use crate::decision::Step;
+use crate::decide::decide;
+use crate::decision::{LogLevel, Step};
+use crate::lease::state::Lease;
 use crate::seal::SealAnswers;
-use crate::situation::{Lease, Situation, StoreView};
+use crate::situation::{Situation, StoreView};
+use crate::slots::SlotChange;
 use crate::time::Moment;
+use crate::{failsafe as failsafe_rules, slots as slot_rules};
 
 /// Maximum age of a cluster view on which a failover continues. The local steps in between take a tenth of it.
 const FAILOVER_VIEW_MAX_AGE: Duration = Duration::from_secs(1);
 
 impl Machine {
     /// What the pass under way saw is not what there is.
-    pub(super) fn begin_anew(&mut self) {
+    pub(crate) fn restart_pass(&mut self) {
         self.pass = Pass::Idle;
-        self.again = true;
+        self.passes.rerun_requested = true;
     }
 
-    pub(super) fn begin_pass(&mut self, now: Moment, actions: &mut Vec<Action>) {
-        self.peers = None;
-        self.answers = SealAnswers::default();
-        if now >= self.next_regular_pass {
-            self.line_due = true;
-            self.next_regular_pass = now + self.global.loop_wait;
-            self.steps_in_a_row = 0;
+    pub(crate) fn begin_pass(&mut self, now: Moment, actions: &mut Vec<Action>) {
+        self.passes.peers = None;
+        self.passes.answers = SealAnswers::default();
+        if now >= self.passes.next_regular {
+            self.log.line_due = true;
+            self.passes.next_regular = now + self.global.loop_wait;
+            self.passes.steps_in_a_row = 0;
         }
-        self.next_pass = self.next_regular_pass;
+        self.passes.next = self.passes.next_regular;
         let reused_until = self.reusable_until().filter(|until| now < *until);
         self.pass = Pass::Gathering {
             cluster: reused_until.is_some(),
             server: false,
         };
         if let Some(until) = reused_until {
-            self.next_pass = self.next_pass.min(until);
-            self.again = false;
-        } else if self.reading {
+            self.passes.next = self.passes.next.min(until);
+            self.passes.rerun_requested = false;
+        } else if self.read.is_pending {
             // Where that may say that the last view holds, what happened since then asks for more.
-            self.again &= self.view_is_earlier;
+            self.passes.rerun_requested &= self.read.is_cached;
         } else {
             self.ask_for_view(now, actions);
-            self.again = false;
+            self.passes.rerun_requested = false;
         }
 
-        self.looking_since = now;
-        self.job_ended = false;
+        self.passes.observing_since = now;
+        self.passes.job_ended = false;
         actions.push(Action::Observe {
             sent: now,
             deadline: now + self.observation_budget(),
@@ -70,24 +71,27 @@ impl Machine {
                 .wal
                 .as_ref()
                 .is_some_and(|wal| !wal.is_primary()),
-            Lease::None => self.memory.seal.silence.is_some() && !self.leader_changed,
+            Lease::None => self.memory.seal.silence.is_some() && !self.read.leader_changed,
         };
         let was_read = self.view.is_some()
-            && !self.reading
-            && !self.view_is_earlier
-            && self.acting_since <= self.gathering_since;
+            && !self.read.is_pending
+            && !self.read.is_cached
+            && self.passes.acting_since <= self.read.sent_at;
         let max_age = self
-            .view_at
-            .since(self.gathering_since)
+            .read
+            .received_at
+            .since(self.read.sent_at)
             .min(FAILOVER_VIEW_MAX_AGE);
-        (is_failing_over && was_read).then(|| self.view_at + max_age)
+        (is_failing_over && was_read).then(|| self.read.received_at + max_age)
     }
 
-    pub(super) fn ask_for_view(&mut self, now: Moment, actions: &mut Vec<Action>) {
-        self.reading = true;
-        self.view_is_earlier = !self.again && self.view.is_some() && !self.acquisition_in_doubt;
-        self.gathering_since = now;
-        self.leader_changed = false;
+    pub(crate) fn ask_for_view(&mut self, now: Moment, actions: &mut Vec<Action>) {
+        self.read.is_pending = true;
+        self.read.is_cached = !self.passes.rerun_requested
+            && self.view.is_some()
+            && !self.heartbeat.acquisition_unverified;
+        self.read.sent_at = now;
+        self.read.leader_changed = false;
         let patience = match self.lease {
             // What is left of the lease is for acting on the store's silence as well.
             Lease::Held {
@@ -99,24 +103,25 @@ impl Machine {
         actions.push(Action::ReadCluster {
             deadline: now + patience,
             followed_within: self
-                .view_is_earlier
+                .read
+                .is_cached
                 .then_some(self.global.loop_wait + RENEWAL_RETRY),
         });
     }
 
-    pub(super) fn observation_budget(&self) -> Duration {
+    pub(crate) fn observation_budget(&self) -> Duration {
         (self.global.retry_timeout / 2).clamp(Duration::from_secs(1), Duration::from_secs(5))
     }
 
-    pub(super) fn has_view(&mut self, now: Moment) {
-        self.reading = false;
-        self.view_at = now;
+    pub(crate) fn has_view(&mut self, now: Moment) {
+        self.read.is_pending = false;
+        self.read.received_at = now;
         if let Pass::Gathering { cluster, .. } = &mut self.pass {
             *cluster = true;
         }
     }
 
-    pub(super) fn cluster_read(
+    pub(crate) fn cluster_read(
         &mut self,
         result: Result<Cluster, String>,
         now: Moment,
@@ -130,17 +135,18 @@ impl Machine {
                 let kept = cluster.is_unlocked()
                     && (self.failsafe_holds(now)
                         || self
+                            .heartbeat
                             .regained_at
-                            .is_some_and(|at| at >= self.gathering_since));
+                            .is_some_and(|at| at >= self.read.sent_at));
                 if !cluster.is_led_by(&self.local.name) && !kept {
                     self.lease = Lease::None;
                 }
-                self.acquisition_in_doubt = false;
+                self.heartbeat.acquisition_unverified = false;
                 self.follow_seal(&cluster, now);
                 self.saw_failsafe_map(&cluster, now);
                 self.take_configuration(&cluster, now, actions);
                 self.view = Some(cluster);
-                self.view_at = now;
+                self.read.received_at = now;
             }
             Err(reason) => {
                 actions.push(Action::Log(LogLevel::Warning, reason));
@@ -154,7 +160,7 @@ impl Machine {
 
     /// Keeps the last view that has a leader. The leader's member key may expire first, and the next leader race needs its address
     /// to find out whether it is still a primary.
-    pub(super) fn remember_view(&mut self, cluster: &Cluster) {
+    pub(crate) fn remember_view(&mut self, cluster: &Cluster) {
         if cluster.is_unlocked() && self.last_healthy.is_some() {
             return;
         }
@@ -184,7 +190,7 @@ impl Machine {
             actions.push(Action::Log(LogLevel::Warning, warning.to_string()));
         }
         if self.global.standby_cluster != global.standby_cluster {
-            self.memory.following = None;
+            self.memory.follow.configured = None;
         }
         if self.global.failsafe_mode != global.failsafe_mode {
             self.memory.failsafe.off_since = (!global.failsafe_mode).then_some(now);
@@ -193,11 +199,12 @@ impl Machine {
         actions.push(Action::ApplyDynamic(config.value.clone()));
     }
 
-    pub(super) fn decide(&mut self, now: Moment, wall: Timestamp, actions: &mut Vec<Action>) {
-        self.tell_changes(now, wall, actions);
+    pub(crate) fn decide(&mut self, now: Moment, wall: Timestamp, actions: &mut Vec<Action>) {
+        self.record_changes(now, wall, actions);
         let compared_at = self.compared_at;
         let before = self
-            .view_is_earlier
+            .read
+            .is_cached
             .then(|| (self.memory.clone(), self.compared_with.clone()));
         self.look_for_triggers(now);
         self.name_standby_leader(actions);
@@ -211,7 +218,7 @@ impl Machine {
             .as_ref()
             .and_then(|view| failsafe_rules::with_promised_leader(view, promise, now));
         if let Some(view) = promised.as_ref().or(self.view.as_ref()) {
-            let since = &mut self.memory.unlocked_since;
+            let since = &mut self.memory.race.unlocked_since;
             *since = view.is_unlocked().then(|| since.unwrap_or(now));
         }
         let situation = self.situation(promised.as_ref(), now, wall);
@@ -225,15 +232,15 @@ impl Machine {
             self.memory = memory;
             self.compared_with = compared_with;
             self.compared_at = compared_at;
-            self.begin_anew();
+            self.restart_pass();
             return;
         }
-        let asked = now.since(self.gathering_since);
+        let asked = now.since(self.read.sent_at);
         if matches!(decision.step, Step::AcquireLeader { .. } | Step::AdoptLease)
             && asked > self.global.retry_timeout + RACE_VIEW_LIMIT
         {
             // Only an agent that was frozen, or suspended, reads for so long: others may have led since.
-            self.begin_anew();
+            self.restart_pass();
             return;
         }
         let feedback = self
@@ -247,7 +254,7 @@ impl Machine {
     }
 
     /// The picture to decide by; `view` takes the place of what the store said.
-    pub(super) fn situation<'a>(
+    pub(crate) fn situation<'a>(
         &'a self,
         view: Option<&'a Cluster>,
         now: Moment,
@@ -267,8 +274,8 @@ impl Machine {
             server: &self.server,
             memory: &self.memory,
             job: self.job.as_ref(),
-            peers: self.peers.as_ref(),
-            answers: &self.answers,
+            peers: self.passes.peers.as_ref(),
+            answers: &self.passes.answers,
         }
     }
 
@@ -276,7 +283,7 @@ impl Machine {
         match step {
             Step::Wait => self.end_pass(now, wall, actions),
             Step::WaitUntil(at) => {
-                self.next_pass = self.next_pass.min(at);
+                self.passes.next = self.passes.next.min(at);
                 self.end_pass(now, wall, actions);
             }
             Step::AskPeers(members) => {
@@ -299,8 +306,8 @@ impl Machine {
             }
             Step::AdoptLease => {
                 self.pass = Pass::Acting(Step::AdoptLease);
-                self.renewing = true;
-                self.requested_ttl = self.global.ttl;
+                self.heartbeat.renewing = true;
+                self.heartbeat.requested_ttl = self.global.ttl;
                 actions.push(Action::Renew {
                     adopting: true,
                     sent: now,
@@ -319,13 +326,13 @@ impl Machine {
                 self.end_pass(now, wall, actions);
             }
             Step::Checkpoint => {
-                self.memory.checkpoint_running = true;
+                self.memory.promotion.checkpoint_running = true;
                 actions.push(Action::Perform {
                     step,
                     deadline: now + Duration::from_secs(3600),
                 });
                 self.pass = Pass::Idle;
-                self.again = true;
+                self.passes.rerun_requested = true;
             }
             Step::ChangeLogicalSlots { .. } | Step::CompareLogicalSlots { .. } => {
                 self.begin_slot_work(&step, now);
@@ -334,11 +341,11 @@ impl Machine {
                     deadline: now + self.observation_budget(),
                 });
                 self.pass = Pass::Idle;
-                self.again = true;
+                self.passes.rerun_requested = true;
             }
             Step::WithdrawFromSync => {
                 self.memory.sync_withdrawn_at = Some(now);
-                self.again = true;
+                self.passes.rerun_requested = true;
                 self.end_pass(now, wall, actions);
             }
             Step::Exit(exit) => {
@@ -347,13 +354,13 @@ impl Machine {
                 actions.push(Action::Exit(exit));
             }
             step => {
-                self.steps_in_a_row += 1;
-                if self.steps_in_a_row > STEPS_IN_A_ROW_MAX {
+                self.passes.steps_in_a_row += 1;
+                if self.passes.steps_in_a_row > STEPS_IN_A_ROW_MAX {
                     actions.push(Action::Log(
                         LogLevel::Warning,
                         format!(
                             "{} steps in a row without coming to rest",
-                            self.steps_in_a_row
+                            self.passes.steps_in_a_row
                         ),
                     ));
                     self.retry_later(now);
@@ -376,15 +383,15 @@ impl Machine {
                     _ => self.global.retry_timeout,
                 };
                 self.pass = Pass::Acting(step.clone());
-                self.acting_since = now;
+                self.passes.acting_since = now;
                 if matches!(
                     self.pass,
                     Pass::Acting(Step::AcquireLeader { .. } | Step::TakeOver(_))
                 ) {
-                    self.requested_ttl = self.global.ttl;
+                    self.heartbeat.requested_ttl = self.global.ttl;
                     let sync = self.view.as_ref().map(|view| &view.sync);
                     let wanted = self.global.synchronous_mode != SynchronousMode::Off;
-                    self.memory.raced_for_sync =
+                    self.memory.race.sync_version =
                         sync.filter(|_| wanted).and_then(|sync| sync.version);
                 }
                 actions.push(Action::Perform {
@@ -395,20 +402,20 @@ impl Machine {
         }
     }
 
-    pub(super) fn end_pass(&mut self, now: Moment, wall: Timestamp, actions: &mut Vec<Action>) {
+    pub(crate) fn end_pass(&mut self, now: Moment, wall: Timestamp, actions: &mut Vec<Action>) {
         self.pass = Pass::Idle;
         if let Some(at) = self
             .view
             .as_ref()
             .and_then(|view| self.next_schedule(view, now, wall))
         {
-            self.next_pass = self.next_pass.min(at);
+            self.passes.next = self.passes.next.min(at);
         }
         let healthy = self.server.wal.is_some() && self.view.is_some() && self.job.is_none();
         if healthy && !self.memory.joined && self.memory.bootstrapping.is_none() {
             self.memory.joined = true;
             let calls = |action: &Action| matches!(action, Action::Callback(..));
-            if !self.has_called_back && !actions.iter().any(calls) {
+            if !self.callbacks.has_run && !actions.iter().any(calls) {
                 let role = self.memory.role.for_callbacks();
                 actions.push(Action::Callback(CallbackEvent::OnStart, role));
             }
@@ -416,7 +423,7 @@ impl Machine {
         if let Some(promise) = &self.memory.failsafe.promise
             && now < promise.until
         {
-            self.next_pass = self.next_pass.min(promise.until);
+            self.passes.next = self.passes.next.min(promise.until);
         }
         self.due_restart(now, wall, actions);
         self.write_status(now, actions);
@@ -425,11 +432,11 @@ impl Machine {
         }
     }
 
-    pub(super) fn retry_later(&mut self, now: Moment) {
+    pub(crate) fn retry_later(&mut self, now: Moment) {
         let at = now + RETRY.min(self.global.loop_wait);
-        self.again = false;
-        self.next_pass = if self.next_pass > now {
-            self.next_pass.min(at)
+        self.passes.rerun_requested = false;
+        self.passes.next = if self.passes.next > now {
+            self.passes.next.min(at)
         } else {
             at
         };
@@ -438,7 +445,7 @@ impl Machine {
 
 /// What may be decided on a view that was not read for it: nothing, or to move slots forward, to where their holders
 /// and the leader said that they are. None of them goes back.
-pub(super) fn is_safe_on_cached_view(step: &Step) -> bool {
+pub(crate) fn is_safe_on_cached_view(step: &Step) -> bool {
     match step {
         Step::Wait | Step::WaitUntil(_) => true,
         Step::ChangeSlots(changes) => changes

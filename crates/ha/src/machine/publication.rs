@@ -6,13 +6,13 @@ use std::time::Duration;
 use primacy_model::MemberData;
 
 use super::{Action, Machine};
-use crate::decide::slots::published;
+use crate::lease::state::Lease;
 use crate::member;
-use crate::situation::Lease;
+use crate::slots::published;
 use crate::time::Moment;
 
 impl Machine {
-    pub(super) fn write_status(&mut self, now: Moment, actions: &mut Vec<Action>) {
+    pub(crate) fn write_status(&mut self, now: Moment, actions: &mut Vec<Action>) {
         let (Some(view), Some(wal)) = (&self.view, &self.server.wal) else {
             return;
         };
@@ -35,8 +35,8 @@ impl Machine {
             &mut self.memory.slots.seen,
             now,
         );
-        if self.status.as_ref() != Some(&status) || view.status != status {
-            self.status = Some(status.clone());
+        if self.published.status.as_ref() != Some(&status) || view.status != status {
+            self.published.status = Some(status.clone());
             actions.push(Action::WriteStatus(status));
         }
         let map = match self.global.failsafe_mode {
@@ -51,7 +51,7 @@ impl Machine {
     }
 
     /// At the end of every regular pass, and at once when something that others act on has changed.
-    pub(super) fn publish_member(&mut self, now: Moment, actions: &mut Vec<Action>) {
+    pub(crate) fn publish_member(&mut self, now: Moment, actions: &mut Vec<Action>) {
         let data = member::data(
             &self.local,
             &self.global,
@@ -64,8 +64,8 @@ impl Machine {
             .as_ref()
             .is_some_and(|view| view.member(&self.local.name).is_none());
         let due =
-            now.since(self.published_at) + Duration::from_millis(200) >= self.global.loop_wait;
-        let told = self.published.as_ref().is_some_and(|published| {
+            now.since(self.published.at) + Duration::from_millis(200) >= self.global.loop_wait;
+        let told = self.published.member.as_ref().is_some_and(|published| {
             let calm = |data: &MemberData| MemberData {
                 xlog_location: None,
                 receive_lsn: None,
@@ -75,8 +75,8 @@ impl Machine {
             calm(published) == calm(&data)
         });
         if missing || due || !told {
-            self.published = Some(data.clone());
-            self.published_at = now;
+            self.published.member = Some(data.clone());
+            self.published.at = now;
             actions.push(Action::PublishMember(Box::new(data)));
         }
     }

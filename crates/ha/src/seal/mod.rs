@@ -7,7 +7,7 @@
 //!
 //! The argument, for `/sync` with the voters V and the quorum q:
 //!
-//! 1. Any q+1 voters include a member of every set of standbys that can acknowledge a commit (`decide/sync.rs`). So after q+1
+//! 1. Any q+1 voters include a member of every set of standbys that can acknowledge a commit (`replication/mod.rs`). So after q+1
 //!    seals, the leader acknowledges nothing that these members lack.
 //! 2. All of them have streamed from the same leader, so the longest WAL of them has every acknowledged commit.
 //! 3. The transaction applies only to the version of `/sync` that was sealed. The old leader can acknowledge commits without the
@@ -18,6 +18,7 @@
 //! reads, and commits that wait for no standby.
 
 mod contact;
+mod machine;
 pub(crate) mod rules;
 mod standbys;
 pub(crate) mod two_writes;

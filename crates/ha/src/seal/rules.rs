@@ -7,11 +7,12 @@ use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, Lsn, MemberName, Process, SyncState, TakeoverMethod, WalReceiver};
 
 use super::{Contact, FollowedLeader, Pulse, Seal, SealReport, SealRequest, TakeOver, two_writes};
-use crate::decide::{self, Reasons};
 use crate::decision::{Job, Step, Upstream};
+use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::{Situation, StoreView};
 use crate::time::Moment;
+use crate::{server, switchover};
 
 /// Maximum time of a seal while the member can write `/sync`. A takeover needs a tenth of it.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,7 +40,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         return None;
     }
     if let Some(reason) = closed(s, cluster) {
-        why.note(
+        why.record(
             Rule::SealClosed,
             format!("{leader} has been silent for {silent_for:.1} s. The failover waits for its lease, because {reason}"),
         );
@@ -47,7 +48,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     }
     if !requested {
         if let Some(reason) = disqualification(s) {
-            why.note(Rule::SealIneligible, reason);
+            why.record(Rule::SealIneligible, reason);
             return None;
         }
         let others = other_members(s, cluster, leader);
@@ -58,7 +59,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
             None => return Some(Step::AskPulses(others)),
         };
         if let Err(reason) = confirm(s, cluster, leader, pulses) {
-            why.note(Rule::SealUnconfirmed, reason);
+            why.record(Rule::SealUnconfirmed, reason);
             why.outcome(format!(
                 "{leader} does not respond to this member, which does not suffice for a failover"
             ));
@@ -66,7 +67,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
             return Some(Step::WaitUntil(s.now + interval));
         }
     }
-    why.note(
+    why.record(
         Rule::SealSilence,
         format!("{leader} has been silent for {silent_for:.2} s"),
     );
@@ -123,7 +124,7 @@ fn closed(s: &Situation<'_>, cluster: &Cluster) -> Option<String> {
     } else if cluster
         .failover
         .as_ref()
-        .is_some_and(|request| !decide::lies_ahead(s, request))
+        .is_some_and(|request| !switchover::lies_ahead(s, request))
     {
         "an operator has requested a failover"
     } else if promise.is_some_and(|promise| s.now < promise.until) {
@@ -149,7 +150,7 @@ fn closed(s: &Situation<'_>, cluster: &Cluster) -> Option<String> {
 
 /// Returns why this member cannot be promoted.
 fn disqualification(s: &Situation<'_>) -> Option<String> {
-    let pre_promote = s.memory.pre_promote_failed_at;
+    let pre_promote = s.memory.promotion.pre_promote_failed_at;
     if pre_promote.is_some_and(|at| s.now.since(at) < s.global.ttl) {
         return Some("pre_promote has failed here".into());
     }
@@ -159,8 +160,8 @@ fn disqualification(s: &Situation<'_>) -> Option<String> {
     if s.local.tags.nofailover() {
         return Some("this member has the tag nofailover".into());
     }
-    let own = s.memory.is_no_candidate().map(|(_, reason)| reason);
-    own.or_else(|| decide::limitation_of_self(s))
+    let own = s.memory.disqualification().map(|(_, reason)| reason);
+    own.or_else(|| server::limitation_of_self(s))
 }
 
 fn other_members(
@@ -214,7 +215,7 @@ fn confirm(
 pub(crate) fn end(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     let seal = s.memory.seal.current(cluster)?;
     let reason = end_of_seal(s, cluster, seal)?;
-    why.note(Rule::SealEnd, reason);
+    why.record(Rule::SealEnd, reason);
     why.outcome("writing /sync again, so that this member may receive WAL");
     Some(Step::TouchSync(cluster.sync.clone()))
 }
@@ -231,14 +232,14 @@ fn while_sealed(
         return None;
     }
     if !seal.is_effective {
-        why.note(Rule::SealSilence, "the stream may not have ended");
+        why.record(Rule::SealSilence, "the stream may not have ended");
         why.outcome("ending the stream from the leader");
         return Some(Step::Seal(seal.version));
     }
     why.outcome(format!("waiting for the failover from {leader}"));
     let wait = |at: Moment| Some(Step::WaitUntil(at.min(seal.since + SEAL_TIMEOUT)));
     if let Some(reason) = closed(s, cluster).or_else(|| disqualification(s)) {
-        why.note(Rule::SealIneligible, reason);
+        why.record(Rule::SealIneligible, reason);
         return wait(s.now + SEAL_TIMEOUT);
     }
     let voters: BTreeMap<MemberName, String> = other_members(s, cluster, leader)
@@ -267,7 +268,7 @@ fn while_sealed(
             Some(_) => format!("{counted} of {needed} necessary standbys refuse WAL from {leader}"),
             None => format!("this server has not streamed from {leader} since it started"),
         };
-        why.note(Rule::SealCount, reason);
+        why.record(Rule::SealCount, reason);
         return wait(s.now + REQUEST_INTERVAL);
     }
     let own_rank = rank(cluster, s.me(), mine.flushed);
@@ -280,10 +281,10 @@ fn while_sealed(
     if let Some((name, _)) = better
         && s.now < turn
     {
-        why.note(Rule::SealPreference, format!("{name} should take over"));
+        why.record(Rule::SealPreference, format!("{name} should take over"));
         return wait(turn.min(s.now + REQUEST_INTERVAL));
     }
-    why.note(
+    why.record(
         Rule::SealTakeover,
         format!("{counted} synchronous standbys refuse WAL from {leader}, and none of them is ahead of {}", mine.flushed),
     );

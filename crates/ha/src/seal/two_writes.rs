@@ -12,8 +12,9 @@
 
 use primacy_model::{Cluster, MemberName, TakeoverMethod};
 
-use crate::decide::{Reasons, demote};
 use crate::decision::{DemotionMode, Step};
+use crate::leader::demotion::demote;
+use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
 
@@ -32,7 +33,7 @@ pub(super) fn successor<'a>(s: &Situation<'_>, cluster: &'a Cluster) -> Option<&
 /// Returns how a deposed lock owner gives up the leader key.
 pub(crate) fn give_up(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     let successor = successor(s, cluster).filter(|_| !s.memory.seal.may_claim_sync)?;
-    why.note(
+    why.record(
         Rule::SealDeposed,
         format!("this member holds the leader key, but /sync names {successor} as the leader"),
     );

@@ -1,6 +1,6 @@
 //! A new cluster, a new member.
 
-use primacy_ha::{Job, Over, PendingOperation, Rule, Step};
+use primacy_ha::{InitializePrecondition, Job, PendingOperation, Rule, Step};
 use primacy_model::{
     Cluster, ControlState, DataDirectory, Initialize, Role, SystemIdentifier, Tags,
 };
@@ -159,7 +159,7 @@ fn bootstrap_publish_writes_the_leader_key_last() {
         matches!(
             step,
             Step::WriteInitialize {
-                over: Over::OwnClaim,
+                over: InitializePrecondition::OwnClaim,
                 ..
             }
         ),
@@ -199,7 +199,7 @@ fn bootstrap_existing_data_becomes_the_cluster() {
         matches!(
             step,
             Step::WriteInitialize {
-                over: Over::Nothing,
+                over: InitializePrecondition::Absent,
                 ..
             }
         ),
@@ -278,14 +278,14 @@ fn bootstrap_publish_replaces_only_its_own_claim() {
     assert!(matches!(
         done(Initialize::Running),
         Step::WriteInitialize {
-            over: Over::OwnClaim,
+            over: InitializePrecondition::OwnClaim,
             ..
         }
     ));
     assert!(matches!(
         done(Initialize::Absent),
         Step::WriteInitialize {
-            over: Over::Nothing,
+            over: InitializePrecondition::Absent,
             ..
         }
     ));

@@ -38,9 +38,9 @@ fn every_refusal_in_a_race_states_its_values() {
     let mode = |world: World, mode| world.with(|w: &mut World| w.global.synchronous_mode = mode);
     for (world, rule, text) in [
         (
-            World::unlocked("pg2")
-                .silence()
-                .with(|w| w.memory.pre_promote_failed_at = Some(NOW - Duration::from_secs(9))),
+            World::unlocked("pg2").silence().with(|w| {
+                w.memory.promotion.pre_promote_failed_at = Some(NOW - Duration::from_secs(9))
+            }),
             Rule::RacePrePromoteFailed,
             "pre_promote failed here 9s ago, less than ttl 30s",
         ),
@@ -195,7 +195,7 @@ fn every_refusal_to_hand_over_states_its_values() {
 fn divergence_unrepairable_states_the_cause() {
     let diverged = World::of("pg2").with(|w| {
         w.memory.rewind = RewindState::Needed;
-        w.memory.following = Some((Upstream::Nobody, POSTMASTER));
+        w.memory.follow.configured = Some((Upstream::Nobody, POSTMASTER));
     });
     let told = "neither use_pg_rewind nor remove_data_directory_on_diverged_timelines is on";
     refused(
@@ -205,7 +205,7 @@ fn divergence_unrepairable_states_the_cause() {
     );
     let failed = World::of("pg2").with(|w| {
         w.memory.rewind = RewindState::Failed;
-        w.memory.following = Some((Upstream::Nobody, POSTMASTER));
+        w.memory.follow.configured = Some((Upstream::Nobody, POSTMASTER));
     });
     refused(
         &failed,

@@ -30,7 +30,7 @@ fn follow_upstream_depends_on_the_tags() {
     let forgetful = |tags| {
         World::of("pg2")
             .tags(tags)
-            .with(|w| w.memory.following = None)
+            .with(|w| w.memory.follow.configured = None)
     };
     assert_eq!(follows(&forgetful(json!({})).step()), "pg1");
     assert_eq!(
@@ -95,7 +95,7 @@ fn follow_parameters_restarts_one_standby_at_a_time() {
     let of = |name| {
         World::of(name).with(|w| {
             w.wal().replay_paused = true;
-            w.memory.replay_paused_since = Some(NOW);
+            w.memory.follow.replay_paused_since = Some(NOW);
             w.memory.pending_restart = Some(pending());
             for member in &mut w.cluster.members {
                 member.data.pending_restart = Some(pending());
@@ -109,7 +109,7 @@ fn follow_parameters_restarts_one_standby_at_a_time() {
     let next = of("pg3").with(|w| w.cluster.members[1].data.pending_restart = None);
     assert!(restarts(&next.step()));
     let late = of("pg3").with(|w| {
-        w.memory.replay_paused_since = Some(NOW - Duration::from_secs(30));
+        w.memory.follow.replay_paused_since = Some(NOW - Duration::from_secs(30));
     });
     assert!(restarts(&late.step()));
 }
@@ -183,12 +183,12 @@ fn divergence_wait_receiver_before_the_comparison() {
         assert_eq!(follows(&led_by_pg3(rewind).step()), "nobody");
         let paused = led_by_pg3(rewind).with(|w| w.global.pause = true);
         assert_eq!(follows(&paused.step()), "nobody");
-        let forgotten = led_by_pg3(rewind).with(|w| w.memory.following = None);
+        let forgotten = led_by_pg3(rewind).with(|w| w.memory.follow.configured = None);
         assert_eq!(follows(&forgotten.step()), "nobody");
     }
     let apart = |rewind| {
         led_by_pg3(rewind).with(|w| {
-            w.memory.following = Some((Upstream::Nobody, crate::world::POSTMASTER));
+            w.memory.follow.configured = Some((Upstream::Nobody, crate::world::POSTMASTER));
         })
     };
     assert!(matches!(
@@ -297,7 +297,12 @@ fn divergence_rewind_failed_copies_again_only_if_configured() {
 #[test]
 fn follow_restart_if_the_upstream_needs_it() {
     let restart = World::of("pg2").with(|w| {
-        w.memory.follow_needs_restart = w.memory.following.take().map(|(upstream, _)| upstream);
+        w.memory.follow.needs_restart = w
+            .memory
+            .follow
+            .configured
+            .take()
+            .map(|(upstream, _)| upstream);
     });
     let step = restart.because(Rule::FollowRestart);
     assert!(matches!(
@@ -344,7 +349,7 @@ fn follow_reconnect_after_a_lost_connection() {
         World::of("pg2").with(|w| {
             w.wal().receiver = None;
             w.memory.rewind = RewindState::NotNeeded;
-            w.memory.reconnected_at = tried.map(|ago| NOW - Duration::from_secs(ago));
+            w.memory.follow.reconnected_at = tried.map(|ago| NOW - Duration::from_secs(ago));
         })
     };
     assert_eq!(lost(None).because(Rule::FollowReconnect), Step::Reconnect);

@@ -192,7 +192,7 @@ fn hang_blocked_exit_starts_nothing() {
             .stopped(primacy_model::ControlState::InProduction)
             .with(|w| {
                 w.server.process = primacy_model::Process::Dying(POSTMASTER);
-                w.memory.dying_since = Some(NOW - Duration::from_millis(milliseconds));
+                w.memory.start.dying_since = Some(NOW - Duration::from_millis(milliseconds));
             })
     };
     assert_eq!(

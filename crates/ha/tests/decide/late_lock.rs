@@ -15,7 +15,7 @@ fn owner() -> World {
 }
 
 fn raced(world: World, version: u64) -> World {
-    world.with(|w| w.memory.raced_for_sync = Some(Version(version)))
+    world.with(|w| w.memory.race.sync_version = Some(Version(version)))
 }
 
 fn quorum(world: World, quorum: u32) -> World {
@@ -150,7 +150,7 @@ fn race_unconfirmed_lock_is_released() {
     let unheard = |world: World| {
         world.with(|w| {
             w.lease = Lease::None;
-            w.memory.unheard_acquisition = true;
+            w.memory.race.acquisition_outcome_unknown = true;
         })
     };
     let left_behind = |world: World| {
@@ -181,7 +181,7 @@ fn race_unconfirmed_lock_is_released() {
             "the last primary, started read-only by the agent before this one",
             owner().with(|w| {
                 w.lease = Lease::None;
-                w.memory.former_primary = true;
+                w.memory.divergence.former_primary = true;
             }),
             Step::AdoptLease,
         ),

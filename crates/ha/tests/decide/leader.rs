@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_ha::{DemotionMode, Job, Over, Rule, Step, StopReason};
+use primacy_ha::{DemotionMode, InitializePrecondition, Job, Rule, Step, StopReason};
 use primacy_model::{DynamicConfig, History, Initialize, Lsn, Role, Timeline, Version};
 
 use crate::world::{NOW, POSITION, World, held, leader};
@@ -57,8 +57,8 @@ fn leader_promote_repeats_the_request_of_an_earlier_agent() {
 
 #[test]
 fn leader_pre_promote_failed_releases_the_lock() {
-    let world =
-        winner().with(|w| w.memory.pre_promote_failed_at = Some(NOW - Duration::from_secs(1)));
+    let world = winner()
+        .with(|w| w.memory.promotion.pre_promote_failed_at = Some(NOW - Duration::from_secs(1)));
     assert_eq!(
         world.because(Rule::LeaderPrePromoteFailed),
         Step::ReleaseLeader { optime: None }
@@ -82,7 +82,7 @@ fn data_repair_keys_of_the_cluster() {
     assert!(matches!(
         world.because(Rule::DataRepairKeys),
         Step::WriteInitialize {
-            over: Over::Nothing,
+            over: InitializePrecondition::Absent,
             ..
         }
     ));
@@ -106,11 +106,11 @@ fn data_repair_keys_of_the_cluster() {
 fn sync_unknown_write_is_repeated() {
     let doubtful = |leader: &str| {
         let world = World::of("pg1").sync(leader, &["pg3"]);
-        world.with(|w| w.memory.sync.doubtful = true)
+        world.with(|w| w.memory.sync.write_outcome_unknown = true)
     };
     let once_more = Step::WriteSync(doubtful("pg1").cluster.sync);
     assert_eq!(doubtful("pg1").because(Rule::SyncUnknownWrite), once_more);
-    let settled = doubtful("pg1").with(|w| w.memory.sync.doubtful = false);
+    let settled = doubtful("pg1").with(|w| w.memory.sync.write_outcome_unknown = false);
     assert_ne!(settled.step(), once_more);
     // Where another is named, it is written anyway.
     let other = Step::WriteSync(doubtful("pg2").cluster.sync);
@@ -138,7 +138,7 @@ fn history_write_completes_the_timeline() {
         World::of("pg1").with(|w| {
             w.wal().timeline = Some(Timeline(timeline));
             w.wal().checkpoint_timeline = Some(Timeline(timeline));
-            w.memory.checkpoint_done = Some(Timeline(timeline));
+            w.memory.promotion.checkpoint_done = Some(Timeline(timeline));
             w.cluster.history = History::from_json(history);
         })
     };
@@ -165,13 +165,13 @@ fn leader_checkpoint_after_the_promotion() {
     assert_eq!(promoted().because(Rule::LeaderCheckpoint), Step::Checkpoint);
     assert_eq!(
         promoted()
-            .with(|w| w.memory.checkpoint_running = true)
+            .with(|w| w.memory.promotion.checkpoint_running = true)
             .step(),
         Step::Wait
     );
     assert_eq!(
         promoted()
-            .with(|w| w.memory.checkpoint_done = Some(Timeline(2)))
+            .with(|w| w.memory.promotion.checkpoint_done = Some(Timeline(2)))
             .step(),
         Step::Wait
     );

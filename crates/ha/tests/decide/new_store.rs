@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_ha::{Job, Over, Rule, Step, Upstream};
+use primacy_ha::{InitializePrecondition, Job, Rule, Step, Upstream};
 use primacy_model::{
     Cluster, ControlState, DataDirectory, Initialize, Role, Status, SyncState, SystemIdentifier,
 };
@@ -20,7 +20,7 @@ fn emptied(me: &str, age: Duration) -> World {
             ..Cluster::default()
         };
         w.last_healthy = Some(w.cluster.clone());
-        w.memory.unlocked_since = Some(NOW - age);
+        w.memory.race.unlocked_since = Some(NOW - age);
     })
 }
 
@@ -44,7 +44,7 @@ fn initializes(world: &World) -> bool {
     matches!(
         world.step(),
         Step::WriteInitialize {
-            over: Over::Nothing,
+            over: InitializePrecondition::Absent,
             ..
         }
     )
@@ -75,7 +75,7 @@ fn new_store_standby_never_leads_by_itself() {
 fn new_store_standby_can_be_chosen() {
     let chosen = || {
         let world = emptied("pg2", Duration::ZERO).failover(None, Some("pg2"));
-        world.with(|w| w.memory.chosen = true)
+        world.with(|w| w.memory.race.is_operator_candidate = true)
     };
     assert!(initializes(&chosen()));
     assert!(acquires(&initialized(chosen())));
@@ -95,7 +95,7 @@ fn a_running_primary_leads_at_once() {
 /// Another member may still run as the primary.
 #[test]
 fn new_store_wait_of_a_stopped_primary() {
-    let former = |age| emptied("pg2", age).with(|w| w.memory.former_primary = true);
+    let former = |age| emptied("pg2", age).with(|w| w.memory.divergence.former_primary = true);
     let early = TTL - Duration::from_millis(400);
     assert!(initializes(&former(early)), "no new cluster is created");
     let waiting = initialized(former(early));

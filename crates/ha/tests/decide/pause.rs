@@ -194,7 +194,7 @@ fn pause_stopped_by_agent_is_started_again() {
         assert!(acts, "{rewind:?}: {step:?}");
     }
     // A start that fails is not tried again at once.
-    let failed = handed_over.with(|w| w.memory.start_failed_at = Some(NOW));
+    let failed = handed_over.with(|w| w.memory.start.failed_at = Some(NOW));
     assert!(matches!(
         failed.because(Rule::StartFailed),
         Step::WaitUntil(_)
@@ -207,7 +207,7 @@ fn start_timeout_does_not_apply_in_a_paused_cluster() {
         w.server.wal = None;
         w.server.readiness = Readiness::Rejecting;
         w.memory.state = State::Starting;
-        w.memory.starting_since = Some(NOW - 10 * w.global.primary_start_timeout);
+        w.memory.start.since = Some(NOW - 10 * w.global.primary_start_timeout);
     }));
     assert_eq!(world.silence().step(), Step::Wait);
 }
@@ -445,7 +445,7 @@ fn operator_reinitialize_in_a_paused_cluster() {
             .stopped(ControlState::InProduction)
             .with(|w| {
                 w.server.backup_label = true;
-                w.memory.copied = true;
+                w.memory.start.copied = true;
                 w.memory.rewind = RewindState::NotNeeded;
             }),
     );

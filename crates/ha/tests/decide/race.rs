@@ -30,9 +30,9 @@ fn race_pre_promote_failed_for_one_ttl() {
     let world = World::unlocked("pg2").silence();
     assert!(acquires(&world.step()));
     let failed = |ago| {
-        World::unlocked("pg2")
-            .silence()
-            .with(|w| w.memory.pre_promote_failed_at = Some(NOW - Duration::from_secs(ago)))
+        World::unlocked("pg2").silence().with(|w| {
+            w.memory.promotion.pre_promote_failed_at = Some(NOW - Duration::from_secs(ago))
+        })
     };
     assert!(!acquires(&failed(29).because(Rule::RacePrePromoteFailed)));
     assert!(acquires(&failed(31).step()));
@@ -85,7 +85,7 @@ fn race_replaced_primary_is_no_candidate_before_a_comparison() {
     let world = |superseded_by: Option<&'static str>| {
         let mut world = World::unlocked("pg2").sync("pg1", &["pg2", "pg3"]);
         world.global.synchronous_mode = SynchronousMode::Quorum;
-        world.memory.superseded_by = superseded_by.map(Into::into);
+        world.memory.divergence.superseded_by = superseded_by.map(Into::into);
         world.peers(&[("pg3", Some(HERE))])
     };
     assert!(acquires(&world(None).step()));
@@ -304,7 +304,8 @@ fn race_not_compared_excludes_a_member_outside_sync() {
     assert!(acquires(&begun(&["pg2"]).step()));
     assert!(acquires(&race(&[], RewindState::Initial).step()));
     // It was a primary, and has followed nobody since.
-    let former = race(&[], RewindState::Initial).with(|w| w.memory.former_primary = true);
+    let former =
+        race(&[], RewindState::Initial).with(|w| w.memory.divergence.former_primary = true);
     assert!(!acquires(&former.because(Rule::RaceNotCompared)));
 }
 
@@ -505,16 +506,18 @@ fn race_diverged_excludes_the_member() {
         let world = World::unlocked("pg2").with(|w| w.memory.rewind = state);
         assert!(!acquires(&world.because(Rule::RaceDiverged)));
     }
-    let earlier_agent = World::unlocked("pg2").with(|w| w.memory.found_diverged = true);
+    let earlier_agent = World::unlocked("pg2").with(|w| w.memory.divergence.found_earlier = true);
     assert!(!acquires(&earlier_agent.because(Rule::RaceDiverged)));
     // Nobody could compare it, but /history tells.
-    let world =
-        || World::unlocked("pg2").with(|w| w.memory.left_history = Some((Timeline(1), Lsn(100))));
+    let world = || {
+        World::unlocked("pg2")
+            .with(|w| w.memory.divergence.left_history = Some((Timeline(1), Lsn(100))))
+    };
     assert!(!acquires(&world().because(Rule::RaceDiverged)));
     // It may be all that is left, and an operator who says so has it.
     let chosen = world()
         .failover(None, Some("pg2"))
-        .with(|w| w.memory.chosen = true);
+        .with(|w| w.memory.race.is_operator_candidate = true);
     assert!(acquires(&chosen.because(Rule::SwitchoverChosen)));
 }
 

@@ -59,7 +59,7 @@ fn start_crash_recovery_comes_first() {
         );
         let tried = World::of("pg2")
             .stopped(state)
-            .with(|w| w.memory.crash_recovery_tried = true);
+            .with(|w| w.memory.start.crash_recovery_tried = true);
         assert_ne!(tried.step(), Step::StartJob(Job::CrashRecovery));
     }
     for major in 12..=18 {
@@ -87,7 +87,7 @@ fn start_failed_releases_the_lock() {
     let failed = |me| {
         World::of(me)
             .stopped(ControlState::ShutDown)
-            .with(|w| w.memory.start_failed_at = Some(NOW - Duration::from_secs(1)))
+            .with(|w| w.memory.start.failed_at = Some(NOW - Duration::from_secs(1)))
     };
     assert_eq!(
         failed("pg1").because(Rule::StartFailed),

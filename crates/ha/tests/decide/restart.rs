@@ -17,7 +17,7 @@ fn starting(for_seconds: u64) -> World {
         w.server.wal = None;
         w.server.readiness = Readiness::Rejecting;
         w.memory.state = State::Starting;
-        w.memory.starting_since = Some(NOW - Duration::from_secs(for_seconds));
+        w.memory.start.since = Some(NOW - Duration::from_secs(for_seconds));
     })
 }
 
@@ -35,7 +35,7 @@ fn fails_over(step: &Step) -> bool {
 fn start_timeout_hands_over() {
     let candidate = |world: World| world.peers(&[("pg2", Some(HERE))]);
     let asked = |world: World, seconds| {
-        world.with(|w| w.memory.start_timeout = Some(Duration::from_secs(seconds)))
+        world.with(|w| w.memory.start.timeout = Some(Duration::from_secs(seconds)))
     };
     assert_eq!(
         candidate(starting(299)).because(Rule::StartTimeout),
@@ -98,9 +98,9 @@ fn backing_off(unlocked: u64, moved: Option<u64>) -> World {
     World::unlocked("pg2").silence().with(|w| {
         w.global.primary_race_backoff = Duration::from_secs(10);
         w.global.loop_wait = Duration::from_secs(4);
-        w.memory.unlocked_since = Some(NOW - Duration::from_secs(unlocked));
+        w.memory.race.unlocked_since = Some(NOW - Duration::from_secs(unlocked));
         let moved = moved.map(|ago| NOW - Duration::from_secs(ago));
-        w.memory.wal_moved = Some((POSITION, moved));
+        w.memory.race.wal_moved = Some((POSITION, moved));
     })
 }
 
@@ -126,7 +126,7 @@ fn race_backoff_leaves_the_lock_to_the_old_primary() {
         &backing_off(1, None).with(|w| w.global.primary_race_backoff = Duration::ZERO)
     ));
     assert!(races(
-        &backing_off(1, None).with(|w| w.memory.wal_moved = None)
+        &backing_off(1, None).with(|w| w.memory.race.wal_moved = None)
     ));
     assert!(races(
         &backing_off(1, None).failover(Some("pg1"), Some("pg2"))
@@ -148,7 +148,7 @@ fn history_write_on_the_first_timeline() {
         World::of("pg1").with(|w| {
             w.wal().timeline = Some(Timeline(2));
             w.wal().checkpoint_timeline = Some(Timeline(2));
-            w.memory.checkpoint_done = Some(Timeline(2));
+            w.memory.promotion.checkpoint_done = Some(Timeline(2));
             w.cluster.history = History::from_json(text);
         })
     };
@@ -168,14 +168,16 @@ fn history_write_is_repeated_and_delays_nothing() {
         World::of("pg1").with(|w| {
             w.wal().timeline = Some(Timeline(2));
             w.wal().checkpoint_timeline = Some(Timeline(2));
-            w.memory.checkpoint_done = Some(Timeline(2));
-            w.memory.history_done = Some(Timeline(2));
+            w.memory.promotion.checkpoint_done = Some(Timeline(2));
+            w.memory.promotion.history_done = Some(Timeline(2));
             w.cluster.history = None;
         })
     };
     assert_eq!(second().step(), Step::WriteHistory(Timeline(2)));
-    let failed =
-        |ago| second().with(|w| w.memory.history_failed_at = Some(NOW - Duration::from_secs(ago)));
+    let failed = |ago| {
+        second()
+            .with(|w| w.memory.promotion.history_failed_at = Some(NOW - Duration::from_secs(ago)))
+    };
     assert_eq!(failed(9).step(), Step::Wait);
     assert_eq!(failed(10).step(), Step::WriteHistory(Timeline(2)));
 }

@@ -289,7 +289,7 @@ fn seal_deposed_leader_leaves_sync_alone() {
 
 #[test]
 fn seal_deposed_leader_gets_no_standby_back() {
-    let standby = || between_two_writes("pg3").with(|w| w.memory.following = None);
+    let standby = || between_two_writes("pg3").with(|w| w.memory.follow.configured = None);
     assert!(matches!(standby().step(), Step::WaitUntil(_)));
     let agreed = standby().sync("pg1", &["pg3"]);
     assert!(matches!(agreed.step(), Step::Follow(_)));

@@ -270,7 +270,8 @@ fn slots_change_depends_on_cluster_type() {
             w.global.permanent_slots["backup"].cluster_type = cluster_type;
             tag(w, "pg2", json!({"nostream": nostream}));
             if nostream {
-                w.memory.following = Some((primacy_ha::Upstream::Nobody, crate::world::POSTMASTER));
+                w.memory.follow.configured =
+                    Some((primacy_ha::Upstream::Nobody, crate::world::POSTMASTER));
             }
         });
         let step = world.step();
@@ -301,7 +302,7 @@ fn slots_change_in_a_standby_cluster() {
                 connection: primacy_model::ConnUrl::parse("postgres://remote:5432").map(Into::into),
                 ..primacy_ha::Remote::default()
             });
-            w.memory.following = Some((upstream, crate::world::POSTMASTER));
+            w.memory.follow.configured = Some((upstream, crate::world::POSTMASTER));
             permanent(w, "backup", SlotKind::Physical);
             permanent(w, "cdc", logical_kind());
             w.global.permanent_slots["backup"].cluster_type = cluster_type;
@@ -848,7 +849,7 @@ fn slots_compare_until_a_copy_can_be_used() {
     let unready = |change: fn(&mut World)| {
         with_logical("pg3", &[logical("cdc")]).with(|w| {
             tag(w, "pg3", json!({"replicatefrom": "pg2"}));
-            w.memory.following = Some((
+            w.memory.follow.configured = Some((
                 primacy_ha::Upstream::Member {
                     name: "pg2".into(),
                     connection: primacy_model::ConnUrl::parse("postgres://pg2:5432/postgres")
@@ -903,7 +904,7 @@ fn race_better_slots_get_the_lock() {
                 .peers(&[("pg3", Some(theirs))])
                 .with(|w| {
                     w.server.wal.as_mut().expect("it runs").slots = Some(Vec::new());
-                    w.memory.unlocked_since = Some(NOW - Duration::from_secs(seconds));
+                    w.memory.race.unlocked_since = Some(NOW - Duration::from_secs(seconds));
                     change(w);
                 })
         };
@@ -935,7 +936,7 @@ fn race_better_slots_get_the_lock() {
             .peers(&[("pg2", Some(POSITION.0)), ("pg3", Some(POSITION.0))])
             .with(|w| {
                 w.server.wal.as_mut().expect("it runs").slots = Some(Vec::new());
-                w.memory.unlocked_since = Some(NOW - Duration::from_secs(1));
+                w.memory.race.unlocked_since = Some(NOW - Duration::from_secs(1));
                 change(w);
             });
         assert!(acquires(primary));
@@ -973,7 +974,7 @@ fn race_better_slots_are_not_awaited_by_complete_ones() {
         let world = World::unlocked("pg2")
             .peers(&[("pg3", Some(POSITION.0))])
             .with(|w| {
-                w.memory.unlocked_since = Some(NOW);
+                w.memory.race.unlocked_since = Some(NOW);
                 setup(w);
             });
         assert!(

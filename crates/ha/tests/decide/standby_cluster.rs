@@ -91,7 +91,7 @@ fn standby_cluster_leader_is_not_promoted() {
     let world = leading();
     let following = world.step();
     let resting = leading().with(|w| {
-        w.memory.following = Some((target(&following).clone(), crate::world::POSTMASTER));
+        w.memory.follow.configured = Some((target(&following).clone(), crate::world::POSTMASTER));
         w.wal().slots = None;
     });
     let decision = resting.decide();
@@ -104,10 +104,10 @@ fn standby_cluster_leader_is_not_promoted() {
 
 #[test]
 fn standby_cluster_members_follow_their_leader() {
-    let world = standby("pg2").with(|w| w.memory.following = None);
+    let world = standby("pg2").with(|w| w.memory.follow.configured = None);
     assert!(matches!(target(&world.step()), Upstream::Member { name, .. } if *name == *"pg1"));
     let archive_only = standby("pg2").tags(json!({"nostream": true})).with(|w| {
-        w.memory.following = None;
+        w.memory.follow.configured = None;
     });
     assert_eq!(*target(&archive_only.step()), Upstream::Nobody);
 }
@@ -117,7 +117,7 @@ fn standby_cluster_members_follow_their_leader() {
 fn follow_upstream_without_a_standby_leader_uses_no_slot() {
     let world = unlocked("pg2")
         .peers(&[("pg1", Some(POSITION.0)), ("pg3", Some(u64::MAX))])
-        .with(|w| w.memory.following = None);
+        .with(|w| w.memory.follow.configured = None);
     assert_eq!(remote(&world.step()).slot, None);
     let paused = world.with(|w| w.global.pause = true);
     assert!(!matches!(paused.step(), Step::Follow(Upstream::Remote(_))));

@@ -193,7 +193,7 @@ fn sync_before_promotion_keeps_the_other_members() {
     let ready = winner().with(|w| {
         w.cluster.sync.leader = Some("pg2".into());
         w.cluster.sync.standbys = vec!["pg3".into()];
-        w.memory.sync.obeyed = Some("pg3".into());
+        w.memory.sync.effective_names = Some("pg3".into());
     });
     assert_eq!(ready.step(), Step::StartJob(Job::Promote));
 }
@@ -256,7 +256,7 @@ fn sync_before_promotion_in_quorum_mode() {
         w.cluster.sync.quorum = 1;
         w.cluster.leader = Some(leader("pg2"));
         w.lease = crate::world::held();
-        w.memory.raced_for_sync = w.cluster.sync.version;
+        w.memory.race.sync_version = w.cluster.sync.version;
         w.memory.role = Role::Replica;
     });
     let (name, standbys, quorum) = writes_sync(winner.because(Rule::SyncBeforePromotion));
@@ -296,7 +296,7 @@ fn sync_before_promotion_removes_voters_of_a_quorum() {
         w.cluster.sync.quorum = 1;
         w.cluster.leader = Some(leader("pg2"));
         w.lease = crate::world::held();
-        w.memory.raced_for_sync = w.cluster.sync.version;
+        w.memory.race.sync_version = w.cluster.sync.version;
         w.memory.role = Role::Replica;
     });
     assert_eq!(
@@ -329,7 +329,7 @@ fn sync_not_in_effect_names_are_set_again() {
             .names(names, &[("pg2", state)])
             .with(|w| {
                 w.global.synchronous_mode = mode;
-                w.memory.sync.obeyed = None;
+                w.memory.sync.effective_names = None;
             })
     };
     let quorum = unsure(SynchronousMode::Quorum, "ANY 1 (pg2)", "quorum");
@@ -383,13 +383,13 @@ fn sync_names_failed_does_not_delay_other_duties() {
             .names("", &[("pg2", "async")])
             .with(|w| {
                 w.memory.sync.names_failed_at = Some(NOW - std::time::Duration::from_secs(ago));
-                w.memory.checkpoint_done = None;
+                w.memory.promotion.checkpoint_done = None;
                 w.wal().checkpoint_timeline = None;
             })
     };
     assert_eq!(failed(1).step(), Step::Checkpoint);
     assert_eq!(sets_names(failed(11).step()), "pg2");
-    let rest = failed(1).with(|w| w.memory.checkpoint_running = true);
+    let rest = failed(1).with(|w| w.memory.promotion.checkpoint_running = true);
     let again = NOW + std::time::Duration::from_secs(9);
     assert_eq!(rest.step(), Step::WaitUntil(again));
 }

@@ -263,7 +263,7 @@ fn sync_before_promotion_counts_the_standbys_to_wait_for() {
         let world = World::of(me).sync("pg1", voters).with(|w| {
             w.cluster.leader = Some(leader("pg2"));
             w.lease = held();
-            w.memory.raced_for_sync = w.cluster.sync.version;
+            w.memory.race.sync_version = w.cluster.sync.version;
             w.memory.role = Role::Replica;
             w.global.synchronous_mode_strict = is_strict;
         });

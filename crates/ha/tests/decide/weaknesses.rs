@@ -72,7 +72,7 @@ fn race_ahead_but_silent_standby_is_awaited() {
         World::unlocked("pg2").silence().with(|w| {
             let data = &mut w.cluster.members[2].data;
             data.xlog_location = Some(Lsn(position));
-            w.memory.unlocked_since = Some(NOW - Duration::from_secs(5));
+            w.memory.race.unlocked_since = Some(NOW - Duration::from_secs(5));
         })
     };
     assert!(!acquires(
@@ -80,7 +80,7 @@ fn race_ahead_but_silent_standby_is_awaited() {
     ));
     assert!(acquires(&silent(HERE).step()));
     // It had its time.
-    let late = silent(HERE + 1).with(|w| w.memory.unlocked_since = Some(NOW - w.global.ttl));
+    let late = silent(HERE + 1).with(|w| w.memory.race.unlocked_since = Some(NOW - w.global.ttl));
     assert!(acquires(&late.step()));
     // It may not, or cannot, take the lock.
     let tagged = silent(HERE + 1).with(|w| {

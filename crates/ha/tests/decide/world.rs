@@ -6,8 +6,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_ha::{
-    Decision, Job, JobInFlight, Lease, Local, Memory, Moment, PeerReport, Peers, Rule, SealAnswers,
-    Situation, Step, StoreView, decide,
+    Decision, FollowProgress, Job, JobInFlight, Lease, Local, Memory, Moment, PeerReport, Peers,
+    PromotionProgress, Rule, SealAnswers, Situation, Step, StoreView, decide,
 };
 use primacy_model::{
     Cluster, ControlData, ControlState, DataDirectory, DynamicConfig, FailoverRequest, History,
@@ -95,15 +95,23 @@ impl World {
                     Role::Replica
                 },
                 state: State::Running,
-                checkpoint_done: Some(Timeline(1)),
-                following: (!primary).then(|| {
-                    let upstream = primacy_ha::Upstream::Member {
-                        name: "pg1".into(),
-                        connection: primacy_model::ConnUrl::parse("postgres://pg1:5432/postgres")
+                promotion: PromotionProgress {
+                    checkpoint_done: Some(Timeline(1)),
+                    ..PromotionProgress::default()
+                },
+                follow: FollowProgress {
+                    configured: (!primary).then(|| {
+                        let upstream = primacy_ha::Upstream::Member {
+                            name: "pg1".into(),
+                            connection: primacy_model::ConnUrl::parse(
+                                "postgres://pg1:5432/postgres",
+                            )
                             .expect("a URL"),
-                    };
-                    (upstream, POSTMASTER)
-                }),
+                        };
+                        (upstream, POSTMASTER)
+                    }),
+                    ..FollowProgress::default()
+                },
                 ..Memory::default()
             },
             job: None,
@@ -127,7 +135,7 @@ impl World {
         self.server.wal = None;
         self.server.control = Some(control(state));
         self.memory.state = State::Stopped;
-        self.memory.following = None;
+        self.memory.follow.configured = None;
         self
     }
 
@@ -190,7 +198,7 @@ impl World {
             .map(|(name, state)| sender(name, state))
             .collect();
         self.memory.sync.managed = Some(names.into());
-        self.memory.sync.obeyed = Some(names.into());
+        self.memory.sync.effective_names = Some(names.into());
         self.memory.sync.names = Some(names.into());
         self.memory.sync.position = Some(POSITION);
         self

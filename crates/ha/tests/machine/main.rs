@@ -18,13 +18,12 @@ mod world;
 
 use std::time::Duration;
 
+use driver::{Driver, TTL, kills};
 use primacy_ha::{
     Action, Answer, CallbackEvent, Event, FenceOrder, Job, JobProgress, JobReport, Lease,
     OperatorRequest, RenewalResult, Step, StepOutcome, StoreKey,
 };
 use primacy_model::{ControlState, DataDirectory, Lsn, Process, Readiness, Role};
-
-use driver::{Driver, TTL, kills};
 use world::World;
 
 #[test]
@@ -235,7 +234,7 @@ fn sync_unknown_write_until_a_response_arrives() {
     };
     let mut queue = Vec::new();
     let mut unanswered = true;
-    while unanswered || driver.machine.memory().sync.doubtful {
+    while unanswered || driver.machine.memory().sync.write_outcome_unknown {
         let Some(action) = queue.pop() else {
             driver.now = driver.now + Duration::from_secs(1);
             queue = driver.step(Event::Tick);

@@ -308,13 +308,13 @@ fn callbacks_wait_for_a_slow_start() {
     }
     assert_eq!(answer(&driver), Some(Answer::TimedOut));
     assert_eq!(
-        driver.machine.memory().start_timeout,
+        driver.machine.memory().start.timeout,
         Some(Duration::from_secs(5))
     );
     assert!(!driver.saw(calls));
     driver.server.wal = wal;
     assert!(driver.pass_time(Duration::from_secs(11), calls));
-    assert_eq!(driver.machine.memory().start_timeout, None);
+    assert_eq!(driver.machine.memory().start.timeout, None);
 }
 
 /// Nobody waits for the next pass of the rhythm when the postmaster dies.

@@ -136,7 +136,7 @@ fn divergence_start_first_though_the_control_file_fits() {
 /// Until then whom /sync names as a standby alone is no candidate, and in nobody's way.
 #[test]
 fn race_replaced_primary_until_its_wal_was_compared() {
-    let is_former = |driver: &Driver| driver.machine.memory().former_primary;
+    let is_former = |driver: &Driver| driver.machine.memory().divergence.former_primary;
     let mut driver = synchronous(World::of("pg2"));
     driver.pass_time(CYCLE, |_| false);
     assert!(!is_former(&driver));
@@ -204,7 +204,7 @@ fn race_replaced_primary_is_known_to_the_next_agent() {
     let mut compared = found(|driver| leader_is(driver, "pg3", 2));
     assert!(compared.pass_time(CYCLE, compares));
     assert!(compared.pass_time(CYCLE, forgets));
-    assert!(!compared.machine.memory().former_primary);
+    assert!(!compared.machine.memory().divergence.former_primary);
 
     let mut streams = found(|driver| {
         leader_is(driver, "pg3", 2);
@@ -215,7 +215,7 @@ fn race_replaced_primary_is_known_to_the_next_agent() {
 
     let mut primary = found(|driver| driver.server.wal = World::of("pg1").server.wal);
     assert!(primary.pass_time(CYCLE, forgets), "a copy must not have it");
-    assert!(primary.machine.memory().former_primary);
+    assert!(primary.machine.memory().divergence.former_primary);
 }
 
 #[test]

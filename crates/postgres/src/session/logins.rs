@@ -15,7 +15,6 @@ use primacy_model::RefusedLogins;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Connection, HEARTBEAT};
-
 use crate::{Conninfo, Error, LoginRole, Server, WalsenderClient};
 
 /// Time between two tests. Each starts up to three server processes, and is most of an idle agent's work. A reload and `check`

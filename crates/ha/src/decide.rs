@@ -1,0 +1,140 @@
+//! The order of the rules: the first that has something to do ends the pass.
+
+use primacy_model::Process;
+
+use crate::decision::{Decision, Step};
+use crate::leader::{demotion, repair};
+use crate::lease::state::Lease;
+use crate::lease::{lost_lease, promotion_without_lock, unreachable_store};
+use crate::operation::shutdown;
+use crate::race::new_store;
+use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
+use crate::rules::Rule;
+use crate::seal::{rules as seal, two_writes};
+use crate::server::data::{data_directory, system_identifier};
+use crate::server::{failed_start, hang, in_flight, process_absent, starting};
+use crate::situation::{Situation, StoreView};
+use crate::{bootstrap, failsafe, follow, leader, operation, race};
+
+/// The one next step.
+pub fn decide(situation: &Situation<'_>) -> Decision {
+    let mut why = Reasons::default();
+    let step = match first_step(situation, &mut why) {
+        Ok(step) => seal::without_upstream(situation, step),
+        Err(NeedsPeerReports(members)) => Step::AskPeers(members),
+    };
+    Decision {
+        step,
+        reasons: why.reasons,
+        outcome: why.outcome,
+        said: why.said,
+    }
+}
+
+fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
+    if let Some(shutdown) = &s.memory.shutdown {
+        return shutdown::decide(s, shutdown, why);
+    }
+    let cluster = match s.store {
+        StoreView::Seen(cluster) => cluster,
+        StoreView::Unreachable => return Ok(unreachable_store(s, why)),
+    };
+    if let Some(step) = lost_lease(s, cluster, why) {
+        return Ok(step);
+    }
+    if let Some(step) = failsafe::lock_lapsed(s, cluster, why) {
+        return Ok(step);
+    }
+    let owner = cluster.is_led_by(s.me());
+    // A lock that is being given up is not taken back by looking at an old view.
+    if owner && s.lease == Lease::None && s.memory.demotion.is_none() {
+        if let Some(step) = failsafe::unwanted_lock(s, why) {
+            return Ok(step);
+        }
+        if let Some(step) = race::recheck_unconfirmed_lock(s, cluster, why) {
+            return Ok(step);
+        }
+        why.record(
+            Rule::LeaseAdopt,
+            "the leader key names me, and I hold no lease on it",
+        );
+        why.outcome(format!(
+            "the leader key is mine ({}), taking its lease over",
+            s.me()
+        ));
+        return Ok(Step::AdoptLease);
+    }
+    if owner && let Some(step) = repair::decide(s, cluster, why) {
+        return Ok(step);
+    }
+    if let Some(job) = s.job {
+        return in_flight::decide(s, cluster, job, why);
+    }
+    if let Some(demotion) = &s.memory.demotion
+        && let Some(step) = demotion::decide(s, cluster, demotion, why)
+    {
+        return Ok(step);
+    }
+    if owner && let Some(step) = two_writes::give_up(s, cluster, why) {
+        return Ok(step);
+    }
+    if !owner && let Some(step) = promotion_without_lock(s, cluster, why) {
+        return Ok(step);
+    }
+    if !owner && let Some(step) = seal::end(s, cluster, why) {
+        return Ok(step);
+    }
+    if let Process::Dying(_) = s.server.process {
+        return Ok(hang::dying(s, cluster, why));
+    }
+    if let Some(step) = bootstrap::unfinished(s, cluster, why) {
+        return Ok(step);
+    }
+    if let Some(step) = starting::decide(s, cluster, why)? {
+        return Ok(step);
+    }
+    if let Some(result) = s.memory.bootstrapping {
+        return Ok(bootstrap::after_first_start(s, cluster, result, why));
+    }
+    if let Some(step) = failed_start(s, cluster, why) {
+        return Ok(step);
+    }
+    if let Some(step) = hang::decide(s, cluster, why)? {
+        return Ok(step);
+    }
+    if let Some(operation) = &s.memory.operation
+        && operation::replaces_data(s, operation)
+    {
+        return Ok(operation::decide(s, cluster, operation, why));
+    }
+    if let Some(step) = data_directory(s, cluster, why) {
+        return Ok(step);
+    }
+    if let Some(step) = system_identifier(s, cluster, why) {
+        return Ok(step);
+    }
+    if let Some(operation) = &s.memory.operation {
+        return Ok(operation::decide(s, cluster, operation, why));
+    }
+    if !owner
+        && !s.is_primary()
+        && let Some(step) = seal::decide(s, cluster, why)
+    {
+        return Ok(step);
+    }
+    let step = if !s.server.process.is_alive() {
+        process_absent(s, cluster, why)?
+    } else if cluster.is_unlocked() {
+        race::decide(s, cluster, why)?
+    } else if owner {
+        leader::decide(s, cluster, why)?
+    } else {
+        follow::decide(s, cluster, why)?
+    };
+    if matches!(step, Step::Wait | Step::WaitUntil(_))
+        && let Some(step) = new_store::publish_configuration(s, cluster, why)
+    {
+        return Ok(step);
+    }
+    Ok(step)
+}

@@ -1,0 +1,263 @@
+//! What a standby follows, and when that changes.
+
+mod raise_parameters;
+pub(crate) mod state;
+
+use std::time::Duration;
+
+use primacy_model::{Cluster, Member, Process, State};
+
+use crate::decision::{DemotionMode, Job, LogLevel, Step, Upstream};
+use crate::leader::demotion::demote;
+use crate::lease::state::Lease;
+use crate::reasons::{Reasons, RuleResult};
+use crate::rewind::state::RewindState;
+use crate::rules::Rule;
+use crate::situation::Situation;
+use crate::{operation, rewind, slots, standby_cluster};
+
+/// A receiver that was told to end is looked at again so soon.
+const RECEIVER_LOOK: Duration = Duration::from_millis(200);
+
+/// Time between two attempts to connect to the upstream at once. PostgreSQL tries by itself as well.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Somebody else holds the lock.
+pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<Step> {
+    let leader = cluster.leader_name().map_or("nobody", |name| name.as_str());
+    if s.is_primary() && !may_follow_in_pause(s) {
+        if s.global.pause {
+            why.record(Rule::FollowPaused, "paused: a second primary is tolerated");
+            why.outcome("PAUSE: continue to run as primary without lock");
+            return Ok(Step::Wait);
+        }
+        why.record(
+            Rule::FollowDemote,
+            format!("{leader} holds the lock, and I am a primary"),
+        );
+        why.outcome(format!(
+            "demoting self because i do not have the lock and i was a leader; lock owner: {leader}"
+        ));
+        debug_assert!(s.lease == Lease::None || cluster.leader_name() != Some(s.me()));
+        return Ok(demote(s, DemotionMode::ImmediateNoLock));
+    }
+    Ok(keep_following(s, cluster, why))
+}
+
+fn may_follow_in_pause(s: &Situation<'_>) -> bool {
+    s.global.pause && s.can_repair_divergence() && s.memory.rewind == RewindState::Needed
+}
+
+/// A standby, whoever leads.
+pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
+    if let Some(step) = set_apart(s, cluster, why) {
+        return step;
+    }
+    if (s.memory.rewind != RewindState::Initial || !s.global.pause)
+        && let Some(step) = rewind::decide(s, cluster, why)
+    {
+        return step;
+    }
+    if let Some(wal) = s.wal()
+        && wal.replay_paused
+        && !s.global.pause
+        && s.server.major_version.is_some_and(|major| major >= 14)
+    {
+        if let Some(step) = raise_parameters::decide(s, cluster, why) {
+            return step;
+        }
+        why.record_and_log(
+            Rule::FollowResumeReplay,
+            LogLevel::Warning,
+            "resuming replay, which was paused by hand. To keep it paused, use `primacy pause`",
+        );
+        why.outcome("resuming replay");
+        return Step::ResumeReplay;
+    }
+    if rewind::is_to_be_compared(s) {
+        why.record(Rule::DivergenceCompare, "not compared with the leader yet");
+    } else if rewind::is_to_be_promoted(s, cluster) {
+        why.record(
+            Rule::DivergenceWaitPromotion,
+            "the leader is not promoted yet: it keeps the upstream that it has",
+        );
+    } else if let Some(step) = point_at(s, cluster, &upstream(s, cluster), why) {
+        return step;
+    }
+    if let Some(step) = reconnect(s, cluster, why) {
+        return step;
+    }
+    if let Some(step) = slots::decide(s, cluster, why) {
+        return step;
+    }
+    if s.has_diverged() && cluster.leader_name().is_some() {
+        why.record(
+            Rule::DivergenceUnrepairable,
+            "neither pg_rewind nor the configuration repairs the local WAL",
+        );
+        why.outcome(
+            "the local WAL has diverged and cannot be repaired automatically; run `reinit` for this member",
+        );
+        return Step::Wait;
+    }
+    why.outcome(match cluster.leader_name() {
+        Some(leader) => {
+            format!(
+                "no action. I am ({}), a secondary, and following a leader ({leader})",
+                s.me()
+            )
+        }
+        None => format!(
+            "no action. I am ({}), a secondary, there is no leader",
+            s.me()
+        ),
+    });
+    Step::Wait
+}
+
+/// WAL that left the leader's gets no more from anywhere, and WAL that may have left it none from other servers: PostgreSQL
+/// would stream what does not fit, and what comes while the WAL is compared would never be compared.
+fn set_apart(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
+    if s.is_primary() || !s.has_diverged() && !may_get_more_than_is_compared(s, cluster) {
+        return None;
+    }
+    if let Some(step) = point_at(s, cluster, &Upstream::Nobody, why) {
+        return Some(step);
+    }
+    if !s.has_diverged() && rewind::receives(s) {
+        // PostgreSQL ends it once what it received is replayed.
+        why.record(
+            Rule::DivergenceWaitReceiver,
+            "WAL still arrives from the former upstream",
+        );
+        why.outcome("waiting for the WAL receiver to end before the comparison");
+        return Some(Step::WaitUntil(s.now + RECEIVER_LOOK));
+    }
+    None
+}
+
+/// The WAL is about to be compared with the leader's, and comes from somebody else.
+fn may_get_more_than_is_compared(s: &Situation<'_>, cluster: &Cluster) -> bool {
+    let Some(leader) = cluster.leader_member() else {
+        return false;
+    };
+    let following = s
+        .memory
+        .follow
+        .configured
+        .as_ref()
+        .map(|(upstream, _)| upstream);
+    // Before 13 it takes a restart: only where it is not known whom an earlier agent had it follow.
+    let reload = s.server.major_version.is_some_and(|major| major >= 13);
+    rewind::is_to_be_compared(s)
+        && !rewind::is_to_be_promoted(s, cluster)
+        && following != reachable(leader).as_ref()
+        && (reload || following.is_none())
+}
+
+/// Makes the running standby follow the target, unless it does.
+fn point_at(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    upstream: &Upstream,
+    why: &mut Reasons,
+) -> Option<Step> {
+    let Process::Running(identity) = s.server.process else {
+        return None;
+    };
+    s.wal()?;
+    // The key of a leader that took its lock again may be there before its member key is.
+    let unpublished =
+        cluster.leader_member().is_none() && !s.local.tags.nostream() && !s.has_diverged();
+    let apart = s.has_diverged() || rewind::is_to_be_compared(s);
+    if *upstream == Upstream::Nobody
+        && (s.global.pause && !apart || cluster.is_unlocked() || unpublished)
+    {
+        // A standby that keeps its upstream while nobody leads loses nothing, and gets what a primary that is
+        // cut off from the store still writes.
+        return None;
+    }
+    if s.memory.follow.needs_restart.as_ref() == Some(upstream) {
+        why.record(
+            Rule::FollowRestart,
+            "the change of upstream needs a restart",
+        );
+        why.outcome("changing primary_conninfo and restarting");
+        return Some(Step::StartJob(Job::Restart {
+            upstream: Some(upstream.clone()),
+            timeout: operation::patience(s),
+        }));
+    }
+    if s.memory.follow.configured.as_ref() == Some(&(upstream.clone(), identity)) {
+        return None;
+    }
+    let reason = match upstream {
+        Upstream::Nobody if s.has_diverged() => {
+            "not streaming: the WAL has diverged from the leader's".into()
+        }
+        Upstream::Nobody if apart => {
+            "not streaming: the WAL must first be compared with the leader's".into()
+        }
+        _ => format!("following {upstream}"),
+    };
+    why.record(Rule::FollowUpstream, reason);
+    why.outcome(format!("following {upstream}"));
+    Some(Step::Follow(upstream.clone()))
+}
+
+/// After a lost connection, PostgreSQL waits for `wal_retrieve_retry_interval`, 5 s by default, before it connects again. The
+/// upstream may be back earlier.
+fn reconnect(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
+    let (Upstream::Member { name, .. }, server) = s.memory.follow.configured.as_ref()? else {
+        return None;
+    };
+    let upstream = cluster.member(name)?;
+    let tried_at = s.memory.follow.reconnected_at;
+    if rewind::receives(s)
+        || s.wal()?.receiver.is_some()
+        || s.server.process != Process::Running(*server)
+        || upstream.data.state != Some(State::Running)
+        || tried_at.is_some_and(|at| s.now.since(at) < RECONNECT_INTERVAL)
+    {
+        return None;
+    }
+    why.record(
+        Rule::FollowReconnect,
+        format!("no WAL arrives, and {name} is running"),
+    );
+    why.outcome(format!("connecting to {name} again"));
+    Some(Step::Reconnect)
+}
+
+/// Whom to follow.
+pub(crate) fn upstream(s: &Situation<'_>, cluster: &Cluster) -> Upstream {
+    if s.local.tags.nostream() {
+        return Upstream::Nobody;
+    }
+    if standby_cluster::follows_remote(s, cluster) {
+        return standby_cluster::remote(s.global, cluster.is_led_by(s.me()));
+    }
+    if s.has_diverged() {
+        // PostgreSQL would stream from a timeline that only has the same number.
+        return Upstream::Nobody;
+    }
+    let named = s.local.tags.replicatefrom().filter(|name| *s.me() != *name);
+    named
+        .and_then(|name| cluster.member(name))
+        .and_then(reachable)
+        .or_else(|| {
+            cluster
+                .leader_member()
+                .filter(|leader| leader.name != *s.me())
+                .and_then(reachable)
+        })
+        .unwrap_or_default()
+}
+
+fn reachable(member: &Member) -> Option<Upstream> {
+    let connection = member.data.connection()?;
+    Some(Upstream::Member {
+        name: member.name.clone(),
+        connection,
+    })
+}

@@ -1,0 +1,19 @@
+//! What a standby knows about its upstream.
+
+use primacy_model::PostmasterIdentity;
+
+use crate::decision::Upstream;
+use crate::time::Moment;
+
+/// The connection of a standby to its upstream.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct FollowProgress {
+    /// The upstream that was configured last, and the postmaster that has read it.
+    pub configured: Option<(Upstream, PostmasterIdentity)>,
+    /// When the standby was last made to connect at once.
+    pub reconnected_at: Option<Moment>,
+    /// An upstream that takes effect only with a restart.
+    pub needs_restart: Option<Upstream>,
+    /// When PostgreSQL paused its replay.
+    pub replay_paused_since: Option<Moment>,
+}

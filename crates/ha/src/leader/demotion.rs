@@ -1,0 +1,74 @@
+//! The end of a leadership, after PostgreSQL was stopped.
+
+use std::time::Duration;
+
+use primacy_model::{Cluster, Process};
+
+use super::state::Demotion;
+use crate::decision::{DemotionMode, Job, Step, StopReason};
+use crate::reasons::Reasons;
+use crate::rules::Rule;
+use crate::situation::Situation;
+
+/// How long a former leader holds back so that the others can race. Two seconds as in Patroni: its members
+/// notice a deleted key within one.
+const HOLD_BACK: Duration = Duration::from_secs(2);
+
+/// `None` when the demotion is over and the ordinary rules apply again.
+pub(crate) fn decide(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    demotion: &Demotion,
+    why: &mut Reasons,
+) -> Option<Step> {
+    if !demotion.stopped {
+        return None;
+    }
+    if demotion.mode.releases() && demotion.released_at.is_none() && cluster.is_led_by(s.me()) {
+        why.record(
+            Rule::DemotionRelease,
+            "PostgreSQL has stopped: the key may go",
+        );
+        why.outcome("released leader key voluntarily");
+        return Some(Step::ReleaseLeader {
+            optime: demotion.shutdown_lsn,
+        });
+    }
+    if demotion.mode == DemotionMode::Offline {
+        return None;
+    }
+    let until = demotion.released_at? + HOLD_BACK;
+    if cluster.is_unlocked() && s.now < until {
+        why.record(
+            Rule::DemotionHoldBack,
+            "the key was released: the others race first",
+        );
+        why.outcome("demoted, waiting for the others to take the lock");
+        return Some(Step::WaitUntil(until));
+    }
+    None
+}
+
+/// Begins the end of a leadership.
+pub(crate) fn demote(s: &Situation<'_>, mode: DemotionMode) -> Step {
+    debug_assert!(s.server.process != Process::Absent || mode.releases());
+    demote_within(
+        mode,
+        match mode {
+            // A fast stop that waits for ever would outlive the lease: the rest of it is all there is.
+            DemotionMode::Offline => Some(s.global.retry_timeout),
+            DemotionMode::Graceful if s.wants_sync() => s.global.primary_stop_timeout,
+            _ => None,
+        },
+    )
+}
+
+/// As [`demote`]; what has not stopped after `timeout` is stopped more roughly.
+pub(crate) fn demote_within(mode: DemotionMode, timeout: Option<Duration>) -> Step {
+    Step::StartJob(Job::Stop {
+        mode: mode.stop_mode(),
+        checkpoint: mode == DemotionMode::Graceful,
+        timeout,
+        reason: StopReason::Demotion(mode),
+    })
+}

@@ -1,0 +1,54 @@
+//! Keys that the lock owner puts right.
+
+use primacy_model::{Cluster, Initialize};
+
+use crate::bootstrap;
+use crate::decision::Step;
+use crate::reasons::Reasons;
+use crate::rules::Rule;
+use crate::situation::Situation;
+
+/// Over what was seen there, and over nothing that was written since.
+pub(crate) fn write_config(cluster: &Cluster) -> Step {
+    let empty = cluster.config.as_ref().map(|config| config.version);
+    Step::WriteConfig(empty.or(cluster.unreadable_config))
+}
+
+pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
+    if s.memory.bootstrapping.is_some() || s.memory.demotion.is_some() {
+        return None;
+    }
+    let known = matches!(cluster.initialize, Initialize::Done(_));
+    if !known && let Some(mine) = &s.server.system_identifier {
+        why.record(
+            Rule::DataRepairKeys,
+            "/initialize holds no system identifier",
+        );
+        why.outcome("writing the system ID of the cluster");
+        return Some(Step::WriteInitialize {
+            identifier: mine.clone(),
+            over: bootstrap::over(&cluster.initialize),
+        });
+    }
+    let usable = cluster
+        .config
+        .as_ref()
+        .is_some_and(|config| !config.value.is_empty());
+    if !usable {
+        why.record(
+            Rule::DataRepairKeys,
+            "/config is missing, empty or unreadable",
+        );
+        why.outcome("writing the dynamic configuration");
+        return Some(write_config(cluster));
+    }
+    if s.memory.sync.write_outcome_unknown && s.wants_sync() && cluster.sync.has_leader(s.me()) {
+        why.record(
+            Rule::SyncUnknownWrite,
+            "a write of /sync may arrive yet: whatever follows relies on what it holds now",
+        );
+        why.outcome("writing /sync once more");
+        return Some(Step::WriteSync(cluster.sync.clone()));
+    }
+    None
+}

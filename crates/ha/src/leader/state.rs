@@ -1,0 +1,34 @@
+//! The progress of a promotion and of a demotion.
+
+use primacy_model::{Lsn, Timeline};
+
+use crate::decision::DemotionMode;
+use crate::time::Moment;
+
+/// The end of a leadership.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Demotion {
+    /// Which way.
+    pub mode: DemotionMode,
+    /// PostgreSQL has stopped.
+    pub stopped: bool,
+    /// Where the WAL ended, if it ended in good order.
+    pub shutdown_lsn: Option<Lsn>,
+    /// When the key was released, or known to be lost.
+    pub released_at: Option<Moment>,
+}
+
+/// The steps before and after a promotion.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct PromotionProgress {
+    /// When `pre_promote` last failed.
+    pub pre_promote_failed_at: Option<Moment>,
+    /// The timeline whose first checkpoint is complete.
+    pub checkpoint_done: Option<Timeline>,
+    /// That checkpoint runs in the background.
+    pub checkpoint_running: bool,
+    /// The timeline up to which `/history` is correct.
+    pub history_done: Option<Timeline>,
+    /// When the last write of `/history` failed.
+    pub history_failed_at: Option<Moment>,
+}

@@ -1,0 +1,147 @@
+//! What a member does if it cannot renew the lease of the leader key, or cannot reach the store.
+
+pub(crate) mod fence;
+mod machine;
+pub(crate) mod state;
+
+use primacy_model::{Cluster, DataDirectory};
+
+use self::state::Lease;
+use crate::decision::{DemotionMode, Job, Step};
+use crate::leader::demotion::demote;
+use crate::reasons::Reasons;
+use crate::rules::Rule;
+use crate::situation::Situation;
+use crate::{failsafe, slots};
+
+/// The store is out of reach. Reads that fail while renewals succeed change nothing: what ends a
+/// leadership is the lease (safety over availability), and what keeps it is the lease as well.
+pub(crate) fn unreachable_store(s: &Situation<'_>, why: &mut Reasons) -> Step {
+    if s.global.pause {
+        why.record(
+            Rule::PauseStoreUnreachable,
+            "paused: a store out of reach demotes nobody",
+        );
+        why.outcome("PAUSE: DCS is not accessible");
+        return Step::Wait;
+    }
+    if s.job.is_some() || s.memory.demotion.is_some_and(|demotion| !demotion.stopped) {
+        why.outcome("DCS is not accessible, a long action is under way");
+        return Step::Wait;
+    }
+    if !s.server.process.is_alive() {
+        let offline = s
+            .memory
+            .demotion
+            .is_some_and(|demotion| demotion.mode == DemotionMode::Offline);
+        if offline && !matches!(s.server.data_directory, DataDirectory::HalfRewound(_)) {
+            why.record(
+                Rule::DemotionOffline,
+                "offline demotion: starting read-only, without an upstream",
+            );
+            why.outcome("demoted self because DCS is not accessible and I was a leader");
+            return Step::StartJob(Job::Start {
+                upstream: Default::default(),
+            });
+        }
+        why.outcome("DCS is not accessible");
+        return Step::Wait;
+    }
+    let promotion_without_lock = s.is_being_promoted() && s.lease == Lease::None;
+    if !s.is_primary() && !promotion_without_lock {
+        why.outcome("DCS is not accessible");
+        return slots_without_store(s, why).unwrap_or(Step::Wait);
+    }
+    let lost = match s.lease {
+        Lease::Held { .. } => is_out_of_time(s),
+        // A leader key left by the previous agent expires within `ttl`. Stop waiting for the store `retry_timeout` before that
+        // point, so that PostgreSQL has time for a clean shutdown.
+        Lease::None => {
+            let patience = s.global.ttl.saturating_sub(s.global.retry_timeout);
+            s.memory.store_seen || s.now.since(s.memory.began) >= patience
+        }
+    };
+    if !lost {
+        why.record(
+            Rule::LeaseHolds,
+            "the store cannot be read, the lease still holds",
+        );
+        why.outcome("DCS cannot be read, the leader lock still holds");
+        return Step::Wait;
+    }
+    if failsafe::stays(s, why) {
+        return slots_without_store(s, why).unwrap_or(Step::Wait);
+    }
+    why.record(
+        Rule::LeaseStoreUnreachable,
+        "this primary cannot reach the store and holds no failsafe promises, so it must stop accepting writes",
+    );
+    why.outcome("demoting self because DCS is not accessible and I was a leader");
+    demote(s, DemotionMode::Offline)
+}
+
+/// Returns whether the leader can wait no longer for a renewal. It waits for `retry_timeout`, and beyond that while the lease has
+/// time for another attempt and a clean shutdown. In failsafe mode, the responses of the members decide instead.
+pub(crate) fn is_out_of_time(s: &Situation<'_>) -> bool {
+    let Lease::Held {
+        until,
+        failing_since,
+    } = s.lease
+    else {
+        return false;
+    };
+    let timeout = s.global.retry_timeout;
+    let is_failing = failing_since.is_some_and(|since| s.now.since(since) >= timeout);
+    let has_time = !s.global.failsafe_mode && until.since(s.now) > 2 * timeout;
+    s.now >= until || is_failing && !has_time
+}
+
+/// In failsafe mode slots are kept moving.
+pub(crate) fn slots_without_store(s: &Situation<'_>, why: &mut Reasons) -> Option<Step> {
+    let view = failsafe::view_without_store(s)?;
+    slots::decide(s, &view, why)
+}
+
+/// The lease ran out, or the key is somebody else's, while the server may still accept writes.
+pub(crate) fn lost_lease(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
+    if s.global.pause
+        || s.job.is_some()
+        || s.memory.demotion.is_some()
+        || !s.is_primary()
+        || !s.server.process.is_alive()
+        || !cluster.is_led_by(s.me())
+        || !is_out_of_time(s)
+        || failsafe::stays(s, why)
+    {
+        return None;
+    }
+    why.record(
+        Rule::LeaseNotRenewed,
+        "the leader lock could not be renewed within retry_timeout",
+    );
+    why.outcome("demoting self because DCS is not accessible and I was a leader");
+    Some(demote(s, DemotionMode::Offline))
+}
+
+/// A promotion that an agent before this one, or this one under a lock that is lost, has asked for is still under way. By
+/// the time it comes to its end others may have led, and it would accept writes before anybody looks: also in pause
+/// (safety over availability) it is a standby again, which follows or races.
+pub(crate) fn promotion_without_lock(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> Option<Step> {
+    if s.lease != Lease::None || !s.is_being_promoted() {
+        return None;
+    }
+    let leader = match cluster.leader_name() {
+        Some(leader) => format!("{leader} holds the lock"),
+        None => "nobody holds the lock".into(),
+    };
+    why.record(
+        Rule::LeaderPromotionWithoutLock,
+        format!("{leader}, and the server here was asked to promote"),
+    );
+    why.outcome("demoting self because i do not have the lock and i am being promoted");
+    Some(demote(s, DemotionMode::ImmediateNoLock))
+}

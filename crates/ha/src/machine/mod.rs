@@ -1,0 +1,424 @@
+//! The loop as a machine without I/O: it owns the rhythm, the heartbeat and its deadlines, the job in flight
+//! and what must be looked at again.
+//!
+//! The caller's duties, in this order:
+//!
+//! 1. Perform the actions of one [`Machine::step`] in their order, each without waiting for the one before,
+//!    except that a write to the store must not overtake an earlier one of the same step.
+//! 2. Report what came of each through an [`Event`]. Every action that has an answer must get one, by its
+//!    deadline, also when the answer is that nobody knows.
+//! 3. Call `step` with [`Event::Tick`] at the latest at [`Machine::wake_at`].
+//!
+//! The lease is kept apart from the passes: it is renewed by the clock, whatever a pass waits for. When its
+//! deadline comes near without a renewal, [`Action::KillNow`] is emitted, whatever else is going on.
+
+mod action;
+mod callbacks;
+mod event;
+mod journal;
+pub(crate) mod observation;
+mod outcome;
+mod pass;
+mod publication;
+mod state;
+mod state_changes;
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use primacy_config::{GlobalConfig, TimingLimits};
+use primacy_model::{Cluster, JournalKind, Observation, Process, State, Tags, Version};
+
+use self::state::{Callbacks, Heartbeat, LogState, Passes, Publication, StoreRead};
+use crate::decision::{Job, LogLevel, Step};
+use crate::failsafe::machine::PromiseRequests;
+use crate::lease::state::{FenceState, Lease};
+use crate::member;
+use crate::operation::state::Shutdown;
+use crate::seal::SealRequest;
+use crate::server::state::JobInFlight;
+use crate::situation::{Local, Memory};
+use crate::time::Moment;
+pub use action::{Action, Answer, CallbackEvent, FenceOrder};
+pub use event::{
+    Event, JobProgress, JobReport, OperatorRequest, PrimarySlots, RenewalResult, StepOutcome,
+    StoreKey,
+};
+pub use journal::JournalEntry;
+
+/// Members have two seconds to answer. A view of the cluster that is older than this when they have is read again.
+pub(crate) const RACE_VIEW_LIMIT: Duration = Duration::from_secs(4);
+
+/// After a step that could not be performed.
+const RETRY: Duration = Duration::from_secs(1);
+/// Between two tries to renew a lease.
+pub(crate) const RENEWAL_RETRY: Duration = Duration::from_millis(500);
+/// Time before lease expiry at which the agent kills a server that may still accept writes. SIGKILL takes milliseconds; the rest
+/// covers scheduling delays.
+pub(crate) const KILL_MARGIN: Duration = Duration::from_millis(500);
+/// Maximum consecutive steps. Reaching it means that two rules undo each other.
+const STEPS_IN_A_ROW_MAX: u32 = 60;
+
+/// Where a pass is.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Pass {
+    /// Between passes.
+    Idle,
+    /// Waiting for the cluster and the server.
+    Gathering { cluster: bool, server: bool },
+    /// Waiting for the members.
+    Asking,
+    /// Waiting for a step.
+    Acting(Step),
+}
+
+/// The machine.
+#[derive(Debug)]
+pub struct Machine {
+    pub(crate) local: Local,
+    pub(crate) global: GlobalConfig,
+    pub(crate) limits: TimingLimits,
+    pub(crate) memory: Memory,
+    pub(crate) lease: Lease,
+    pub(crate) asking: PromiseRequests,
+    pub(crate) view: Option<Cluster>,
+    pub(crate) config_version: Option<Version>,
+    pub(crate) last_healthy: Option<Cluster>,
+    pub(crate) server: Observation,
+    pub(crate) observed_at: Moment,
+    pub(crate) job: Option<JobInFlight>,
+    pub(crate) pass: Pass,
+    /// Members that wait for this one to seal.
+    pub(crate) seal_requests: Vec<(u64, SealRequest)>,
+    /// The leader and its timeline that the local WAL was last found fit for.
+    pub(crate) compared_with: Option<observation::LeaderKey>,
+    /// When that was, or when it last streamed from there.
+    pub(crate) compared_at: Option<Moment>,
+    pub(crate) restart_reply: Option<u64>,
+    pub(crate) was_paused: bool,
+    /// The renewal of the lease, and the timers that follow it.
+    pub(crate) heartbeat: Heartbeat,
+    /// The last or pending read of the store.
+    pub(crate) read: StoreRead,
+    /// The timing of the HA loop, and what the current pass has collected.
+    pub(crate) passes: Passes,
+    /// What this member last wrote about itself.
+    pub(crate) published: Publication,
+    /// What was logged and recorded last, so that it is not repeated.
+    pub(crate) log: LogState,
+    /// Which callbacks are due.
+    pub(crate) callbacks: Callbacks,
+}
+
+impl Machine {
+    /// A machine that knows nothing yet.
+    pub fn new(local: Local, global: GlobalConfig, limits: TimingLimits, now: Moment) -> Self {
+        Machine {
+            local,
+            global,
+            limits,
+            memory: Memory {
+                began: now,
+                ..Memory::default()
+            },
+            lease: Lease::None,
+            asking: PromiseRequests::default(),
+            view: None,
+            config_version: None,
+            last_healthy: None,
+            server: Observation::default(),
+            observed_at: now,
+            job: None,
+            pass: Pass::Idle,
+            seal_requests: Vec::new(),
+            compared_with: None,
+            compared_at: None,
+            restart_reply: None,
+            was_paused: false,
+            heartbeat: Heartbeat {
+                next_renewal: now,
+                ..Heartbeat::default()
+            },
+            read: StoreRead {
+                sent_at: now,
+                received_at: now,
+                ..StoreRead::default()
+            },
+            passes: Passes {
+                rerun_requested: true,
+                next: now,
+                next_regular: now,
+                observing_since: now,
+                acting_since: now,
+                ..Passes::default()
+            },
+            published: Publication {
+                at: now,
+                ..Publication::default()
+            },
+            log: LogState::default(),
+            callbacks: Callbacks::default(),
+        }
+    }
+
+    /// Takes an event, returns what to do. Never blocks, never fails.
+    pub fn step(&mut self, event: Event, now: Moment, wall: Timestamp) -> Vec<Action> {
+        let mut actions = Vec::new();
+        self.take(event, now, wall, &mut actions);
+        let calls = |action: &Action| matches!(action, Action::Callback(..));
+        self.callbacks.has_run |= actions.iter().any(calls);
+        self.keep_lease(now, wall, &mut actions);
+        self.record_changes(now, wall, &mut actions);
+        self.set_fence(now, &mut actions);
+        self.keep_watchdog(now, &mut actions);
+        if self.pass == Pass::Idle && (self.passes.rerun_requested || now >= self.passes.next) {
+            self.begin_pass(now, &mut actions);
+        }
+        actions
+    }
+
+    /// When [`Event::Tick`] is due at the latest. `None`: nothing is due before the next event, since a pass waits
+    /// for an answer, and every answer comes by its deadline.
+    pub fn wake_at(&self) -> Option<Moment> {
+        let pass = (self.pass == Pass::Idle).then_some(self.passes.next);
+        let lease = match self.lease {
+            Lease::Held { until, .. } if self.heartbeat.renewing => Some(until - KILL_MARGIN),
+            Lease::Held { until, .. } => Some(self.heartbeat.next_renewal.min(until - KILL_MARGIN)),
+            Lease::None => None,
+        };
+        let due = pass.into_iter().chain(lease);
+        due.chain(self.failsafe_due()).min()
+    }
+
+    /// The cluster-wide configuration in force.
+    pub fn global(&self) -> &GlobalConfig {
+        &self.global
+    }
+
+    /// What the machine remembers.
+    pub fn memory(&self) -> &Memory {
+        &self.memory
+    }
+
+    /// The tags that are published.
+    pub fn effective_tags(&self) -> Tags {
+        member::tags(&self.local, &self.memory)
+    }
+
+    /// What it knows of its leadership.
+    pub fn lease(&self) -> Lease {
+        self.lease
+    }
+
+    /// The last view of the cluster, and when it was read. `None` after a read that failed.
+    pub fn view(&self) -> Option<(&Cluster, Moment)> {
+        self.view.as_ref().map(|view| (view, self.read.received_at))
+    }
+
+    /// The last look at the server, and when it was taken.
+    pub fn server(&self) -> (&Observation, Moment) {
+        (&self.server, self.observed_at)
+    }
+
+    /// The job in flight.
+    pub fn job(&self) -> Option<&JobInFlight> {
+        self.job.as_ref()
+    }
+
+    /// When the next regular pass is due.
+    pub fn next_regular_pass(&self) -> Moment {
+        self.passes.next_regular
+    }
+
+    /// What the last pass came to.
+    pub fn outcome(&self) -> &str {
+        &self.log.outcome
+    }
+
+    fn take(&mut self, event: Event, now: Moment, wall: Timestamp, actions: &mut Vec<Action>) {
+        match event {
+            Event::Tick => {}
+            Event::ClusterRead(result) => {
+                self.read.is_pending = false;
+                self.read.is_cached = false;
+                self.cluster_read(result, now, actions);
+            }
+            Event::ClusterFollowed(cluster) => {
+                self.remember_view(&cluster);
+                self.view = Some(cluster);
+                self.has_view(now);
+            }
+            Event::ClusterUnchanged => self.has_view(now),
+            Event::Observed { sent, .. } if sent < self.passes.observing_since => {}
+            Event::Observed { observation, .. } => {
+                // Begun before a job ended, it would say that what the job did was undone.
+                if !self.passes.job_ended {
+                    self.absorb(*observation, now);
+                    if self.server.wal.is_some() && self.job.is_none() {
+                        self.call_waiting(actions);
+                    }
+                }
+                if let Pass::Gathering { server, .. } = &mut self.pass {
+                    *server = true;
+                }
+            }
+            Event::PeersAnswered(_) | Event::PulsesAnswered(_) | Event::SealsAnswered(_)
+                if self.pass == Pass::Asking && !self.answers_are_current(now) =>
+            {
+                // Somebody led meanwhile, or may have while this machine was suspended: neither the view nor the
+                // answers tell how far the WAL got. Or the server is not what it was.
+                self.restart_pass();
+            }
+            Event::PeersAnswered(peers) => {
+                if self.pass == Pass::Asking {
+                    self.passes.peers = Some(peers);
+                    self.decide(now, wall, actions);
+                }
+            }
+            Event::PulsesAnswered(pulses) => {
+                if self.pass == Pass::Asking {
+                    self.passes.answers.pulses = Some(pulses);
+                    self.decide(now, wall, actions);
+                }
+            }
+            Event::SealsAnswered(seals) => {
+                if self.pass == Pass::Asking {
+                    self.passes.answers.seals = Some(seals);
+                    self.decide(now, wall, actions);
+                }
+            }
+            Event::LeaderSilent(silence) => self.leader_silent(silence, now, wall, actions),
+            Event::LeaderResponds => self.leader_responds(),
+            Event::SealAsked { id, request } => self.asked_to_seal(id, request),
+            Event::Renewed { sent, result } => self.renewed(sent, result, now, wall, actions),
+            Event::FailsafeAnswered { sent, answers } => {
+                self.members_answered(sent, &answers, now, wall, actions);
+            }
+            Event::FailsafeAsked { id, leader } => {
+                self.asked_for_promise(id, leader, now, wall, actions);
+            }
+            Event::StepDone(outcome) => {
+                if let Pass::Acting(step) = std::mem::replace(&mut self.pass, Pass::Idle) {
+                    self.tell_step(&step, &outcome, now, wall, actions);
+                    self.step_done(step, outcome, now, actions);
+                }
+            }
+            Event::CheckpointDone(result) => {
+                self.memory.promotion.checkpoint_running = false;
+                match result {
+                    Ok(()) => {
+                        self.memory.promotion.checkpoint_done =
+                            self.server.wal.as_ref().and_then(|wal| wal.timeline);
+                        self.passes.rerun_requested = true;
+                    }
+                    Err(reason) => actions.push(Action::Log(
+                        LogLevel::Warning,
+                        format!("CHECKPOINT after the promotion failed: {reason}"),
+                    )),
+                }
+            }
+            Event::LogicalSlotsChanged {
+                database,
+                failed,
+                stuck,
+            } => self.logical_slots_changed(database, failed, stuck, now, actions),
+            Event::LogicalSlotsCompared(result) => self.logical_slots_compared(result, actions),
+            Event::JobProgress(progress) => {
+                if let Some(job) = &mut self.job {
+                    match progress {
+                        JobProgress::Spawned(identity) => {
+                            if job.job == Job::Bootstrap {
+                                self.memory.state = match self.memory.state {
+                                    State::RunningCustomBootstrap => {
+                                        State::StartingAfterCustomBootstrap
+                                    }
+                                    _ => State::Starting,
+                                };
+                            }
+                            self.saw_process(Process::Running(identity));
+                            self.passes.rerun_requested = true;
+                            if self.restarts_primary() && !self.may_start_primary(now) {
+                                actions.push(Action::KillNow);
+                            }
+                        }
+                        JobProgress::ShutdownCheckpoint(lsn) => {
+                            job.shutdown_lsn = Some(lsn);
+                            self.passes.rerun_requested = true;
+                        }
+                        JobProgress::NoBackends => job.no_backends = true,
+                        JobProgress::Text(text) => job.progress = Some(text),
+                    }
+                }
+            }
+            Event::JobDone(report) => {
+                self.tell_job(&report, now, wall, actions);
+                let unentitled = self.restarts_primary() && !self.may_start_primary(now);
+                let job = self.job.as_ref().map(|job| job.job.clone());
+                self.job_done(report, now, actions);
+                self.announce_first_start(job.as_ref(), actions);
+                if unentitled && self.server.process.is_alive() {
+                    actions.push(Action::KillNow);
+                }
+            }
+            Event::PostmasterChanged | Event::StandbyDisconnected => {
+                self.passes.rerun_requested = true
+            }
+            Event::Fence(state) => {
+                let text = match state {
+                    FenceState::Fired => Some("the fence killed PostgreSQL: the lease had ended"),
+                    FenceState::Failed => Some("the fence cannot be started, or told the deadline"),
+                    FenceState::Armed | FenceState::Disarmed => None,
+                };
+                if let Some(text) = text {
+                    self.tell(JournalKind::Event, text.into(), now, wall, actions);
+                }
+                self.memory.fence = state;
+                self.passes.rerun_requested = true;
+            }
+            Event::StoreChanged(key) => {
+                self.read.leader_changed |= matches!(key, StoreKey::Leader(_));
+                self.passes.rerun_requested |= self.concerns_me(&key);
+            }
+            Event::Configured(local) => {
+                self.local = *local;
+                self.memory.follow.configured = None;
+                self.passes.rerun_requested = true;
+            }
+            Event::PendingRestart {
+                postmaster,
+                pending,
+            } => {
+                if postmaster == self.server.process.postmaster() {
+                    self.memory.pending_restart = pending;
+                }
+            }
+            Event::Operator(request) => {
+                self.tell_request(&request, now, wall, actions);
+                self.operator(request, actions);
+            }
+            Event::Terminate => {
+                let text = "the agent is told to end".to_owned();
+                self.tell(JournalKind::Event, text, now, wall, actions);
+                self.memory.shutdown.get_or_insert(Shutdown {
+                    since: now,
+                    stopped: None,
+                    stop_failed: false,
+                    leave_server: None,
+                });
+                self.passes.rerun_requested = true;
+            }
+        }
+        if self.pass
+            == (Pass::Gathering {
+                cluster: true,
+                server: true,
+            })
+        {
+            // What is seen may be from before what was done.
+            match self.passes.job_ended || self.passes.acting_since > self.read.sent_at {
+                true => self.restart_pass(),
+                false => self.decide(now, wall, actions),
+            }
+        }
+    }
+}

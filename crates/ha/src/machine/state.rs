@@ -1,0 +1,112 @@
+//! The parts of the machine that no rule reads.
+
+use std::time::Duration;
+
+use primacy_model::{MemberData, Status};
+
+use super::action::{CallbackEvent, FenceOrder};
+use super::{journal, state_changes};
+use crate::decision::LogLevel;
+use crate::race::state::Peers;
+use crate::seal::SealAnswers;
+use crate::time::Moment;
+
+/// The renewal of the lease, and the timers that follow it.
+#[derive(Debug, Default)]
+pub(crate) struct Heartbeat {
+    /// A renewal awaits its response.
+    pub(crate) renewing: bool,
+    /// The `ttl` in the pending request. The configuration may change meanwhile.
+    pub(crate) requested_ttl: Duration,
+    /// When the next renewal is due.
+    pub(crate) next_renewal: Moment,
+    /// When the store confirmed the lock again in failsafe mode.
+    pub(crate) regained_at: Option<Moment>,
+    /// A lock request had no response, and the store has not been read since.
+    pub(crate) acquisition_unverified: bool,
+    /// The last order for the fence. Before the first one, it may hold the deadline of a previous agent.
+    pub(crate) fence: Option<FenceOrder>,
+    /// The end of the lease for which the watchdog was last pinged.
+    pub(crate) watched_until: Option<Moment>,
+}
+
+/// The last or pending read of the store.
+#[derive(Debug, Default)]
+pub(crate) struct StoreRead {
+    /// The response is outstanding. There is one read at a time, so that the age of each view is known.
+    pub(crate) is_pending: bool,
+    /// When the read was requested.
+    pub(crate) sent_at: Moment,
+    /// When the last view arrived.
+    pub(crate) received_at: Moment,
+    /// The leader key has changed since the request.
+    pub(crate) leader_changed: bool,
+    /// The view comes from the watch. It suffices only to find that there is nothing to do.
+    pub(crate) is_cached: bool,
+}
+
+/// The timing of the HA loop, and what the current pass has collected.
+#[derive(Debug, Default)]
+pub(crate) struct Passes {
+    /// Something has happened that the current pass may have missed.
+    pub(crate) rerun_requested: bool,
+    /// When the next pass is due.
+    pub(crate) next: Moment,
+    /// When the next `loop_wait` begins.
+    pub(crate) next_regular: Moment,
+    /// Steps since the last regular pass.
+    pub(crate) steps_in_a_row: u32,
+    /// When the pass requested its observation. Earlier observations are ignored.
+    pub(crate) observing_since: Moment,
+    /// A job has ended since then, so the observation may be outdated.
+    pub(crate) job_ended: bool,
+    /// When the last step began that may have changed the store.
+    pub(crate) acting_since: Moment,
+    /// The reports of the other members, if they were asked.
+    pub(crate) peers: Option<Peers>,
+    /// Their responses about a silent leader.
+    pub(crate) answers: SealAnswers,
+}
+
+/// What this member last wrote about itself.
+#[derive(Debug, Default)]
+pub(crate) struct Publication {
+    /// The member key.
+    pub(crate) member: Option<MemberData>,
+    /// When the member key was written.
+    pub(crate) at: Moment,
+    /// `/status`.
+    pub(crate) status: Option<Status>,
+}
+
+/// What was logged and recorded last, so that it is not repeated.
+#[derive(Debug, Default)]
+pub(crate) struct LogState {
+    /// The one log line of this `loop_wait` has not been written.
+    pub(crate) line_due: bool,
+    /// The summary of the last pass.
+    pub(crate) outcome: String,
+    /// The last logged summary of a pass without a step.
+    pub(crate) logged: String,
+    /// The other log lines of the last pass.
+    pub(crate) lines: Vec<(LogLevel, String)>,
+    /// The rate limit of the journal.
+    pub(crate) limiter: journal::RateLimiter,
+    /// The state that the journal has last recorded.
+    pub(crate) recorded: state_changes::Seen,
+    /// The last warnings about the names of slots.
+    pub(crate) slot_problems: Vec<String>,
+    /// The last logged failure of a step, and its time.
+    pub(crate) last_failure: Option<(String, Moment)>,
+}
+
+/// Which callbacks are due.
+#[derive(Debug, Default)]
+pub(crate) struct Callbacks {
+    /// A callback has run since the agent started.
+    pub(crate) has_run: bool,
+    /// This agent has created the standby cluster.
+    pub(crate) made_standby_cluster: bool,
+    /// The callback for a server that was started but is not ready.
+    pub(crate) when_ready: Option<CallbackEvent>,
+}

@@ -1,0 +1,236 @@
+//! Compares this member's WAL with that of the other candidates, and counts the votes of quorum mode.
+
+use std::collections::BTreeMap;
+
+use primacy_model::{Cluster, Lsn, MemberName, Role, State};
+
+use super::members::limitation;
+use super::position::WalPosition;
+use crate::decision::LogLevel;
+use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
+use crate::rules::Rule;
+use crate::situation::Situation;
+
+pub(super) fn compare_with_peers(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    candidates: BTreeMap<MemberName, String>,
+    check_lag: bool,
+    old_leader: Option<&MemberName>,
+    why: &mut Reasons,
+) -> RuleResult<bool> {
+    let Some(wal) = s.wal() else {
+        return Ok(false);
+    };
+    let mine = WalPosition::of(wal);
+    if check_lag && is_lagging(s, cluster, mine.position, why) {
+        return Ok(false);
+    }
+    if s.global.check_timeline
+        && s.global.standby_cluster.is_none()
+        && let Some(known) = cluster.timeline()
+        && s.memory
+            .last_timeline
+            .is_none_or(|timeline| timeline < known)
+    {
+        why.record(
+            Rule::RaceTimeline,
+            match s.memory.last_timeline {
+                Some(mine) => format!("check_timeline: my timeline {mine} < the cluster's {known}"),
+                None => format!("check_timeline: my timeline is unknown, the cluster's is {known}"),
+            },
+        );
+        return Ok(false);
+    }
+    if candidates.is_empty() {
+        why.record(Rule::RaceNoPeers, "there is nobody to compare with");
+        return Ok(Votes::begin(s, cluster).suffice(s, cluster, mine, why));
+    }
+    let Some(peers) = s.peers else {
+        return Err(NeedsPeerReports(candidates));
+    };
+    let sync_active = s.sync_is_active(cluster);
+    let chosen = cluster
+        .failover
+        .as_ref()
+        .and_then(|it| it.candidate.as_ref())
+        == Some(s.me());
+    let mut votes = Votes::begin(s, cluster);
+    for name in candidates.keys() {
+        let Some(Some(peer)) = peers.get(name) else {
+            if let Some(theirs) = ahead_by_its_key(s, cluster, name, mine) {
+                why.record(
+                    Rule::RaceAheadButSilent,
+                    format!(
+                        "{name} does not answer, but it was ahead of my wal position less than ttl ago ({}): it may take \
+                         the lock",
+                        theirs.compared_with(mine)
+                    ),
+                );
+                return Ok(false);
+            }
+            why.record(
+                Rule::RacePeerUnreachable,
+                format!("{name} does not answer: it does not count"),
+            );
+            continue;
+        };
+        if let Some(limitation) = limitation(peer) {
+            why.record(
+                Rule::RacePeerIneligible,
+                format!("{name} does not count: {limitation}"),
+            );
+            continue;
+        }
+        if !peer.in_recovery {
+            why.record(
+                Rule::RacePeerIsPrimary,
+                format!("{name} is a primary and still alive"),
+            );
+            return Ok(false);
+        }
+        let theirs = WalPosition::of_peer(peer);
+        if theirs.is_ahead_of(mine) {
+            if sync_active && cluster.sync.has_leader(name) {
+                why.record(
+                    Rule::RacePeerAhead,
+                    format!("{name} is ahead; it was the synchronous primary"),
+                );
+                votes.somebody_ahead = true;
+                continue;
+            }
+            why.record_and_log(
+                Rule::RacePeerAhead,
+                LogLevel::Info,
+                format!(
+                    "Wal position of {name} is ahead of my wal position ({})",
+                    theirs.compared_with(mine)
+                ),
+            );
+            return Ok(false);
+        }
+        let exempt = if sync_active {
+            cluster.sync.leader.as_ref()
+        } else {
+            old_leader
+        };
+        let priority = peer.tags.failover_priority();
+        let own = s.local.tags.failover_priority();
+        // All others leave the lock to whom an operator chose, whatever their priority.
+        if !chosen
+            && theirs.equals(mine)
+            && mine.position != Lsn::ZERO
+            && own < priority
+            && exempt != Some(name)
+        {
+            why.record_and_log(
+                Rule::RacePeerPriority,
+                LogLevel::Info,
+                format!("{name} has equally tolerable WAL position and priority {priority}, while this node has priority {own}"),
+            );
+            return Ok(false);
+        }
+        why.record(
+            Rule::RacePeerAhead,
+            format!(
+                "{name} is not ahead of my wal position ({})",
+                theirs.compared_with(mine)
+            ),
+        );
+        if peer.position > Lsn::ZERO && cluster.sync.has_member(name) {
+            votes.count += 1;
+        }
+    }
+    Ok(votes.suffice(s, cluster, mine, why))
+}
+
+/// How far a standby goes that does not answer and is ahead of this one, from its member key: such a key lives
+/// for ttl after its agent wrote it last. Whoever is ahead can win itself, if its agent lives; it gets a ttl for
+/// that, since its key alone cannot tell that it may not.
+fn ahead_by_its_key(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    name: &MemberName,
+    mine: WalPosition,
+) -> Option<WalPosition> {
+    let since = s.memory.race.unlocked_since?;
+    if s.now.since(since) >= s.global.ttl {
+        return None;
+    }
+    let data = &cluster.member(name)?.data;
+    let may_win = data.state == Some(State::Running)
+        && data.role == Some(Role::Replica)
+        && !data.tags.nofailover();
+    let theirs = WalPosition::new(data.timeline, data.xlog_location?);
+    (may_win && theirs.is_ahead_of(mine)).then_some(theirs)
+}
+
+fn is_lagging(s: &Situation<'_>, cluster: &Cluster, mine: Lsn, why: &mut Reasons) -> bool {
+    let lag = mine.behind(cluster.status.optime);
+    let limit = s.global.maximum_lag_on_failover;
+    let lagging = lag > limit;
+    let relation = if lagging { ">" } else { "<=" };
+    why.record(
+        Rule::RaceLag,
+        format!("lag {lag} {relation} maximum_lag_on_failover {limit}"),
+    );
+    lagging
+}
+
+/// The votes of quorum mode: a candidate must find enough voters that are not ahead of it.
+struct Votes {
+    count: i64,
+    somebody_ahead: bool,
+}
+
+impl Votes {
+    fn begin(s: &Situation<'_>, cluster: &Cluster) -> Self {
+        let own = if cluster.sync.has_member(s.me()) {
+            0
+        } else {
+            -1
+        };
+        Votes {
+            count: own,
+            somebody_ahead: false,
+        }
+    }
+
+    fn suffice(
+        &self,
+        s: &Situation<'_>,
+        cluster: &Cluster,
+        mine: WalPosition,
+        why: &mut Reasons,
+    ) -> bool {
+        if !s.needs_votes(cluster) {
+            why.record(
+                Rule::RaceWon,
+                format!("nobody is ahead of my WAL position {}", mine.position),
+            );
+            return true;
+        }
+        let needed = i64::from(cluster.sync.quorum);
+        if self.count >= needed {
+            why.record(
+                Rule::RaceVotes,
+                format!("{} votes >= quorum {needed}", self.count),
+            );
+            return true;
+        }
+        let led_last = s.last_healthy.and_then(Cluster::leader_name);
+        let led_last = led_last.is_none_or(|leader| leader == s.me());
+        if !self.somebody_ahead && cluster.sync.has_leader(s.me()) && led_last {
+            why.record(
+                Rule::RaceVotes,
+                "I was the primary, and nobody is ahead of me",
+            );
+            return true;
+        }
+        why.record(
+            Rule::RaceVotes,
+            format!("{} votes < quorum {needed}", self.count),
+        );
+        false
+    }
+}

@@ -1,0 +1,151 @@
+//! Decides whether a running primary may take the lock again, and whether a lock without a known race is kept.
+
+use primacy_model::{Cluster, DataDirectory, Member, MemberName, Process, Timeline, WalStatus};
+
+use super::members::in_sync;
+use crate::decision::{DemotionMode, Step};
+use crate::leader::demotion::demote;
+use crate::reasons::Reasons;
+use crate::rules::Rule;
+use crate::situation::Situation;
+
+/// Returns why a running primary may not take the lock. Returns `None` for a standby.
+pub(super) fn primary_disqualification(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    wal: &WalStatus,
+) -> Option<(Rule, String)> {
+    let timeline = wal.timeline?;
+    let published = !s.sync_is_active(cluster) || cluster.sync.has_leader(s.me());
+    if s.global.pause {
+        if let Some((_, known)) = behind_the_cluster(cluster, wal) {
+            // The other members would be rewound, and lose the commits of the later leader. An operator who wants
+            // that chooses this member as the candidate of a failover.
+            return Some((
+                Rule::RaceOldPrimary,
+                format!(
+                    "paused, and I am a primary on timeline {timeline}, the cluster got to {known}: I lead again only as \
+                     the candidate of a failover"
+                ),
+            ));
+        }
+        // A server that was promoted by hand is not in /sync either, but has a timeline that the cluster does not know.
+        let known = cluster.timeline().unwrap_or(Timeline(1));
+        let superseded = !published && timeline <= known && !is_renamed_leader(s, cluster, wal);
+        return superseded.then(|| {
+            let text = format!(
+                "paused, and I am a primary, but the one in /sync is {}: I lead again only as the candidate of a failover",
+                in_sync(cluster)
+            );
+            (Rule::RaceReplacedPrimary, text)
+        });
+    }
+    if let Some((_, known)) = behind_the_cluster(cluster, wal) {
+        return Some((
+            Rule::RaceOldPrimary,
+            format!("I am a primary on timeline {timeline}, the cluster got to {known}"),
+        ));
+    }
+    if !published {
+        // Another primary published itself after this one was last in charge.
+        return Some((
+            Rule::RaceReplacedPrimary,
+            format!(
+                "I am a primary, but the one in /sync is {}",
+                in_sync(cluster)
+            ),
+        ));
+    }
+    // A new primary may be gone before it wrote /history: its standbys still publish its timeline.
+    let (name, theirs) = newer_timeline(s, cluster, timeline)?;
+    Some((
+        Rule::RaceOldPrimary,
+        format!("I am a primary on timeline {timeline}, {name} is on {theirs}"),
+    ))
+}
+
+/// Returns whether this running primary is the one in `/sync`, and got another `name` since. Either the member of that name had the address
+/// of this one, or it is gone, and so many members of `/sync` stream from here that no other primary can have acknowledged a commit.
+fn is_renamed_leader(s: &Situation<'_>, cluster: &Cluster, wal: &WalStatus) -> bool {
+    let Some(old_name) = &cluster.sync.leader else {
+        return false;
+    };
+    let has_old_name = |member: &&Member| old_name.matches_application_name(&member.name);
+    let views = s.last_healthy.into_iter().chain([cluster]);
+    let was_here = views
+        .flat_map(|view| &view.members)
+        .filter(has_old_name)
+        .any(|member| member.data.conn_url.as_ref() == Some(&s.local.conn_url));
+    let is_gone = !cluster.members.iter().any(|member| has_old_name(&member));
+    let followers = wal.senders.iter().filter(|sender| {
+        sender.state == "streaming" && cluster.sync.has_standby(&sender.application_name)
+    });
+    was_here || is_gone && followers.count() > cluster.sync.quorum as usize
+}
+
+/// The lock is mine, and no race for it is known: an acquisition without an answer arrived late, or the store was restored
+/// from a backup of the time when this member led. Others may have led in between, and committed what this member lacks. So
+/// it is given up and raced for again, where votes, positions and timelines are looked at anew. A primary that may lead by
+/// what is there keeps it.
+pub(crate) fn recheck_unconfirmed_lock(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> Option<Step> {
+    let late = s.memory.race.acquisition_outcome_unknown;
+    if s.memory.seal.takeover_outcome_unknown && cluster.sync.has_leader(s.me()) {
+        // The takeover was applied: it applies to one version of /sync only, so no other member has led since.
+        return None;
+    }
+    if s.global.standby_cluster.is_some() || !late && !has_only_followed(s) {
+        return None;
+    }
+    if let Some(wal) = s.wal().filter(|wal| wal.is_primary()) {
+        let (rule, text) = primary_disqualification(s, cluster, wal)?;
+        why.record(rule, text);
+        if !s.global.pause && s.job.is_none() {
+            why.outcome("demoting self because I am not the healthiest node");
+            return Some(demote(s, DemotionMode::Immediate));
+        }
+    }
+    let (reason, outcome) = match late {
+        true => (
+            "the lock is mine by an acquisition that had no answer: others may have led before it arrived",
+            "released leader key voluntarily: it was acquired too late, racing for it again",
+        ),
+        false => (
+            "the lock is mine, but this server is a standby and the agent has not acquired the lock: the store may have been \
+             restored from a backup",
+            "released leader key voluntarily: this member has not acquired it, racing for it",
+        ),
+    };
+    why.record(Rule::RaceUnconfirmedLock, reason);
+    why.outcome(outcome);
+    Some(Step::ReleaseLeader { optime: None })
+}
+
+/// The data is a standby's: it was not the primary's since it was last compared with that of another primary.
+fn has_only_followed(s: &Situation<'_>) -> bool {
+    let is_known = match s.server.process {
+        Process::Absent => s.server.data_directory == DataDirectory::Valid,
+        _ => s.wal().is_some(),
+    };
+    is_known && !s.is_primary() && !s.memory.divergence.former_primary && !s.is_being_promoted()
+}
+
+/// The timeline of a primary that others went on from without it, and how far the cluster got by `/history`.
+fn behind_the_cluster(cluster: &Cluster, wal: &WalStatus) -> Option<(Timeline, Timeline)> {
+    let (mine, known) = (wal.timeline?, cluster.timeline()?);
+    (mine < known).then_some((mine, known))
+}
+
+/// A member that publishes a newer timeline than this.
+fn newer_timeline<'a>(
+    s: &Situation<'a>,
+    cluster: &'a Cluster,
+    mine: Timeline,
+) -> Option<(&'a MemberName, Timeline)> {
+    s.others(cluster)
+        .filter_map(|member| Some((&member.name, member.data.timeline?)))
+        .find(|(_, theirs)| *theirs > mine)
+}

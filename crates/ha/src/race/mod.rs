@@ -1,0 +1,298 @@
+//! The leader race: decides whether this member takes a free leader lock.
+
+mod comparison;
+mod former_leader;
+mod members;
+pub(crate) mod new_store;
+pub(crate) mod position;
+mod request;
+pub(crate) mod state;
+
+use std::time::Duration;
+
+use primacy_config::SynchronousMode;
+use primacy_model::{Cluster, SystemIdentifier};
+
+use self::comparison::compare_with_peers;
+use self::former_leader::primary_disqualification;
+use self::members::{in_sync, listed, race_members};
+use self::request::{drop_schedule, failover_after_winning, manual_failover};
+use crate::decision::{DemotionMode, Reason, Step};
+use crate::leader::demotion::demote;
+use crate::lease::fence;
+use crate::reasons::{Reasons, RuleResult};
+use crate::rewind::state::RewindState;
+use crate::rules::Rule;
+use crate::server::hang;
+use crate::situation::Situation;
+use crate::time::Moment;
+use crate::{failsafe, follow, slots, watchdog};
+
+pub(crate) use former_leader::recheck_unconfirmed_lock;
+pub(crate) use members::{everybody, limitation};
+
+/// While nobody leads, the answer may change with any member that comes or goes.
+pub(crate) const RACE_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<Step> {
+    if let Some(step) = drop_schedule(s, cluster, why) {
+        return Ok(step);
+    }
+    if let Some(step) = new_store::defer(s, cluster, why) {
+        return Ok(step);
+    }
+    if let Some((until, reason)) = back_off(s, cluster, why) {
+        let step = follow::keep_following(s, cluster, why);
+        if step == Step::Wait {
+            why.outcome(format!(
+                "the old primary may still be alive, {reason}: not racing for the lock yet"
+            ));
+            return Ok(Step::WaitUntil(until));
+        }
+        return Ok(step);
+    }
+    if is_healthiest(s, cluster, why)? {
+        if let Some(until) = slots::defer_to_better_slots(s, cluster, why) {
+            why.outcome(
+                "a member with better replication slots may take the lock: not racing for it yet",
+            );
+            return Ok(Step::WaitUntil(until));
+        }
+        why.outcome("trying to acquire the leader lock");
+        return Ok(Step::AcquireLeader {
+            failover: failover_after_winning(s, cluster),
+        });
+    }
+    if s.is_primary() {
+        if s.global.pause {
+            why.outcome("PAUSE: continue to run as primary without lock");
+            return Ok(Step::Wait);
+        }
+        why.record(
+            Rule::RaceLost,
+            "a primary that may not take the lock may not accept writes",
+        );
+        why.outcome("demoting self because I am not the healthiest node");
+        return Ok(demote(s, DemotionMode::ImmediateNoLock));
+    }
+    let step = follow::keep_following(s, cluster, why);
+    if step == Step::Wait {
+        // Both as alerts match on them.
+        why.outcome(match s.local.tags.nofailover() {
+            true => "following a different leader because I am not allowed to promote",
+            false => "following a different leader because i am not the healthiest node",
+        });
+        if s.global.pause {
+            // Only a request of an operator's changes anything, and the store tells of those.
+            return Ok(Step::Wait);
+        }
+        return Ok(Step::WaitUntil(s.now + RACE_INTERVAL));
+    }
+    Ok(step)
+}
+
+/// `primary_race_backoff`: a replica that still gets WAL leaves the lock to the primary that sends it, for so long at
+/// most; the first `loop_wait` is always left to it. `None`: race now.
+fn back_off(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> Option<(Moment, &'static str)> {
+    let backoff = s.global.primary_race_backoff;
+    let chosen = cluster
+        .failover
+        .as_ref()
+        .is_some_and(|request| request.candidate.is_some());
+    if backoff == Duration::ZERO
+        || s.global.pause
+        || s.global.standby_cluster.is_some()
+        || chosen
+        || s.is_primary()
+    {
+        return None;
+    }
+    let (_, moved) = s.memory.race.wal_moved?;
+    let since = s.memory.race.unlocked_since?;
+    let (end, first) = (since + backoff, since + s.global.loop_wait.min(backoff));
+    let streams = s.wal()?.receiver.as_ref();
+    let streams = streams.is_some_and(|receiver| receiver.status == "streaming");
+    let receives = streams && moved.is_some_and(|at| s.now.since(at) < s.global.loop_wait);
+    if s.now >= end || !receives && s.now >= first {
+        return None;
+    }
+    let reason = match receives {
+        true => "wal position moved since last heart beat loop",
+        false => "the first loop_wait is not over",
+    };
+    why.record(
+        Rule::RaceBackoff,
+        format!(
+            "nobody leads for {:.1} s < primary_race_backoff {} s, and {reason}",
+            s.now.since(since).as_secs_f64(),
+            backoff.as_secs(),
+        ),
+    );
+    Some((end.min(s.now + RACE_INTERVAL), reason))
+}
+
+/// Returns the rule that keeps this member from taking the free lock. The situation must contain the reports of the other members.
+pub(crate) fn lost_race(s: &Situation<'_>, cluster: &Cluster) -> Option<Reason> {
+    let mut why = Reasons::default();
+    let wins = is_healthiest(s, cluster, &mut why).unwrap_or(false);
+    why.reasons.pop().filter(|_| !wins)
+}
+
+/// Returns whether this member may take the free lock. The first rule that applies decides.
+fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<bool> {
+    let mut no = |rule: Rule, text: String| {
+        why.record(rule, text);
+        Ok(false)
+    };
+    if let Some(at) = s.memory.promotion.pre_promote_failed_at
+        && s.now.since(at) < s.global.ttl
+    {
+        return no(
+            Rule::RacePrePromoteFailed,
+            format!(
+                "pre_promote failed here {:?} ago, less than ttl {:?}",
+                s.now.since(at),
+                s.global.ttl
+            ),
+        );
+    }
+    if !s.is_primary()
+        && failsafe::others_may_have_promised(s, cluster, || race_members(s, cluster), why)?
+    {
+        return Ok(false);
+    }
+    let immediate = cluster
+        .failover
+        .as_ref()
+        .filter(|request| request.scheduled_at.is_none());
+    if s.global.pause
+        && !s.local.tags.nofailover()
+        && let Some(request) = immediate
+        && let Some(answer) = manual_failover(s, cluster, request, why)?
+    {
+        return Ok(answer);
+    }
+    let mut no = |rule: Rule, text: String| {
+        why.record(rule, text);
+        Ok(false)
+    };
+    let Some(wal) = s.wal() else {
+        return no(
+            Rule::RaceNotResponding,
+            "PostgreSQL does not answer yet".into(),
+        );
+    };
+    if let Some((rule, text)) = primary_disqualification(s, cluster, wal) {
+        return no(rule, text);
+    }
+    if s.is_primary() && s.global.pause {
+        let mine = s.server.system_identifier.as_ref();
+        let theirs = cluster.initialize.system_identifier();
+        let same = theirs.is_none() || theirs == mine;
+        let told = |identifier: Option<&SystemIdentifier>| match identifier {
+            Some(identifier) => identifier.to_string(),
+            None => "unknown".to_owned(),
+        };
+        let relation = if same { "fits" } else { "is not" };
+        why.record(
+            Rule::RacePausedPrimary,
+            format!(
+                "paused, and I am a primary: system identifier {} {relation} the cluster's, {}",
+                told(mine),
+                told(theirs)
+            ),
+        );
+        return Ok(same);
+    }
+    if let Some(timeline) = wal.timeline {
+        why.record(
+            Rule::RaceCurrentPrimary,
+            format!("I am a primary on timeline {timeline}"),
+        );
+        return Ok(true);
+    }
+    if s.global.pause {
+        return no(Rule::RacePaused, "paused: replicas do not race".into());
+    }
+    if let Some(hang) = hang::limitation(s) {
+        return no(Rule::RaceNotResponding, hang);
+    }
+    if s.local.tags.nofailover() {
+        return no(Rule::RaceNofailover, "tagged nofailover".into());
+    }
+    if let Some((rule, text)) = s.memory.disqualification() {
+        return no(rule, text);
+    }
+    let sync_active = s.sync_is_active(cluster);
+    if let Some(request) = &cluster.failover {
+        if request.is_switchover() && sync_active && !cluster.sync.has_member(s.me()) {
+            return no(
+                Rule::RaceNotSynchronous,
+                format!("a switchover, and I am not in /sync: {}", in_sync(cluster)),
+            );
+        }
+        // Only in a paused cluster does a request leave the decision to other rules.
+        return Ok(manual_failover(s, cluster, request, why)?.unwrap_or(false));
+    }
+    if let Some(problem) = fence::limitation(s) {
+        return no(Rule::RaceFence, problem.into());
+    }
+    if let Some(problem) = watchdog::limitation(s) {
+        return no(
+            Rule::RaceWatchdog,
+            format!("watchdog.mode is required: {problem}"),
+        );
+    }
+    // Whatever the mode is now: who is not asked does not tell a leader without the store that it was switched off.
+    if !cluster.failsafe.is_empty()
+        && !cluster.failsafe.contains_key(s.me())
+        && !failsafe::nobody_leads_by_promises(s, cluster, || race_members(s, cluster))?
+    {
+        return no(
+            Rule::RaceFailsafe,
+            format!(
+                "I am not in /failsafe, and not all who are tell that they neither lead nor promised: {}",
+                listed(cluster.failsafe.keys())
+            ),
+        );
+    }
+    if sync_active
+        && s.global.synchronous_mode == SynchronousMode::On
+        && !cluster.sync.has_member(s.me())
+    {
+        return no(
+            Rule::RaceNotSynchronous,
+            format!(
+                "synchronous mode, and I am not in /sync: {}",
+                in_sync(cluster)
+            ),
+        );
+    }
+    let old_leader = s.last_healthy.and_then(Cluster::leader_name);
+    let compared = match s.memory.rewind {
+        RewindState::Check { .. } | RewindState::FitsSoFar => false,
+        // An agent that has not seen a leader does not know which one its server followed, and a former primary has not
+        // followed any.
+        RewindState::Initial => old_leader.is_some() && !s.memory.divergence.former_primary,
+        _ => true,
+    };
+    if s.needs_votes(cluster) && !cluster.sync.has_member(s.me()) && !compared {
+        // Voters tell positions, and two timelines of one number may have been begun apart.
+        return no(
+            Rule::RaceNotCompared,
+            format!(
+                "quorum mode, I am not in /sync ({}), and my WAL was not compared with the last leader's",
+                in_sync(cluster)
+            ),
+        );
+    }
+    let candidates = race_members(s, cluster)
+        .into_iter()
+        .filter(|(name, _)| !sync_active || cluster.sync.has_member(name))
+        .collect();
+    compare_with_peers(s, cluster, candidates, true, old_leader, why)
+}

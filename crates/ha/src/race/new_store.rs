@@ -1,0 +1,97 @@
+//! Who may lead in a store that knows of no leader: it is new, was emptied, or the agents use another `scope`, `namespace`, or host.
+//!
+//! Such a store does not tell which member has the acknowledged commits. The last primary may still run while its agent is stopped, and
+//! a leader that lacks its commits would have them rewound. Therefore:
+//!
+//! - A running primary takes the leader lock at once.
+//! - A stopped primary waits for `ttl`, so that the agent of a running primary can take the lock first. So does every member of a
+//!   standby cluster.
+//! - Data that a standby used last never leads by itself. An operator can choose that member with `failover --candidate`.
+
+use primacy_model::{Cluster, Lsn, MemberName, Role};
+
+use super::RACE_INTERVAL;
+use crate::decision::{LogLevel, Step};
+use crate::reasons::Reasons;
+use crate::rules::Rule;
+use crate::situation::Situation;
+use crate::time::Moment;
+
+/// Returns whether this member's data is a standby's that may not lead by itself.
+pub(crate) fn needs_operator(s: &Situation<'_>) -> bool {
+    let is_standby = !s.is_primary() && !s.memory.divergence.former_primary;
+    is_standby && s.global.standby_cluster.is_none() && !s.memory.race.is_operator_candidate
+}
+
+/// Returns what this member does instead of racing for the lock, or `None` if it may race.
+pub(crate) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
+    if s.is_primary() || s.memory.race.is_operator_candidate || has_been_led(cluster) {
+        return None;
+    }
+    if needs_operator(s) {
+        let me = s.me();
+        why.record_and_log(
+            Rule::NewStoreStandby,
+            LogLevel::Warning,
+            format!(
+                "the store knows of no earlier leader, and a standby used the data of {me} last: it may lack commits, so it does not \
+                 become the primary by itself. Start the agent of the last primary. If that server is lost, run \
+                 `primacy failover --candidate {me}`"
+            ),
+        );
+        why.outcome("waiting for the last primary, or for an operator to choose a candidate");
+        return Some(Step::Wait);
+    }
+    // In maintenance mode only a running primary or a chosen candidate takes the lock.
+    let end = wait_end(s).filter(|_| !s.global.pause)?;
+    why.record_and_log(Rule::NewStoreWait, LogLevel::Warning, format!("the store knows of no earlier leader of this cluster, but {} has its data. Waiting {} s (ttl) for a running primary", s.me(), s.global.ttl.as_secs()));
+    why.outcome(
+        "waiting for ttl before the leader race, since another member may run as the primary",
+    );
+    Some(Step::WaitUntil(end.min(s.now + RACE_INTERVAL)))
+}
+
+/// Publishes the configuration that this member remembers if there is neither `/config` nor a leader to write it. Without the key
+/// `resume` and `edit-config` do not work. The last primary comes first, because its configuration is the newest.
+pub(crate) fn publish_configuration(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> Option<Step> {
+    let missing = cluster.config.is_none() && cluster.unreadable_config.is_none();
+    let system = cluster.initialize.system_identifier();
+    let is_foreign = system.is_some() && system != s.server.system_identifier.as_ref();
+    if !missing || !cluster.is_unlocked() || is_foreign || wait_end(s).is_some() {
+        return None;
+    }
+    why.record(
+        Rule::DataRepairKeys,
+        "/config is missing, and no leader has written it within ttl",
+    );
+    why.outcome("writing the dynamic configuration that this member remembers");
+    Some(Step::WriteConfig(None))
+}
+
+/// Returns a member that has the data of an existing cluster, although the store knows of none.
+pub(crate) fn standby_with_data<'a>(
+    s: &Situation<'a>,
+    cluster: &'a Cluster,
+) -> Option<&'a MemberName> {
+    let mut others = s.others(cluster);
+    let standby = others.find(|member| member.data.role == Some(Role::Replica))?;
+    Some(&standby.name)
+}
+
+/// Every leader publishes its WAL position, and in synchronous mode it writes `/sync` before.
+fn has_been_led(cluster: &Cluster) -> bool {
+    let is_initialized = cluster.initialize.system_identifier().is_some();
+    let has_traces =
+        cluster.status.optime > Lsn::ZERO || cluster.history.is_some() || cluster.sync.is_active();
+    is_initialized && has_traces
+}
+
+/// Returns when other members have had `ttl` to take the free lock, or `None` if that time is over.
+fn wait_end(s: &Situation<'_>) -> Option<Moment> {
+    let end = s.memory.race.unlocked_since.unwrap_or(s.now) + s.global.ttl;
+    (s.now < end).then_some(end)
+}

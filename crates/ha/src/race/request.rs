@@ -1,0 +1,192 @@
+//! The leader race while `/failover` contains the request of an operator.
+
+use std::collections::BTreeMap;
+
+use primacy_config::SynchronousMode;
+use primacy_model::{Cluster, FailoverRequest, MemberName, Version};
+
+use super::comparison::compare_with_peers;
+use super::members::{everybody, in_sync, limitation, race_members};
+use super::position::WalPosition;
+use super::state::PeerReport;
+use crate::decision::Step;
+use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
+use crate::rules::Rule;
+use crate::situation::Situation;
+use crate::switchover;
+
+/// A request without a living leader to carry it out. `None`: undecided.
+pub(super) fn manual_failover(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    request: &FailoverRequest,
+    why: &mut Reasons,
+) -> RuleResult<Option<bool>> {
+    if let Some(candidate) = &request.candidate {
+        if candidate == s.me() {
+            if !may_win(s, cluster, request, candidate) {
+                why.record(
+                    Rule::RaceNotSynchronous,
+                    format!("a switchover, and I am not in /sync: {}", in_sync(cluster)),
+                );
+                return Ok(Some(false));
+            }
+            why.record(Rule::SwitchoverChosen, "an operator chose me");
+            if !needs_votes(s, cluster, request) {
+                return Ok(Some(true));
+            }
+            // To be a voter is not to have every commit: the leader may have died before it handed over.
+            let voters = race_members(s, cluster)
+                .into_iter()
+                .filter(|(name, _)| cluster.sync.has_member(name))
+                .collect();
+            return compare_with_peers(s, cluster, voters, false, None, why).map(Some);
+        }
+        let member = cluster.member(candidate);
+        if s.global.pause {
+            if member.is_none() && s.is_primary() {
+                return Ok(None);
+            }
+            why.record(
+                Rule::SwitchoverOtherChosen,
+                format!("paused, and an operator chose {candidate}"),
+            );
+            return Ok(Some(false));
+        }
+        if s.sync_is_active(cluster)
+            && s.global.synchronous_mode == SynchronousMode::On
+            && !cluster.sync.has_member(s.me())
+        {
+            why.record(
+                Rule::RaceNotSynchronous,
+                format!(
+                    "synchronous mode, and I am not in /sync: {}",
+                    in_sync(cluster)
+                ),
+            );
+            return Ok(Some(false));
+        }
+        if let Some(url) = member.and_then(|member| member.data.api_url.clone()) {
+            let Some(peers) = s.peers else {
+                return Err(NeedsPeerReports(everybody(
+                    s,
+                    cluster,
+                    [(candidate.clone(), url)].into(),
+                )));
+            };
+            let behind = |peer: &PeerReport| {
+                needs_votes(s, cluster, request)
+                    && s.wal().is_some_and(|wal| {
+                        WalPosition::of(wal).is_ahead_of(WalPosition::of_peer(peer))
+                    })
+            };
+            let overruled = !request.is_switchover()
+                && member.is_some_and(|member| member.data.withdrawn.is_some());
+            let able = |peer: &PeerReport| match overruled {
+                true => !peer.watchdog_failed,
+                false => limitation(peer).is_none(),
+            };
+            if let Some(Some(peer)) = peers.get(candidate)
+                && able(peer)
+                && may_win(s, cluster, request, candidate)
+                && !behind(peer)
+            {
+                why.record(
+                    Rule::SwitchoverOtherChosen,
+                    format!("an operator chose {candidate}, and it can take over"),
+                );
+                return Ok(Some(false));
+            }
+        }
+        why.record(
+            Rule::SwitchoverChosenUnavailable,
+            format!("{candidate} was chosen, and cannot take over"),
+        );
+    } else if s.global.pause {
+        why.record(
+            Rule::SwitchoverNoCandidate,
+            "paused, and no candidate was chosen",
+        );
+        return Ok(Some(false));
+    }
+    if request.leader.as_ref() == Some(s.me()) {
+        let excluded = request.candidate.as_ref();
+        if switchover::anybody_can_take_over(s, cluster, excluded, why)? {
+            why.record(
+                Rule::SwitchoverHandedOver,
+                "I handed over: another member can take the lock",
+            );
+            return Ok(Some(false));
+        }
+        why.record(
+            Rule::SwitchoverHandedOver,
+            "I handed over, and nobody else can take the lock",
+        );
+        return Ok(Some(true));
+    }
+    let sync_active = s.sync_is_active(cluster);
+    let candidates: BTreeMap<MemberName, String> = s
+        .others(cluster)
+        .filter(|member| request.leader.as_ref() != Some(&member.name))
+        .filter(|member| !sync_active || cluster.sync.has_standby(&member.name))
+        .filter(|member| !member.data.tags.nofailover())
+        .filter_map(|member| Some((member.name.clone(), member.data.api_url.clone()?)))
+        .collect();
+    // The leader of a switchover may have died before it handed anything over: nobody forces that.
+    let check_lag = request.is_switchover();
+    compare_with_peers(s, cluster, candidates, check_lag, None, why).map(Some)
+}
+
+/// Whether even the chosen candidate of a switchover must find a quorum: of one that waits for its time, or whose leader
+/// died before it handed over, nobody made sure that the candidate has everything. A failover without a leader is what
+/// the operator wants to force.
+fn needs_votes(s: &Situation<'_>, cluster: &Cluster, request: &FailoverRequest) -> bool {
+    request.is_switchover() && s.needs_votes(cluster)
+}
+
+/// Returns whether the chosen candidate can win: in synchronous mode, that of a switchover must be in `/sync`. Others would wait
+/// for it for ever.
+fn may_win(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    request: &FailoverRequest,
+    candidate: &MemberName,
+) -> bool {
+    !request.is_switchover() || !s.sync_is_active(cluster) || cluster.sync.has_member(candidate)
+}
+
+/// A switchover is scheduled for later, and the leader that it names is gone before. Its candidate has no claim to
+/// what happens now, and Patroni's members would wait for it: the winner drops the request anyway, so it is dropped
+/// before the race.
+pub(super) fn drop_schedule(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> Option<Step> {
+    let request = cluster.failover.as_ref()?;
+    if s.global.pause || s.is_primary() || !switchover::lies_ahead(s, request) {
+        return None;
+    }
+    why.record(
+        Rule::SwitchoverStaleSchedule,
+        "the switchover is scheduled for later, and the leader is gone already",
+    );
+    why.outcome("dropping the scheduled switchover: the leader is gone before its time");
+    Some(Step::ClearFailover(request.version))
+}
+
+/// What the winner writes into `/failover`: in pause a request that names leader and candidate is kept
+/// for the candidate until it is primary.
+pub(super) fn failover_after_winning(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+) -> Option<(Version, String)> {
+    let request = cluster.failover.as_ref()?;
+    let text = match (&request.leader, &request.candidate) {
+        (_, Some(candidate)) if s.global.pause && !s.is_primary() => {
+            FailoverRequest::to_json(None, Some(candidate), None)
+        }
+        _ => FailoverRequest::CLEARED.to_owned(),
+    };
+    Some((request.version, text))
+}

@@ -1,0 +1,70 @@
+//! The reports of other members, and what a member remembers of a leader race.
+
+use std::collections::BTreeMap;
+
+use primacy_config::scalar::truthy;
+use primacy_model::{Lsn, MemberName, Role, Tags, Timeline, Version};
+use serde_json::Value;
+
+use crate::time::Moment;
+
+/// What the members answered.
+pub type Peers = BTreeMap<MemberName, Option<PeerReport>>;
+
+/// A member's answer to `GET /patroni`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PeerReport {
+    /// It does not accept writes.
+    pub in_recovery: bool,
+    /// The further of received and replayed; on a primary, flushed.
+    pub position: Lsn,
+    /// Its timeline.
+    pub timeline: Option<Timeline>,
+    /// Its tags.
+    pub tags: Tags,
+    /// Its watchdog is required and does not work.
+    pub watchdog_failed: bool,
+    /// It promised somebody not to take over, or stays primary by such promises.
+    pub failsafe_active: bool,
+}
+
+impl PeerReport {
+    /// Reads a response to `GET /patroni`. Returns `None` without a WAL position: such a member counts as unreachable.
+    pub fn from_json(document: &Value) -> Option<Self> {
+        let wal = ["wal", "xlog"]
+            .iter()
+            .find_map(|key| document.get(key)?.as_object())?;
+        let location = |key: &str| Lsn(wal.get(key).and_then(Value::as_u64).unwrap_or(0));
+        let role = document["role"].as_str().and_then(Role::parse);
+        let in_recovery = location("location") == Lsn::ZERO && role != Some(Role::Primary);
+        Some(PeerReport {
+            in_recovery,
+            position: match in_recovery {
+                true => location("received_location").max(location("replayed_location")),
+                false => location("location"),
+            },
+            timeline: document["timeline"].as_u64().and_then(Timeline::known),
+            tags: document
+                .get("tags")
+                .map(Tags::from_json)
+                .unwrap_or_default(),
+            watchdog_failed: truthy(&document["watchdog_failed"]),
+            failsafe_active: truthy(&document["failsafe_mode_is_active"]),
+        })
+    }
+}
+
+/// What a member remembers for the leader race.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct RaceProgress {
+    /// No member leads, and an operator has chosen this one.
+    pub is_operator_candidate: bool,
+    /// The last lock request had no response. It may still apply, after other members have led.
+    pub acquisition_outcome_unknown: bool,
+    /// The version of `/sync` on which the race was decided.
+    pub sync_version: Option<Version>,
+    /// Since when no member leads, neither by the leader key nor by a failsafe promise.
+    pub unlocked_since: Option<Moment>,
+    /// The last observed WAL position, and when it last changed.
+    pub wal_moved: Option<(Lsn, Option<Moment>)>,
+}

@@ -1,0 +1,161 @@
+//! What the machine remembers for the rules in `seal`, and its responses to other members.
+
+use jiff::Timestamp;
+use primacy_model::{Cluster, JournalKind, TakeoverMethod};
+
+use super::{Seal, SealRequest, Silence, rules};
+use crate::decision::Step;
+use crate::machine::observation::comes_from;
+use crate::machine::{Action, Machine, Pass, RACE_VIEW_LIMIT};
+use crate::time::Moment;
+
+impl Machine {
+    pub(crate) fn leader_silent(
+        &mut self,
+        silence: Silence,
+        now: Moment,
+        wall: Timestamp,
+        actions: &mut Vec<Action>,
+    ) {
+        if silence.is_suspicious {
+            let seconds = now.since(silence.since).as_secs_f64();
+            let text = format!("{} has not responded for {seconds:.2} s", silence.leader);
+            self.tell(JournalKind::Event, text, now, wall, actions);
+        }
+        // A slow store is read while the second half of the timeout passes.
+        self.passes.rerun_requested = true;
+        self.memory.seal.silence = Some(silence);
+    }
+
+    pub(crate) fn leader_responds(&mut self) {
+        self.memory.seal.silence = None;
+        self.passes.rerun_requested |= self.memory.seal.seal.is_some();
+    }
+
+    /// Another member asks this one to refuse the leader's WAL. The response comes with a later decision.
+    pub(crate) fn asked_to_seal(&mut self, id: u64, request: SealRequest) {
+        self.memory.seal.requested = Some(request.clone());
+        self.seal_requests.push((id, request));
+        self.passes.rerun_requested = true;
+    }
+
+    /// Updates what depends on the state of the store.
+    pub(crate) fn follow_seal(&mut self, cluster: &Cluster, now: Moment) {
+        let memory = &mut self.memory.seal;
+        memory.may_claim_sync &= !cluster.sync.has_leader(&self.local.name);
+        if memory.current(cluster).is_none()
+            && let Some(seal) = memory.seal.take()
+        {
+            let is_unchanged = seal.leader.as_ref() == cluster.leader_name();
+            memory.counts.without_takeover += u64::from(is_unchanged);
+            self.memory.follow.configured = None;
+        }
+        let memory = &mut self.memory.seal;
+        if let Some(leader) = cluster.leader_name()
+            && memory
+                .leader_since
+                .as_ref()
+                .is_none_or(|(name, _)| name != leader)
+        {
+            memory.leader_since = Some((leader.clone(), now));
+        }
+    }
+
+    /// Before the first decision: the agent before this one may have sealed this member.
+    pub(crate) fn restore_seal(&mut self, now: Moment) {
+        let Some(cluster) = self
+            .view
+            .as_ref()
+            .filter(|_| !self.memory.seal.checked_at_start)
+        else {
+            return;
+        };
+        self.memory.seal.checked_at_start = true;
+        let wal = self.server.wal.as_ref();
+        let receives = wal.is_some_and(|wal| wal.receiver.is_some() || wal.is_primary());
+        if self.local.takeover_method != TakeoverMethod::Unsupported
+            && !receives
+            && cluster.sync.has_standby(&self.local.name)
+            && let Some(version) = cluster.sync.version
+        {
+            self.memory.seal.seal = Some(Seal {
+                version,
+                since: now,
+                leader: cluster.leader_name().cloned(),
+                is_effective: false,
+            });
+        }
+    }
+
+    /// Remembers the leader that this server streams from.
+    pub(crate) fn note_followed_leader(&mut self) {
+        let receiver = self
+            .server
+            .wal
+            .as_ref()
+            .and_then(|wal| wal.receiver.as_ref());
+        if let (Some(receiver), Some(view)) = (receiver, &self.view)
+            && let Some(leader) = view.leader_member()
+            && let Some(followed) = rules::followed_leader(
+                view,
+                receiver,
+                self.server.process,
+                comes_from(receiver, leader),
+            )
+        {
+            self.memory.seal.followed = Some(followed);
+        }
+    }
+
+    /// Responds to the members that have asked for a seal, as far as the response is known.
+    pub(crate) fn answer_seal_requests(
+        &mut self,
+        now: Moment,
+        wall: Timestamp,
+        actions: &mut Vec<Action>,
+    ) {
+        for (id, request) in std::mem::take(&mut self.seal_requests) {
+            let situation = self.situation(None, now, wall);
+            let report = self.view.as_ref().and_then(|cluster| {
+                let seal = self.memory.seal.current(cluster)?;
+                rules::report(&situation, cluster, seal)
+                    .filter(|report| report.version == request.version)
+            });
+            let answer = match report {
+                Some(report) => Ok(report),
+                None => match rules::refusal(&situation, &request) {
+                    Some(reason) => Err(reason),
+                    None => {
+                        self.seal_requests.push((id, request));
+                        continue;
+                    }
+                },
+            };
+            actions.push(Action::AnswerSeal { id, answer });
+        }
+        if self.seal_requests.is_empty() {
+            self.memory.seal.requested = None;
+        }
+    }
+
+    /// The promise holds from the moment of the decision, also if the server cannot end its stream.
+    pub(crate) fn begin_seal(&mut self, step: &Step, now: Moment) {
+        let Step::Seal(version) = step else { return };
+        let leader = self.known_leader();
+        let memory = &mut self.memory.seal;
+        memory.counts.seals += u64::from(memory.seal.is_none());
+        memory.seal = Some(Seal {
+            version: *version,
+            since: memory.seal.as_ref().map_or(now, |seal| seal.since),
+            leader,
+            is_effective: false,
+        });
+        self.memory.follow.configured = None;
+    }
+
+    /// Whether the responses of other members may still be used.
+    pub(crate) fn answers_are_current(&self, now: Moment) -> bool {
+        let stale = now.since(self.read.received_at) > RACE_VIEW_LIMIT;
+        self.pass == Pass::Asking && !(self.read.leader_changed || stale || self.passes.job_ended)
+    }
+}

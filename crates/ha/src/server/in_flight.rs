@@ -1,0 +1,116 @@
+//! A long action is under way. The lock is refreshed by the heartbeat meanwhile; here only what must not
+//! wait for the action's end.
+
+use primacy_model::{Cluster, Role};
+
+use super::hang;
+use super::state::JobInFlight;
+use crate::decision::{Job, Step, StopMode, StopReason};
+use crate::lease::state::Lease;
+use crate::operation::state::PendingOperation;
+use crate::reasons::{Reasons, RuleResult};
+use crate::rules::Rule;
+use crate::situation::Situation;
+use crate::switchover;
+
+pub(crate) fn decide(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    job: &JobInFlight,
+    why: &mut Reasons,
+) -> RuleResult<Step> {
+    let has_failed = s.memory.joined && s.memory.role != Role::Demoted && !s.memory.start.copied;
+    why.outcome(match job.job {
+        Job::Start { .. } if !has_failed => "starting as a secondary".into(),
+        _ => format!("{} in progress", job.job.name()),
+    });
+    if job.cancelling {
+        return Ok(Step::Wait);
+    }
+    let owner = cluster.is_led_by(s.me()) && s.lease.is_held(s.now);
+
+    if let Job::Stop {
+        reason: StopReason::Demotion(mode),
+        ..
+    } = &job.job
+        && mode.releases()
+        && cluster.is_led_by(s.me())
+        && s.lease != Lease::None
+        && let Some(lsn) = job.shutdown_lsn
+        && switchover::failover_is_possible(s, cluster, Some(lsn), why)?
+    {
+        // The shutdown checkpoint is written and a candidate has it: nothing can be lost any more, however
+        // long the postmaster goes on archiving.
+        why.record(
+            Rule::DemotionEarlyRelease,
+            format!("a candidate has the shutdown checkpoint {lsn}"),
+        );
+        return Ok(Step::ReleaseLeader { optime: Some(lsn) });
+    }
+
+    if let Job::Stop {
+        mode: StopMode::Fast,
+        reason: StopReason::Demotion(_),
+        ..
+    } = &job.job
+        && owner
+        && let Some(problem) = hang::stop_is_stuck(s)
+    {
+        // What follows is judged as any other hang.
+        why.record(Rule::HangStuckStop, problem);
+        return Ok(Step::CancelJob);
+    }
+
+    if job.job == Job::CrashRecovery
+        && owner
+        && s.now.since(job.since) >= s.global.primary_start_timeout
+        && switchover::failover_is_possible(s, cluster, None, why)?
+    {
+        why.record(
+            Rule::StartTimeout,
+            format!(
+                "crash recovery for {:.0} s >= primary_start_timeout {} s",
+                s.now.since(job.since).as_secs_f64(),
+                s.global.primary_start_timeout.as_secs()
+            ),
+        );
+        return Ok(Step::CancelJob);
+    }
+
+    if let Job::StartPrimary { .. } = &job.job
+        && !owner
+        && !s.global.pause
+    {
+        why.record(
+            Rule::StartLockLost,
+            "the lock was lost while PostgreSQL was being started as a primary",
+        );
+        return Ok(Step::CancelJob);
+    }
+
+    if job.job == Job::Promote && !owner && !s.global.pause {
+        why.record(
+            Rule::StartLockLost,
+            "the lock was lost before the promotion",
+        );
+        return Ok(Step::CancelJob);
+    }
+
+    if let Some(PendingOperation::Reinitialize { force: true, .. }) = s.memory.operation
+        && !matches!(
+            job.job,
+            Job::CreateReplica {
+                reinitialize: true,
+                ..
+            }
+        )
+    {
+        why.record(
+            Rule::OperatorReinitialize,
+            "an operator asked to reinitialize at once",
+        );
+        return Ok(Step::CancelJob);
+    }
+
+    Ok(Step::Wait)
+}

@@ -1,0 +1,99 @@
+//! The local PostgreSQL server: its data, its start, and its failures.
+
+pub(crate) mod data;
+pub(crate) mod hang;
+pub(crate) mod in_flight;
+pub(crate) mod recover;
+pub(crate) mod starting;
+pub(crate) mod state;
+
+use primacy_model::{Cluster, Role};
+
+use crate::decision::Step;
+use crate::lease::fence;
+use crate::reasons::{Reasons, RuleResult};
+use crate::rewind::state::RewindState;
+use crate::rules::Rule;
+use crate::situation::Situation;
+use crate::watchdog;
+
+/// Why this member may not lead, as far as its server, fence, and watchdog are concerned.
+pub(crate) fn limitation_of_self(s: &Situation<'_>) -> Option<String> {
+    hang::limitation(s)
+        .or_else(|| fence::limitation(s).map(str::to_owned))
+        .or_else(|| watchdog::limitation(s))
+}
+
+/// The start that was under way has failed. A leader gives the lock up; everybody looks again after
+/// loop_wait.
+pub(crate) fn failed_start(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> Option<Step> {
+    let failed_at = s.memory.start.failed_at?;
+    if s.server.process.is_alive() {
+        return None;
+    }
+    let retry_at = failed_at + s.global.loop_wait;
+    if s.now >= retry_at {
+        return None;
+    }
+    why.outcome("failed to start postgres");
+    if cluster.is_led_by(s.me()) {
+        why.record(
+            Rule::StartFailed,
+            "PostgreSQL failed to start here: another member shall try",
+        );
+        return Some(Step::ReleaseLeader { optime: None });
+    }
+    why.record(
+        Rule::StartFailed,
+        "PostgreSQL failed to start; the next try is after loop_wait",
+    );
+    Some(Step::WaitUntil(retry_at))
+}
+
+/// No postmaster.
+pub(crate) fn process_absent(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> RuleResult<Step> {
+    if !s.global.pause {
+        return recover::decide(s, cluster, why);
+    }
+    if cluster.is_led_by(s.me()) {
+        why.record(Rule::PauseStopped, "paused, and PostgreSQL does not run");
+        why.outcome("PAUSE: removed leader lock because postgres is not running");
+        return Ok(Step::ReleaseLeader { optime: None });
+    }
+    if was_stopped_here(s) {
+        why.record(
+            Rule::PauseStoppedByAgent,
+            "paused, and the agent stopped the server itself: to hand over, rewind or copy it",
+        );
+        return recover::decide(s, cluster, why);
+    }
+    why.record(
+        Rule::PauseStopped,
+        "paused: a stopped server is not started",
+    );
+    why.outcome("PAUSE: postgres is not running");
+    Ok(Step::Wait)
+}
+
+/// A pause leaves alone what people do, not what the agent was asked to do and has half done.
+pub(crate) fn was_stopped_here(s: &Situation<'_>) -> bool {
+    let handed_over = s.memory.demotion.is_some_and(|demotion| demotion.stopped);
+    handed_over
+        || s.memory.start.copied
+        || match s.memory.rewind {
+            RewindState::Succeeded => true,
+            RewindState::Needed => s.can_repair_divergence(),
+            RewindState::Check { .. } | RewindState::FitsSoFar => {
+                s.can_repair_divergence() && s.memory.role == Role::Demoted
+            }
+            RewindState::Initial | RewindState::NotNeeded | RewindState::Failed => false,
+        }
+}

@@ -1,0 +1,59 @@
+//! Slots that were on a server before Patroni or Primacy managed it. They may belong to backup tools, to subscribers, or to
+//! standbys that join the cluster later, so the agent keeps them ([`Observation::foreign_slots`]). A foreign slot is
+//! adopted as soon as a member or the configuration needs a slot of its name and kind. From then on it is treated like one
+//! that the agent created, and goes with the member or the configuration.
+//!
+//! [`Observation::foreign_slots`]: primacy_model::Observation::foreign_slots
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use primacy_config::GlobalConfig;
+use primacy_model::{Cluster, ReplicationSlot, slot_name};
+
+use super::SlotChange;
+use super::wanted::DesiredSlot;
+use crate::situation::Situation;
+
+pub(super) fn is_foreign(s: &Situation<'_>, name: &str) -> bool {
+    s.server.foreign_slots.contains(name)
+}
+
+pub(super) fn adoptions(
+    s: &Situation<'_>,
+    existing: &[ReplicationSlot],
+    wanted: &BTreeMap<String, DesiredSlot>,
+) -> impl Iterator<Item = SlotChange> {
+    existing
+        .iter()
+        .filter(|slot| is_foreign(s, &slot.name))
+        .filter(|slot| {
+            wanted
+                .get(&slot.name)
+                .is_some_and(|wanted| wanted.kind == slot.kind)
+        })
+        .map(|slot| SlotChange::Adopt {
+            name: slot.name.clone(),
+        })
+}
+
+/// Returns the foreign slots that neither a member nor the configuration accounts for.
+pub fn unknown_slots<'a>(
+    cluster: &Cluster,
+    global: &GlobalConfig,
+    foreign: &'a BTreeSet<String>,
+) -> Vec<&'a String> {
+    let is_member = |name: &String| {
+        let mut members = cluster.members.iter();
+        members.any(|member| slot_name(&member.name) == *name)
+    };
+    let is_known = |name: &String| {
+        global.permanent_slots.contains_key(name)
+            || cluster.status.retain_slots.contains(name)
+            || is_member(name)
+            || global
+                .ignore_slots
+                .iter()
+                .any(|matcher| matcher.name.as_ref() == Some(name))
+    };
+    foreign.iter().filter(|name| !is_known(name)).collect()
+}

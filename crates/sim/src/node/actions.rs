@@ -1,0 +1,302 @@
+//! Performs the actions of the machine, as the shell of the agent does.
+
+use std::time::Duration;
+
+use primacy_ha::{
+    Action, DemotionMode, Event, FailsafeLeader, Job, Lease, Machine, PeerReport, Peers, StopReason,
+};
+use primacy_model::Tags;
+
+use super::{
+    ASK_TIMEOUT, AgentTask, FENCE_ANSWER, REPOINTING, SETTLING, STOP_AFTER_PAUSE, SUPERVISOR, Write,
+};
+use crate::failsafe::Answered;
+use crate::invariants::{explained, failsafe_return};
+use crate::network::End;
+use crate::world::{NodeId, World};
+
+impl World {
+    pub(super) fn perform(&mut self, task: AgentTask, action: Action) {
+        let node = task.node;
+        match action {
+            Action::ReadCluster {
+                deadline,
+                followed_within,
+            } => {
+                let deadline = self.nodes[node].true_time(deadline);
+                self.read_cluster(task, followed_within, deadline);
+            }
+            Action::Observe { sent, deadline, .. } => {
+                let budget = self.nodes[node]
+                    .true_time(deadline)
+                    .saturating_sub(self.now());
+                // A server that hangs is waited for.
+                let delay = if self.servers[node].hung > 0 {
+                    budget
+                } else {
+                    self.millis(1, 20)
+                };
+                self.agent_after(task, delay, move |world| {
+                    let observation = Box::new(world.observe(node));
+                    world.step(task, Event::Observed { sent, observation });
+                });
+            }
+            Action::AskPulses { members } => self.ask_pulses(task, members.into_keys().collect()),
+            Action::AskSeals { request, members } => {
+                self.ask_seals(task, &request, members.into_keys().collect());
+            }
+            Action::AnswerSeal { id, answer } => self.answer_seal(node, id, answer),
+            Action::AskPeers { members, .. } => self.ask_peers(task, members.into_keys().collect()),
+            Action::AskFailsafe {
+                sent,
+                deadline,
+                members,
+                leader,
+            } => {
+                let deadline = self.nodes[node].true_time(deadline);
+                let members = members.into_keys().collect();
+                self.ask_failsafe(task, sent, deadline, members, &leader);
+            }
+            Action::AnswerFailsafe { id, answer } => {
+                let agent = self.nodes[node].agent.as_mut();
+                if let Some(answered) = agent.and_then(|agent| agent.failsafe_questions.remove(&id))
+                {
+                    answered(self, answer);
+                }
+            }
+            Action::Renew {
+                adopting,
+                sent,
+                deadline,
+            } => {
+                let ttl = self
+                    .machine(node)
+                    .map_or(Duration::ZERO, |machine| machine.global().ttl);
+                let deadline = self.nodes[node].true_time(deadline);
+                self.with_lease(task, move |world| {
+                    world.renew(task, adopting, sent, ttl, deadline)
+                });
+            }
+            Action::Perform { step, deadline } => {
+                let deadline = self.nodes[node].true_time(deadline);
+                self.perform_step(task, step, deadline);
+            }
+            Action::StartJob(job) => {
+                // An operator asks for a graceful one.
+                if let Job::Stop {
+                    reason: StopReason::Demotion(mode),
+                    ..
+                } = &job
+                    && *mode != DemotionMode::Graceful
+                {
+                    failsafe_return::demoted(self, node, &format!("demotion, {mode:?}"));
+                }
+                self.start_job(task, job);
+            }
+            Action::CancelJob => {
+                if let Some(agent) = self.nodes[node].agent.as_mut() {
+                    agent.cancelled = true;
+                }
+            }
+            Action::KillNow => {
+                let watched = self.nodes[node]
+                    .agent
+                    .as_ref()
+                    .and_then(|agent| agent.watched);
+                let running = self.servers[node]
+                    .running
+                    .as_ref()
+                    .map(|running| running.identity);
+                if watched.is_some() && watched == running {
+                    failsafe_return::demoted(self, node, "killed with its lease");
+                    self.kill_server(node, "lease");
+                }
+            }
+            Action::SetFence(order) => {
+                if let Some(agent) = self.nodes[node].agent.as_mut() {
+                    agent.fence_order = order;
+                }
+                self.tell_fence(node);
+                // Elsewhere nothing depends on what it says.
+                if self.nodes[node].fence_required {
+                    self.agent_after(task, FENCE_ANSWER, move |world| world.fence_answers(task));
+                }
+            }
+            Action::ForgetDivergence => self.servers[node].disk.diverged = false,
+            Action::ForgetFormerPrimary => self.servers[node].disk.former_primary = false,
+            Action::PublishMember(data) => {
+                let ttl = self
+                    .machine(node)
+                    .map_or(Duration::ZERO, |machine| machine.global().ttl);
+                let leads = self
+                    .machine(node)
+                    .is_some_and(|machine| machine.lease() != Lease::None);
+                self.enqueue(task, Write::Member(data, ttl, leads));
+            }
+            Action::WriteStatus(status) => self.enqueue(task, Write::Status(status)),
+            Action::WriteFailsafe(map) => self.enqueue(task, Write::Failsafe(map)),
+            // The model has neither slots nor watchdog devices.
+            Action::ForceHotStandbyFeedback(_)
+            | Action::PingWatchdog { .. }
+            | Action::DisableWatchdog => {}
+            Action::ApplyDynamic(dynamic) => self.nodes[node].dynamic = dynamic,
+            Action::Journal(entry) => {
+                explained::journaled(self, node, &entry);
+                self.report.journaled(&entry);
+                let key = entry.step.len() as u64;
+                self.trace(
+                    move |_| {
+                        let reasons: Vec<&str> = entry
+                            .reasons
+                            .iter()
+                            .map(|reason| reason.text.as_str())
+                            .collect();
+                        format!(
+                            "{} {} [{}] ({})",
+                            Self::name(node),
+                            entry.outcome,
+                            entry.step,
+                            reasons.join("; ")
+                        )
+                    },
+                    [22, node as u64, key],
+                );
+            }
+            Action::Exit(exit) => {
+                self.trace(
+                    move |_| format!("{} agent ends: {}", Self::name(node), exit.reason),
+                    [23, node as u64, 0],
+                );
+                let paused = self
+                    .machine(node)
+                    .is_some_and(|machine| machine.global().pause);
+                if paused || self.servers[node].running.is_none() {
+                    self.lose_fence(node);
+                }
+                self.kill_agent(node);
+                self.after(SUPERVISOR, move |world| world.start_agent(node));
+            }
+            Action::Callback(..) | Action::Reply { .. } | Action::Log(..) => {}
+        }
+    }
+
+    pub(crate) fn machine(&self, node: NodeId) -> Option<&Machine> {
+        self.nodes[node].agent.as_ref().map(|agent| &agent.machine)
+    }
+
+    /// Whether the agent, or the last one, takes the cluster for paused: then it demotes nobody and has no fence,
+    /// and if it dies or is cut off before it hears of the end, nobody does (what operators are told).
+    pub(crate) fn takes_for_paused(&self, node: NodeId) -> bool {
+        let left_at = self.nodes[node].pause_left_at;
+        self.believes_in_pause(node) || self.now() < left_at + STOP_AFTER_PAUSE
+    }
+
+    /// An agent that has just begun, and could not look at its server yet, is no better than the last one.
+    pub(super) fn believes_in_pause(&self, node: NodeId) -> bool {
+        let last = self.nodes[node].last_paused;
+        self.machine(node).map_or(last, |machine| {
+            machine.global().pause || last && machine.outcome().is_empty()
+        })
+    }
+
+    pub(crate) fn failsafe_is_active(&self, node: NodeId) -> bool {
+        let now = self.nodes[node].moment(self.now());
+        let until = self.machine(node).and_then(Machine::failsafe_until);
+        until.is_some_and(|until| now < until)
+    }
+
+    /// Whether an agent is there that can keep its server from streaming from there: it has been for a while, can act, knows
+    /// who leads, and has known it for long enough, unless that is whom it follows. A server that hangs reads no settings, so
+    /// it may still connect to its former upstream.
+    pub(crate) fn is_attended(&self, node: NodeId, upstream: NodeId) -> bool {
+        let Some(agent) = &self.nodes[node].agent else {
+            return false;
+        };
+        let leads = self.store.leader.as_ref().map(|leader| leader.value);
+        let knows = agent.leader.is_some_and(|(leader, since)| {
+            Some(leader) == leads && (leader == upstream || self.now() > since + REPOINTING)
+        });
+        let moves_since = self.servers[node].moves_since;
+        let takes_orders = moves_since.is_none_or(|since| self.now() > since + REPOINTING);
+        knows && takes_orders && self.now() > agent.since + SETTLING && !self.nodes[node].still()
+    }
+
+    /// Another member's agent asks this one to promise that it does not take over.
+    pub(crate) fn failsafe_asked(
+        &mut self,
+        node: NodeId,
+        leader: FailsafeLeader,
+        answered: Answered,
+    ) {
+        let Some(task) = self.task(node) else { return };
+        self.for_agent(task, move |world| {
+            let Some(agent) = world.nodes[node].agent.as_mut() else {
+                return;
+            };
+            agent.questions += 1;
+            let id = agent.questions;
+            agent.failsafe_questions.insert(id, answered);
+            world.step(task, Event::FailsafeAsked { id, leader });
+        });
+    }
+
+    /// `peers::ask_members`: all at once, each with a look of its own, the dead one not waited for any longer.
+    fn ask_peers(&mut self, task: AgentTask, members: Vec<primacy_model::MemberName>) {
+        use std::cell::RefCell;
+        use std::rc::Rc;
+        let node = task.node;
+        let answers: Rc<RefCell<Peers>> = Rc::new(RefCell::new(
+            members.iter().map(|name| (name.clone(), None)).collect(),
+        ));
+        let left = Rc::new(RefCell::new(members.len()));
+        let finish = Rc::new(RefCell::new(Some(Rc::clone(&answers))));
+        for name in members {
+            let Some(peer) = Self::node_of(&name) else {
+                continue;
+            };
+            if !self.network.reaches_api(node, peer) {
+                continue;
+            }
+            let there = self.delay_between(node, peer);
+            let (look, back) = (self.millis(1, 30), self.delay_between(peer, node));
+            let (answers, left, finish) =
+                (Rc::clone(&answers), Rc::clone(&left), Rc::clone(&finish));
+            self.after(there, move |world| {
+                let Some(asked) = world.task(peer) else {
+                    return;
+                };
+                world.agent_after(asked, look, move |world| {
+                    let report = world.observe(peer).wal.map(|wal| PeerReport {
+                        in_recovery: !wal.is_primary(),
+                        position: wal.position(),
+                        timeline: wal.timeline_in_use(),
+                        tags: world
+                            .machine(peer)
+                            .map_or_else(Tags::default, Machine::effective_tags),
+                        watchdog_failed: false,
+                        failsafe_active: world.failsafe_is_active(peer),
+                    });
+                    if !world.network.passes(End::Node(peer), End::Node(node)) {
+                        return;
+                    }
+                    world.agent_after(task, back, move |world| {
+                        answers.borrow_mut().insert(name, report);
+                        *left.borrow_mut() -= 1;
+                        if *left.borrow() == 0
+                            && let Some(answers) = finish.borrow_mut().take()
+                        {
+                            let answers = answers.borrow().clone();
+                            world.step(task, Event::PeersAnswered(answers));
+                        }
+                    });
+                });
+            });
+        }
+        self.agent_after(task, ASK_TIMEOUT, move |world| {
+            if let Some(answers) = finish.borrow_mut().take() {
+                let answers = answers.borrow().clone();
+                world.step(task, Event::PeersAnswered(answers));
+            }
+        });
+    }
+}

@@ -1,0 +1,266 @@
+//! One machine with its agent and its fence: what `primacy-agent`'s shell does, done to the models.
+
+mod actions;
+mod fence;
+mod lease;
+mod process;
+mod steps;
+mod writes;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use primacy_ha::{Contact, FenceOrder, Local, Machine, Moment, Step};
+use primacy_model::{
+    Cluster, MemberData, PostmasterIdentity, Status, Tags, TakeoverMethod, Version,
+};
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
+use serde_json::{Map, Value};
+
+use crate::failsafe::Answered;
+use crate::faults::Plan;
+use crate::invariants::explained::Leaderless;
+use crate::invariants::failsafe_return::Returned;
+use crate::seal::SealAnswered;
+use crate::store::LeaseId;
+use crate::world::{Happening, Instant, NodeId, World};
+
+/// The fence acts so long before the deadline (`fencing.rs` of the agent).
+const FENCE_MARGIN: Duration = Duration::from_millis(250);
+/// It takes so long to be told.
+const FENCE_ANSWER: Duration = Duration::from_millis(3);
+/// For a member's answer to another.
+const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The member key and `/status` are not worth waiting for longer.
+const PUBLISH_BUDGET: Duration = Duration::from_secs(5);
+/// A primary that a pause tolerated is stopped in so long after it.
+const STOP_AFTER_PAUSE: Duration = Duration::from_secs(60);
+/// After so long an agent knows its server.
+const SETTLING: Duration = Duration::from_secs(60);
+/// So soon after it learned of another leader it has its server follow nobody else.
+const REPOINTING: Duration = Duration::from_secs(2);
+/// A supervisor starts an agent that ended by itself again.
+const SUPERVISOR: Duration = Duration::from_secs(5);
+
+/// Which agent a task belongs to: one that is started later is another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AgentTask {
+    pub(crate) node: NodeId,
+    number: u64,
+}
+
+/// A machine.
+pub(crate) struct Node {
+    id: NodeId,
+    pub(crate) agent: Option<Agent>,
+    /// How many faults freeze the agent, and the whole machine.
+    pub(crate) frozen: u32,
+    pub(crate) suspended: u32,
+    /// How many faults keep the agent from being started.
+    pub(crate) out: u32,
+    /// How many faults keep watch events away.
+    pub(crate) deaf: u32,
+    /// What the agent finds when it goes on.
+    inbox: VecDeque<(AgentTask, Happening)>,
+    /// What the server does when it goes on, by the life of the server's processes.
+    pub(crate) stalled: Vec<(u64, Happening)>,
+    agents: u64,
+    fence: Fence,
+    /// Parts per million that its clocks run too fast.
+    drift: i64,
+    /// What its wall clock is off.
+    pub(crate) wall_offset: i64,
+    /// `patroni.dynamic.json`.
+    dynamic: Map<String, Value>,
+    tags: Tags,
+    /// `remove_data_directory_on_diverged_timelines`.
+    remove_diverged: bool,
+    /// `fencing.mode` is `required`.
+    fence_required: bool,
+    /// `use_pg_rewind` is off.
+    without_rewind: bool,
+    takeover_method: TakeoverMethod,
+    /// The agent that was last here took the cluster for paused.
+    last_paused: bool,
+    /// When an agent here last learned that a pause is over.
+    pause_left_at: Instant,
+    /// An operator asked for a new copy.
+    pub(crate) reinitialize_asked: bool,
+    /// It has promised to refuse WAL before `/sync` has a later version than this.
+    pub(crate) refuses_until_after: Option<Version>,
+}
+
+/// The process apart. It survives the agent.
+#[derive(Debug, Default)]
+struct Fence {
+    armed: Option<(Moment, PostmasterIdentity)>,
+    /// Every change has its number: an alarm of an earlier one is nobody's.
+    number: u64,
+}
+
+/// What the answer to a renewal told.
+#[derive(Clone)]
+struct Heard {
+    revision: u64,
+    at: Instant,
+    /// The store as of then, for who has followed it.
+    view: Option<Cluster>,
+}
+
+/// The agent's process.
+pub(crate) struct Agent {
+    task: AgentTask,
+    pub(crate) machine: Machine,
+    /// What the invariants know of it.
+    pub(crate) leaderless: Leaderless,
+    pub(crate) returned: Returned,
+    tick_at: Option<Instant>,
+    writes: VecDeque<Write>,
+    writing: bool,
+    /// The lock around the leader key's lease, and who waits for it.
+    lease_busy: bool,
+    lease_queue: VecDeque<Happening>,
+    leader_lease: Option<(LeaseId, Duration)>,
+    member_lease: Option<(LeaseId, Duration)>,
+    /// The store's revision that was read or followed last; `None`: it has to be read again.
+    read: Option<u64>,
+    /// What the heartbeat heard of last.
+    heard: Option<Heard>,
+    /// The right to bootstrap the cluster.
+    claim: Option<(LeaseId, Version)>,
+    member_told: Option<MemberData>,
+    status: Status,
+    watched: Option<PostmasterIdentity>,
+    fence_order: FenceOrder,
+    pub(crate) cancelled: bool,
+    pub(crate) job_number: u64,
+    pub(crate) since: Instant,
+    /// Who leads as far as it knows, and since when it takes that one for the leader.
+    leader: Option<(NodeId, Instant)>,
+    questions: u64,
+    failsafe_questions: BTreeMap<u64, Answered>,
+    seal_questions: BTreeMap<u64, SealAnswered>,
+    pub(crate) contact: Contact,
+}
+
+impl Agent {
+    pub(crate) fn task(&self) -> AgentTask {
+        self.task
+    }
+
+    /// Another member asks it to seal.
+    pub(crate) fn ask(&mut self, answered: SealAnswered) -> u64 {
+        self.questions += 1;
+        self.seal_questions.insert(self.questions, answered);
+        self.questions
+    }
+
+    pub(crate) fn answered(&mut self, id: u64) -> Option<SealAnswered> {
+        self.seal_questions.remove(&id)
+    }
+}
+
+enum Write {
+    Step(Box<Step>, Instant),
+    Member(Box<MemberData>, Duration, bool),
+    Status(Status),
+    Failsafe(BTreeMap<primacy_model::MemberName, String>),
+}
+
+impl Node {
+    pub(crate) fn new(id: NodeId, plan: &Plan, rng: &mut ChaCha8Rng) -> Self {
+        Node {
+            id,
+            agent: None,
+            frozen: 0,
+            suspended: 0,
+            out: 0,
+            deaf: 0,
+            inbox: VecDeque::new(),
+            stalled: Vec::new(),
+            agents: 0,
+            fence: Fence::default(),
+            drift: rng.random_range(-200..=200),
+            wall_offset: 0,
+            dynamic: plan.dynamic.clone(),
+            tags: match &plan.tags {
+                Some((of, tags)) if *of == id => Tags::from_json(tags),
+                _ => Tags::default(),
+            },
+            without_rewind: plan.without_rewind,
+            takeover_method: match plan.two_writes {
+                true => TakeoverMethod::TwoWrites,
+                false => TakeoverMethod::Transaction,
+            },
+            fence_required: plan.fence_required,
+            remove_diverged: plan.remove_diverged,
+            last_paused: false,
+            pause_left_at: Duration::ZERO,
+            reinitialize_asked: false,
+            refuses_until_after: None,
+        }
+    }
+
+    fn local(&self) -> Local {
+        let name = World::name(self.id);
+        Local {
+            conn_url: format!("postgres://{name}:5432/postgres"),
+            api_url: format!("http://{name}:8008/patroni"),
+            name: name.into(),
+            tags: self.tags.clone(),
+            proxy_url: None,
+            watchdog: Default::default(),
+            fence_required: self.fence_required,
+            citus_database: None,
+            takeover_method: self.takeover_method,
+            may_bootstrap: true,
+            custom_bootstrap: false,
+            replica_methods: Vec::new(),
+            methods_without_source: Default::default(),
+            use_pg_rewind: !self.without_rewind,
+            remove_on_rewind_failure: self.remove_diverged,
+            remove_on_divergence: self.remove_diverged,
+        }
+    }
+
+    /// Its clock at that true time.
+    pub(crate) fn moment(&self, at: Instant) -> Moment {
+        let nanos = i128::try_from(at.as_nanos()).unwrap_or(0);
+        let mine = nanos + nanos * i128::from(self.drift) / 1_000_000;
+        // Clocks of different machines began at different times.
+        Moment(
+            Duration::from_secs(1_000 * (self.id as u64 + 1))
+                + Duration::from_nanos(u64::try_from(mine).unwrap_or(0)),
+        )
+    }
+
+    /// The true time at which its clock shows that.
+    fn true_time(&self, moment: Moment) -> Instant {
+        let mine = moment
+            .0
+            .saturating_sub(Duration::from_secs(1_000 * (self.id as u64 + 1)));
+        let nanos = i128::try_from(mine.as_nanos()).unwrap_or(0);
+        let at = nanos * 1_000_000 / (1_000_000 + i128::from(self.drift));
+        // Rounded up: an alarm never comes before its time.
+        Duration::from_nanos(u64::try_from(at).unwrap_or(0)) + Duration::from_nanos(2_000)
+    }
+
+    pub(crate) fn still(&self) -> bool {
+        self.frozen > 0 || self.suspended > 0
+    }
+}
+
+impl World {
+    pub(crate) fn removes_diverged(&self, node: NodeId) -> bool {
+        self.nodes[node].remove_diverged
+    }
+}
+
+/// The node that an upstream names.
+pub(crate) fn upstream_of(upstream: &primacy_ha::Upstream) -> Option<NodeId> {
+    match upstream {
+        primacy_ha::Upstream::Nobody | primacy_ha::Upstream::Remote(_) => None,
+        primacy_ha::Upstream::Member { name, .. } => World::node_of(name),
+    }
+}

@@ -1,0 +1,458 @@
+//! Starts, stops, crashes, and promotions.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use primacy_model::{ControlState, Lsn, PostmasterIdentity};
+
+use super::{
+    CHECKPOINT_RECORD, Disk, FIRST_POSITION, Phase, Receiver, Running, STILL_RECOVERING,
+    STREAM_TIMEOUT, Shutdown,
+};
+use crate::invariants;
+use crate::world::{Happening, NodeId, World};
+
+impl World {
+    /// initdb.
+    pub(crate) fn init_database(&mut self, node: NodeId) {
+        let branch = self.history.found();
+        self.servers[node].disk = Disk {
+            valid: true,
+            identifier: 7_000_000_000_000_000_000 + branch as u64,
+            branch,
+            flushed: FIRST_POSITION,
+            state: Some(ControlState::ShutDown),
+            checkpoint: FIRST_POSITION - CHECKPOINT_RECORD,
+            checkpoint_timeline: 1,
+            ..Disk::default()
+        };
+    }
+
+    /// A copy of another server's data, consistent as of now.
+    pub(crate) fn copy_database(&mut self, node: NodeId, source: NodeId) {
+        let from = &self.servers[source].disk;
+        let disk = Disk {
+            valid: true,
+            identifier: from.identifier,
+            branch: from.branch,
+            flushed: from.flushed,
+            state: Some(ControlState::InArchiveRecovery),
+            min_recovery: from.flushed,
+            checkpoint: from.checkpoint,
+            checkpoint_timeline: from.checkpoint_timeline,
+            standby_signal: true,
+            unfinished: self.servers[node].disk.unfinished,
+            diverged: from.diverged,
+            former_primary: from.former_primary,
+            half_rewound: false,
+            upstream: None,
+            names: String::new(),
+        };
+        self.servers[node].disk = disk;
+    }
+
+    /// The data directory is deleted.
+    pub(crate) fn wipe(&mut self, node: NodeId) {
+        let unfinished = self.servers[node].disk.unfinished;
+        self.servers[node].disk = Disk {
+            unfinished,
+            ..Disk::default()
+        };
+    }
+
+    /// Starts the postmaster: into recovery with an upstream, or as a primary.
+    pub(crate) fn start_server(&mut self, node: NodeId, standby: Option<Option<NodeId>>) {
+        if self.servers[node].running.is_some() || !self.servers[node].disk.valid {
+            return;
+        }
+        invariants::last_copy::used(self, node, "started");
+        let (now, recovery) = (self.now(), self.millis(200, 3_000));
+        let server = &mut self.servers[node];
+        match standby {
+            Some(upstream) => {
+                server.disk.standby_signal = true;
+                server.disk.upstream = upstream;
+                server.disk.former_primary |=
+                    server.disk.state.is_some_and(ControlState::is_a_primarys);
+                // A standby's commits wait for nobody; the names of its time as a primary are taken out.
+            }
+            None => server.disk.standby_signal = false,
+        }
+        server.next_pid += 1;
+        server.lives += 1;
+        let identity = PostmasterIdentity {
+            pid: server.next_pid,
+            start_ticks: u64::try_from(now.as_millis()).unwrap_or(0),
+        };
+        server.running = Some(Running {
+            identity,
+            life: server.lives,
+            since: now,
+            phase: Phase::Starting,
+            primary: false,
+            promoting: false,
+            inserted: server.disk.flushed,
+            flushing: false,
+            session_names: server.disk.names.clone(),
+            sender_names: server.disk.names.clone(),
+            commits_wait: !server.disk.names.is_empty(),
+            waiting: Vec::new(),
+            senders: BTreeMap::new(),
+            receiver: None,
+            connection: 0,
+            shutdown: None,
+        });
+        self.trace(
+            |_| format!("{} server starts, standby {standby:?}", Self::name(node)),
+            [1, node as u64, 0],
+        );
+        // Connections to the postmaster before it are reset as soon as something is sent on them.
+        for other in (0..self.servers.len()).filter(|other| *other != node) {
+            let delay = self.millis(0, 10_000);
+            self.after(delay, move |world| {
+                if world.network.connects(other, node) {
+                    world.receiver_lost(other, node);
+                }
+            });
+        }
+        self.server_after(node, recovery, move |world| world.server_ready(node));
+    }
+
+    /// Something that the running server does later, if it still runs; what hangs goes on when it does.
+    pub(super) fn server_after(
+        &mut self,
+        node: NodeId,
+        delay: Duration,
+        what: impl FnOnce(&mut World) + 'static,
+    ) {
+        let life = self.life(node);
+        self.after(delay, move |world| {
+            if world.life(node) != life {
+                return;
+            }
+            if world.servers[node].hung > 0 {
+                world.nodes[node].stalled.push((life, Box::new(what)));
+                return;
+            }
+            what(world);
+        });
+    }
+
+    /// What the server did not get to while it hung.
+    pub(crate) fn unstall(&mut self, node: NodeId) {
+        for (life, what) in std::mem::take(&mut self.nodes[node].stalled) {
+            if self.life(node) == life {
+                what(self);
+            }
+        }
+        self.pump(node);
+    }
+
+    fn server_ready(&mut self, node: NodeId) {
+        if self.servers[node].slow_start > 0 {
+            return self.server_after(node, STILL_RECOVERING, move |world| {
+                world.server_ready(node)
+            });
+        }
+        let server = &mut self.servers[node];
+        // A primary's recovery ends with a checkpoint. A standby writes when it receives something.
+        let no_wal = server.wal_full > 0 && !server.disk.standby_signal;
+        if server.full > 0 || no_wal {
+            return self.kill_server(node, "no space at the start");
+        }
+        let Some(running) = server.running.as_mut() else {
+            return;
+        };
+        if running.phase != Phase::Starting {
+            return;
+        }
+        running.phase = Phase::Ready;
+        if server.disk.standby_signal {
+            let disk = &mut server.disk;
+            if !disk.was_standby() {
+                disk.min_recovery = disk.flushed;
+            }
+            disk.state = Some(ControlState::InArchiveRecovery);
+            self.connect(node);
+        } else {
+            running.primary = true;
+            server.disk.state = Some(ControlState::InProduction);
+            server.disk.checkpoint_timeline = self.history.timeline(server.disk.branch).0;
+            self.became_primary(node);
+        }
+    }
+
+    /// SIGKILL, a crash: what is not flushed is gone, who waits is told nothing.
+    pub(crate) fn kill_server(&mut self, node: NodeId, why: &'static str) {
+        let Some(running) = self.servers[node].running.take() else {
+            return;
+        };
+        // A standby's last restartpoint may be long ago. No dice: other things would happen with the same seed.
+        let disk = &mut self.servers[node].disk;
+        if disk.was_standby() && disk.flushed.is_multiple_of(3) {
+            disk.min_recovery = disk.flushed;
+        }
+        self.trace(
+            |_| format!("{} server dies: {why}", Self::name(node)),
+            [2, node as u64, 0],
+        );
+        self.clients.unknown += running.waiting.len() as u64;
+        let silently = why == "machine";
+        self.hang_up(&running, node, silently);
+        self.postmaster_gone(node, running.identity.pid);
+    }
+
+    /// A process of the server crashed: the postmaster ends all others and recovers (`restart_after_crash`). Commits that
+    /// waited for standbys are there for everybody afterwards.
+    pub(crate) fn crash_restart(&mut self, node: NodeId, why: &'static str) {
+        let recovery = self.millis(200, 3_000);
+        let server = &mut self.servers[node];
+        let Some(running) = &mut server.running else {
+            return;
+        };
+        if running.phase != Phase::Ready || running.promoting {
+            // The startup process may not crash, and nothing is recovered when a stop is under way.
+            return self.kill_server(node, why);
+        }
+        server.lives += 1;
+        let anew = Running {
+            identity: running.identity,
+            life: server.lives,
+            since: running.since,
+            phase: Phase::Starting,
+            primary: false,
+            promoting: false,
+            inserted: server.disk.flushed,
+            flushing: false,
+            session_names: server.disk.names.clone(),
+            sender_names: server.disk.names.clone(),
+            commits_wait: !server.disk.names.is_empty(),
+            waiting: Vec::new(),
+            senders: BTreeMap::new(),
+            receiver: None,
+            connection: running.connection + 1,
+            shutdown: None,
+        };
+        let before = std::mem::replace(running, anew);
+        self.clients.unknown += before.waiting.len() as u64;
+        self.trace(
+            |_| format!("{} server crashes and recovers: {why}", Self::name(node)),
+            [7, node as u64, 0],
+        );
+        self.hang_up(&before, node, false);
+        self.server_after(node, recovery, move |world| world.server_ready(node));
+    }
+
+    /// The ends of the connections of a server that is gone. A machine that is gone says nothing to anybody.
+    fn hang_up(&mut self, running: &Running, node: NodeId, silently: bool) {
+        for standby in running.senders.keys().copied().collect::<Vec<_>>() {
+            let delay = if silently {
+                STREAM_TIMEOUT
+            } else {
+                self.delay_between(node, standby)
+            };
+            self.after(delay, move |world| world.receiver_lost(standby, node));
+        }
+        if let Some(Receiver { from, connection }) = running.receiver {
+            let delay = if silently {
+                STREAM_TIMEOUT
+            } else {
+                self.delay_between(node, from)
+            };
+            self.after(delay, move |world| {
+                world.sender_lost(from, node, connection)
+            });
+        }
+    }
+
+    /// A fast or immediate stop. Returns at once; the server is gone when it is gone.
+    pub(crate) fn stop_server(&mut self, node: NodeId, fast: bool) {
+        if self.servers[node].hung > 0 && self.servers[node].running.is_some() {
+            // The signal is there when it goes on.
+            let stop: Happening = Box::new(move |world| world.stop_server(node, fast));
+            let life = self.life(node);
+            self.nodes[node].stalled.push((life, stop));
+            return;
+        }
+        let Some(running) = self.servers[node].running.as_mut() else {
+            return;
+        };
+        if !fast || running.phase == Phase::Starting {
+            return self.kill_server(node, "immediate stop");
+        }
+        if running.phase == Phase::Stopping {
+            return;
+        }
+        running.phase = Phase::Stopping;
+        running.shutdown = Some(Shutdown { checkpoint: None });
+        let waiting = std::mem::take(&mut running.waiting);
+        self.clients.unknown += waiting.len() as u64;
+        self.trace(
+            |_| format!("{} server stops", Self::name(node)),
+            [3, node as u64, 0],
+        );
+        let delay = self.millis(20, 400) + self.fsync(node);
+        self.server_after(node, delay, move |world| world.shutdown_checkpoint(node));
+    }
+
+    fn shutdown_checkpoint(&mut self, node: NodeId) {
+        if !self.servers[node].has_space() && self.servers[node].is_primary() {
+            return self.kill_server(node, "no space for the shutdown checkpoint");
+        }
+        let timeline = self.history.timeline(self.servers[node].disk.branch).0;
+        let server = &mut self.servers[node];
+        let Some(running) = server.running.as_mut() else {
+            return;
+        };
+        if running.primary {
+            server.disk.checkpoint = running.inserted;
+            running.inserted += CHECKPOINT_RECORD;
+            server.disk.flushed = running.inserted;
+            server.disk.state = Some(ControlState::ShutDown);
+        } else {
+            server.disk.state = Some(ControlState::ShutDownInRecovery);
+            server.disk.min_recovery = server.disk.flushed;
+        }
+        // A standby's shutdown makes a restartpoint.
+        server.disk.checkpoint_timeline = timeline;
+        let end = server.disk.flushed;
+        running.shutdown = Some(Shutdown {
+            checkpoint: Some(end),
+        });
+        self.pump(node);
+        self.end_if_sent(node);
+    }
+
+    /// A fast shutdown ends when every standby that streams has everything; each walsender ends as soon as its own has.
+    pub(super) fn end_if_sent(&mut self, node: NodeId) {
+        let Some(running) = &mut self.servers[node].running else {
+            return;
+        };
+        let Some(Shutdown {
+            checkpoint: Some(end),
+        }) = running.shutdown
+        else {
+            return;
+        };
+        let done = running
+            .senders
+            .extract_if(.., |_, sender| sender.flushed >= end);
+        for standby in done.map(|(standby, _)| standby).collect::<Vec<_>>() {
+            let delay = self.delay_between(node, standby);
+            self.after(delay, move |world| world.receiver_lost(standby, node));
+        }
+        let server = &mut self.servers[node];
+        if let Some(running) = server.running.take_if(|running| running.senders.is_empty()) {
+            self.trace(
+                |_| format!("{} server has stopped", Self::name(node)),
+                [4, node as u64, end],
+            );
+            self.hang_up(&running, node, false);
+            self.postmaster_gone(node, running.identity.pid);
+        }
+    }
+
+    /// The end of the shutdown checkpoint, while the server may still be sending.
+    pub(crate) fn shutdown_position(&self, node: NodeId) -> Option<Lsn> {
+        let server = &self.servers[node];
+        let written = match &server.running {
+            Some(running) => running.shutdown.as_ref()?.checkpoint.is_some(),
+            None => server.disk.state == Some(ControlState::ShutDown),
+        };
+        written.then_some(Lsn(server.disk.checkpoint))
+    }
+
+    /// `pg_ctl promote`.
+    pub(crate) fn promote(&mut self, node: NodeId) {
+        let Some(running) = self.servers[node].running.as_mut() else {
+            return;
+        };
+        if running.primary || running.promoting || running.phase != Phase::Ready {
+            return;
+        }
+        running.promoting = true;
+        let receiver = running.receiver.take();
+        running.connection += 1;
+        if let Some(Receiver { from, connection }) = receiver {
+            self.sender_lost(from, node, connection);
+        }
+        let delay = self.millis(50, 1_500);
+        self.server_after(node, delay, move |world| world.promoted(node));
+    }
+
+    fn promoted(&mut self, node: NodeId) {
+        if self.servers[node].slow_start > 0 {
+            return self.server_after(node, STILL_RECOVERING, move |world| world.promoted(node));
+        }
+        if !self.servers[node].has_space() {
+            return self.kill_server(node, "no space for the promotion");
+        }
+        let disk = &self.servers[node].disk;
+        let (parent, at) = (disk.branch, disk.flushed);
+        let branch = self.history.fork(parent, at);
+        let server = &mut self.servers[node];
+        let Some(running) = server.running.as_mut() else {
+            return;
+        };
+        if running.phase != Phase::Ready {
+            return;
+        }
+        running.primary = true;
+        running.promoting = false;
+        running.inserted = at;
+        server.disk.branch = branch;
+        server.disk.standby_signal = false;
+        server.disk.state = Some(ControlState::InProduction);
+        self.end_timeline(node);
+        self.report.promotions += 1;
+        self.trace(
+            |_| {
+                format!(
+                    "{} is promoted at {at:X}, branch {branch}",
+                    Self::name(node)
+                )
+            },
+            [5, node as u64, at],
+        );
+        self.became_primary(node);
+        self.append(node, CHECKPOINT_RECORD);
+    }
+
+    /// Walsenders end a stream at the end of its timeline; the standbys ask for the next one.
+    pub(super) fn end_timeline(&mut self, node: NodeId) {
+        let Some(running) = self.servers[node].running.as_mut() else {
+            return;
+        };
+        for standby in std::mem::take(&mut running.senders).into_keys() {
+            let delay = self.delay_between(node, standby);
+            self.after(delay, move |world| world.receiver_lost(standby, node));
+        }
+    }
+
+    /// CHECKPOINT.
+    pub(crate) fn checkpoint(&mut self, node: NodeId) {
+        let timeline = self.history.timeline(self.servers[node].disk.branch).0;
+        if self.servers[node].writable()
+            && let Some(end) = self.append(node, CHECKPOINT_RECORD)
+        {
+            self.servers[node].disk.checkpoint = end - CHECKPOINT_RECORD;
+            self.servers[node].disk.checkpoint_timeline = timeline;
+        }
+    }
+
+    /// Single-user mode replays what is there and stops in good order.
+    pub(crate) fn recover_single_user(&mut self, node: NodeId) -> bool {
+        invariants::last_copy::used(self, node, "recovered");
+        let timeline = self.history.timeline(self.servers[node].disk.branch).0;
+        let server = &mut self.servers[node];
+        let possible = server.running.is_none() && server.disk.valid && server.has_space();
+        if possible {
+            let disk = &mut server.disk;
+            disk.state = Some(ControlState::ShutDown);
+            disk.checkpoint = disk.flushed;
+            disk.checkpoint_timeline = timeline;
+            disk.flushed += CHECKPOINT_RECORD;
+        }
+        possible
+    }
+}
