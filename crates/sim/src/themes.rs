@@ -105,7 +105,9 @@ const LATER_THEMES: &[Theme] = &[
 const TAKEOVER_THEMES: &[Theme] = &[
     Theme {
         prepare: |plan, rng| {
-            synchronous(plan, rng);
+            patient(plan, rng);
+            set(plan, "synchronous_mode", json!("quorum"));
+            set(plan, "synchronous_mode_strict", json!(true));
             plan.two_writes = true;
         },
         storm: slow_takeover,
@@ -668,10 +670,12 @@ fn disturbed_takeover(storm: &mut Storm<'_>) {
 fn slow_takeover(storm: &mut Storm<'_>) {
     let lasts = storm.between(2.0, 8.0);
     storm.add(0.0, lasts, Whom::Leader, What::CutFromMembers);
-    let late = storm.between(0.5, 3.0);
-    storm.add(late, 10.0, Whom::LastLeader, What::RequestsToStoreLate);
-    let slow = storm.between(0.5, 1.3);
-    storm.add(slow, 3.0, Whom::LastLeader, What::StoreSlow);
+    for node in 0..storm.nodes {
+        let late = storm.between(0.9, 1.3);
+        let lasts = storm.between(0.3, 3.0);
+        storm.add(late, lasts, Whom::Node(node), What::RequestsToStoreLate);
+    }
+    storm.add(1.0, 15.0, Whom::LastLeader, What::RequestsToStoreLate);
 }
 
 /// The new leader has released the key when the deposed one returns with a valid lease.
