@@ -10,7 +10,7 @@ help:
 	@echo 'make build     the executable, target/debug/primacy'
 	@echo 'make deb       a Debian package, below target/deb'
 	@echo 'make setup     what the others need and is missing (they call it themselves)'
-	@echo 'make test-versions  the tests with PostgreSQL, on versions 17 and 18, and some on 13'
+	@echo 'make test-versions  the tests with PostgreSQL, on versions 17 and 18, some on 13, and those of etcd on 3.3'
 	@echo 'make test-deb  install that package in a Debian of its own, and run a cluster from it (as root)'
 	@echo 'make test-container  build the container image, and run a cluster from it (as root)'
 	@echo 'make test-stores  failures, switchovers, and mixed clusters on every store, and the faults of each'
@@ -54,6 +54,9 @@ test-versions:
 	@echo '--- PostgreSQL 13: the other tests use parameters of later versions'
 	@set -e; bin=$$(scripts/pg-root.sh 13); PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --locked -p primacy \
 	    -E 'test(/^configurations::(container|playbook)|diverged_primary_returns|host_lost/)'
+	@echo '--- etcd 3.3, which lacks the options of one test'
+	@set -e; etcd=$$(scripts/program.sh etcd); PATH=$$(dirname $$etcd):$$PATH $(CARGO) nextest run --locked -p primacy-dcs \
+	    --test etcd3 --test etcd3_secured --run-ignored all -E 'not test(other_users_change)'
 
 # `make test` runs each scenario on one store, this what a store can change on every one. It writes the table in docs/stores.md.
 # PARTS="contract faults scenarios mixed": some of it.

@@ -11,6 +11,8 @@ name=${1:?which program?}
 case $name in
     # Debian 12 has no Consul at all.
     consul) suite=bullseye package=consul ;;
+    # 3.3.25, the release in Ubuntu 22.04.
+    etcd) suite=bullseye package=etcd-server ;;
     # Debian 12's own speaks etcd's second API only, and knows nothing of the agents' REST API.
     vip-manager) suite=trixie package=vip-manager2 ;;
     kube-apiserver | kube-controller-manager) suite='' package=kubernetes-server version=1.34.3 ;;

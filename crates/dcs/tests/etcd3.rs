@@ -448,7 +448,7 @@ async fn a_watch_tells_of_what_it_has_missed() {
         let Outcome::Done(Version(revision)) = last else {
             panic!("{last:?}");
         };
-        let url = format!("http://{}/v3/kv/compaction", etcd.cluster.host(0));
+        let url = format!("http://{}/v3beta/kv/compaction", etcd.cluster.host(0));
         let body = format!(r#"{{"revision":"{revision}","physical":true}}"#);
         let answer = http
             .request(Method::POST, &url, HeaderMap::new(), body.into(), soon())

@@ -132,7 +132,7 @@ impl Administrator {
             headers.insert(header::AUTHORIZATION, token.parse().unwrap());
         }
         let (url, body) = (
-            format!("{}/v3{path}", self.url),
+            format!("{}/v3beta{path}", self.url),
             Bytes::from(body.to_string()),
         );
         let answer = self

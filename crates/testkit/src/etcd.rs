@@ -205,7 +205,7 @@ impl EtcdCluster {
     pub async fn hang_disk(&self, member: usize) -> Result<()> {
         self.disk(member)?.freeze()?;
         let body = json!({"key": BASE64_STANDARD.encode("/hanging"), "value": ""});
-        let path = "/v3/kv/put";
+        let path = "/v3beta/kv/put";
         // There may be no response.
         let port = self.members[member].client_port;
         let _ = http::request(port, "POST", path, Some(&body), ANSWER).await;
@@ -251,7 +251,7 @@ impl EtcdCluster {
             if !member.process.is_running() {
                 continue;
             }
-            let path = "/v3/maintenance/status";
+            let path = "/v3beta/maintenance/status";
             let Ok(answer) =
                 http::request(member.client_port, "POST", path, Some(&json!({})), ANSWER).await
             else {
@@ -272,7 +272,7 @@ impl EtcdCluster {
     pub async fn delete(&self, key: &str) -> Result<()> {
         let body = json!({"key": BASE64_STANDARD.encode(key)});
         let port = self.members[0].client_port;
-        let path = "/v3/kv/deleterange";
+        let path = "/v3beta/kv/deleterange";
         let answer = http::request(port, "POST", path, Some(&body), ANSWER).await?;
         ensure!(answer.json()?["deleted"] == "1", "{}", answer.body);
         Ok(())
