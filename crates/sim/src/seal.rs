@@ -53,6 +53,9 @@ impl World {
         let interval = Contact::interval(timeout);
         let sent = self.nodes[task.node].moment(self.now());
         let delay = self.delay_between(task.node, leader) + self.delay_between(leader, task.node);
+        if delay >= interval {
+            self.pulse_late_at = self.now();
+        }
         let responds = delay < interval && self.responds(task.node, leader);
         self.agent_after(task, interval, move |world| {
             let now = world.nodes[task.node].moment(world.now());

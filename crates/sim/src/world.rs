@@ -75,6 +75,8 @@ pub(crate) struct World {
     pub(crate) disturbed_at: Instant,
     /// The last fault began in a cluster that had recovered from all earlier ones.
     pub(crate) is_single_fault: bool,
+    /// When the network last delayed the leader's response beyond its deadline. That also happens without a fault.
+    pub(crate) pulse_late_at: Instant,
     /// The leader that was replaced last because it was silent.
     pub(crate) deposed: Option<Deposed>,
     /// When a member took over from a silent leader last.
@@ -139,6 +141,7 @@ impl World {
             active: Vec::new(),
             disturbed_at: Duration::ZERO,
             is_single_fault: false,
+            pulse_late_at: Duration::ZERO,
             deposed: None,
             taken_over_at: None,
             last_hit: 0,

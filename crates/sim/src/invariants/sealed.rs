@@ -59,7 +59,9 @@ pub(crate) fn taken_over(world: &mut World, node: NodeId, ttl: Duration) {
     let again = world.taken_over_at.is_some_and(|at| now < at + ttl);
     let calm = match world.active[..] {
         [] => now > world.disturbed_at + AFTERMATH,
-        [(_, _, What::CutFromOne(_))] => world.is_single_fault && world.nodes.len() > 2,
+        [(_, _, What::CutFromOne(_))] => {
+            world.is_single_fault && world.nodes.len() > 2 && now > world.pulse_late_at + AFTERMATH
+        }
         _ => false,
     };
     let why = match (paused, again, calm) {

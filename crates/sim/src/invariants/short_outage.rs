@@ -32,7 +32,7 @@ pub(crate) fn fault_begins(world: &mut World, node: NodeId, what: &What, lasts: 
     let lost_at = world.now();
     world.hurry_clients();
     world.after(OUTAGE_MAX, move |world| {
-        if world.disturbed_at == lost_at && world.clients.confirmed_at < lost_at + IN_FLIGHT {
+        if world.is_single_fault && world.clients.confirmed_at < lost_at + IN_FLIGHT {
             let text = format!(
                 "no commit {OUTAGE_MAX:?} after the loss of {}; {}",
                 World::name(node),
