@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use primacy_testkit::store::Store;
 use primacy_testkit::{Pid, TestCluster, sql};
 
@@ -29,6 +31,20 @@ pub(crate) struct Idle {
 struct Counters {
     cpu_ms: f64,
     wakeups: f64,
+}
+
+/// Removes the executable from the page cache, as a reboot does. Recent kernels cache a file that was just written in pieces of up to
+/// 2 MB, and count a whole piece as resident when a process touches it.
+pub(crate) fn evict(executable: &Path) -> Result<()> {
+    let file = fs::File::open(executable)
+        .with_context(|| format!("cannot read {}", executable.display()))?;
+    file.sync_all()?;
+    Ok(posix_fadvise(
+        &file,
+        0,
+        0,
+        PosixFadviseAdvice::POSIX_FADV_DONTNEED,
+    )?)
 }
 
 /// Watches a cluster without clients for so long.

@@ -64,6 +64,7 @@ struct Options {
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> Result<()> {
     let options = Options::parse();
+    idle::evict(&options.executable)?;
     if let Some(clusters) = options.clusters {
         let period = Duration::from_secs(options.idle);
         if options.stores {
