@@ -44,9 +44,11 @@ async fn one_server_lost(store: StoreKind) -> Result<()> {
         return Ok(());
     }
     // An API server continues to send requests to an etcd server that is frozen or cut off, so all attempts of a renewal may fail.
+    // ZooKeeper may need most of `ttl` to replace a leader that is cut off.
+    let may_be_lost = matches!(store, StoreKind::ConfigMaps | StoreKind::Zookeeper);
     let cluster = crate::cluster(store)
         .on_network()
-        .dynamic("failsafe_mode", json!(store == StoreKind::ConfigMaps))
+        .dynamic("failsafe_mode", json!(may_be_lost))
         .start()
         .await?;
     let writer = cluster.writer().await?;

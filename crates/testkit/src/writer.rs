@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
+use tokio_postgres::types::{ToSql, Type};
 
 use crate::http;
 use crate::ledger::{Acknowledged, Entry, Ledger};
@@ -146,11 +147,16 @@ async fn write(
         Some(connected) => client.insert(connected),
         None => client.insert(sql::connect(port_of(target).await?, "writer").await?),
     };
-    let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 2] = [&entry.writer, &entry.seq];
+    // With the types, the statement takes one round trip.
+    let parameters: [(&(dyn ToSql + Sync), Type); 2] =
+        [(&entry.writer, Type::INT4), (&entry.seq, Type::INT8)];
     lock(shared).unknown.insert(entry);
-    let answer = tokio::time::timeout(ANSWER_WITHIN, connected.query_one(INSERT, &parameters))
-        .await
-        .map_err(|_| anyhow!("no answer within {ANSWER_WITHIN:?}"));
+    let answer = tokio::time::timeout(
+        ANSWER_WITHIN,
+        connected.query_typed_one(INSERT, &parameters),
+    )
+    .await
+    .map_err(|_| anyhow!("no answer within {ANSWER_WITHIN:?}"));
     let at = Instant::now();
     match answer {
         Ok(Ok(row)) => {
