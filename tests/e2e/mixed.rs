@@ -115,6 +115,8 @@ async fn each_takes_over_from_the_other() -> Result<()> {
 async fn each_obeys_the_others_commands() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Etcd3)
         .patroni(&[1])
+        // `primacy list` also prints problems.
+        .by_replaced_names()
         .start()
         .await?;
     let writer = cluster.writer().await?;
