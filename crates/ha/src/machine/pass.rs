@@ -211,6 +211,7 @@ impl Machine {
         self.compare_with_remote(now);
         self.remember_wal(actions);
         self.restore_seal(now);
+        self.note_leader_timeline(now);
         self.note_followed_leader();
         let promise = self.memory.failsafe.promise.as_ref();
         let promised = self

@@ -87,6 +87,20 @@ impl Machine {
         }
     }
 
+    /// A leader on a new timeline is a new leader. It may have the name of the last one, if this member has missed another in between.
+    pub(crate) fn note_leader_timeline(&mut self, now: Moment) {
+        let memory = &mut self.memory.seal;
+        if let Some(leader) = self.view.as_ref().and_then(Cluster::leader_member)
+            && let Some(timeline) = leader.data.timeline
+            && memory
+                .leader_timeline
+                .replace(timeline)
+                .is_some_and(|last| last != timeline)
+        {
+            memory.leader_since = Some((leader.name.clone(), now));
+        }
+    }
+
     /// Remembers the leader that this server streams from.
     pub(crate) fn note_followed_leader(&mut self) {
         let receiver = self

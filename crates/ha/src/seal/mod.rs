@@ -46,6 +46,8 @@ pub struct SealProgress {
     pub followed: Option<FollowedLeader>,
     /// The current leader, and when this agent first saw it lead.
     pub leader_since: Option<(MemberName, Moment)>,
+    /// The last timeline that a leader has published.
+    pub leader_timeline: Option<Timeline>,
     /// The takeover was sent, and its outcome is unknown.
     pub takeover_outcome_unknown: bool,
     /// This member has won a leader race, and has not named itself in `/sync` since.
