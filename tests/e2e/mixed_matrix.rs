@@ -223,6 +223,7 @@ async fn sites() -> Result<()> {
         "primary_slot_name": "site_b",
     });
     let mut second = crate::cluster(StoreKind::Etcd3)
+        .by_replaced_names()
         .members(2)
         .patroni(&[1])
         .dynamic("standby_cluster", host)

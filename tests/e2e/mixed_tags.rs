@@ -37,6 +37,7 @@ struct Cast {
 async fn both_ways() -> Result<()> {
     let logged = json!({"parameters": {"log_replication_commands": "on"}});
     let mut cluster = crate::cluster(StoreKind::Etcd3)
+        .by_replaced_names()
         .members(4)
         .patroni(&THEIRS)
         .dynamic("synchronous_node_count", json!(3))

@@ -68,7 +68,7 @@ impl fmt::Display for Rule {
 rules! {
     RaceLag = "race.lag" {
         condition: "A replica takes the free leader lock only if it is at most `maximum_lag_on_failover` bytes behind the last WAL \
-                    position that the primary published.",
+                    position that the primary published. The synchronous standbys of a deposed primary are exempt.",
         reason: "A replica that is further behind lacks more commits than the configuration permits to lose.",
         remedy: "Start the former primary, or a replica that has received more WAL. To accept the loss, run \
                  `primacy failover --candidate MEMBER`.",

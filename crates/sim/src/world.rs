@@ -73,7 +73,7 @@ pub(crate) struct World {
     pub(crate) active: Vec<(usize, NodeId, What)>,
     /// When a fault began or ended last.
     pub(crate) disturbed_at: Instant,
-    /// The last fault began in a cluster that had recovered from all earlier ones.
+    /// The last fault began in a cluster that had recovered from all earlier ones, and no checkpointer has stalled since.
     pub(crate) is_single_fault: bool,
     /// When the network last delayed the leader's response beyond its deadline. That also happens without a fault.
     pub(crate) pulse_late_at: Instant,

@@ -174,7 +174,26 @@ fn is_lagging(s: &Situation<'_>, cluster: &Cluster, mine: Lsn, why: &mut Reasons
         Rule::RaceLag,
         format!("lag {lag} {relation} maximum_lag_on_failover {limit}"),
     );
+    if lagging && let Some(deposed) = replaced_upstream(s, cluster) {
+        why.record(
+            Rule::RaceLag,
+            format!(
+                "the lag does not count: {deposed} may have written that WAL after it was deposed"
+            ),
+        );
+        return false;
+    }
     lagging
+}
+
+/// Returns the leader that this synchronous standby last streamed from, if another member has taken its place in `/sync`. It may
+/// have published WAL that no standby confirmed, and it cannot lead itself. `/sync` still protects every acknowledged commit.
+fn replaced_upstream<'a>(s: &Situation<'a>, cluster: &Cluster) -> Option<&'a MemberName> {
+    let followed = s.memory.seal.followed.as_ref()?;
+    let is_synchronous = s.sync_is_active(cluster) && cluster.sync.has_member(s.me());
+    let is_same_server = s.server.process.postmaster() == Some(followed.server);
+    (is_synchronous && is_same_server && cluster.sync.has_standby(&followed.name))
+        .then_some(&followed.name)
 }
 
 /// The votes of quorum mode: a candidate must find enough voters that are not ahead of it.

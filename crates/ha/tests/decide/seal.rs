@@ -294,3 +294,17 @@ fn seal_deposed_leader_gets_no_standby_back() {
     let agreed = standby().sync("pg1", &["pg3"]);
     assert!(matches!(agreed.step(), Step::Follow(_)));
 }
+
+#[test]
+fn race_lag_ignores_wal_of_a_deposed_leader() {
+    let behind = |leader, standby| {
+        World::unlocked("pg2").sync(leader, &[standby]).with(|w| {
+            w.memory.seal.followed = silent("pg2", 0).memory.seal.followed;
+            w.cluster.status.optime = Lsn(POSITION.0 + (8 << 20));
+        })
+    };
+    let races =
+        |world: World| matches!(world.step(), Step::AcquireLeader { .. } | Step::AskPeers(_));
+    assert!(races(behind("pg2", "pg1")));
+    assert!(!races(behind("pg1", "pg2")));
+}

@@ -54,7 +54,9 @@ pub(crate) fn fault_begins(world: &mut World, node: NodeId, what: &What, lasts: 
 fn is_promised(world: &World) -> bool {
     let plan = &world.plan;
     let mut agents = world.nodes.iter().map(|node| node.agent.as_ref());
+    let sync = world.store.sync.as_ref();
     plan.watches_standbys
+        && sync.is_some_and(|sync| !sync.standbys.is_empty())
         && plan.tags.is_none()
         && plan.local_commits.is_none()
         && world.synchronous_mode() != SynchronousMode::Off

@@ -139,6 +139,7 @@ impl World {
         let (sessions, senders) = (self.millis(5, 60), self.millis(5, 400));
         // The checkpointer is busy with fsync at times.
         let checkpointer = if self.chance(20) {
+            self.is_single_fault = false;
             self.millis(100, 8_000)
         } else {
             self.millis(1, 30)
