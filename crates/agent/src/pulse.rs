@@ -66,6 +66,10 @@ pub(crate) async fn watch(
         let status = Arc::clone(&published.borrow());
         let timeout = status.global.primary_silence_timeout;
         let Some(leader) = leader(&status).filter(|_| !timeout.is_zero()) else {
+            let change = contact.lock().suspend();
+            if change.is_some_and(|event| events.send(event).is_err()) {
+                return;
+            }
             sleep(IDLE_INTERVAL).await;
             continue;
         };

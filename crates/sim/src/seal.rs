@@ -48,6 +48,10 @@ impl World {
         let Some((name, leader)) =
             leader.and_then(|name| Some((name.clone(), Self::node_of(&name)?)))
         else {
+            let agent = self.nodes[task.node].agent.as_mut();
+            if let Some(event) = agent.and_then(|agent| agent.contact.suspend()) {
+                self.step(task, event);
+            }
             return self.agent_after(task, IDLE_INTERVAL, move |world| world.send_pulse(task));
         };
         let interval = Contact::interval(timeout);

@@ -40,6 +40,12 @@ impl Contact {
         self.factor > 1
     }
 
+    /// Records that no messages are sent for now. Withdraws a reported silence, because its end would not be noticed.
+    pub fn suspend(&mut self) -> Option<Event> {
+        self.leader = None;
+        self.reported.take().map(|_| Event::LeaderResponds)
+    }
+
     /// Records one exchange: `response` is when the message was sent that the leader has responded to. Returns what the
     /// machine must know.
     pub fn record(
@@ -135,6 +141,15 @@ mod tests {
         told(&mut contact, 13_000, 700_000, true);
         let later = told(&mut contact, 700_000, 703_000, false);
         assert_eq!(later, [(700_250, "silent"), (700_750, "suspicious")]);
+    }
+
+    #[test]
+    fn a_silence_that_is_not_measured_is_withdrawn() {
+        let mut contact = Contact::default();
+        told(&mut contact, 0, 2_000, false);
+        assert!(matches!(contact.suspend(), Some(Event::LeaderResponds)));
+        assert!(contact.suspend().is_none());
+        assert_eq!(told(&mut contact, 2_000, 2_500, false), []);
     }
 
     #[test]

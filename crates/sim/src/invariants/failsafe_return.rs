@@ -58,7 +58,13 @@ pub(crate) fn demoted(world: &mut World, node: NodeId, how: &str) {
     let undisturbed = settled && world.active.is_empty() && world.disturbed_at <= at;
     let leader = world.store.leader.as_ref().map(|leader| leader.value);
     let others = leader.is_some_and(|leader| leader != node);
-    if undisturbed && !others && world.now() <= at + ttl {
+    let named = world
+        .store
+        .sync
+        .as_ref()
+        .and_then(|sync| sync.leader.as_ref());
+    let is_deposed = named.is_some_and(|name| World::node_of(name) != Some(node));
+    if undisturbed && !others && !is_deposed && world.now() <= at + ttl {
         let text = format!(
             "{} lived by promises until the store answered at {at:?}, and is not let lead on: {how}",
             World::name(node)
