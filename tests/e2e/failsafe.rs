@@ -21,21 +21,12 @@ async fn store_gone_in_failsafe_mode() -> Result<()> {
     let mut writers = cluster.direct_writers();
     let primary = cluster.leader().await?;
     let postmaster = cluster.agents[primary].postmaster_pid();
-    wait_until(
-        "all members in /failsafe",
-        cluster.timing.failover(),
-        async || {
-            let map = cluster.agents[primary].get("/failsafe").await?;
-            let names = map.as_object().context("no object")?.len();
-            ensure!(names == 3, "{map}");
-            Ok(())
-        },
-    )
-    .await?;
+    wait_listed(&cluster, primary).await?;
     let ports = cluster.store.ports();
 
     cluster.network()?.cut_off(primary, Some(&ports))?;
     stays(&cluster, &writer, primary).await?;
+    cluster.network()?.heal()?;
     returns(&cluster, primary).await?;
 
     for member in 0..cluster.agents.len() {
@@ -69,6 +60,25 @@ async fn store_gone_in_failsafe_mode() -> Result<()> {
     cluster.finish(ledger).await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn short_outage_is_bridged_by_default() -> Result<()> {
+    let cluster = crate::cluster(StoreKind::Etcd3).start().await?;
+    let writer = cluster.writer().await?;
+    let primary = cluster.leader().await?;
+    let postmaster = cluster.agents[primary].postmaster_pid();
+    wait_listed(&cluster, primary).await?;
+    cluster.store.kill()?;
+    stays(&cluster, &writer, primary).await?;
+    cluster.store.start_again().await?;
+    returns(&cluster, primary).await?;
+    ensure!(
+        cluster.agents[primary].postmaster_pid() == postmaster,
+        "the server was restarted"
+    );
+    let ledger = TestCluster::collect(vec![writer]).await?;
+    cluster.finish(ledger).await
+}
+
 /// For longer than `ttl` it is the one primary, and accepts writes; every member says that failsafe mode is active.
 async fn stays(cluster: &TestCluster, writer: &Writer, primary: usize) -> Result<()> {
     let until = Instant::now() + cluster.timing.ttl + 2 * cluster.timing.loop_wait;
@@ -90,7 +100,6 @@ async fn stays(cluster: &TestCluster, writer: &Writer, primary: usize) -> Result
 
 /// The store is back: the lock is the primary's again, on the timeline that it always had.
 async fn returns(cluster: &TestCluster, primary: usize) -> Result<()> {
-    cluster.network()?.heal()?;
     wait_until(
         "failsafe mode to end",
         cluster.timing.recovery(),
@@ -106,4 +115,18 @@ async fn returns(cluster: &TestCluster, primary: usize) -> Result<()> {
     .await?;
     ensure!(cluster.wait_healthy().await? == primary, "the lead moved");
     Ok(())
+}
+
+async fn wait_listed(cluster: &TestCluster, primary: usize) -> Result<()> {
+    wait_until(
+        "all members in /failsafe",
+        cluster.timing.failover(),
+        async || {
+            let map = cluster.agents[primary].get("/failsafe").await?;
+            let names = map.as_object().context("no object")?.len();
+            ensure!(names == 3, "{map}");
+            Ok(())
+        },
+    )
+    .await
 }

@@ -15,7 +15,11 @@ async fn cut_off() -> Result<()> {
     if !account::may_act_as_root()? {
         return Ok(());
     }
-    let cluster = on_network(StoreKind::Embedded).start().await?;
+    // The members would otherwise bridge the loss of the store.
+    let cluster = on_network(StoreKind::Embedded)
+        .dynamic("failsafe_mode", false.into())
+        .start()
+        .await?;
     let writer = cluster.writer().await?;
     let mut writers = cluster.direct_writers();
 

@@ -33,6 +33,9 @@ pub(crate) fn body(leader: &FailsafeLeader) -> Value {
     if let Some(ttl) = leader.ttl {
         body["ttl"] = json!(ttl.as_secs());
     }
+    if leader.is_bridging {
+        body["bridge"] = json!(true);
+    }
     body
 }
 
@@ -54,6 +57,7 @@ pub(crate) fn leader(body: &Map<String, Value>) -> Option<FailsafeLeader> {
             .get("ttl")
             .and_then(Value::as_u64)
             .map(Duration::from_secs),
+        is_bridging: body.get("bridge") == Some(&json!(true)),
     })
 }
 
@@ -175,6 +179,7 @@ mod tests {
             api_url: "http://10.0.0.11:8008/patroni".into(),
             slots: Some([("pg1".to_owned(), Lsn(7))].into()),
             ttl: None,
+            is_bridging: false,
         };
         assert_eq!(
             body(&asking),
@@ -186,6 +191,7 @@ mod tests {
             Some(asking.clone())
         );
         asking.slots = None;
+        asking.is_bridging = true;
         asking.ttl = Some(Duration::from_secs(30));
         assert_eq!(leader(body(&asking).as_object().unwrap()), Some(asking));
         assert_eq!(leader(json!({"name": "pg0"}).as_object().unwrap()), None);

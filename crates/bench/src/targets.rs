@@ -44,7 +44,7 @@ enum Fault {
 enum Variant {
     Quorum,
     Embedded,
-    Failsafe,
+
     /// Each request to the store takes 500 ms longer.
     DistantStore,
 }
@@ -64,8 +64,7 @@ const CASES: &[Case] = &[
     ("network interrupted for 0.7 s", Fault::Interruption, &[]),
     ("store delayed by 500 ms per packet", Fault::StoreSlow, &[]),
     ("store down for 40 s", Fault::StoreDown, &[]),
-    ("store down for 40 s, failsafe mode", Fault::StoreDown, &[Variant::Failsafe]),
-];
+    ];
 
 /// Returns a table.
 pub(crate) async fn measure(options: &Options) -> Result<String> {
@@ -170,11 +169,7 @@ async fn start(
     };
     let mut builder = TestCluster::builder(store, &options.executable)
         .on_network()
-        .dynamic("ttl", json!(TTL.as_secs()))
-        .dynamic(
-            "failsafe_mode",
-            json!(variants.contains(&Variant::Failsafe)),
-        );
+        .dynamic("ttl", json!(TTL.as_secs()));
     if implementation == Implementation::Patroni {
         builder = builder.patroni(&[0, 1, 2]);
     }

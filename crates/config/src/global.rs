@@ -49,6 +49,8 @@ pub struct GlobalConfig {
     pub synchronous_node_count: u32,
     /// Keep the primary while the store is away and every member answers.
     pub failsafe_mode: bool,
+    /// `failsafe_mode` is not set: the members bridge a short outage of the store.
+    pub bridges_outages: bool,
     /// Members behind the known timeline are no candidates.
     pub check_timeline: bool,
     /// Maintenance: observe, do not act.
@@ -214,6 +216,7 @@ impl GlobalConfig {
             synchronous_mode_strict: strict,
             synchronous_node_count: u32::try_from(node_count).unwrap_or(u32::MAX),
             failsafe_mode: read.bool("failsafe_mode"),
+            bridges_outages: read.dynamic.get("failsafe_mode").is_none_or(Value::is_null),
             check_timeline: read.bool("check_timeline"),
             pause: read.bool("pause"),
             member_slots_ttl: read.member_slots_ttl(),

@@ -68,6 +68,7 @@ pub(crate) fn data(
             .filter(|_| !local.tags.nofailover())
             .map(|(_, why)| why),
         seals: seals(local, server),
+        bridges: true,
         ..MemberData::default()
     };
     let tells_positions = job.is_none_or(|job| job.job == Job::Promote)

@@ -72,6 +72,8 @@ pub struct MemberData {
     pub withdrawn: Option<String>,
     /// Ours, which Patroni overlooks: the member follows the rules by which standbys depose a silent primary.
     pub seals: bool,
+    /// The member gives failsafe promises although `failsafe_mode` is not set. Patroni ignores the field.
+    pub bridges: bool,
     /// The problems that the agent has found. Patroni ignores the field.
     pub problems: Vec<Problem>,
     /// Fields that this version does not know, kept as they are.
@@ -228,6 +230,7 @@ impl MemberData {
         data.refused_logins = names("refused_logins");
         data.pause = map.shift_remove("pause") == Some(Value::Bool(true));
         data.seals = map.shift_remove("seal").as_ref().and_then(Value::as_u64) == Some(1);
+        data.bridges = map.shift_remove("bridge").as_ref().and_then(Value::as_u64) == Some(1);
         let reasons = map.shift_remove("pending_restart_reason");
         if map.shift_remove("pending_restart") == Some(Value::Bool(true)) {
             data.pending_restart = Some(PendingRestart::from_json(reasons.as_ref()));
@@ -303,6 +306,7 @@ impl MemberData {
         );
         put("withdrawn", self.withdrawn.as_ref().map(|why| json!(why)));
         put("seal", self.seals.then(|| json!(1)));
+        put("bridge", self.bridges.then(|| json!(1)));
         put(
             "problems",
             (!self.problems.is_empty()).then(|| json!(self.problems)),

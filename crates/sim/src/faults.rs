@@ -198,6 +198,9 @@ impl Plan {
             dynamic.insert("primary_race_backoff".into(), json!(5));
         }
         let fence_required = apart.random_bool(0.2);
+        if dynamic["failsafe_mode"] == false && !seed.is_multiple_of(3) {
+            dynamic.shift_remove("failsafe_mode");
+        }
         // Some runs have one fault at a time, some have storms.
         let pause = [30.0, 120.0, 400.0][rng.random_range(0..3)];
         let mut faults = Vec::new();

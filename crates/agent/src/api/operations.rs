@@ -66,10 +66,16 @@ impl Api {
         body: RequestBody,
     ) -> Result<Answer, Answer> {
         let published = self.published();
-        if !published.global.failsafe_mode {
+        let body = body::required(headers, body).await;
+        let is_bridging = body
+            .as_ref()
+            .ok()
+            .and_then(failsafe::leader)
+            .is_some_and(|leader| leader.is_bridging);
+        if !published.global.failsafe_mode && !is_bridging {
             return Err(Answer::Page(ErrorPage::BadGateway));
         }
-        let body = body::required(headers, body).await?;
+        let body = body?;
         let leads = || Answer::text(500, "Running as a leader");
         if published.state == State::Running && published.role == Role::Primary {
             return Err(leads());

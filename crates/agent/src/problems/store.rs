@@ -85,6 +85,10 @@ fn consequence(status: &Published) -> String {
         Some(_) if status.global.failsafe_mode => {
             ". This primary continues while all other members respond (failsafe mode)".into()
         }
+        Some(until) if status.global.bridges_outages => format!(
+            ". This primary stops accepting writes in {} s, or about a minute after the failure if all other members agree",
+            (until - now).as_secs()
+        ),
         Some(until) => format!(
             ". This primary stops accepting writes in {} s at the latest",
             (until - now).as_secs()

@@ -68,7 +68,7 @@ pub(super) static GROUPS: &[Group] = &[
             "check_timeline" Unchecked(&Bool), Is("false"), Live =>
                 "Replicas on an older timeline than the cluster's do not take over.";
             "failsafe_mode" Unchecked(&Bool), Is("false"), Live =>
-                "If the store fails, the primary continues as long as all other members respond to it.";
+                "If the store fails, the primary continues as long as all other members respond to it. If the key is absent, it does so for about a minute; an explicit `false` turns that off too.";
             "pause" Unchecked(&Bool), Is("false"), Live =>
                 "Maintenance mode: the agents observe PostgreSQL, but do not start, stop, or promote it. Set it with `pause` and `resume`.";
             "primary_start_timeout" Seconds(0), Is("300"), Live =>

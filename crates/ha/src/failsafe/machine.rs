@@ -1,11 +1,12 @@
 //! Failsafe mode beside the heartbeat (the rules and why they are safe: `mod.rs`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
 use primacy_model::{Cluster, JournalKind, Lsn, MemberName};
 
+use super::bridge;
 use super::state::{
     FailsafeAnswer, FailsafeLeader, FailsafePromise, FailsafeReply, FailsafeVerdict,
 };
@@ -40,6 +41,8 @@ pub(crate) struct PromiseRequests {
     seen: BTreeMap<MemberName, String>,
     /// The key was there.
     has_seen: bool,
+    /// The members that prevent a bridge.
+    unsupported: BTreeSet<MemberName>,
 }
 
 impl Machine {
@@ -73,10 +76,18 @@ impl Machine {
         }
         asking.seen.clone_from(&cluster.failsafe);
         asking.has_seen = cluster.has_failsafe;
+        bridge::track_unsupported(&mut asking.unsupported, cluster);
+        self.memory.failsafe.is_listed = cluster.failsafe.contains_key(&self.local.name);
     }
 
-    /// What `/failsafe` is to hold while the mode is on: everybody that has an address.
+    /// Returns the value for `/failsafe`: all members with an address, or none if this leader will not ask for promises.
     pub(crate) fn failsafe_members(&self, view: &Cluster) -> BTreeMap<MemberName, String> {
+        let bridges = self.global.bridges_outages
+            && self.global.standby_cluster.is_none()
+            && self.asking.unsupported.is_empty();
+        if !self.global.failsafe_mode && !bridges {
+            return BTreeMap::new();
+        }
         let addresses = view.members.iter();
         let mut map: BTreeMap<MemberName, String> = addresses
             .filter_map(|member| Some((member.name.clone(), member.data.api_url.clone()?)))
@@ -85,14 +96,27 @@ impl Machine {
         map
     }
 
-    /// From now on the key may hold this, or still what it held.
-    pub(crate) fn writes_failsafe_map(&mut self, map: &BTreeMap<MemberName, String>, now: Moment) {
+    /// Empties `/failsafe` before the leader key is released, so that no member waits for the end of a bridge.
+    pub(crate) fn end_bridging(&mut self, now: Moment, actions: &mut Vec<Action>) {
+        if self.global.bridges_outages && self.memory.failsafe.is_listed {
+            self.write_failsafe(BTreeMap::new(), now, actions);
+        }
+    }
+
+    /// Writes `/failsafe`. Until the key is read again, it may have the old or the new value.
+    pub(crate) fn write_failsafe(
+        &mut self,
+        map: BTreeMap<MemberName, String>,
+        now: Moment,
+        actions: &mut Vec<Action>,
+    ) {
         let asking = &mut self.asking;
         // Of two writes that were not seen either may be the last to arrive.
         let entries = map.iter().map(|(name, url)| (name.clone(), url.clone()));
         asking.written.extend(entries);
         asking.emptied |= map.is_empty();
         asking.last_written = Some((map.clone(), now));
+        actions.push(Action::WriteFailsafe(map));
     }
 
     /// The members' promises keep this leadership.
@@ -113,7 +137,8 @@ impl Machine {
             self.memory.failsafe.verdict,
             Some(FailsafeVerdict::Refused(_))
         );
-        let idle = !self.global.failsafe_mode
+        let bridges = self.global.bridges_outages && self.memory.failsafe.is_listed;
+        let idle = !(self.global.failsafe_mode || bridges)
             || self.global.pause
             || self.memory.demotion.is_some()
             || !(self.may_accept_writes() || self.restarts_primary())
@@ -132,18 +157,31 @@ impl Machine {
         wall: Timestamp,
         actions: &mut Vec<Action>,
     ) {
-        let (Some(due), Lease::Held { until, .. }) = (self.failsafe_due(), self.lease) else {
+        let (
+            Some(due),
+            Lease::Held {
+                until,
+                failing_since: Some(since),
+            },
+        ) = (self.failsafe_due(), self.lease)
+        else {
             return;
         };
         if now < due {
             return;
         }
         let (seen, written) = (&self.asking.seen, &self.asking.written);
-        let members = match self.asking.emptied {
-            false => failsafe::members_to_ask(&self.local.name, seen, written),
-            true => Err("the mode was off a moment ago, and /failsafe may be empty".into()),
-        };
         let ttl = self.global.ttl;
+        let members = if self.asking.emptied {
+            Err("the mode was off a moment ago, and /failsafe may be empty".into())
+        } else if self.global.bridges_outages && now.since(since) + ttl > bridge::MAX_DURATION {
+            Err(format!(
+                "the store has failed for {} s, and longer outages need failsafe_mode: true",
+                now.since(since).as_secs()
+            ))
+        } else {
+            failsafe::members_to_ask(&self.local.name, seen, written)
+        };
         self.asking.last = Some((now, ttl));
         match members {
             Ok(members) => {

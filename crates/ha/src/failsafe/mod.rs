@@ -21,6 +21,7 @@
 //! So `r + ttl >= t + ttl` ends no earlier than the right to write, as long as two clocks drift apart by less than
 //! that half second within `ttl`.
 
+pub(crate) mod bridge;
 pub(crate) mod machine;
 pub(crate) mod state;
 
@@ -41,7 +42,8 @@ use crate::time::Moment;
 
 /// Whether a primary goes on although its lock could not be renewed within `retry_timeout`.
 pub(crate) fn stays(s: &Situation<'_>, why: &mut Reasons) -> bool {
-    if !s.global.failsafe_mode || !s.lease.is_held(s.now) {
+    let bridges = s.global.bridges_outages && s.memory.failsafe.is_listed;
+    if !(s.global.failsafe_mode || bridges) || !s.lease.is_held(s.now) {
         return false;
     }
     match &s.memory.failsafe.verdict {
@@ -58,9 +60,10 @@ pub(crate) fn stays(s: &Situation<'_>, why: &mut Reasons) -> bool {
                 Rule::FailsafeAccepted,
                 "every member promised not to take over",
             );
-            why.outcome(
-                "continue to run as a leader because failsafe mode is enabled and all members are accessible",
-            );
+            why.outcome(match bridges {
+true => "DCS is not accessible, continuing as the leader for a short time because all members agree",
+false => "continue to run as a leader because failsafe mode is enabled and all members are accessible",
+});
             true
         }
         Some(FailsafeVerdict::Refused(text)) => {
@@ -144,7 +147,7 @@ pub(crate) fn answer(
     acquiring: bool,
     asking: &FailsafeLeader,
 ) -> FailsafeAnswer {
-    if !s.global.failsafe_mode {
+    if !(s.global.failsafe_mode || s.global.bridges_outages && asking.is_bridging) {
         return FailsafeAnswer::Off;
     }
     let promoting = matches!(s.job.map(|job| &job.job), Some(Job::Promote));
@@ -244,7 +247,7 @@ pub(crate) fn with_promised_leader(
 /// that began since then cannot know when it was switched off.
 fn may_be_relied_on(s: &Situation<'_>) -> bool {
     let off_since = s.memory.failsafe.off_since.unwrap_or(s.memory.began);
-    s.global.failsafe_mode || s.now.since(off_since) < s.global.ttl
+    s.global.failsafe_mode || s.global.bridges_outages || s.now.since(off_since) < s.global.ttl
 }
 
 /// Whether somebody may lead by promises that this member knows nothing of, whatever an operator chose: it began less
@@ -264,7 +267,7 @@ pub(crate) fn others_may_have_promised(
         false => (cluster.failover.as_ref())
             .is_some_and(|request| request.is_switchover() || may_be_relied_on(s)),
     };
-    if !concerned || others().next().is_none() {
+    if !concerned || bridge::has_ended(s) || others().next().is_none() {
         return Ok(false);
     }
     let Some(peers) = s.peers else {
@@ -313,6 +316,9 @@ pub(crate) fn nobody_leads_by_promises(
     cluster: &Cluster,
     everybody: impl FnOnce() -> BTreeMap<MemberName, String>,
 ) -> RuleResult<bool> {
+    if bridge::has_ended(s) {
+        return Ok(true);
+    }
     let Some(peers) = s.peers else {
         let mut members = everybody();
         for (name, url) in &cluster.failsafe {
@@ -354,5 +360,6 @@ pub(crate) fn question(s: &Situation<'_>, slots: Option<BTreeMap<String, Lsn>>) 
         api_url: s.local.api_url.clone(),
         slots,
         ttl: Some(s.global.ttl),
+        is_bridging: s.global.bridges_outages,
     }
 }

@@ -18,6 +18,8 @@ pub struct Failsafe {
     pub positions: BTreeMap<MemberName, Lsn>,
     /// When the mode was seen to be switched off.
     pub off_since: Option<Moment>,
+    /// `/failsafe` named this member when it was last read.
+    pub is_listed: bool,
 }
 
 /// The result of asking all members for their promises.
@@ -51,6 +53,8 @@ pub struct FailsafeLeader {
     pub slots: Option<BTreeMap<String, Lsn>>,
     /// For how long the promise must hold; `None` from Patroni, which takes it from the configuration.
     pub ttl: Option<Duration>,
+    /// The leader relies on promises only for a limited time, because `failsafe_mode` is not set.
+    pub is_bridging: bool,
 }
 
 /// This member's answer to a leader that asks.

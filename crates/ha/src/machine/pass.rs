@@ -192,7 +192,9 @@ impl Machine {
         if self.global.standby_cluster != global.standby_cluster {
             self.memory.follow.configured = None;
         }
-        if self.global.failsafe_mode != global.failsafe_mode {
+        if self.global.failsafe_mode != global.failsafe_mode
+            || self.global.bridges_outages != global.bridges_outages
+        {
             self.memory.failsafe.off_since = (!global.failsafe_mode).then_some(now);
         }
         self.global = global;
@@ -369,6 +371,7 @@ impl Machine {
                     return;
                 }
                 if matches!(step, Step::ReleaseLeader { .. }) {
+                    self.end_bridging(now, actions);
                     self.lease = Lease::None;
                 }
                 if matches!(step, Step::CancelBootstrap) {

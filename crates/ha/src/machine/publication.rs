@@ -1,6 +1,5 @@
 //! Writes the keys that describe this member: its member key and, as the leader, `/status` and `/failsafe`.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use primacy_model::MemberData;
@@ -39,14 +38,9 @@ impl Machine {
             self.published.status = Some(status.clone());
             actions.push(Action::WriteStatus(status));
         }
-        let map = match self.global.failsafe_mode {
-            true => self.failsafe_members(view),
-            // Who is not in it cannot know that this leader knows.
-            false => BTreeMap::new(),
-        };
+        let map = self.failsafe_members(view);
         if map != view.failsafe {
-            self.writes_failsafe_map(&map, now);
-            actions.push(Action::WriteFailsafe(map));
+            self.write_failsafe(map, now, actions);
         }
     }
 

@@ -228,6 +228,7 @@ fn failsafe_mode_advances_slots_by_the_request() {
             api_url: "http://pg1:8008/patroni".into(),
             slots: Some(BTreeMap::from([("pg3".into(), Lsn(HERE - 7))])),
             ttl: None,
+            is_bridging: false,
         };
         w.memory.failsafe.promise = Some(FailsafePromise {
             leader,

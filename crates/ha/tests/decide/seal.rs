@@ -146,6 +146,7 @@ fn seal_closed_where_seals_cannot_depose_the_leader() {
                     api_url: String::new(),
                     slots: None,
                     ttl: None,
+                    is_bridging: false,
                 },
                 until: NOW + Duration::from_secs(1),
             });

@@ -780,6 +780,7 @@ fn slots_copy_missing_logical_slots() {
                     api_url: "http://pg1:8008/patroni".into(),
                     slots: None,
                     ttl: None,
+                    is_bridging: false,
                 };
                 let until = NOW + Duration::from_secs(9);
                 w.memory.failsafe.promise = Some(primacy_ha::FailsafePromise { leader, until });

@@ -64,6 +64,7 @@ fn asking(name: &str) -> FailsafeLeader {
         api_url: format!("http://{name}:8008/patroni"),
         slots: None,
         ttl: None,
+        is_bridging: false,
     }
 }
 
@@ -103,6 +104,76 @@ fn failsafe_accepted_leader_continues_without_the_store() {
         driver.machine.memory().failsafe.positions.get("pg2"),
         Some(&Lsn(5))
     );
+}
+
+/// Returns a member of a cluster without `failsafe_mode`, in which all members but `patroni` can bridge an outage.
+fn bridging(me: &str, patroni: Option<&str>) -> Driver {
+    let mut world = World::of(me);
+    for member in &mut world.cluster.members {
+        member.data.bridges = Some(member.name.as_str()) != patroni;
+    }
+    let mut driver = Driver::starting(world);
+    driver.pass_time(TTL, demotes);
+    driver
+}
+
+#[test]
+fn failsafe_accepted_bridge_lasts_for_a_minute() {
+    let mut driver = bridging("pg1", None);
+    driver.reachable = false;
+    assert!(driver.pass_time(TTL, |action| matches!(action, Action::Renew { .. })));
+    let failed = driver.now;
+    assert!(!driver.pass_time(65 * SECOND, demotes));
+    assert!(until(&driver) <= failed + 90 * SECOND);
+    assert!(driver.pass_time(15 * SECOND, demotes));
+    assert!(!driver.saw(kills));
+}
+
+#[test]
+fn failsafe_ask_is_omitted_if_patroni_may_return() {
+    let mut driver = bridging("pg1", Some("pg3"));
+    driver
+        .cluster
+        .members
+        .retain(|member| member.name != *"pg3");
+    assert!(!driver.pass_time(TTL, demotes));
+    assert!(driver.cluster.failsafe.is_empty());
+    driver.reachable = false;
+    assert!(driver.pass_time(TTL, demotes));
+    assert!(!driver.saw(asks));
+}
+
+#[test]
+fn failsafe_refused_bridge_if_the_mode_is_set_to_false() {
+    let request = FailsafeLeader {
+        is_bridging: true,
+        ..asking("pg1")
+    };
+    let mut driver = bridging("pg2", None);
+    assert_eq!(post(&mut driver, asking("pg1")), FailsafeAnswer::Off);
+    assert!(matches!(
+        post(&mut driver, request.clone()),
+        FailsafeAnswer::Accepted(_)
+    ));
+    let config = driver.cluster.config.as_mut().expect("a configuration");
+    config.value.insert("failsafe_mode".into(), json!(false));
+    config.version = Version(config.version.0 + 1);
+    driver.pass_time(TTL, demotes);
+    assert_eq!(post(&mut driver, request), FailsafeAnswer::Off);
+}
+
+#[test]
+fn race_failsafe_unlisted_member_waits_for_the_end_of_a_bridge() {
+    let mut driver = bridging("pg2", None);
+    driver
+        .cluster
+        .failsafe
+        .insert("pg1".into(), "http://pg1:8008/patroni".into());
+    driver.cluster.leader = None;
+    driver.peers.clear();
+    let promotes = |action: &Action| matches!(action, Action::StartJob(Job::Promote));
+    assert!(!driver.pass_time(89 * SECOND, promotes));
+    assert!(driver.pass_time(15 * SECOND, promotes));
 }
 
 #[test]
