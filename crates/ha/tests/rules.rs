@@ -1,4 +1,4 @@
-//! docs/develop/rules.md lists every rule with its tests, and the tests that docs/surfaces.md names exist.
+//! docs/develop/rules.md lists every rule with its tests, and the tests that docs/develop/test-coverage.md names exist.
 
 #![expect(clippy::disallowed_methods, reason = "the pages are files")]
 
@@ -123,7 +123,7 @@ fn is_vague(name: &str) -> bool {
 #[test]
 fn every_test_that_is_named_exists() {
     let tests = all_tests();
-    let rows = named("surfaces.md");
+    let rows = named("develop/test-coverage.md");
     assert!(rows.len() > 100, "{} rows were read", rows.len());
     let mut missing = Vec::new();
     for (row, names) in rows {

@@ -1,4 +1,6 @@
 //! GET `/metrics`. Names, help texts, types and order are an interface.
+//!
+//! `make docs` reads this file to write docs/reference/metrics.md: keep each name and its help text as adjacent string literals.
 
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
@@ -10,10 +12,10 @@ use primacy_model::{PATRONI_VERSION, ReplicationState, Role, State};
 use super::status::{Standby, Status};
 use crate::diagnosis::Diagnosis;
 
-/// The first server version whose receiver state can be told.
-const TELLS_RECEIVER: u32 = 90_600;
+/// The first server version that reports the state of its WAL receiver.
+const WAL_RECEIVER_MIN_VERSION: u32 = 90_600;
 
-/// The text.
+/// Returns all metrics in Prometheus' text format.
 pub(crate) fn text(status: &Status<'_>) -> String {
     let published = status.published;
     let mut page = Page {
@@ -95,7 +97,7 @@ pub(crate) fn text(status: &Status<'_>) -> String {
         "Value is 1 if the Postgres xlog is paused, 0 otherwise.",
         number(replica.is_some_and(|wal| wal.replay_paused)),
     );
-    if wal.is_some_and(|wal| wal.server_version >= TELLS_RECEIVER) {
+    if wal.is_some_and(|wal| wal.server_version >= WAL_RECEIVER_MIN_VERSION) {
         page.gauge(
             "patroni_postgres_streaming",
             "Value is 1 if Postgres is streaming, 0 otherwise.",
@@ -333,7 +335,7 @@ impl Page {
     }
 }
 
-/// A label's value in the text format; Patroni writes it as it is, which nobody can read then.
+/// Escapes a label value. Patroni does not, which makes its output invalid for such values.
 fn label(value: &str) -> String {
     value
         .replace('\\', "\\\\")
