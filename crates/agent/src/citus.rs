@@ -1,5 +1,5 @@
-//! The two sides of a Citus cluster: a worker group's leader tells the coordinator group's what it is about to do,
-//! and that keeps `pg_dist_node`. What is done to the table, and when, [`CitusCoordinator`] says.
+//! Citus support. The leader of a worker group notifies the coordinator of role changes, and the coordinator's leader updates
+//! `pg_dist_node`. [`CitusCoordinator`] decides which updates to make and when.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -22,18 +22,18 @@ use crate::clock::until;
 use crate::errors::chain;
 use crate::published::Published;
 
-/// For everything but the wait that `before_demote` asks for.
+/// Maximum time for a notification other than `before_demote`.
 const TELL: Duration = Duration::from_secs(2);
-/// For a connection, and for reading the table.
+/// Maximum time to connect, or to read `pg_dist_node`.
 const SHORT: Duration = Duration::from_secs(10);
-/// Adding a node copies what every node has. When PostgreSQL itself hangs, that is noticed elsewhere.
+/// Maximum time for an update. Adding a node copies the data that all nodes share. Other code detects a hung server.
 const LONG: Duration = Duration::from_secs(3600);
-/// By it nobody is reached: clients wait for the transaction that gave it. Patroni has the same.
+/// Suffix that makes a worker's host name unreachable, as in Patroni. Clients wait for the open transaction that added it.
 const PAUSED: &str = "-demoted";
-/// Events that wait for the coordinator; their senders wait for seconds at most.
+/// Capacity of the notification queue. Senders wait only for seconds.
 const HEARD_MAX: usize = 64;
 
-/// What a worker group's leader needs to tell the coordinator something.
+/// The client with which a worker group's leader notifies the coordinator.
 #[derive(Clone)]
 pub(crate) struct CoordinatorClient {
     /// The coordinator's group.
@@ -46,8 +46,7 @@ pub(crate) struct CoordinatorClient {
 }
 
 impl CoordinatorClient {
-    /// Tells it, once. A coordinator that is not told finds out by itself, with its clients failing until then, so
-    /// nothing waits for it for long.
+    /// Sends one notification, without retries. If it is lost, clients fail until the coordinator finds the change in the store.
     pub(crate) async fn tell(&self, event: CitusEvent) {
         let patience = match event {
             CitusEvent::BeforeDemote => self.ttl,
@@ -100,7 +99,7 @@ fn body(news: &CitusNews) -> Value {
     })
 }
 
-/// Reads the body. The error says what is wrong with it.
+/// Parses the body of a notification.
 pub(crate) fn news(body: &Map<String, Value>) -> Result<CitusNews, String> {
     let field = |name: &str| body.get(name).ok_or_else(|| format!("{name} is missing"));
     let text = |name: &str| {
@@ -126,7 +125,7 @@ pub(crate) fn news(body: &Map<String, Value>) -> Result<CitusNews, String> {
     })
 }
 
-/// The way to the coordinator's task, for the API.
+/// The API's handle to the coordinator task.
 #[derive(Clone)]
 pub struct CitusHandle {
     heard: mpsc::Sender<Heard>,
@@ -139,7 +138,7 @@ struct Heard {
 }
 
 impl CitusHandle {
-    /// Hands an event over; waits for what is to be done before a worker goes down, for the other events for nothing.
+    /// Queues a notification. Waits for its processing only for `before_demote`.
     pub(crate) async fn hear(&self, news: CitusNews) {
         let patience = news.timeout;
         let waits = news.event == CitusEvent::BeforeDemote;
@@ -151,7 +150,7 @@ impl CitusHandle {
         }
     }
 
-    /// Of a task that has ended: whatever is said to it is dropped.
+    /// Returns a handle without a task, which drops all notifications.
     #[cfg(test)]
     pub(crate) fn unheard() -> Self {
         CitusHandle {
@@ -166,7 +165,7 @@ impl CitusHandle {
     }
 }
 
-/// Keeps `pg_dist_node` while this member leads the coordinator's group.
+/// The task that maintains `pg_dist_node` while this member leads the coordinator group.
 struct Coordinator {
     /// All groups.
     scope: ClusterStore,
@@ -237,7 +236,7 @@ impl Coordinator {
             news.event.as_str(),
             news.leader
         );
-        // The reply is dropped, and with it given, where nothing is to be waited for.
+        // An early return drops `reply`, which releases the caller.
         if !self.leads() {
             return;
         }
@@ -258,7 +257,7 @@ impl Coordinator {
         self.answer(answered);
     }
 
-    /// Once a loop, and when a leader changed: what the workers' leaders did not manage to tell.
+    /// Reads all groups to make up for lost notifications. Runs periodically and after a change of leader.
     async fn read(&mut self) {
         let deadline = Instant::now() + self.retry_timeout();
         let groups = match self.scope.read_groups(deadline).await {
@@ -386,7 +385,7 @@ impl Coordinator {
     }
 }
 
-/// A standby cluster's coordinator has the table from where it streams.
+/// Returns false for a standby leader, which receives `pg_dist_node` by replication.
 fn leads(published: &Published) -> bool {
     published.holds_lock(Instant::now()) && published.role == Role::Primary
 }

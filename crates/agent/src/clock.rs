@@ -1,5 +1,4 @@
-//! The machine's clock: CLOCK_BOOTTIME, which counts the time that the machine was suspended. A lease does not
-//! stop while its holder sleeps.
+//! The clock of the HA loop: CLOCK_BOOTTIME. It advances while the host is suspended, because a lease also expires during that time.
 
 use std::time::Duration;
 
@@ -7,7 +6,6 @@ use primacy_ha::Moment;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
-/// Now.
 pub(crate) fn now() -> Moment {
     let time = clock_gettime(ClockId::Boottime);
     let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
@@ -15,8 +13,7 @@ pub(crate) fn now() -> Moment {
     Moment(Duration::new(seconds, nanoseconds))
 }
 
-/// The same point on the clock that the runtime's timers use. That clock stands still while the machine is
-/// suspended, so the result is only good from now until the next suspension; it must not be kept.
+/// Converts to the clock of the runtime's timers. Do not store the result: that clock stops while the host is suspended.
 pub(crate) fn instant(at: Moment) -> Instant {
     let (moment, instant) = (now(), Instant::now());
     if at >= moment {

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use crate::{config_commands, startup};
 
-/// What the command line asks for: to manage a server, or to do something about its configuration and end.
+/// Manage a PostgreSQL server, or validate or generate a configuration
 #[derive(clap::Args, Clone, Debug, Default)]
 #[command(args_override_self = true)]
 pub struct AgentArgs {
@@ -49,7 +49,7 @@ pub struct AgentArgs {
 /// This executable, whatever it is called and even if an upgrade has replaced it.
 const RELAY: &[&str] = &["/proc/self/exe", "agent", "--relay-server-log"];
 
-/// Does what is asked for; the version is printed by the caller, who knows what it is called.
+/// Runs the requested mode. The caller handles `--version`, because it knows the program's name.
 pub async fn run(args: AgentArgs) -> ExitCode {
     if args.validate_config {
         config_commands::validate(

@@ -1,5 +1,4 @@
-//! Commands about the configuration, which begin no agent: what is wrong with it, and making one. What
-//! they print on standard output is for machines as well.
+//! Commands that validate or generate a configuration without starting an agent. Their standard output is machine-readable.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::net::{IpAddr, ToSocketAddrs};
@@ -18,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::startup;
 
-/// A local server that answers at all does so at once; one under load takes a while.
+/// Maximum time to read the settings of a running server, which may be under load.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `--validate-config`: a line on standard error for each warning and each fault. The exit code is 1 if there is a fault.
@@ -139,7 +138,7 @@ async fn of_running_server(dsn: Option<&str>) -> anyhow::Result<Map<String, Valu
     ];
     for (key, parameter_name, file) in lists {
         let path = Path::new(&data_dir).join(file);
-        // One that lies elsewhere is somebody else's.
+        // A file in a non-default location is managed externally.
         if Path::new(parameter(&description, parameter_name)) != path {
             continue;
         }
@@ -158,8 +157,8 @@ async fn of_running_server(dsn: Option<&str>) -> anyhow::Result<Map<String, Valu
     Ok(tree)
 }
 
-/// What the string leaves out, from the environment: the `PG*` variables, then the configuration's superuser,
-/// then who runs this. The password is asked for when nothing tells it.
+/// Fills in missing connection parameters from the `PG*` variables, then the configured superuser, then the OS user. Prompts for the
+/// password if none is found.
 fn connection(
     mut target: Conninfo,
     environment: &Map<String, Value>,
@@ -220,8 +219,7 @@ const FROM_ENVIRONMENT: [(&str, &str); 14] = [
     ("sslnegotiation", "PGSSLNEGOTIATION"),
 ];
 
-/// What may stand beside name and password in `authentication.superuser`: since which version of the server, and what a
-/// connection string means that says nothing.
+/// Optional keys of `authentication.superuser`: the name, the minimum server version, and the default in a connection string.
 const SUPERUSER: [(&str, u32, Option<&str>); 10] = [
     ("sslmode", 0, Some("prefer")),
     ("sslcert", 0, None),
@@ -263,7 +261,7 @@ fn parameter<'d>(description: &'d Description, name: &str) -> &'d str {
     found.map_or("", |(_, value)| value)
 }
 
-/// Where the executable of the postmaster lies, which need not be the only PostgreSQL of this machine.
+/// Returns the directory of the running postmaster's executable. The host may have several PostgreSQL installations.
 fn directory_of_binaries(data_dir: &Path) -> anyhow::Result<String> {
     let file = data_dir.join("postmaster.pid");
     let text = primacy_postgres::read_lossy(&file).map_err(|error| {
@@ -290,7 +288,7 @@ fn directory_of_binaries(data_dir: &Path) -> anyhow::Result<String> {
     Ok(directory.display().to_string())
 }
 
-/// The environment alone: the path on the command line is where to write.
+/// Loads the configuration only from the environment, because the path on the command line is the output file.
 fn environment() -> anyhow::Result<Map<String, Value>> {
     let tree = layers::load(None, &startup::environment())?;
     Ok(tree.as_object().cloned().unwrap_or_default())
@@ -313,8 +311,7 @@ fn this_host() -> Host {
     })
 }
 
-/// To the file, whose directory is made where there is none, or to standard output. The file is for its owner alone, since it
-/// may hold passwords; one that is there keeps its mode.
+/// Writes to standard output, or to the file, creating its directory. A new file gets mode 0600 because it may contain passwords.
 fn write(output: Option<&Path>, tree: &Map<String, Value>) -> anyhow::Result<()> {
     let text = generate::to_text(tree);
     let Some(path) = output else {
@@ -342,7 +339,7 @@ fn print_out(text: &str) -> anyhow::Result<()> {
         .context("cannot write the output")
 }
 
-/// Without an echo where somebody types; a line of a pipe otherwise.
+/// Reads a password from standard input, without echo on a terminal.
 fn ask_password() -> io::Result<String> {
     let input = io::stdin().lock();
     let before = input.is_terminal().then(|| tcgetattr(&input)).transpose()?;

@@ -1,4 +1,4 @@
-//! The configuration in force: read at the start, changed by SIGHUP (local) and by the DCS (dynamic).
+//! The effective configuration. SIGHUP updates the local part, and the store updates the dynamic part.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::{pending_restarts, settings};
 
-/// Where the configuration came from, and what it says now.
+/// The sources of the configuration, and its current values.
 pub(crate) struct Configuration {
     path: Option<PathBuf>,
     environment: Environment,
@@ -27,16 +27,12 @@ pub(crate) struct Configuration {
     /// Parameters that the installed server knows.
     known: Option<Vec<String>>,
     umask: u32,
-    /// What was told of the server's settings when they were made last: they are made often.
+    /// The last logged warnings about server settings. The settings are rebuilt often, and the warnings must not repeat.
     told: Mutex<Vec<Warning>>,
 }
 
 impl Configuration {
-    /// Reads the local configuration, and the dynamic one that was cached in the data directory; without
-    /// one, `bootstrap.dcs` is what a new cluster begins with.
-    ///
-    /// # Errors
-    /// What is wrong, naming file and key.
+    /// Reads the local configuration and the dynamic configuration cached in the data directory. Without a cache, it uses `bootstrap.dcs`.
     pub(crate) fn load(
         path: Option<PathBuf>,
         environment: Environment,
@@ -96,30 +92,30 @@ impl Configuration {
         self.limits
     }
 
-    /// The dynamic configuration in force, timings adjusted.
+    /// Returns the current dynamic configuration, with adjusted timings.
     pub(crate) fn dynamic(&self) -> &Map<String, Value> {
         &self.effective.dynamic
     }
 
-    /// What the installed server knows is passed on to it also where no rule speaks of it.
+    /// Sets the parameters that the installed server supports. They are passed on even if Primacy has no validation rule for them.
     pub(crate) fn know(&mut self, parameters: Vec<String>) {
         self.known = Some(parameters);
     }
 
-    /// Takes a dynamic configuration from the DCS. The old one stays when the new one cannot be used.
+    /// Applies a dynamic configuration from the store. Keeps the previous one on error.
     pub(crate) fn take_dynamic(&mut self, dynamic: &Map<String, Value>) -> Result<(), ConfigError> {
         let effective = Effective::build(&self.effective.local_tree, dynamic, self.limits)?;
         self.replace(effective);
         Ok(())
     }
 
-    /// What reads the local configuration again: from a disk, so on a thread that may hang.
+    /// Returns a function that rereads the local configuration. Call it on a blocking thread, because the disk may hang.
     pub(crate) fn reader(&self) -> impl FnOnce() -> Result<Value, ConfigError> + use<> {
         let (path, environment) = (self.path.clone(), self.environment.clone());
         move || layers::load(path.as_deref(), &environment)
     }
 
-    /// Takes what was read again. Returns whether it changed.
+    /// Applies a reread local configuration. Returns whether it has changed.
     pub(crate) fn take_local(&mut self, tree: Value) -> Result<bool, ConfigError> {
         if tree == self.effective.local_tree {
             self.changes.send_modify(|_| {});
@@ -135,7 +131,7 @@ impl Configuration {
         Ok(true)
     }
 
-    /// Takes it over, and tells what was set aside or adjusted, unless that was told before.
+    /// Replaces the configuration and logs new warnings.
     fn replace(&mut self, mut effective: Effective) {
         effective.keep_until_restart(&self.effective);
         let before = std::mem::replace(&mut self.effective, Arc::new(effective));
@@ -171,7 +167,7 @@ impl Configuration {
     }
 }
 
-/// In the data directory.
+/// The cache of the dynamic configuration, in the data directory.
 const CACHE: &str = "patroni.dynamic.json";
 
 fn cached(data_dir: &Path) -> Option<Map<String, Value>> {
@@ -193,12 +189,12 @@ fn cached(data_dir: &Path) -> Option<Map<String, Value>> {
     }
 }
 
-/// By then a change of settings is either in the server's files or given up.
+/// Returns the deadline for writing changed settings to PostgreSQL's files.
 pub(crate) fn apply_deadline() -> Instant {
     Instant::now() + std::time::Duration::from_secs(10)
 }
 
-/// Writes the dynamic configuration into the data directory, for a start without a DCS to ask.
+/// Caches the dynamic configuration in the data directory, for a start while the store is unreachable.
 pub(crate) async fn cache(
     server: &Server,
     dynamic: &Map<String, Value>,
@@ -209,7 +205,7 @@ pub(crate) async fn cache(
         .await
 }
 
-/// JSON as Python writes it, with blanks, for people compare such files.
+/// Formats JSON with Python's spacing, so that operators can compare the file with Patroni's.
 fn spaced_json(value: &Map<String, Value>) -> String {
     struct Spaced;
     impl serde_json::ser::Formatter for Spaced {
@@ -233,14 +229,13 @@ fn spaced_json(value: &Map<String, Value>) -> String {
     }
     let mut bytes = Vec::new();
     let mut serializer = serde_json::Serializer::with_formatter(&mut bytes, Spaced);
-    // Neither a tree of JSON values nor memory refuses to be written.
+    // Serializing JSON values to memory cannot fail.
     let _ = value.serialize(&mut serializer);
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Puts the access rules of a server right that does not let the agent in, and has it read them. The parameters wait until
-/// it answers: written without the `synchronous_standby_names` in force, say, they would let commits through that nobody
-/// else has.
+/// Rewrites and reloads the access rules of a server that rejects the agent. Parameters are not written until the server responds: without
+/// the effective `synchronous_standby_names`, for example, it would acknowledge commits that no standby has.
 pub(crate) async fn admit(
     server: &Server,
     always_reload: bool,
@@ -252,8 +247,7 @@ pub(crate) async fn admit(
     Ok(())
 }
 
-/// Brings the files of a running server up to its settings, reloads it, and returns which parameters wait for
-/// a restart: name to (value in force, value in the files).
+/// Writes the settings of a running server and reloads it. Returns the parameters that need a restart, with their old and new values.
 pub(crate) async fn apply_to_running(
     server: &Server,
     always_reload: bool,
@@ -261,13 +255,13 @@ pub(crate) async fn apply_to_running(
 ) -> Result<PendingRestartReasons, primacy_postgres::Error> {
     if server.write_files(None, deadline).await? || always_reload {
         server.reload(deadline).await?;
-        // The postmaster reads its files in its own time, and tells nobody when it has.
+        // The postmaster reloads asynchronously and does not signal completion.
         tokio::time::sleep(RELOAD_SETTLES).await;
     }
     pending_restarts::reasons(server, deadline).await
 }
 
-/// As long as Patroni waits.
+/// Time to wait after a reload, as in Patroni.
 const RELOAD_SETTLES: std::time::Duration = std::time::Duration::from_secs(1);
 
 #[cfg(test)]

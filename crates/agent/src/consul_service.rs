@@ -11,13 +11,13 @@ use tokio::time::Instant;
 /// Longest name that leaves room for `replica.` and `.service.consul` in the name of a host.
 const LONGEST_NAME: usize = 230;
 
-/// What Consul's registry should have of this member.
+/// The desired state of this member in Consul's service registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Registration {
-    /// What it has: PostgreSQL starts, or changes its role.
+    /// Keep the current entry, for example while PostgreSQL starts or changes its role.
     Unchanged,
     Absent,
-    /// As this service, which belongs to the token that registers it.
+    /// The service, and the token that registers and owns it.
     Present(Box<Service>, Option<Secret>),
 }
 
@@ -75,7 +75,7 @@ pub(crate) struct Registrar {
     services: Option<Services>,
     /// The service that was registered last, and the token that it belongs to.
     registered: Option<(Service, Option<Secret>)>,
-    /// Whether Consul certainly still has it.
+    /// Whether Consul is known to still have the service.
     is_current: bool,
     has_failed: bool,
 }
@@ -134,7 +134,7 @@ impl Registrar {
     }
 }
 
-/// The scope as the name of a host. Patroni's, so that clients find both.
+/// Converts the scope to a host name in the same way as Patroni, so that clients find both kinds of members.
 fn service_name(scope: &str) -> String {
     let mut name = String::new();
     for character in scope.to_lowercase().chars() {

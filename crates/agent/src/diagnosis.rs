@@ -1,4 +1,4 @@
-//! What the shell and the task that finds problems know of each other.
+//! The data that the shell and the problem monitor exchange.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `POST /failsafe` as it travels: the body, and asking the members with it.
+//! The body of `POST /failsafe`, and the client that sends it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use primacy_net::{Bytes, HeaderMap, HttpAnswer, HttpClient, Method};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
-/// For one try; there are two.
+/// Maximum time for each of the two attempts.
 const TRY: Duration = Duration::from_secs(2);
-/// The body of an acceptance, to the letter.
+/// The exact response body of a failsafe promise.
 pub(crate) const ACCEPTED: &str = "Accepted";
 /// The header with the accepting member's WAL position, as a decimal number.
 pub(crate) const LSN: &str = "lsn";
@@ -39,7 +39,7 @@ pub(crate) fn body(leader: &FailsafeLeader) -> Value {
     body
 }
 
-/// Reads the body. `None` without the fields that it must have.
+/// Parses the body. Returns `None` if a required field is missing.
 pub(crate) fn leader(body: &Map<String, Value>) -> Option<FailsafeLeader> {
     let text = |key: &str| body.get(key).and_then(Value::as_str);
     let slots = body.get("slots").and_then(Value::as_object).map(|slots| {
@@ -142,7 +142,7 @@ mod tests {
 
     use super::*;
 
-    /// Whatever else answers at that address has promised nothing.
+    /// A response from another service at the same address is not a promise.
     #[test]
     fn only_the_word_itself_is_an_acceptance() {
         let read = |status, body: &str, lsn: Option<&str>| {

@@ -15,34 +15,33 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-/// Between two tries to start a fence.
+/// Time between two attempts to start a fence.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// A new fence is told within it, unless the disk with its executable does not answer.
+/// Maximum time to register a postmaster with the fence. It suffices to start a fence unless the disk with the executable hangs.
 const AIMING: Duration = Duration::from_secs(10);
 
-/// The fence of this agent. A task of its own tells it every deadline, and starts it again when it dies.
+/// The handle to the task that sends deadlines to the fence and restarts the fence if it dies.
 pub(crate) struct Fencing {
     config: FencingSettings,
     orders: Option<mpsc::UnboundedSender<Order>>,
 }
 
-/// What the task is told.
+/// A command for the [`Keeper`] task.
 enum Order {
-    /// The deadline, by which the target is killed.
+    /// Set or cancel the deadline.
     Tell(FenceOrder),
-    /// The target. Answered once the fence knows it; not at all where it must, and cannot.
+    /// Set the target, and reply after it was sent to the fence. If a required fence is unavailable, the sender is dropped instead.
     Aim(Target, Option<oneshot::Sender<()>>),
-    /// End the fence, in good order.
+    /// Make the fence exit without killing its target.
     Quit(oneshot::Sender<()>),
 }
 
 impl Fencing {
-    /// Takes over the fence that an agent before this one left, if there is one. What becomes of it is reported as
-    /// [`Event::Fence`].
+    /// Connects to the fence of the previous agent, if any. The returned task reports state changes as [`Event::Fence`].
     ///
     /// # Errors
-    /// It is required and cannot be started.
+    /// Fencing is required, and the fence cannot be started.
     pub(crate) fn new(
         config: FencingSettings,
         data_dir: &Path,
@@ -51,7 +50,7 @@ impl Fencing {
         if config.mode == FencingMode::Required {
             client.ensure().context("fencing.mode is required")?;
         }
-        // One that is not wanted any more holds its deadline until there is a lease here, or no server.
+        // Even if fencing is now off, an inherited fence keeps its deadline until this agent has a lease or the server has stopped.
         if config.mode == FencingMode::Off && !client.is_connected() {
             let orders = None;
             return Ok((Fencing { config, orders }, None));
@@ -62,12 +61,12 @@ impl Fencing {
         Ok((Fencing { config, orders }, Some(keeper)))
     }
 
-    /// No member may lead without it. Fixed when the agent starts.
+    /// Returns whether this member may lead only with a fence. A reload does not change this.
     pub(crate) fn is_required(&self) -> bool {
         self.config.mode == FencingMode::Required
     }
 
-    /// The machine's wish.
+    /// Forwards an order of the HA loop, with the safety margin subtracted from its deadline.
     pub(crate) fn set(&self, order: FenceOrder, global: &GlobalConfig) {
         let margin = self
             .config
@@ -80,19 +79,19 @@ impl Fencing {
         }));
     }
 
-    /// The postmaster that it is about.
+    /// Sets the postmaster that the fence guards.
     pub(crate) fn aim(&self, target: PostmasterIdentity) {
         self.send(Order::Aim(as_target(target), None));
     }
 
-    /// For what starts a postmaster.
+    /// Returns a handle for jobs that start a postmaster.
     pub(crate) fn aimer(&self) -> Aimer {
-        // One that is about to be ended need not know.
+        // If fencing is off, an inherited fence is about to exit and needs no target.
         let needed = self.config.mode != FencingMode::Off;
         Aimer(self.orders.clone().filter(|_| needed))
     }
 
-    /// The agent ends in good order.
+    /// Stops the fence when the agent exits normally.
     pub(crate) async fn quit(self, deadline: Instant) {
         let (done, ended) = oneshot::channel();
         self.send(Order::Quit(done));
@@ -106,17 +105,16 @@ impl Fencing {
     }
 }
 
-/// Tells the fence of a postmaster before that begins.
+/// A handle that registers a postmaster with the fence before the postmaster runs.
 pub(crate) struct Aimer(Option<mpsc::UnboundedSender<Order>>);
 
 impl Aimer {
-    /// There is no fence.
     #[cfg(test)]
     pub(crate) fn nobody() -> Self {
         Aimer(None)
     }
 
-    /// Whether this postmaster may begin: the fence knows it, or there is none and none is required.
+    /// Returns whether the postmaster may start: it was registered, or no fence is required.
     pub(crate) async fn aim(&self, target: PostmasterIdentity) -> bool {
         let (done, told) = oneshot::channel();
         let order = Order::Aim(as_target(target), Some(done));
@@ -136,21 +134,19 @@ fn as_target(postmaster: PostmasterIdentity) -> Target {
     }
 }
 
-/// What the fence is to know.
+/// The desired state of the fence.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Wanted {
-    /// Whatever an agent before this one told it.
+    /// Keep the state that the previous agent set.
     Untouched,
-    /// Kill nobody.
     Disarmed,
-    /// Kill this one then.
+    /// Kill the target at the deadline.
     Armed(Duration, Target),
-    /// Kill this one then, or earlier if it was told so before.
+    /// Like `Armed`, but keep an earlier deadline.
     ArmedAtMost(Duration, Target),
 }
 
 impl Wanted {
-    /// Whom to kill.
     fn target(self) -> Option<Target> {
         match self {
             Wanted::Armed(_, target) | Wanted::ArmedAtMost(_, target) => Some(target),
@@ -159,7 +155,7 @@ impl Wanted {
     }
 }
 
-/// The task that keeps the fence.
+/// The task that keeps the fence running and up to date.
 pub(crate) struct Keeper {
     client: FenceClient,
     mode: FencingMode,
@@ -183,10 +179,9 @@ impl Keeper {
         }
     }
 
-    /// What the fence is to know by now.
     fn wanted(&self) -> Wanted {
         match (self.order, self.target) {
-            // One that was taken over keeps its deadline until there is an order.
+            // An inherited fence keeps its deadline until the first order.
             (None, _) => Wanted::Untouched,
             (Some(FenceOrder::Until(deadline)), Some(target)) => Wanted::Armed(deadline.0, target),
             (Some(FenceOrder::AtMost(deadline)), Some(target)) => {
@@ -196,8 +191,7 @@ impl Keeper {
         }
     }
 
-    /// Runs until the agent ends. A start of the fence that hangs, with the disk that its executable is on, hangs
-    /// this task alone.
+    /// Runs until the agent exits. If a hung disk blocks the start of the fence, only this task waits.
     pub(crate) async fn keep(mut self, events: mpsc::UnboundedSender<Event>) {
         let (mut complained, mut aimed) = (None, None::<oneshot::Sender<()>>);
         let mut locked = true;
@@ -262,12 +256,12 @@ impl Keeper {
         }
     }
 
-    /// Nothing may be started that it does not hold.
+    /// Returns whether a postmaster may start only with an armed fence.
     fn must_hold(&self) -> bool {
         self.mode == FencingMode::Required && self.wanted().target().is_some()
     }
 
-    /// Starts what does not run, and tells it what it does not know.
+    /// Starts the fence if it is needed, and sends it the desired state if that has changed.
     async fn bring_up_to_date(mut self) -> (Self, Result<(), FenceError>) {
         let wanted = self.wanted();
         let needed = self.mode == FencingMode::Required || wanted.target().is_some();
@@ -277,7 +271,7 @@ impl Keeper {
             if let Err(error) = result {
                 return (self, Err(error));
             }
-            // A new one knows nothing.
+            // A new fence has no deadline yet.
             self.told = false;
         }
         if self.told {
@@ -301,7 +295,7 @@ impl Keeper {
             _ if result.is_err() => FenceState::Failed,
             Some(Status::Armed) => FenceState::Armed,
             Some(Status::Fired) => FenceState::Fired,
-            // One that has no target any more has nothing to do.
+            // A refusal is a failure only if the target still exists.
             Some(Status::Refused) if self.wanted().target().is_some_and(lives) => {
                 FenceState::Failed
             }
@@ -323,7 +317,7 @@ async fn start(mut client: FenceClient) -> (FenceClient, Result<(), FenceError>)
     }
 }
 
-/// Something was said, or the other end is gone.
+/// Waits until the fence sends a status or closes the connection.
 async fn readable(connection: Option<rustix::io::Result<OwnedFd>>) {
     #[expect(
         deprecated,
@@ -332,7 +326,7 @@ async fn readable(connection: Option<rustix::io::Result<OwnedFd>>) {
     let watch = |fd| AsyncFd::with_interest(fd, Interest::READABLE).ok();
     match connection.and_then(Result::ok).and_then(watch) {
         Some(connection) => drop(connection.readable().await),
-        // It cannot be watched: it is looked at with every order.
+        // Without a socket to watch, the status is checked only after each command.
         None => std::future::pending().await,
     }
 }

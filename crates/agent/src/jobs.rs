@@ -1,4 +1,4 @@
-//! Performs the long actions. Each runs in a task of its own and can be cancelled.
+//! Runs jobs. Each job has its own task and can be cancelled.
 
 use std::time::Duration;
 
@@ -24,22 +24,21 @@ use crate::fencing::Aimer;
 use crate::upstream::{RecoveryContext, conninfo, recovery_target};
 use crate::{clock, slots};
 
-/// A base backup or a rewind of a very large cluster may take days; what ends it earlier is its own failure
-/// or an operator.
+/// Maximum time for a base backup or a rewind, which may take days on a very large cluster. An operator can cancel it earlier.
 const COPY_LIMIT: Duration = Duration::from_secs(7 * 24 * 3600);
-/// initdb, hooks and single-user recovery.
+/// Maximum time for initdb, a hook, or single-user recovery.
 const BOOTSTRAP_LIMIT: Duration = Duration::from_secs(24 * 3600);
-/// Checks before a copy: a few queries, and the size of the data directory.
+/// Maximum time for the checks before a copy: a few queries, and the size of the data directory.
 const CHECK_LIMIT: Duration = Duration::from_secs(60);
 /// Maximum time for a trial start, which usually takes a tenth of a second. The job cannot be cancelled meanwhile.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// For small files.
+/// Maximum time for operations on small files.
 const FILES: Duration = Duration::from_secs(30);
-/// One WAL segment, by a command of the administrator.
+/// Maximum time for the operator's command to archive one WAL segment.
 const ARCHIVE_LIMIT: Duration = Duration::from_secs(60);
-/// A comparison with the leader: a few queries and one look at a WAL file.
+/// Maximum time for a comparison with the leader, which runs a few queries and reads one WAL file.
 const COMPARISON_LIMIT: Duration = Duration::from_secs(10);
-/// `pg_ctl promote` only sends a signal.
+/// Maximum time to request a promotion, which only sends a signal.
 const PROMOTION_LIMIT: Duration = Duration::from_secs(10);
 
 /// Maximum time to resume a paused replay before a promotion: one query. The promotion does not depend on it.
@@ -48,26 +47,24 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time of one attempt to end what blocks a promotion, in which many sessions may have to end.
 const WAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a job works with, fixed when it begins.
 pub(crate) struct JobContext {
     pub(crate) server: Server,
     pub(crate) cancel: CancellationToken,
     pub(crate) progress: mpsc::UnboundedSender<JobProgress>,
-    /// The leadership as it is at every moment, not only when the job begins.
+    /// The current lease. Unlike the settings in this struct, it changes while the job runs.
     pub(crate) lease: watch::Receiver<Lease>,
     pub(crate) recovery: RecoveryContext,
     pub(crate) retry_timeout: Duration,
     pub(crate) custom_bootstrap: Option<CustomBootstrap>,
     pub(crate) bootstrap_pg_hba: Vec<String>,
     pub(crate) post_bootstrap: Option<String>,
-    /// Of a Citus cluster, when this member is in a worker group.
+    /// Set only in a worker group of a Citus cluster.
     pub(crate) coordinator: Option<CoordinatorClient>,
     pub(crate) fence: Aimer,
     /// See [`primacy_ha::JobInFlight::is_optional`].
     pub(crate) is_optional: bool,
 }
 
-/// Runs the job to its end.
 pub(crate) async fn run(job: Job, context: JobContext) -> JobReport {
     match perform(&job, &context).await {
         Ok(report) => report,
@@ -210,7 +207,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
                     .archive_shutdown_checkpoint(&context.until(ARCHIVE_LIMIT))
                     .await
             {
-                // The other site may stream, and has it then.
+                // Not fatal: the other site may have received the segment by streaming.
                 tracing::error!(
                     "the segment of the shutdown checkpoint could not be archived: {}",
                     chain(&error)
@@ -231,8 +228,8 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
     }
 }
 
-/// Everything that can be wrong is found out before the server is stopped; once it is, it is started again
-/// whatever became of the files.
+/// Copies logical slots from the primary. Fetches and checks the files before it stops PostgreSQL, and restarts PostgreSQL even if the
+/// files cannot be written.
 async fn copy_logical_slots(
     context: &JobContext,
     source: &Source,
@@ -358,8 +355,8 @@ fn started(started: Started) -> JobReport {
     }
 }
 
-/// Stops PostgreSQL, tells of the shutdown checkpoint as soon as it is written, and returns where the WAL
-/// ended, when it ended in good order. `before` is told to the coordinator of a Citus cluster.
+/// Stops PostgreSQL, and reports the shutdown checkpoint as soon as it is written. Returns its position after a clean shutdown. `before` is
+/// the notification for the Citus coordinator.
 async fn stop(
     context: &JobContext,
     mode: StopMode,
@@ -405,7 +402,7 @@ async fn stop(
     if stopped.mode == Some(postgres::StopMode::Fast) && shutdown_lsn.is_none() {
         let deadline = Instant::now() + context.retry_timeout;
         let control = context.server.control_file(deadline).await;
-        // A standby's last restartpoint says nothing of how far it got.
+        // A standby's last restartpoint is not the end of its WAL.
         let ended = |data: &ControlData| data.state == ControlState::ShutDown;
         shutdown_lsn = control
             .ok()
@@ -436,14 +433,14 @@ async fn promote(context: &JobContext, job: &Job) -> Result<JobReport, postgres:
     match context.server.resume_paused_replay(by).await {
         Ok(true) => tracing::warn!("replay was paused: resumed it for the promotion"),
         Ok(false) => {}
-        // PostgreSQL may be promoted all the same.
+        // The promotion can still succeed.
         Err(error) => tracing::warn!(
             "cannot find out whether replay is paused, which could delay the promotion: {}",
             chain(&error)
         ),
     }
     context.tell_coordinator(context.told_before(job)).await;
-    // Hook and coordinator may have taken longer than the lease, and a machine that slept meanwhile has not told anybody yet.
+    // The lease may have expired during the hook or the notification. After a suspend, the HA loop may not have noticed that yet.
     if !context.lease.borrow().is_held(clock::now()) {
         tracing::error!("the leader lock ended before the promotion: not promoting");
         return Ok(JobReport::Cancelled);
@@ -515,7 +512,7 @@ mod tests {
 
     use super::*;
 
-    /// There is no server to promote: whoever tries fails.
+    /// Runs a promotion job without a server, so an actual attempt to promote fails.
     async fn promotion(lease: Lease) -> JobReport {
         let directory = tempfile::tempdir().unwrap();
         let settings = postgres::Settings::new("pg1", "demo", directory.path());

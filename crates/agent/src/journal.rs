@@ -1,7 +1,7 @@
-//! What was done and why, kept. `GET /journal` serves it from memory; a file survives the agent.
+//! The journal of decisions. `GET /journal` serves it from memory, and a file preserves it across restarts.
 //!
-//! The one who decides only hands a line to a thread that writes: a disk that hangs delays nobody, and a line that
-//! the thread has no room for is counted and still served.
+//! A separate thread writes the file, so a hung disk cannot block the HA loop. If that thread's queue is full, the entry is counted as lost
+//! but is still served from memory.
 
 mod file;
 
@@ -18,10 +18,9 @@ use primacy_model::JournalRecord;
 
 use file::{JournalFile, read};
 
-/// Lines that wait for the disk: more than any minute of a bad night has.
+/// Capacity of the write queue. It holds more than a minute of entries, even during an incident.
 const QUEUE_MAX: usize = 4096;
 
-/// The journal of one member.
 pub struct Journal {
     lines: Mutex<Lines>,
     writer: Option<SyncSender<Message>>,
@@ -30,7 +29,7 @@ pub struct Journal {
 
 enum Message {
     Line(Arc<str>),
-    /// Answer when everything before is on disk.
+    /// Reply when all earlier lines are on disk.
     Flush(SyncSender<()>),
 }
 
@@ -41,14 +40,14 @@ struct Lines {
     limit: u64,
 }
 
-/// Which entries are asked for.
+/// A filter for journal entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JournalQuery {
-    /// Not older.
+    /// Inclusive lower bound.
     pub since: Option<Timestamp>,
-    /// Not newer.
+    /// Inclusive upper bound.
     pub until: Option<Timestamp>,
-    /// The newest of them, so many.
+    /// Maximum number of entries. The newest ones are kept.
     pub limit: usize,
 }
 
@@ -59,7 +58,7 @@ impl Default for Journal {
 }
 
 impl Journal {
-    /// One that ends with the process.
+    /// Creates a journal without a file.
     pub fn in_memory(limit: u64) -> Self {
         Journal {
             lines: Mutex::new(Lines {
@@ -72,8 +71,7 @@ impl Journal {
         }
     }
 
-    /// The journal of this member, with what agents before this one left. It works without a disk: one that cannot
-    /// be written to is told, and tried again with every line.
+    /// Opens the journal and loads the entries of previous agents. A write error is logged, and the next entry tries the file again.
     pub fn open(config: &LocalConfig) -> Self {
         let section = &config.journal;
         let directory = match &section.directory {
@@ -103,7 +101,7 @@ impl Journal {
         journal
     }
 
-    /// Keeps an entry. Never waits.
+    /// Records an entry without waiting for the disk.
     pub fn keep(&self, record: &JournalRecord) {
         let line: Arc<str> = record.to_line().into();
         self.remember(record.at, Arc::clone(&line));
@@ -141,7 +139,7 @@ impl Journal {
         text
     }
 
-    /// Newest first. Only pointers are copied while the one who decides may have to wait.
+    /// Returns the matching lines, newest first. Copies only pointers, because the HA loop may be waiting for the lock.
     fn choose(&self, query: JournalQuery) -> Vec<Arc<str>> {
         let lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         let asked = |at: Timestamp| {
@@ -156,7 +154,7 @@ impl Journal {
             .collect()
     }
 
-    /// Waits until what was kept is on disk, for so long at most.
+    /// Waits until all entries are on disk, or until the timeout.
     pub fn flush(&self, patience: Duration) {
         let (done, flushed) = sync_channel(1);
         if let Some(writer) = &self.writer
@@ -167,7 +165,7 @@ impl Journal {
     }
 }
 
-/// The thread: one write and one fsync for all lines that wait.
+/// Runs the writer thread, with one fsync for each batch of queued lines.
 fn write(mut file: JournalFile, messages: &Receiver<Message>, lost: &AtomicUsize) {
     let mut complained = false;
     while let Ok(first) = messages.recv() {

@@ -1,5 +1,4 @@
-//! The daemon: a shell around the machine. It performs actions and reports what came of them; where it
-//! would have to choose, the choice belongs into `primacy-ha`.
+//! The agent: the I/O shell around the HA state machine. It performs actions and reports results. Decisions belong in `primacy-ha`.
 
 pub mod api;
 mod citus;

@@ -1,8 +1,7 @@
-//! The log, as Patroni writes it.
+//! Logging in Patroni's format.
 //!
-//! A line that is logged must never hold up the loop that logs it: the disk may hang just when the lease
-//! has to be renewed. So a record is put into a bounded queue, one thread writes, and what does not fit is
-//! lost and counted.
+//! Logging must never block, because the disk may hang just when the lease must be renewed. One thread writes the records from a bounded
+//! queue. Records that do not fit are dropped and counted.
 
 mod file;
 mod format;
@@ -29,14 +28,13 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use self::writer::Output;
 
-/// Logs at Python's highest level, which the tracing library does not have: for the last words of a process
-/// that cannot go on.
+/// Logs a fatal error at Python's CRITICAL level, which `tracing` lacks.
 #[macro_export]
 macro_rules! critical {
     ($($argument:tt)+) => { ::tracing::error!(critical = true, $($argument)+) };
 }
 
-/// The target of a pass's outcome: it has a logger of its own in Patroni.
+/// The log target for the summary of a pass, which has its own logger in Patroni.
 pub(crate) const OUTCOME: &str = "patroni.__main__";
 
 /// Python's levels.
@@ -48,7 +46,7 @@ pub(crate) enum Level {
     Warning = 30,
     Error = 40,
     Critical = 50,
-    /// Above all of them: nothing is logged.
+    /// Disables logging.
     Silent = 60,
 }
 
@@ -100,12 +98,9 @@ pub enum LogError {
     /// The file cannot be written.
     #[error("log.dir: cannot write {}; the directory must exist and be writable: {reason}", path.display())]
     File {
-        /// The file.
         path: PathBuf,
-        /// Why not.
         reason: io::Error,
     },
-    /// No thread could be started for it.
     #[error("cannot start the thread that writes the log")]
     Thread(#[source] io::Error),
     /// A process has one log.
@@ -119,11 +114,10 @@ pub struct Logging {
     writer: JoinHandle<()>,
 }
 
-/// How the queue between those who log and the one who writes is doing.
+/// The counters of the queue to the writer thread.
 #[derive(Clone, Debug, Default)]
 pub struct LogQueue(Arc<Counters>);
 
-/// A look at the queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueStatus {
     /// Records that are not written yet.
@@ -136,12 +130,11 @@ pub struct QueueStatus {
 struct Counters {
     queued: AtomicUsize,
     lost: AtomicUsize,
-    /// Records that may be queued; 0: any number.
+    /// Capacity of the queue; 0 means unlimited.
     limit: AtomicUsize,
 }
 
 impl LogQueue {
-    /// A look at it.
     pub fn status(&self) -> QueueStatus {
         QueueStatus {
             queued: self.0.queued.load(Ordering::Relaxed),
@@ -155,7 +148,7 @@ impl LogQueue {
     }
 }
 
-/// What a reload exchanges: the filter for those who log, the output for the one who writes.
+/// The state shared with the writer thread. A reload replaces the filter and the output.
 struct Shared {
     filter: RwLock<Filter>,
     output: Arc<RwLock<Arc<Output>>>,
@@ -164,8 +157,8 @@ struct Shared {
 }
 
 impl Shared {
-    /// Opens what the section names. Without a mode the file gets what the process was started with: the umask in
-    /// force is stricter, and whoever collects logs reads them as somebody else.
+    /// Opens the configured output. The default file mode uses the original umask, because the agent's stricter umask would lock out log
+    /// collectors that run as another user.
     fn output(section: &Log, umask: u32) -> Result<Arc<Output>, LogError> {
         let section = Log {
             mode: Some(section.mode.unwrap_or(0o666 & !umask)),
@@ -180,7 +173,7 @@ impl Shared {
     }
 }
 
-/// What is logged at all.
+/// The minimum levels to log.
 #[derive(Clone, Debug, PartialEq)]
 struct Filter {
     level: Level,
@@ -207,10 +200,9 @@ impl Filter {
     fn passes(&self, target: &str, level: Level) -> bool {
         let threshold = match self.named(target) {
             Some(level) => level,
-            // The embedded store tells of its troubles itself; its library takes every lost connection for an
-            // error.
+            // openraft logs every lost connection as an error. The embedded store reports real problems itself.
             None if target.starts_with("openraft") => Level::Critical,
-            // Libraries are let through when something is wrong; their diaries are not ours.
+            // Libraries log only warnings and errors.
             None if !target.starts_with("primacy") && !target.starts_with("patroni") => {
                 self.level.max(Level::Warning)
             }
@@ -219,7 +211,7 @@ impl Filter {
         level >= threshold
     }
 
-    /// The level of the logger, or of the closest above it that has one.
+    /// Returns the configured level of the logger or of its nearest ancestor.
     fn named(&self, target: &str) -> Option<Level> {
         if self.loggers.is_empty() {
             return None;
@@ -238,10 +230,7 @@ impl Filter {
 pub struct LogHandle(Arc<Shared>);
 
 impl LogHandle {
-    /// Takes new settings. Opens the file: call from a thread that may hang.
-    ///
-    /// # Errors
-    /// [`LogError`]; the old settings stay.
+    /// Applies new settings, or keeps the old ones on error. Opens the file, so call it on a blocking thread.
     pub fn reconfigure(&self, section: &Log) -> Result<(), LogError> {
         let filter = Filter::new(section)?;
         let output = Shared::output(section, self.0.umask)?;
@@ -263,10 +252,7 @@ impl LogHandle {
 }
 
 impl Logging {
-    /// Sets up the log of this process, which was started with that umask.
-    ///
-    /// # Errors
-    /// [`LogError`]; nothing is logged then.
+    /// Installs the global logger. `umask` is the umask with which the process was started.
     pub fn install(section: &Log, umask: u32) -> Result<Self, LogError> {
         let (layer, logging) = Logging::new(section, umask)?;
         tracing_subscriber::registry()
@@ -276,7 +262,6 @@ impl Logging {
         Ok(logging)
     }
 
-    /// The layer, not installed yet.
     fn new(section: &Log, umask: u32) -> Result<(QueueLayer, Self), LogError> {
         let shared = Arc::new(Shared {
             filter: RwLock::new(Filter::new(section)?),
@@ -286,7 +271,7 @@ impl Logging {
         });
         let limit = &shared.queue.0.limit;
         limit.store(section.max_queue_size, Ordering::Relaxed);
-        // Bounded by the layer: a reload changes by how much.
+        // The layer bounds the channel, because a reload can change the limit.
         let (sender, receiver) = channel();
         let (output, queue) = (Arc::clone(&shared.output), shared.queue.clone());
         let writer = std::thread::Builder::new()
@@ -306,12 +291,10 @@ impl Logging {
         ))
     }
 
-    /// For reconfiguring it from elsewhere.
     pub fn handle(&self) -> LogHandle {
         LogHandle(Arc::clone(&self.shared))
     }
 
-    /// The queue, for those who tell of it.
     pub fn queue(&self) -> LogQueue {
         self.shared.queue.clone()
     }
@@ -330,19 +313,17 @@ impl Logging {
         true
     }
 
-    /// The last [`Logging::flush`]. False when the queue is still full after it: what the log should hold is lost, and
-    /// the process should end with [`BROKEN`].
+    /// Flushes for the last time. Returns false if the queue is still full; the process should then exit with [`BROKEN`].
     pub fn close(&self, patience: Duration) -> bool {
         self.flush(patience) || !self.shared.queue.is_full()
     }
 }
 
-/// How long what is logged already may take to be written, once nobody holds the log any more.
+/// Maximum time to write the queued records when [`Logging`] is dropped.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 
 impl Drop for Logging {
-    /// Tasks that nobody waits for may still log something: that is left out, so that the reason why a process ended
-    /// is its last line.
+    /// Silences background tasks and flushes, so that the reason for the exit is the last line.
     fn drop(&mut self) {
         let mut filter = self
             .shared
@@ -362,7 +343,7 @@ impl Drop for Logging {
 /// The exit code of a process whose log could not be written at its end.
 pub const BROKEN: u8 = 5;
 
-/// One line, before it is text.
+/// An unformatted log record.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
     time: Timestamp,
@@ -375,17 +356,17 @@ pub(crate) struct Record {
     fields: Vec<LogField>,
 }
 
-/// What an event carries beside its message.
+/// A structured field of an event.
 #[derive(Clone, Debug)]
 struct LogField {
     name: &'static str,
     value: Value,
-    /// Said by the message already: only JSON has it as well.
+    /// Whether the message already contains the value. Only the JSON format shows such a field.
     detail: bool,
 }
 
 impl Record {
-    /// The message, and behind it what else the event carries.
+    /// Returns the message, followed by the fields.
     fn text(&self) -> Cow<'_, str> {
         let field = |field: &LogField| match &field.value {
             Value::String(text) => format!("{}={text}", field.name),
@@ -407,7 +388,7 @@ struct QueueLayer {
 }
 
 impl QueueLayer {
-    /// False when it did not fit.
+    /// Returns false if the record was dropped.
     fn queue(&self, record: Record) -> bool {
         let queue = &self.shared.queue;
         if queue.is_full() {
@@ -421,7 +402,7 @@ impl QueueLayer {
         sent
     }
 
-    /// There is room again: says what is missing.
+    /// Logs the number of dropped records. Call it when the queue has room again.
     fn report_lost(&self) {
         let lost = self.shared.queue.0.lost.swap(0, Ordering::Relaxed);
         if lost == 0 {
@@ -455,7 +436,7 @@ impl<S: Subscriber> Layer<S> for QueueLayer {
     }
 
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
-        // Whether an error is critical shows only when it is told.
+        // Only the fields of the event show whether an error is critical.
         let level = match Level::from(metadata.level()) {
             Level::Error => Level::Critical,
             level => level,
@@ -493,7 +474,7 @@ impl<S: Subscriber> Layer<S> for QueueLayer {
     }
 }
 
-/// What an event says.
+/// The message and fields of an event.
 #[derive(Default)]
 struct Text {
     message: String,
@@ -507,7 +488,7 @@ impl Text {
             Some(name) => (name, true),
             None => (field.name(), false),
         };
-        // What the log crate adds about its own call sites.
+        // Skip the call-site fields that the `log` crate adds.
         if !name.starts_with("log.") {
             self.fields.push(LogField {
                 name,

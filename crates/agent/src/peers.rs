@@ -1,4 +1,4 @@
-//! Asking other members how they are.
+//! Requests the status of other members.
 
 use std::time::Duration;
 
@@ -8,15 +8,14 @@ use primacy_model::MemberName;
 use primacy_net::{Bytes, HeaderMap, HttpClient, Method};
 use tokio::time::Instant;
 
-/// For the whole answer of a member; all are asked at once, and the dead one is not waited for any longer.
+/// Maximum time for a member's whole response. Requests run in parallel, so this also bounds the total wait.
 pub const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The same for a leader that has lost its lock. One that works responds within milliseconds.
+/// Maximum time to wait for a leader that has lost its lock. A healthy member responds within milliseconds.
 const FORMER_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Asks all of them at once, each by its `api_url`. `None`: no answer within [`ASK_TIMEOUT`], or none that
-/// tells a WAL position. The HTTP status does not matter: a replica answers its status URL with 503 to those
-/// who look for a primary.
+/// Requests all `api_url`s in parallel. A report is `None` after a timeout, or if the response has no WAL position. The HTTP status is
+/// ignored, because a replica responds with 503 if the URL is a primary check.
 pub async fn ask_members(
     client: &HttpClient,
     members: impl IntoIterator<Item = (MemberName, String)>,

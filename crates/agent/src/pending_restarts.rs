@@ -13,15 +13,15 @@ use tokio::time::{Instant, sleep};
 
 use crate::published::Published;
 
-/// Time between two looks at the files. `ALTER SYSTEM` changes them without a signal.
+/// Time between two checks of the files. `ALTER SYSTEM` changes them without a signal.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum time for one look, in which PostgreSQL computes the value of each changed parameter.
+/// Maximum time for one check, in which PostgreSQL computes the value of each changed parameter.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reason for a restart if a later release of PostgreSQL is installed.
 const SERVER_VERSION: &str = "server_version";
 
-/// Returns the parameters that a restart changes: name to (value in force, next value).
+/// Returns the parameters that a restart changes, with their current and next values.
 pub(crate) async fn reasons(
     server: &Server,
     deadline: Instant,
@@ -52,7 +52,7 @@ fn is_changed_by_agent(name: &str) -> bool {
     name == "hot_standby" || is_recovery_guc(name)
 }
 
-/// Reports changes in the files of a running server, also if nobody has reloaded it.
+/// Reports changes in the files of a running server, even without a reload.
 pub(crate) async fn watch(
     server: Server,
     published: watch::Receiver<Arc<Published>>,

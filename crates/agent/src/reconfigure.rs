@@ -1,5 +1,4 @@
-//! Takes a new local configuration to where that opens files or resolves names: the log and the REST API. In order,
-//! and beside the loop, which no disk and no name service may hold up.
+//! Applies new settings to the log and the REST API, in order. This task keeps their file access and DNS lookups out of the HA loop.
 
 use primacy_config::local::{Log, RestApi};
 use primacy_net::HttpClient;
@@ -9,19 +8,17 @@ use crate::api::ApiServer;
 use crate::errors::chain;
 use crate::logging::LogHandle;
 
-/// What is to be done.
 pub(crate) enum Order {
-    /// Take these settings.
     Settings {
         log: Box<Log>,
         restapi: Box<RestApi>,
         peers: HttpClient,
     },
-    /// Answer no more requests.
+    /// Stop the REST API.
     Stop(oneshot::Sender<()>),
 }
 
-/// Obeys until told to stop.
+/// Executes commands until [`Order::Stop`].
 pub(crate) async fn obey(
     mut orders: mpsc::UnboundedReceiver<Order>,
     mut api: ApiServer,

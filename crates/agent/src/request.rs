@@ -1,4 +1,4 @@
-//! What others may ask of the machine, over a channel; each request carries the way for its answer.
+//! Requests that other tasks send to the HA loop.
 
 use primacy_ha::{FailsafeAnswer, FailsafeLeader, SealReport, SealRequest};
 use primacy_model::{Observation, ScheduledRestart};
@@ -8,65 +8,55 @@ use tokio::sync::oneshot;
 
 use crate::diagnosis::Diagnosis;
 
-/// A request to the machine's task.
 #[derive(Debug)]
 pub enum Request {
-    /// Run a pass now: something in the DCS was changed through this member.
+    /// Run a pass now, because this member has changed the store.
     WakeUp,
-    /// The store was read beside the loop.
+    /// Another task has read the store successfully.
     StoreRead,
     /// Publish these problems from now on.
     Diagnosed(Arc<Diagnosis>),
-    /// Look at the server now; answered with the new observation once it is taken. Requests that come in
-    /// while a look is under way share the next one.
+    /// Observe PostgreSQL and reply with the result. Requests that arrive during an observation share the next one.
     Observe {
-        /// The answer.
         reply: oneshot::Sender<Arc<Observation>>,
     },
-    /// Restart PostgreSQL.
+    /// Restart PostgreSQL, and reply when the restart has ended.
     Restart {
-        /// The filters, as given.
         filters: RestartFilters,
         /// How long the start may take; `primary_start_timeout` when absent.
         timeout: Option<Duration>,
-        /// The answer, once it is over.
         reply: oneshot::Sender<RestartAnswer>,
     },
     /// Schedule a restart. Refused with `Err` when one is scheduled already, or PostgreSQL does not answer.
     ScheduleRestart {
-        /// What was scheduled; `postmaster_start_time` is filled in by the machine.
+        /// The HA loop fills in `postmaster_start_time`.
         restart: ScheduledRestart,
-        /// The answer.
         reply: oneshot::Sender<Result<(), NotScheduled>>,
     },
-    /// Forget the scheduled restart; answered with whether there was one.
+    /// Cancel the scheduled restart, and reply whether there was one.
     DeleteScheduledRestart {
-        /// The answer.
         reply: oneshot::Sender<bool>,
     },
-    /// Copy the data directory anew.
+    /// Replace the data directory with a new copy.
     Reinitialize {
-        /// Cancel the running long action first.
+        /// Cancel the running job first.
         force: bool,
         /// Copy from the leader only.
         from_leader: bool,
-        /// The answer: started, or why not, in the words of Patroni.
+        /// `Ok` if the job has started, or else Patroni's error text.
         reply: oneshot::Sender<Result<(), String>>,
     },
     /// Re-read the local configuration, as SIGHUP does.
     Reload,
     /// Kill PostgreSQL for a drill. The machine then observes a crash.
     Kill,
-    /// A primary that cannot reach the DCS asks whether it may stay.
+    /// A primary that cannot reach the store requests a failsafe promise.
     Failsafe {
-        /// The asking leader.
         leader: FailsafeLeader,
-        /// The answer.
         reply: oneshot::Sender<FailsafeAnswer>,
     },
     /// Another synchronous standby asks this one to refuse the leader's WAL.
     Seal {
-        /// What to seal.
         request: SealRequest,
         /// The seal, or why there is none.
         reply: oneshot::Sender<Result<SealReport, String>>,
@@ -104,8 +94,8 @@ pub enum RestartAnswer {
 /// Why a restart is not scheduled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotScheduled {
-    /// Another one is already.
+    /// Another restart is already scheduled.
     Already,
-    /// PostgreSQL does not answer: nobody could tell later whether it was restarted meanwhile.
+    /// PostgreSQL does not respond. Without its start time, the agent could not detect an intervening restart.
     NoAnswer,
 }

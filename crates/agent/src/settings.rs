@@ -1,5 +1,4 @@
-//! From the configuration to what the other rooms take: the settings of the server, the local part of a
-//! situation, the client for members.
+//! Converts the configuration to the types of other crates: server settings, local HA settings, and the HTTP client for members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,7 +19,7 @@ use primacy_net::{
 };
 use primacy_postgres as postgres;
 
-/// What the machine must know of the local configuration; no member may lead without a fence if that is required.
+/// Returns the local settings for the HA logic.
 pub(crate) fn local(
     effective: &Effective,
     fence_required: bool,
@@ -53,12 +52,11 @@ fn conn_url(address: &HostPort, section: &local::Postgresql) -> String {
     format!("postgres://{address}/{}", section.database)
 }
 
-/// Where the others find a server that listens at these addresses and this port, and not as configured: where they are to
-/// connect to, as far as that is possible.
+/// Returns the best connection URL for a server whose actual listen addresses and port differ from the configuration.
 pub(crate) fn found_at(config: &LocalConfig, addresses: &str, port: u16) -> String {
     let section = &config.postgresql;
     let mut address = section.connect_address.clone();
-    // Otherwise something between forwards to a port of its own.
+    // Different ports indicate port forwarding, so the external port stays.
     if address.port == section.listen.port {
         address.port = port;
     }
@@ -68,7 +66,7 @@ pub(crate) fn found_at(config: &LocalConfig, addresses: &str, port: u16) -> Stri
     let reached = listened
         .clone()
         .any(|host| host == address.host || everywhere.contains(&host));
-    // A name is left to the name service.
+    // Replace only an IP address. A host name may already resolve to the right address.
     if !reached
         && addresses != section.listen.addresses()
         && address.host.parse::<IpAddr>().is_ok()
@@ -79,8 +77,8 @@ pub(crate) fn found_at(config: &LocalConfig, addresses: &str, port: u16) -> Stri
     conn_url(&address, section)
 }
 
-/// The settings of the server, for a server of this version in this role, and what was adjusted or left out. Without a
-/// version there are no parameters: good for looking, not for starting.
+/// Returns the server settings for this version and role, and warnings. Without a version, the settings have no parameters: they suffice to
+/// observe PostgreSQL, but not to start it.
 pub(crate) fn server(
     effective: &Effective,
     version: Option<u32>,
@@ -137,7 +135,7 @@ pub(crate) fn server(
         let mut given = section.recovery_conf.clone();
         let version = version.unwrap_or_default();
         if version >= 120_000 {
-            // A file says so since then.
+            // Since PostgreSQL 12, standby.signal replaces this parameter.
             given.remove("standby_mode");
         }
         let (settings, told) = recovery_parameters(&given, version);
@@ -210,7 +208,7 @@ fn tool_options(configured: &local::ToolOptions) -> postgres::ToolOptions {
     }
 }
 
-/// The replica creation methods that need nobody to copy.
+/// Returns the replica creation methods that need no source member.
 fn methods_without_source(section: &local::Postgresql) -> BTreeSet<String> {
     let methods = section.replica_methods.iter();
     methods
@@ -219,7 +217,7 @@ fn methods_without_source(section: &local::Postgresql) -> BTreeSet<String> {
         .collect()
 }
 
-/// The custom method of a bootstrap, when one is configured and usable; otherwise initdb is meant.
+/// Returns the custom bootstrap method, or `None` for initdb.
 pub(crate) fn custom_bootstrap(effective: &Effective) -> Option<postgres::CustomBootstrap> {
     let method = effective.local.bootstrap.as_ref()?.method.as_ref()?;
     Some(postgres::CustomBootstrap {
@@ -235,8 +233,8 @@ pub(crate) fn custom_bootstrap(effective: &Effective) -> Option<postgres::Custom
     })
 }
 
-/// The client that asks other members: credentials of `ctl`, else of `restapi`; server certificates are
-/// checked only where a client certificate is configured, and never by name.
+/// Returns the client for other members, with the credentials of `ctl` or else `restapi`. It verifies server certificates only if a client
+/// certificate is configured, and never verifies host names.
 pub(crate) fn peer_client(config: &LocalConfig) -> HttpClient {
     let ctl = &config.ctl;
     let certificate = ctl.certfile.as_ref().map(|cert| ClientCertificate {
@@ -272,7 +270,7 @@ pub(crate) fn peer_client(config: &LocalConfig) -> HttpClient {
     HttpClient::new(options)
 }
 
-/// Where this host reaches its own server.
+/// Returns the address for local connections to PostgreSQL.
 fn address(
     section: &local::Postgresql,
     unix: bool,
@@ -303,7 +301,7 @@ fn credentials(from: &local::Credentials) -> postgres::Credentials {
     }
 }
 
-/// Refuses what cannot be a password file; found here, since nobody misses it before a replica connects.
+/// Rejects a `pgpass` path that is not a file. Otherwise the mistake would show only when a replica connects.
 pub(crate) fn check_pgpass(settings: &postgres::Settings) -> anyhow::Result<()> {
     let path = &settings.pgpass;
     if path.exists() && !path.is_file() {
@@ -379,7 +377,7 @@ mod tests {
             arguments,
             ["no_leader=no", "hosts=['a', 1]", "site=None", "fast=True"]
         );
-        // Every text is true.
+        // Any non-empty string counts as true.
         assert!(archive.no_leader && !archive.keep_data && archive.command == "archive");
         assert!(basebackup.name == "basebackup" && basebackup.arguments.is_empty());
         assert_eq!(
@@ -429,7 +427,7 @@ mod tests {
                 "10.0.0.2:1",
             ),
             ("10.0.0.2:2", "10.0.0.2:2", ("127.0.0.1", 2), "10.0.0.2:2"),
-            // Forwarded from elsewhere.
+            // Port forwarding.
             ("*:2", "gateway:9", ("*", 1), "gateway:9"),
         ] {
             let tree = json!({

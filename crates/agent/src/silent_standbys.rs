@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::clock;
 use crate::published::Published;
 
-/// Time between two looks at a connection that ends.
+/// Time between two checks whether a terminated connection is still listed.
 const LISTED_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Maximum time for a query.

@@ -1,4 +1,4 @@
-//! Work on logical replication slots that may take long, beside the loop.
+//! Slow operations on logical replication slots, which run outside the HA loop.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use tokio::time::Instant;
 use crate::errors::chain;
 use crate::upstream::conninfo;
 
-/// Creating a logical slot waits for the transactions that are open, moving one reads all WAL in between:
-/// what ends it earlier is the end of the session. The limit only keeps the number of those bounded.
+/// Maximum time for one slot operation. Creation waits for open transactions, and advancing reads all WAL in between. Closing the session
+/// ends an operation earlier; this limit only keeps operations from piling up.
 const WORK_LIMIT: Duration = Duration::from_secs(24 * 3600);
 
-/// Creates and moves logical slots of a database, one after the other. Each is tried.
+/// Creates and advances the logical slots of a database, in order. Continues after an error.
 pub(crate) async fn change(
     server: &Server,
     database: String,
@@ -59,14 +59,14 @@ pub(crate) async fn change(
     }
 }
 
-/// The list of slots leaves temporary ones out.
+/// Returns the error for an unexpected name conflict. The other slot must be temporary, because the slot list omits only those.
 pub(crate) fn exists(name: &str) -> SlotError {
     SlotError::Other(Error::NotPossible(format!(
         "a temporary replication slot of the name {name} exists; its session must end"
     )))
 }
 
-/// What the primary holds back for this standby.
+/// Reads the `catalog_xmin` of this standby's physical slot and of the logical slots from the primary.
 pub(crate) async fn compare(
     server: &Server,
     source: &Source,
@@ -93,7 +93,7 @@ pub(crate) async fn compare(
     })
 }
 
-/// The files of these slots, from the primary; those that it does not have as they should be are left out.
+/// Fetches slot files from the primary. Skips slots with another database or plugin, and stuck slots that need WAL which is missing here.
 pub(crate) async fn fetch(
     server: &Server,
     source: &Source,

@@ -1,5 +1,4 @@
-//! From the command line to a running shell. Everything that a person must put right is found here, before
-//! anything is changed on disk, and said in one sentence.
+//! Agent startup. It reports errors that need an operator, each in one sentence, before it changes anything on disk.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -35,21 +34,21 @@ use crate::supervisor::Supervisor;
 use crate::watchdog::{self, WatchdogThread};
 use crate::{citus, clock, settings, stores};
 
-/// How often an unreachable store is asked again before anything else begins.
+/// Time between two attempts to reach the store at startup.
 const STORE_RETRY: Duration = Duration::from_secs(5);
-/// A namesake that answers within it keeps this agent from starting.
+/// Maximum time to wait for another agent with the same name. If it responds, this agent does not start.
 const NAMESAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// For the first look at binaries and data directory.
+/// Maximum time for a check of the binaries or the data directory.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Requests of the API wait here for the machine, which takes them within milliseconds.
+/// Capacity of the request queue, which the HA loop drains within milliseconds.
 const REQUESTS_MAX: usize = 256;
 
-/// Runs the agent with the configuration at `path` and in the environment, until it is told to end.
+/// Runs the agent, configured from `path` and the environment, until it is stopped.
 pub(crate) async fn run(path: Option<PathBuf>) -> ExitCode {
     match start(path).await {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            // The log may not be there yet, and this must be seen.
+            // Logging may not be set up yet.
             eprintln!("Error: {error:#}");
             ExitCode::FAILURE
         }
@@ -58,7 +57,7 @@ pub(crate) async fn run(path: Option<PathBuf>) -> ExitCode {
 
 async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     primacy_net::install_crypto_provider();
-    // A reload that is asked for while the agent begins is made once it runs: the signal would end it otherwise.
+    // Install the handler early, or SIGHUP would end the process. The reload is deferred until the HA loop runs.
     let hangup = signal(SignalKind::hangup())?;
     if rustix::process::geteuid().is_root() {
         bail!(
@@ -179,7 +178,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         );
     }
 
-    // Not before everything that a person must put right: until then nothing is written.
+    // Write to the journal only after all startup checks have passed.
     journal.keep(&began(&config));
     let machine = Machine::new(
         settings::local(
@@ -221,8 +220,8 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let (mut shell, events) = Shell::new(parts);
     shell.serve(api);
     let (exit, logging) = shell.run(events, request_queue, signals).await;
-    // The server may have been stopped before, for a demotion that did not come to its end.
-    // In a pause, the operator decides. An agent that fails may not manage this cluster at all.
+    // An unfinished demotion may already have stopped the server. Skip this in a pause, where the operator decides, and after a failure,
+    // because the agent may not manage this cluster at all.
     let is_paused = last_status.borrow().global.pause;
     if exit.code == 0
         && !is_paused
@@ -283,7 +282,7 @@ async fn refuse_other_scope(
     Ok(())
 }
 
-/// A path that leads nowhere is a mistake, unless the environment has a configuration.
+/// Fails if the path does not exist, unless the environment contains a configuration.
 pub(crate) fn must_exist(path: Option<&Path>, environment: &Environment) -> anyhow::Result<()> {
     let nothing_else = environment.configuration.is_none() && environment.tree.is_empty();
     if let Some(path) = path.filter(|path| nothing_else && !path.exists()) {
@@ -298,7 +297,7 @@ pub(crate) fn must_exist(path: Option<&Path>, environment: &Environment) -> anyh
     Ok(())
 }
 
-/// The configuration in the environment. What was understood does not reach PostgreSQL or scripts.
+/// Reads the configuration from the environment, and hides the consumed variables from PostgreSQL and scripts.
 pub(crate) fn environment() -> Environment {
     let mut texts = Vec::new();
     for (name, value) in std::env::vars_os() {
@@ -307,7 +306,6 @@ pub(crate) fn environment() -> Environment {
             (Ok(name), Err(_)) if name.starts_with("PATRONI_") => {
                 eprintln!("Warning: The environment variable {name} is ignored: it is not UTF-8");
             }
-            // None of ours.
             _ => {}
         }
     }
@@ -319,12 +317,12 @@ pub(crate) fn environment() -> Environment {
     environment
 }
 
-/// The umask that the process was started with; it is 077 from now on.
+/// Sets the umask to 077 and returns the previous one.
 pub(crate) fn umask() -> u32 {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077)).bits()
 }
 
-/// Waits for the store, as long as it takes. `None`: told to end meanwhile.
+/// Waits for the store without a time limit. Returns `None` on SIGTERM or SIGINT.
 async fn first_view(
     store: &ClusterStore,
     section: &DcsSection,
@@ -350,7 +348,7 @@ async fn first_view(
                 tracing::warn!("waiting for the store: {reason}");
             }
         }
-        // Other members may have to be started first, and whoever starts them waits for this one.
+        // Report readiness now: the store may need other members, which a deployment starts only after this one is ready.
         if !std::mem::replace(&mut waits, true) {
             supervisor.ready();
             supervisor.status("waiting for the store");
@@ -363,7 +361,7 @@ async fn first_view(
     }
 }
 
-/// Any answer at all means that the name is taken.
+/// Returns whether an agent responds, with any status. If so, the member name is in use.
 async fn answers(client: &primacy_net::HttpClient, api_url: &str) -> bool {
     let Some((base, _)) = api_url.rsplit_once('/') else {
         return false;
@@ -383,7 +381,7 @@ fn began(config: &LocalConfig) -> JournalRecord {
     JournalRecord::event(Timestamp::now(), config.name.clone(), text)
 }
 
-/// What is told before the first pass.
+/// Returns the status to publish before the first pass.
 fn first_snapshot(configuration: &Configuration, observation: Observation) -> Published {
     let effective = configuration.effective();
     let now = Instant::now();

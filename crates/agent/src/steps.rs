@@ -1,4 +1,4 @@
-//! Performs the small steps. Those that write to the store keep their order; the others run beside it.
+//! Performs the short steps of the HA loop. Writes to the store run in order; other steps run concurrently with them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,6 @@ use crate::leases::Leases;
 use crate::slots;
 use crate::upstream::{RecoveryContext, recovery_target};
 
-/// What steps work with.
 #[derive(Clone)]
 pub(crate) struct StepContext {
     pub(crate) store: ClusterStore,
@@ -47,7 +46,6 @@ pub(crate) fn writes_to_store(step: &Step) -> bool {
     )
 }
 
-/// Performs it.
 pub(crate) async fn perform(step: Step, context: &StepContext, deadline: Instant) -> StepOutcome {
     match step {
         Step::SetSynchronousStandbyNames(value) => set_names(context, value, deadline).await,
@@ -61,7 +59,7 @@ pub(crate) async fn perform(step: Step, context: &StepContext, deadline: Instant
         Step::ForgetBootstrap => {
             from_server(context.server.mark_bootstrap_finished(deadline).await)
         }
-        // PostgreSQL reads its files, and ends its pause between two attempts for that.
+        // A reload interrupts PostgreSQL's wait between two connection attempts.
         Step::Reconnect => from_server(context.server.reload(deadline).await),
         Step::ResumeReplay => from_server(context.server.resume_replay(deadline).await),
         step => match write(step, context, deadline).await {
@@ -72,7 +70,7 @@ pub(crate) async fn perform(step: Step, context: &StepContext, deadline: Instant
     }
 }
 
-/// `false`: the condition did not hold.
+/// Returns false if the precondition of the write failed.
 async fn write(step: Step, context: &StepContext, deadline: Instant) -> Result<bool, StoreError> {
     let store = &context.store;
     let done = |outcome| outcome != Outcome::ConditionFailed;
@@ -82,7 +80,7 @@ async fn write(step: Step, context: &StepContext, deadline: Instant) -> Result<b
                 return Ok(false);
             }
             if let Some((version, text)) = failover {
-                // A request that was written since stands: the leader looks at it.
+                // The version check preserves a newer request, which the leader handles later.
                 let expected = Expected::Version(version);
                 if let Err(error) = store.write_failover(&text, expected, deadline).await {
                     tracing::warn!("the failover request could not be cleared: {error}");
@@ -181,7 +179,7 @@ async fn write_history(
     };
     let (lines, promoted_at) = match local {
         Some(local) => local,
-        // The first timeline has none: what is stored is of another cluster.
+        // Timeline 1 has no history, so any stored history belongs to another cluster.
         None if timeline == Timeline(1) => (Vec::new(), jiff::Timestamp::UNIX_EPOCH),
         None => {
             return StepOutcome::Failed(format!(
@@ -218,7 +216,7 @@ async fn write_history(
     }
 }
 
-/// Every change is tried; the first that fails is reported, the next pass looks at what came of them.
+/// Attempts all changes and reports the first failure. The next pass observes the results.
 async fn change_slots(
     context: &StepContext,
     changes: Vec<SlotChange>,
@@ -283,7 +281,7 @@ mod tests {
 
     const SOON: Duration = Duration::from_secs(5);
 
-    /// A primary on its first timeline has no history file, and what is stored is of another cluster.
+    /// Timeline 1 has no history file, so the stored history belongs to another cluster.
     #[tokio::test]
     async fn history_write_empties_the_history_of_another_cluster() {
         let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The store that the configuration names.
+//! Opens the configured store.
 
 use std::sync::Arc;
 
@@ -9,9 +9,7 @@ use primacy_dcs::{
 };
 use primacy_raft::RaftNode;
 
-/// An open store.
 pub(crate) struct OpenStore {
-    /// The store.
     pub(crate) store: Arc<dyn Store>,
     /// The member of the embedded store that runs in this process, when that is the store.
     pub(crate) node: Option<RaftNode>,
@@ -29,7 +27,7 @@ impl OpenStore {
     }
 }
 
-/// Opens it. For the embedded store this starts a member of its group.
+/// Opens the store. For the embedded store, this starts a Raft member.
 pub(crate) async fn open(config: &LocalConfig) -> anyhow::Result<OpenStore> {
     Ok(match &config.dcs {
         DcsSection::Consul(section) => {
@@ -63,7 +61,7 @@ pub(crate) async fn open(config: &LocalConfig) -> anyhow::Result<OpenStore> {
     })
 }
 
-/// Whom the store knows this agent as.
+/// Returns the agent's credentials for the store.
 pub(crate) fn user(section: &DcsSection) -> Option<Credentials> {
     match section {
         DcsSection::Consul(section) => Credentials::of_token(section),

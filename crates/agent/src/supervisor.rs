@@ -1,6 +1,5 @@
-//! What the agent tells systemd (`Type=notify`), when that started it: that it is ready, reloads, stops, what it does,
-//! and that its loop is alive. Each is a datagram that nothing waits for; without `NOTIFY_SOCKET` nothing is told, and
-//! nothing wakes up for it.
+//! Notifications to systemd (`Type=notify`): readiness, reloads, shutdown, status, and watchdog pings. Sending never blocks. Without
+//! `NOTIFY_SOCKET`, nothing is sent and no timer runs.
 
 use std::ffi::{OsStr, OsString};
 use std::os::linux::net::SocketAddrExt;
@@ -13,19 +12,18 @@ use tokio::time::Instant;
 
 use crate::clock::until;
 
-/// While it stops, systemd is asked for so much more time, again and again: how long a server needs is for
-/// `primary_stop_timeout` to say. Whoever hangs does not ask.
+/// Time by which each request extends systemd's stop timeout, so that `primary_stop_timeout` alone limits the shutdown. A hung agent sends
+/// no further requests.
 const MORE_TIME: Duration = Duration::from_secs(60);
-/// How often it asks while it stops.
+/// Time between two extensions of the stop timeout.
 const ASK_EVERY: Duration = Duration::from_secs(10);
-/// Pings in systemd's patience: one may come late.
+/// Pings per `WatchdogSec`, so that one late ping is harmless.
 const PINGS: u32 = 3;
 
-/// The way to systemd.
 #[derive(Debug, Default)]
 pub(crate) struct Supervisor {
     socket: Option<UnixDatagram>,
-    /// What `WatchdogSec` of the unit allows between two pings.
+    /// The unit's `WatchdogSec`.
     patience: Option<Duration>,
     next: Option<Instant>,
     status: String,
@@ -33,7 +31,7 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    /// The one that the environment names.
+    /// Connects to `NOTIFY_SOCKET`, if it is set.
     pub(crate) fn of_process() -> Self {
         let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
         let meant = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
@@ -61,25 +59,25 @@ impl Supervisor {
         }
     }
 
-    /// Everything that a start must do is done, or waits for other machines.
+    /// Reports that startup is complete, or is only waiting for other hosts.
     pub(crate) fn ready(&mut self) {
         self.tell("READY=1");
         self.next = self.patience.map(|_| Instant::now());
     }
 
-    /// The configuration is read again; [`Supervisor::reloaded`] ends that.
+    /// Reports the start of a reload. [`Supervisor::reloaded`] must follow.
     pub(crate) fn reloading(&self) {
         let now = clock_gettime(ClockId::Monotonic);
         let usec = now.tv_sec * 1_000_000 + now.tv_nsec / 1000;
         self.tell(&format!("RELOADING=1\nMONOTONIC_USEC={usec}"));
     }
 
-    /// The reload is over, whether it changed anything or failed.
+    /// Reports the end of a reload, even a failed one.
     pub(crate) fn reloaded(&self) {
         self.tell("READY=1");
     }
 
-    /// The agent was asked to end.
+    /// Reports the start of the shutdown.
     pub(crate) fn stopping(&mut self) {
         if !self.stopping {
             self.stopping = true;
@@ -89,7 +87,7 @@ impl Supervisor {
         }
     }
 
-    /// Says that the agent is alive while it waits for `work`.
+    /// Sends watchdog pings while it waits for `work`.
     pub(crate) async fn beside<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
@@ -105,7 +103,7 @@ impl Supervisor {
     pub(crate) fn status(&mut self, text: &str) {
         if self.socket.is_some() && self.status != text {
             text.clone_into(&mut self.status);
-            // A line of its own would be a message of its own.
+            // A newline would start another message.
             self.tell(&format!("STATUS={}", text.replace('\n', " ")));
         }
     }
@@ -115,8 +113,7 @@ impl Supervisor {
         self.next
     }
 
-    /// To be called from the loop, and by nobody else: that it is called is what is told. `on_time` is whether the loop
-    /// also gets on: when it does not, systemd is left to draw its conclusion.
+    /// Sends a ping. Call it only from the loop whose liveness it proves. If `on_time` is false, it sends nothing, so systemd times out.
     pub(crate) fn tick(&mut self, on_time: bool) {
         if on_time {
             if self.patience.is_some() {
@@ -136,7 +133,7 @@ impl Supervisor {
         self.tell(&format!("EXTEND_TIMEOUT_USEC={}", MORE_TIME.as_micros()));
     }
 
-    /// A full socket is systemd's affair: nothing here may wait for it.
+    /// Sends a message, or drops it if the socket is full.
     fn tell(&self, message: &str) {
         if let Some(socket) = &self.socket
             && let Err(error) = socket.send(message.as_bytes())
@@ -146,7 +143,7 @@ impl Supervisor {
     }
 }
 
-/// A path, or with an `@` in front a name that is in no file system.
+/// Connects to a path, or to an abstract socket name that starts with `@`.
 fn connect(address: &OsStr) -> std::io::Result<UnixDatagram> {
     let address = match address.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,

@@ -5,16 +5,16 @@ use primacy_ha::{Address, Upstream};
 use primacy_model::slot_name;
 use primacy_postgres::{Conninfo, RecoveryTarget};
 
-/// What the recovery settings of this member depend on beside its upstream.
+/// The inputs of the recovery settings, other than the upstream.
 #[derive(Clone)]
 pub(crate) struct RecoveryContext {
     pub(crate) member: String,
     pub(crate) use_slots: bool,
-    /// Its commands take the place of the local ones, on every member.
+    /// The commands of this section override the local ones on every member.
     pub(crate) standby_cluster: Option<StandbyCluster>,
 }
 
-/// What a standby of this upstream is configured with.
+/// Returns the recovery settings for a standby of this upstream.
 pub(crate) fn recovery_target(upstream: &Upstream, context: &RecoveryContext) -> RecoveryTarget {
     let mut target = match upstream {
         Upstream::Nobody => RecoveryTarget::default(),

@@ -1,5 +1,4 @@
-//! The thread that owns the watchdog device. A device that does not answer hangs this thread alone, is pinged no more,
-//! and resets the machine.
+//! The thread that owns the watchdog device. An unresponsive device blocks only this thread, misses its pings, and resets the host.
 
 use std::path::Path;
 use std::sync::mpsc;
@@ -15,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::clock;
 use crate::errors::chain;
 
-/// What the thread is told, in order.
+/// A command for the thread. Commands run in order.
 enum Order {
     Activate {
         config: Config,
@@ -31,13 +30,10 @@ enum Order {
     Flush(oneshot::Sender<()>),
 }
 
-/// The way to the thread.
 #[derive(Clone)]
 pub(crate) struct WatchdogThread(mpsc::Sender<Order>);
 
 impl WatchdogThread {
-    /// # Errors
-    /// The thread cannot be started.
     pub(crate) fn start() -> std::io::Result<Self> {
         let (orders, queue) = mpsc::channel();
         std::thread::Builder::new()
@@ -46,7 +42,7 @@ impl WatchdogThread {
         Ok(WatchdogThread(orders))
     }
 
-    /// Opens the device. One that answers too late is closed again.
+    /// Opens the device. If that misses the deadline, the device is disabled again.
     pub(crate) async fn activate(
         &self,
         config: Config,
@@ -71,7 +67,7 @@ impl WatchdogThread {
         }
     }
 
-    /// Nothing is told that would be heard after `until`, or make the device count beyond it.
+    /// Queues a ping. The thread shortens the timeout or drops the ping, so that the countdown never extends beyond `until`.
     pub(crate) fn ping(&self, timeout: Duration, until: Moment) {
         self.tell(Order::Ping { timeout, until });
     }
@@ -80,7 +76,7 @@ impl WatchdogThread {
         self.tell(Order::Disable);
     }
 
-    /// Returns when the device has heard everything before this, or at the deadline.
+    /// Waits until the thread has run all earlier commands, or until the deadline.
     pub(crate) async fn flush(&self, deadline: Instant) {
         let (done, flushed) = oneshot::channel();
         self.tell(Order::Flush(done));
@@ -92,10 +88,10 @@ impl WatchdogThread {
     }
 }
 
-/// Devices count whole seconds; what one makes of none is its own affair.
+/// Devices count whole seconds, and the effect of a zero timeout depends on the device.
 const LEAST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether the device could be opened, as far as can be seen without doing so.
+/// Returns whether the device appears usable, without opening it.
 pub(crate) async fn usable(config: &Config, deadline: Instant) -> bool {
     if config.mode == WatchdogMode::Off || driver(&config.driver).is_none() {
         return false;
@@ -105,7 +101,6 @@ pub(crate) async fn usable(config: &Config, deadline: Instant) -> bool {
     matches!(timeout_at(deadline, look).await, Ok(Ok(true)))
 }
 
-/// The driver of that name.
 pub(crate) fn driver(name: &str) -> Option<Driver> {
     match name {
         "default" => Some(Driver::Linux),
@@ -114,7 +109,7 @@ pub(crate) fn driver(name: &str) -> Option<Driver> {
     }
 }
 
-/// A watchdog is required where there cannot be one.
+/// Fails if a watchdog is required and its driver is unknown.
 pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
     if config.mode == WatchdogMode::Required && driver(&config.driver).is_none() {
         bail!(
@@ -126,11 +121,10 @@ pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What the thread has.
 #[derive(Default)]
 struct Owner {
     device: Option<Watchdog>,
-    /// The last complaint: it is made once.
+    /// The last logged error, to suppress repetitions.
     complained: Option<String>,
 }
 
@@ -181,7 +175,7 @@ impl Owner {
         StepOutcome::Done
     }
 
-    /// A thread that starved, or whose device answered the ping before late, may come to this late itself.
+    /// Pings the device. Recomputes the timeout, because starvation or a slow previous ping may have delayed this command.
     fn ping(&mut self, timeout: Duration, until: Moment) {
         let timeout = timeout.min(until.since(clock::now()));
         if timeout >= LEAST_TIMEOUT
@@ -233,7 +227,7 @@ mod tests {
         let mut owner = Owner::default();
         let activated = owner.activate(&config, timeout, Duration::from_secs(10));
         assert!(matches!(activated, StepOutcome::Done), "{activated:?}");
-        // What the device is told by a ping when this is left.
+        // Returns what a ping writes to the device when `left` remains.
         let mut ping = |left: Duration| {
             let before = std::fs::read_to_string(&path).unwrap();
             owner.ping(timeout, clock::now() + left);
@@ -249,7 +243,7 @@ mod tests {
             seconds.is_some_and(|seconds| (1..=200).contains(&seconds)),
             "{late}"
         );
-        // Less than a device counts: it goes on counting from the ping before.
+        // Below one second, no ping is sent and the previous countdown continues.
         assert_eq!(ping(Duration::from_millis(999)), "");
         assert_eq!(ping(Duration::ZERO), "");
     }

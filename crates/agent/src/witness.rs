@@ -16,15 +16,15 @@ use crate::logging::{self, LogHandle, Logging};
 use crate::startup::{environment, must_exist, umask};
 use crate::supervisor::Supervisor;
 
-/// How often it looks at what it tells of itself.
+/// Time between two updates of the reported status.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Runs the witness with the configuration at `path` and in the environment, until it is told to end.
+/// Runs the witness, configured from `path` and the environment, until it is stopped.
 pub async fn run(path: Option<PathBuf>) -> ExitCode {
     match witness(path).await {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            // The log may not be there yet, and this must be seen.
+            // Logging may not be set up yet.
             eprintln!("Error: {error:#}");
             ExitCode::FAILURE
         }
@@ -63,7 +63,7 @@ async fn witness(path: Option<PathBuf>) -> anyhow::Result<u8> {
             () = crate::clock::until(ping) => supervisor.tick(true),
             _ = hangup.recv() => {
                 supervisor.reloading();
-                // Files that hang do not keep it from its part in the store.
+                // Use a blocking thread, so that a hung disk cannot stall the Raft member.
                 let (read, handle) = (read.clone(), logging.handle());
                 let former = config.clone();
                 let reread = tokio::task::spawn_blocking(move || reload(read, &handle, former)).await;
@@ -84,7 +84,7 @@ async fn witness(path: Option<PathBuf>) -> anyhow::Result<u8> {
     Ok(if logged { 0 } else { logging::BROKEN })
 }
 
-/// Only the log can be changed while it runs. Returns what holds from now on.
+/// Rereads and returns the configuration. Only the log settings take effect without a restart.
 fn reload(
     read: impl FnOnce() -> Result<WitnessConfig, primacy_config::ConfigError>,
     log: &LogHandle,

@@ -7,14 +7,14 @@ use crate::clusters::Clusters;
 use crate::context::{Context, Target};
 use crate::members::Wanted;
 
-/// What members are chosen for.
+/// The operation for which members are selected.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Purpose<'a> {
     /// The verb in questions: `restart`.
     pub(crate) action: &'a str,
     /// The role as the operator wrote it.
     pub(crate) role: &'a str,
-    /// Ask whom to act on when nobody was named: `reinit`.
+    /// Whether to prompt for a member if none was named, as `reinit` does.
     pub(crate) ask: bool,
 }
 

@@ -5,10 +5,10 @@ use crate::context::{Context, Remote, Target, store_deadline};
 use crate::members::{Wanted, of_role};
 use crate::render::{Format, View};
 
-/// What a command is about: one cluster, or every group of a Citus cluster where none is named.
+/// The subject of a command: one cluster, or all groups of a Citus cluster if no group is named.
 pub(crate) enum Clusters {
     One(Box<Cluster>),
-    /// In ascending order; the first is the coordinator's, 0, also while it has no key.
+    /// In ascending order. The first is always the coordinator group 0, even if it has no keys.
     Groups(Vec<(u32, Cluster)>),
 }
 
@@ -28,7 +28,7 @@ impl Clusters {
         Ok(Clusters::Groups(groups))
     }
 
-    /// The one whose settings count: the coordinator's among groups.
+    /// Returns the cluster whose settings apply. For Citus, that is the coordinator group.
     pub(crate) fn main(&self) -> &Cluster {
         match self {
             Clusters::One(cluster) => cluster,

@@ -9,9 +9,10 @@ use tokio::sync::oneshot;
 use crate::Failure;
 use crate::schedule::log_timestamp;
 
-/// The operator's side: what a command prints and asks.
+/// A command's input and output.
 ///
-/// Prompts are asked also when the input is a pipe, so that `echo y |` works.
+/// Prompts also read from a pipe, so that `echo y
+/// ` works.
 pub struct Console {
     input: mpsc::Sender<Request>,
     output: Box<dyn Write + Send>,
@@ -20,7 +21,7 @@ pub struct Console {
     warnings: bool,
     lent: Arc<AtomicBool>,
     asking: Arc<AtomicBool>,
-    /// Whether somebody may sit at the process's terminal, whatever its streams are.
+    /// Whether password prompts may open the controlling terminal, even if the streams are redirected.
     of_process: bool,
 }
 
@@ -33,7 +34,7 @@ impl ErrorStream {
         console.errors.clone()
     }
 
-    /// When even this stream is gone, there is nobody left to tell.
+    /// Ignores write errors, because they cannot be reported anywhere.
     pub(crate) fn write(&mut self, text: &str) {
         let mut stream = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let _ = stream.write_all(text.as_bytes());
@@ -58,7 +59,7 @@ impl Console {
         }
     }
 
-    /// Other streams; `terminal` tells whether `output` is one.
+    /// Creates a console with the given streams. `terminal` is true if `output` is a terminal.
     pub fn new(
         input: impl BufRead + Send + 'static,
         output: Box<dyn Write + Send>,
@@ -93,7 +94,7 @@ impl Console {
         self.lent.clone()
     }
 
-    /// Set while a question waits for its answer: the end of it is on the question's line then.
+    /// Returns a flag that is set while a prompt waits for input, with the cursor still on its line.
     pub(crate) fn asking(&self) -> Arc<AtomicBool> {
         self.asking.clone()
     }
@@ -109,23 +110,21 @@ impl Console {
         self.lent.store(lent, Ordering::Relaxed);
     }
 
-    /// Prints as it is.
+    /// Prints text without adding a newline.
     pub(crate) fn write(&mut self, text: &str) -> Result<(), Failure> {
         self.output.write_all(text.as_bytes())?;
         Ok(self.output.flush()?)
     }
 
-    /// Prints a line.
     pub(crate) fn print(&mut self, line: &str) -> Result<(), Failure> {
         self.write(&format!("{line}\n"))
     }
 
-    /// Text on the error stream.
     pub(crate) fn error(&mut self, text: &str) {
         self.errors.write(text);
     }
 
-    /// A line of the client's own log.
+    /// Logs a warning to the error stream.
     pub(crate) fn warn(&mut self, text: &str) {
         if self.warnings {
             self.error(&format!("{} - WARNING - {text}\n", log_timestamp()));
@@ -152,8 +151,7 @@ impl Console {
         }
     }
 
-    /// Asks for a text that is not shown: at the terminal, wherever the streams go; without one on the error
-    /// stream.
+    /// Prompts without echo on the controlling terminal. Without a terminal, it prompts on the error stream.
     pub(crate) async fn password(&mut self, text: &str) -> Result<String, Failure> {
         loop {
             let terminal = self.of_process.then(SilentTerminal::open).flatten();
@@ -215,8 +213,8 @@ impl Console {
     }
 }
 
-/// Reads only when asked to, for the editor and the pager need the same terminal. On a thread of its own,
-/// which nobody waits for: a read from a terminal cannot be cancelled, Ctrl-C must work all the same.
+/// Starts a thread that reads only on request, because the editor and the pager share the terminal. The thread is detached: a terminal read
+/// cannot be cancelled, and must not block Ctrl-C.
 fn read_on_request(mut input: impl BufRead + Send + 'static) -> mpsc::Sender<Request> {
     let (sender, requests) = mpsc::channel();
     std::thread::spawn(move || {
@@ -232,7 +230,7 @@ fn read_on_request(mut input: impl BufRead + Send + 'static) -> mpsc::Sender<Req
     sender
 }
 
-/// The terminal, which does not show what is typed for as long as this lives.
+/// The terminal with echo disabled. Dropping it restores the previous mode.
 struct SilentTerminal {
     file: File,
     before: Termios,
@@ -255,7 +253,7 @@ impl SilentTerminal {
     async fn ask(mut self, question: &str) -> Result<String, Failure> {
         self.file.write_all(question.as_bytes())?;
         let file = self.file.try_clone()?;
-        // Not waited for when Ctrl-C ends this: a read from a terminal cannot be cancelled.
+        // Ctrl-C abandons this task, because a terminal read cannot be cancelled.
         let reading = tokio::task::spawn_blocking(move || {
             let mut line = String::new();
             io::BufReader::new(file).read_line(&mut line).map(|_| line)

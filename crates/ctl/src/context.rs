@@ -18,23 +18,21 @@ use crate::render::{Format, Style, View, member_table};
 use crate::store::override_store;
 use crate::{Console, Failure, OpenStore, Program};
 
-/// The longest wait for one answer of the store. Long enough for the election of a new leader there.
+/// Maximum time for one request to the store. It outlasts a leader election in the store.
 const STORE_PATIENCE: Duration = Duration::from_secs(10);
 /// Maximum time for the members of the store to respond, for which they need no leader.
 const STORE_MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What a command finds around it.
+/// The external dependencies of a command.
 pub struct Surroundings {
-    /// The environment.
+    /// The environment variables.
     pub variables: BTreeMap<String, String>,
-    /// The operator.
     pub console: Console,
     /// Where stores come from; [`crate::ConfiguredStore`] outside of tests.
     pub stores: Box<dyn OpenStore>,
 }
 
 impl Surroundings {
-    /// Those of this process.
     pub fn of_process() -> Self {
         let text = |text: std::ffi::OsString| text.into_string().ok();
         Surroundings {
@@ -59,7 +57,7 @@ pub(crate) struct Context {
     insecure: bool,
 }
 
-/// The store and the members, once they are needed.
+/// The clients for the store and the members.
 pub(crate) struct Remote {
     pub(crate) namespace: String,
     pub(crate) store: Arc<dyn Store>,
@@ -72,7 +70,7 @@ pub(crate) struct Remote {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) scope: String,
-    /// Its Citus group, if it has such.
+    /// The Citus group.
     pub(crate) group: Option<u32>,
 }
 
@@ -121,12 +119,12 @@ impl Context {
         })
     }
 
-    /// Opens the store and prepares the calls to members. Nothing is asked yet.
+    /// Creates the clients for the store and the members, without sending a request.
     pub(crate) fn connect(&self) -> Result<Remote, Failure> {
         self.connect_by(&self.tree)
     }
 
-    /// The same with another configuration file. Returns the cluster name in it as well.
+    /// Like [`Context::connect`], but with another configuration file. Also returns that file's cluster name.
     pub(crate) fn connect_with(&self, file: &str) -> Result<(Remote, Option<String>), Failure> {
         let tree = load(Some(file.to_owned()), &self.variables)?;
         let scope = tree.get("scope").and_then(Value::as_str);
@@ -143,7 +141,6 @@ impl Context {
         })
     }
 
-    /// The section of the store.
     pub(crate) fn store_section(&self) -> Result<DcsSection, Failure> {
         Ok(ClientConfig::from_local(&Value::Object(self.tree.clone()))?.dcs)
     }
@@ -208,7 +205,7 @@ impl Context {
         self.console.write(&table)
     }
 
-    /// Whether to go on; without asking when the operator forces.
+    /// Asks for confirmation, unless `--force` is given.
     pub(crate) async fn confirmed(&mut self, question: &str) -> Result<bool, Failure> {
         Ok(self.options.is_set("force") || self.console.confirm(question).await?)
     }
@@ -256,7 +253,6 @@ impl Remote {
     }
 }
 
-/// When to give up on the store.
 pub(crate) fn store_deadline() -> Instant {
     Instant::now() + STORE_PATIENCE
 }
@@ -271,7 +267,7 @@ pub(crate) fn global_config(cluster: &Cluster) -> GlobalConfig {
     GlobalConfig::from_dynamic(dynamic, TimingLimits::EMBEDDED).0
 }
 
-/// A file that is named must be there, the one at the usual place need not.
+/// Loads the configuration. A missing file is an error unless it is the default file.
 fn load(named: Option<String>, variables: &BTreeMap<String, String>) -> Result<Map, Failure> {
     let path = named
         .clone()
@@ -305,7 +301,7 @@ fn usual_path(variables: &BTreeMap<String, String>) -> Option<PathBuf> {
     Some(directory.join("patroni").join("patronictl.yaml"))
 }
 
-/// Warnings are shown unless the last of these names a higher level.
+/// Returns false if the log level in the environment is above WARNING.
 fn warnings_wanted(variables: &BTreeMap<String, String>) -> bool {
     let level = ["PATRONI_LOG_LEVEL", "PATRONI_LOGLEVEL", "LOGLEVEL"]
         .iter()

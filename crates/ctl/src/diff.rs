@@ -11,7 +11,7 @@ pub(crate) fn unified(before: &str, after: &str) -> String {
         .to_string()
 }
 
-/// The same for a terminal.
+/// Adds terminal colors to a diff.
 pub(crate) fn coloured(diff: &str) -> String {
     const RESET: &str = "\u{1b}[0m";
     let paint = |line: &str| match line.as_bytes().first() {

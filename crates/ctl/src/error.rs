@@ -1,8 +1,7 @@
 use primacy_config::ConfigError;
 use primacy_dcs::StoreError;
 
-/// Why a command ends before its end. The text of a refusal goes to stderr after `Error: `, and scripts
-/// match on it.
+/// The reason why a command failed. Scripts match the text that follows `Error: ` on standard error.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
     /// The command line cannot be understood: exit code 2, in the form that option parsers of Python use.
@@ -10,19 +9,18 @@ pub enum Failure {
     Usage {
         /// The command that was being read, `None` before one was recognised.
         command: Option<String>,
-        /// What is wrong.
         text: String,
     },
     /// An option without its argument, or with one that it does not take: exit code 2, without the usage.
     #[error("{0}")]
     Option(String),
-    /// The command will not, or could not, do it: exit code 1.
+    /// The operation was refused or has failed: exit code 1.
     #[error("{0}")]
     Refused(String),
     /// Too few members of the store respond: exit code 1.
     #[error("{0}")]
     NoMajority(Box<primacy_model::Problem>),
-    /// The question of the command could not be answered: exit code 3.
+    /// The command could not run its tests: exit code 3.
     #[error("{0}")]
     Untested(String),
     /// The command has reported problems: this exit code, and no more text.
@@ -31,13 +29,12 @@ pub enum Failure {
     /// The input ended at a prompt, or the operator pressed Ctrl-C: exit code 1.
     #[error("Aborted!")]
     Aborted,
-    /// Whoever read our output is gone: exit code 1, and nobody to tell.
+    /// The output was closed: exit code 1, without a message.
     #[error("cannot write the output: {0}")]
     Output(#[from] std::io::Error),
 }
 
 impl Failure {
-    /// A refusal in these words.
     pub fn refused(text: impl Into<String>) -> Self {
         Failure::Refused(text.into())
     }

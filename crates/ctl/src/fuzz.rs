@@ -1,4 +1,4 @@
-//! What operators type, and what members and the store tell them, spoiled; `make fuzz`.
+//! Mutations of input from operators, members, and the store, for `make fuzz`.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -13,7 +13,7 @@ use crate::{diff, schedule};
 
 const FORMATS: [Format; 4] = [Format::Pretty, Format::Tsv, Format::Json, Format::Yaml];
 
-/// A time that was understood is sent as one that is the same time.
+/// A parsed time survives formatting and parsing again.
 #[test]
 #[ignore = "long: make fuzz"]
 fn times() {
@@ -46,7 +46,7 @@ fn times() {
     });
 }
 
-/// Two texts, parted by a line of its own. Nothing is shown only where nothing changed.
+/// The input is two texts separated by `====`. The diff is empty only if they are equal.
 #[test]
 #[ignore = "long: make fuzz"]
 fn diffs() {
@@ -68,7 +68,7 @@ fn diffs() {
     });
 }
 
-/// A cluster's keys, a line each, beginning with what key it is.
+/// Each input line is a key name and its value.
 #[test]
 #[ignore = "long: make fuzz"]
 fn member_tables() {
@@ -109,7 +109,7 @@ fn member_tables() {
             }
         }
         let scope = input.split(' ').next().unwrap_or_default();
-        // One way of drawing for each input: all of them take long.
+        // Render one variant per input, because rendering all of them is slow.
         let groups = [(0, cluster.clone()), (7, cluster.clone())];
         let view = match input.len() % 3 {
             0 => View::Cluster(&cluster),
@@ -127,7 +127,7 @@ fn member_tables() {
     });
 }
 
-/// What a member of another version may have noted.
+/// Members of other versions may write different entries.
 #[test]
 #[ignore = "long: make fuzz"]
 fn journals_and_histories() {
@@ -156,7 +156,7 @@ fn journals_and_histories() {
     });
 }
 
-/// What programs read is JSON or YAML whatever is in it.
+/// Asserts that JSON or YAML output is valid.
 fn is_data(text: &str, format: Format) {
     let read = match format {
         Format::Json => serde_json::from_str::<Value>(text).is_ok(),

@@ -12,8 +12,7 @@ use tokio::time::Instant;
 
 use crate::error::chain;
 
-/// For calls that a member answers at once. A member whose store is away answers after its
-/// `retry_timeout`, 10 s by default.
+/// Maximum time for a quick request. If the store is down, a member responds only after `retry_timeout`, 10 s by default.
 pub(crate) const PROMPT: Duration = Duration::from_secs(30);
 
 /// The members' REST API.
@@ -31,8 +30,7 @@ pub(crate) struct Answer {
 }
 
 impl MemberApi {
-    /// `insecure` as given on the command line. Files of TLS are read when a member is asked by `https`: commands
-    /// that ask nobody need none of them.
+    /// Creates the client. TLS files are read only for an `https` request, so commands that contact no member do not need them.
     pub(crate) fn new(config: &ClientConfig, insecure: bool) -> Self {
         let mut options = ClientOptions {
             tls: tls_options(config, insecure),
@@ -46,10 +44,10 @@ impl MemberApi {
         }
     }
 
-    /// Asks a member; the path of its address is replaced by `endpoint`, unless that is empty.
+    /// Sends a request to a member. A non-empty `endpoint` replaces the path of its `api_url`.
     ///
     /// # Errors
-    /// In words: no address, no connection, no answer in time.
+    /// The member has no address, is unreachable, or does not respond in time.
     pub(crate) async fn call(
         &self,
         member: &Member,
@@ -154,7 +152,7 @@ mod tests {
                 "{ctl} {insecure}"
             );
         }
-        // A key without its certificate counts for nothing, and the certificate may hold its key.
+        // A key without a certificate is ignored. The certificate file may contain the key.
         assert!(
             options(json!({"keyfile": "/k"}), false)
                 .certificate

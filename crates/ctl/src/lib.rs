@@ -1,10 +1,10 @@
-//! The operator's commands, and how they draw what they show.
+//! The operator's commands and their output.
 //!
-//! One code serves two command lines. Called as `patronictl` it takes exactly Patroni's; as `primacy` the
-//! commands are subcommands, and the options that choose the configuration are also taken after the command.
+//! As `patronictl`, the program accepts exactly Patroni's command line. As `primacy`, it also accepts the configuration options after the
+//! subcommand.
 //!
-//! A command reads the cluster once, draws it with the pure functions of [`render`], asks what it has to ask
-//! on the [`Console`], and then asks members over REST or writes the store. Nothing waits without a bound.
+//! A typical command reads the cluster once, formats it with the pure functions of [`render`], prompts on the [`Console`], and then calls
+//! the REST API or writes to the store. Every request has a timeout.
 
 mod check;
 mod choice;

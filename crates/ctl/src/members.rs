@@ -23,7 +23,7 @@ impl Wanted {
     }
 }
 
-/// The holder of the leader key. One without a member key still leads, with nothing known of it.
+/// Returns the holder of the leader key, with empty data if it has no member key.
 pub(crate) fn leader(cluster: &Cluster) -> Option<Member> {
     let name = cluster.leader_name()?;
     Some(cluster.member(name).cloned().unwrap_or_else(|| Member {
@@ -53,7 +53,7 @@ pub(crate) fn of_role(cluster: &Cluster, wanted: Wanted) -> Vec<Member> {
     }
 }
 
-/// The leader first, then all others: who is asked for something that any member can do.
+/// Returns the members that have an API address, leader first, for requests that any member can handle.
 pub(crate) fn leader_first(cluster: &Cluster) -> Vec<Member> {
     let mut members: Vec<Member> = leader(cluster).into_iter().collect();
     members.extend(of_role(cluster, Wanted::Replica));

@@ -9,7 +9,7 @@ pub(crate) fn timestamp() -> String {
     Zoned::now().strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
-/// As [`timestamp`] with five digits of the second's fraction, cut: what `switchover` and its like print.
+/// Like [`timestamp`], with the fraction truncated to five digits, as `switchover` prints it.
 pub(crate) fn precise_timestamp() -> String {
     let mut text = Zoned::now().strftime("%Y-%m-%d %H:%M:%S.%6f").to_string();
     text.pop();
@@ -28,10 +28,8 @@ pub(crate) fn suggestion() -> String {
     later.strftime("%Y-%m-%dT%H:%M").to_string()
 }
 
-/// Reads when something is to happen: `None` for `now` or nothing; in the forms of [`parse_time`], and local time without a zone.
-///
-/// # Errors
-/// The refusal that scripts know.
+/// Parses a schedule in the formats of [`parse_time`], by default in local time. Returns `None` for `now` or an empty text. Scripts match
+/// the error text.
 pub(crate) fn parse(text: &str) -> Result<Option<Zoned>, Failure> {
     match text.trim() {
         "" | "now" => Ok(None),
@@ -43,7 +41,7 @@ pub(crate) fn parse(text: &str) -> Result<Option<Zoned>, Failure> {
     }
 }
 
-/// Reads a moment of the past, in the same forms; a time of day alone is the last one of that kind.
+/// Parses a past time. A time without a date means its most recent occurrence.
 pub(crate) fn past(text: &str) -> Result<Timestamp, Failure> {
     past_in(text.trim(), &Zoned::now()).ok_or_else(|| {
         Failure::refused(format!(
@@ -55,7 +53,7 @@ pub(crate) fn past(text: &str) -> Result<Timestamp, Failure> {
 fn past_in(text: &str, now: &Zoned) -> Option<Timestamp> {
     let at = parse_in(text, now)?;
     let yesterday = now.checked_sub(1.day()).ok()?;
-    // Another day makes a difference only to a time of day.
+    // The reference day changes the result only if the text has no date.
     match parse_in(text, &yesterday)? {
         earlier if at > *now && earlier != at => Some(earlier.timestamp()),
         _ => Some(at.timestamp()),

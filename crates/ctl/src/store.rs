@@ -8,12 +8,9 @@ use serde_json::{Map, Value, json};
 use crate::Failure;
 use crate::error::chain;
 
-/// Where the store comes from.
+/// A factory for the store, which tests replace.
 pub trait OpenStore: Send + Sync {
-    /// Opens the store; asks it nothing yet.
-    ///
-    /// # Errors
-    /// The store is not one of those supported, or its settings cannot be used.
+    /// Creates the client without sending a request. Fails if the store is unsupported or its settings are invalid.
     fn open(&self, config: &ClientConfig) -> Result<Arc<dyn Store>, Failure>;
 }
 
@@ -60,11 +57,8 @@ const SCHEMES: [(&str, u16); 5] = [
     ("exhibitor", 8181),
 ];
 
-/// Puts `[SCHEME://][HOST][:PORT][/NAMESPACE]` in the place of the configured store. What that loses comes
-/// back as warnings.
-///
-/// # Errors
-/// An unknown scheme, or a port that is none.
+/// Replaces the configured store with `[SCHEME://][HOST][:PORT][/NAMESPACE]`. Returns warnings about discarded settings. Fails if the
+/// scheme or the port is invalid.
 pub(crate) fn override_store(
     tree: &mut Map<String, Value>,
     url: &str,

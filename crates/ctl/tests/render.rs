@@ -1,4 +1,4 @@
-//! Member tables, compared with the original's character for character.
+//! Member tables, compared with patronictl's character for character.
 
 use primacy_ctl::render::{Format, Style, View, member_table};
 use primacy_model::{
@@ -343,7 +343,7 @@ fn extended_list_has_the_columns_about_restarts() {
         drawn.lines().nth(1).unwrap(),
         "| Member | Host            | Role    | State     | TL | Receive LSN | Lag | Replay LSN | Lag | Pending restart | Pending restart reason | Scheduled restart | Tags             |"
     );
-    // Also where nobody has anything to show there.
+    // The columns appear even if they are empty.
     let tsv = Style::List(Format::Tsv);
     assert_eq!(
         member_table("demo", View::Cluster(&Cluster::default()), true, tsv),

@@ -1,4 +1,4 @@
-//! The agent's side: starts the fence, or finds the one of an agent before it.
+//! The agent's side of the fence: starts a fence, or connects to the one that the previous agent left.
 
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -21,18 +21,14 @@ use crate::protocol::{ANSWER, Message, Status, Target};
 /// executable from the disk. The agent gives up the start of PostgreSQL if the fence is not ready after 10 s.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Begins the address of every fence.
 const ADDRESS_PREFIX: &str = "primacy-fence-";
 
-/// A fence could not be started or told.
+/// A failure to start or to reach the fence.
 #[derive(Debug, thiserror::Error)]
 pub enum FenceError {
-    /// It could not be started.
     #[error("the fence cannot be started from {executable}")]
     Spawn {
-        /// The executable.
         executable: PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
@@ -48,13 +44,11 @@ pub enum FenceError {
     /// The new process did not answer in time.
     #[error("the fence was started, but did not answer within {} s", FIRST_ANSWER_TIMEOUT.as_secs())]
     Silent,
-    /// It could not be told.
     #[error("the fence cannot be reached: {0}")]
     Unreachable(Errno),
 }
 
-/// The connection to the fence of one data directory. Nothing here waits but [`FenceClient::ensure`] and
-/// [`FenceClient::quit`].
+/// The connection to the fence of one data directory. Only [`FenceClient::ensure`] and [`FenceClient::quit`] block.
 pub struct FenceClient {
     program: Box<dyn Fn() -> Command + Send>,
     address: String,
@@ -65,7 +59,7 @@ pub struct FenceClient {
 }
 
 impl FenceClient {
-    /// The fence of this data directory, if one runs. When it is first needed, it is started with the command that
+    /// Connects to the fence of this data directory, if one runs. Otherwise [`FenceClient::ensure`] starts a fence with the command that
     /// `program` returns, such as [`crate::own_program`].
     pub fn new(program: impl Fn() -> Command + Send + 'static, data_dir: &Path) -> Self {
         let address = address(data_dir);
@@ -80,24 +74,20 @@ impl FenceClient {
         }
     }
 
-    /// Whether the fence lives, as far as its socket tells.
+    /// Returns whether the connection to the fence is still open.
     pub fn is_connected(&mut self) -> bool {
         self.listen();
         self.connection.is_some()
     }
 
-    /// The connection, to wait until the fence says something or is gone.
+    /// Returns the socket, which becomes readable when the fence sends a status or exits.
     pub fn connection(&self) -> Option<BorrowedFd<'_>> {
         self.connection.as_ref().map(AsFd::as_fd)
     }
 
-    /// Starts the fence where none runs, and waits until it answers. Reads the executable from the disk, so it may take as
-    /// long as that.
-    ///
-    /// # Errors
-    /// It cannot be started, or does not answer.
+    /// Starts a fence if none runs, and waits for its first response. Blocks while the executable is read from disk.
     pub fn ensure(&mut self) -> Result<(), FenceError> {
-        // One that was taken over holds a deadline, which is not to be disturbed.
+        // The fence of the previous agent may hold a deadline, so it must not be disarmed.
         if self.is_connected() {
             return Ok(());
         }
@@ -128,7 +118,7 @@ impl FenceClient {
                 Err(error) => return Err(FenceError::Unreachable(error)),
             }
         }
-        // A closed connection means that the process ends. One that is only silent is of no use either.
+        // A closed connection means that the process is exiting. An unresponsive process is useless, so kill it.
         let is_silent = self.connection.take().is_some();
         let Some(mut child) = self.child.take() else {
             return Err(FenceError::Unreachable(Errno::NOTCONN));
@@ -142,30 +132,27 @@ impl FenceClient {
         }
     }
 
-    /// Kill the target when CLOCK_BOOTTIME reaches the deadline, unless told otherwise before.
+    /// Makes the fence kill the target when CLOCK_BOOTTIME reaches the deadline. Replaces the previous deadline.
     ///
     /// # Errors
-    /// No fence holds the deadline: none runs.
+    /// No fence could be reached, so the deadline is not enforced.
     pub fn arm(&mut self, deadline: Duration, target: Target) -> Result<(), FenceError> {
         self.tell(Message::Arm { deadline, target })
             .map_err(FenceError::Unreachable)
     }
 
-    /// The same, unless it holds an earlier deadline for this target.
-    ///
-    /// # Errors
-    /// No fence holds a deadline: none runs.
+    /// Like [`FenceClient::arm`], but keeps an earlier deadline for the same target.
     pub fn arm_at_most(&mut self, deadline: Duration, target: Target) -> Result<(), FenceError> {
         self.tell(Message::ArmAtMost { deadline, target })
             .map_err(FenceError::Unreachable)
     }
 
-    /// Kill nobody.
+    /// Cancels the deadline.
     pub fn disarm(&mut self) {
         let _ = self.tell(Message::Disarm);
     }
 
-    /// Kill nobody, and end.
+    /// Makes the fence exit without killing its target.
     pub fn quit(&mut self) {
         let _ = self.tell(Message::Quit);
         self.connection = None;
@@ -174,13 +161,13 @@ impl FenceClient {
         }
     }
 
-    /// What the fence said last; `None` while none runs, or before it has said anything.
+    /// Returns the latest status, or `None` if no fence runs or the fence has not responded yet.
     pub fn status(&mut self) -> Option<Status> {
         self.listen();
         self.connection.as_ref().and(self.status)
     }
 
-    /// Whether it is locked in memory, as far as it did not say otherwise.
+    /// Returns true unless the fence has reported that it cannot lock its memory.
     pub fn is_locked(&mut self) -> bool {
         self.listen();
         self.locked
@@ -189,7 +176,7 @@ impl FenceClient {
     /// Starts a process, unless a fence can be reached. Returns whether the process is new.
     fn start(&mut self) -> Result<bool, FenceError> {
         if let Some(mut child) = self.child.take() {
-            // It ended by itself, or is of no use: reaped, so that no zombie stays.
+            // The previous process has exited or is disconnected. Reap it to avoid a zombie.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -205,7 +192,7 @@ impl FenceClient {
             None,
         )
         .map_err(unreachable)?;
-        // A process group of its own: what ends the agent's group does not end the fence.
+        // In its own process group, the fence survives signals to the agent's group.
         let mut command = (self.program)();
         let child = command
             .args(["fence", &self.address])
@@ -236,7 +223,7 @@ impl FenceClient {
         }
     }
 
-    /// Takes what the fence has said meanwhile.
+    /// Reads all pending status messages without blocking.
     fn listen(&mut self) {
         while let Some(connection) = &self.connection {
             let mut packet = [0u8; ANSWER];
@@ -255,7 +242,7 @@ impl FenceClient {
 }
 
 fn not_started(program: &Path, source: std::io::Error) -> FenceError {
-    // What /proc/self/exe stands for.
+    // Resolve /proc/self/exe for the error message.
     let executable = std::fs::read_link(program).unwrap_or_else(|_| program.to_path_buf());
     match source.kind() {
         std::io::ErrorKind::PermissionDenied => FenceError::NotExecutable(executable),
@@ -276,17 +263,18 @@ fn reach(address: &str) -> Result<OwnedFd, Errno> {
         &socket,
         &SocketAddrUnix::new_abstract_name(address.as_bytes())?,
     )?;
-    // Anybody may take a name; only our own user's fence is told anything.
+    // Any user can bind an abstract socket name, so trust only a fence of the same user.
     if sockopt::socket_peercred(&socket)?.uid != geteuid() {
         return Err(Errno::ACCESS);
     }
     Ok(socket)
 }
 
-/// One fence per user and data directory, which may not be there yet, or be replaced later by another one, or by a link.
+/// Returns the socket name for this user and data directory. The name stays the same if the directory is created later, or is replaced by
+/// another directory or a symlink.
 fn address(data_dir: &Path) -> String {
     let data_dir = place(data_dir);
-    // FNV-1a: the same in every release.
+    // FNV-1a, because the hash must be the same in every release.
     let bytes = data_dir.as_os_str().as_encoded_bytes();
     let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
@@ -294,7 +282,7 @@ fn address(data_dir: &Path) -> String {
     format!("{ADDRESS_PREFIX}{}-{hash:016x}", geteuid().as_raw())
 }
 
-/// Where a path leads, but for its last name, which stands for whatever is there; what does not exist yet is no link.
+/// Resolves symlinks in all components but the last. Components that do not exist yet are kept as they are.
 fn place(path: &Path) -> PathBuf {
     let Ok(absolute) = std::path::absolute(path) else {
         return path.to_path_buf();

@@ -1,21 +1,15 @@
-//! The fence: a process apart from the agent that holds the lease's deadline and kills PostgreSQL when it
-//! passes.
+//! The fence: a separate process that kills PostgreSQL when the leader lease expires.
 //!
-//! The hazard: an agent that is killed, frozen or starved cannot stop its PostgreSQL when the lease ends, and
-//! another member is promoted then. Two servers accept writes.
+//! A killed, frozen, or starved agent cannot stop its server. When another member is then promoted, two servers accept writes.
 //!
-//! 1. The agent starts the fence when it first leads, and tells it with every renewal until when the lease
-//!    holds and which process the postmaster is.
-//! 2. The fence waits on a timer of the clock that counts suspended time. When the deadline passes and no
-//!    renewal was told, it sends SIGKILL to the postmaster and everything below it. It acts on an expired
-//!    deadline alone: that the agent is gone is no reason.
-//! 3. An agent that comes back connects to the fence of its data directory and goes on renewing. The server
-//!    runs on.
-//! 4. The fence is locked in memory, opens no file but those of `/proc`, and allocates nothing while it waits. It
-//!    ends when the postmaster is gone and nobody is connected.
+//! 1. The agent starts the fence when it first leads. After each renewal, it sends the deadline and the identity of the postmaster.
+//! 2. The fence waits on the boot-time clock, which also advances during a suspend. When the deadline passes, it sends SIGKILL to the
+//!    postmaster and its children. Only the deadline triggers this; the loss of the agent does not.
+//! 3. A restarted agent reconnects to the fence of its data directory and extends the deadline. PostgreSQL keeps running.
+//! 4. The fence locks its memory, opens files only in `/proc`, and does not allocate while it waits. It exits when it guards no postmaster
+//!    and no agent is connected.
 //!
-//! What is left to the caller: to tell a deadline that is counted from before the renewal was sent, and to tell
-//! it in time.
+//! The caller must compute each deadline from a time before it sent the renewal, and must deliver it before the previous one passes.
 
 mod client;
 mod own_program;

@@ -1,62 +1,52 @@
-//! What agent and fence say to each other: fixed-size packets with a version, so that the two may be of
-//! different releases during an upgrade.
+//! The protocol between agent and fence. Packets have a fixed size and a version, because the releases may differ during an upgrade.
 
 use std::time::Duration;
 
 /// Begins every packet.
 const MAGIC: [u8; 4] = *b"PFNC";
-/// The version that this release speaks. A fence answers a message of a later version with
-/// [`Status::Refused`]; the agent then starts a fence of its own release once this one has ended.
+/// The protocol version. A fence responds to other versions with [`Status::Refused`]. The agent starts a fence of its own release after the
+/// old fence has exited.
 const VERSION: u16 = 1;
-/// Length of a message.
 pub(crate) const MESSAGE: usize = 32;
-/// Length of an answer.
 pub(crate) const ANSWER: usize = 8;
 
-/// A postmaster that cannot be confused with another process of its number.
+/// The identity of a postmaster. The start time protects against PID reuse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// Process id.
     pub pid: i32,
     /// Start time in clock ticks since boot, as in `/proc/<pid>/stat`.
     pub start_ticks: u64,
 }
 
-/// What the agent says.
+/// A command from the agent to the fence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Message {
     /// Kill the target when CLOCK_BOOTTIME reaches the deadline.
     Arm {
-        /// The deadline.
         deadline: Duration,
-        /// Whom to kill.
         target: Target,
     },
-    /// The same, unless an earlier deadline is held for this target.
+    /// Like `Arm`, but keep an earlier deadline for the same target.
     ArmAtMost {
-        /// The deadline.
         deadline: Duration,
-        /// Whom to kill.
         target: Target,
     },
-    /// Kill nobody.
+    /// Cancel the deadline.
     Disarm,
-    /// Kill nobody, and end.
+    /// Exit without killing the target.
     Quit,
 }
 
-/// What the fence answers.
+/// A report from the fence to the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
-    /// It holds the deadline.
     Armed,
-    /// It holds none.
     Disarmed,
     /// The deadline passed: the target was killed.
     Fired,
-    /// The message was not understood, or the target does not live.
+    /// The message was invalid, the target does not exist, or the timer could not be set.
     Refused,
-    /// Said beside the others, whenever an agent comes: it may not lock itself into memory.
+    /// The fence cannot lock its memory. Sent to each agent that connects, in addition to the regular status.
     NotLocked,
 }
 
@@ -83,7 +73,7 @@ impl Message {
         packet
     }
 
-    /// `None`: not a message of this version.
+    /// Returns `None` if the packet is malformed or has another version.
     pub(crate) fn decode(packet: &[u8]) -> Option<Self> {
         let (head, rest) = packet.split_first_chunk::<4>()?;
         let (version, rest) = rest.split_first_chunk::<2>()?;

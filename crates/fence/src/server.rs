@@ -22,17 +22,15 @@ use rustix::time::{
 
 use crate::protocol::{MESSAGE, Message, Status, Target};
 
-/// More than the children of a postmaster with a few thousand connections; those beyond it end by themselves
-/// when they notice that the postmaster is gone.
+/// Buffer size for the PIDs of a few thousand backends. Backends that do not fit exit when they notice the postmaster's death.
 const CHILDREN_TEXT: usize = 64 * 1024;
 
-/// Runs the fence until it is not needed any more: `address` is where agents of its data directory find it,
-/// standard input the connection to the agent that started it.
+/// Runs the fence until it is no longer needed. Standard input is the connection to the first agent; later agents connect to `address`.
 ///
 /// # Errors
-/// It could not be set up. Nothing was killed.
+/// Setup or polling failed.
 pub fn run(address: &str) -> Result<(), Errno> {
-    // Process lists show it. Without this, it would be "exe": the agent starts /proc/self/exe.
+    // Without this, process lists would show "exe", because the agent starts /proc/self/exe.
     let _ = std::fs::write("/proc/self/comm", "primacy");
     let listener = listen_at(address)?;
     let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
@@ -50,7 +48,7 @@ pub fn run(address: &str) -> Result<(), Errno> {
     fence.guard()
 }
 
-/// As much memory as may be locked, then all that there is. Without the right to it a fence is still better than none.
+/// Raises the locked-memory limit and locks all memory. The fence runs even if this fails: a late fence is better than none.
 fn lock_memory() -> Result<(), Errno> {
     let maximum = getrlimit(Resource::Memlock).maximum;
     let limit = Rlimit {
@@ -104,7 +102,7 @@ impl Fence {
     fn guard(mut self) -> Result<(), Errno> {
         loop {
             let woken = self.wait()?;
-            // The deadline first: a packet that came too late does not move it.
+            // Check the deadline first, so that a late packet cannot extend it.
             if woken.timer {
                 self.deadline_passed();
             }
@@ -149,7 +147,7 @@ impl Fence {
         })
     }
 
-    /// Reads one packet. `false`: the fence is to end.
+    /// Handles one packet. Returns false if the fence must exit.
     fn hear(&mut self) -> bool {
         let Some(connection) = &self.connection else {
             return true;
@@ -222,7 +220,7 @@ impl Fence {
             return;
         };
         if now() < armed.deadline {
-            // It was moved between the timer's expiry and now.
+            // The deadline was extended after the timer fired.
             let (deadline, target) = (armed.deadline, armed.target);
             self.armed = Some(armed);
             self.arm(deadline, target);
@@ -232,7 +230,7 @@ impl Fence {
         self.tell(Status::Fired);
     }
 
-    /// Another agent of the same user takes the place of the one before.
+    /// Accepts a connection from an agent of the same user, and drops the previous connection.
     fn take_over(&mut self) {
         let Ok(connection) = accept_with(&self.listener, SocketFlags::CLOEXEC) else {
             return;
@@ -265,15 +263,14 @@ impl Fence {
     }
 }
 
-/// A descriptor of exactly this process; `None` when it does not live.
+/// Returns a pidfd for the target, or `None` if the target has exited.
 fn open(target: Target) -> Option<OwnedFd> {
     let process = pidfd_open(Pid::from_raw(target.pid)?, PidfdFlags::empty()).ok()?;
-    // Opened first, then compared: what the descriptor means cannot change any more.
+    // Open before comparing the start time: PID reuse cannot affect an open pidfd.
     (stat(target.pid)?.start_ticks == target.start_ticks).then_some(process)
 }
 
-/// SIGKILL to the postmaster and its children. It is stopped first, so that no backend is started that the
-/// list would miss.
+/// Kills the postmaster and its children. Sends SIGSTOP first, so that no backend starts after the children were listed.
 fn kill_all(armed: &Armed, text: &mut [u8]) {
     let _ = pidfd_send_signal(&armed.process, Signal::STOP);
     let length = children(armed.target.pid, text);
@@ -293,7 +290,7 @@ fn kill_all(armed: &Armed, text: &mut [u8]) {
     let _ = pidfd_send_signal(&armed.process, Signal::KILL);
 }
 
-/// The pids of the children, separated by blanks.
+/// Reads the space-separated PIDs of the children into `text`, and returns the length.
 fn children(pid: i32, text: &mut [u8]) -> usize {
     let mut path = [0u8; 64];
     let Some(path) = proc_path(&mut path, pid, "children") else {
@@ -324,7 +321,7 @@ fn stat(pid: i32) -> Option<Stat> {
     let mut text = [0u8; 1024];
     let length = std::fs::File::open(path).ok()?.read(&mut text).ok()?;
     let text = std::str::from_utf8(&text[..length]).ok()?;
-    // The name of the program may hold anything, also blanks and parentheses.
+    // The program name may contain spaces and parentheses.
     let mut fields = text.get(text.rfind(')')? + 2..)?.split(' ');
     let state = fields.next()?;
     let parent = fields.next()?.parse().ok()?;
@@ -335,7 +332,7 @@ fn stat(pid: i32) -> Option<Stat> {
     })
 }
 
-/// `/proc/<pid>/stat` or `/proc/<pid>/task/<pid>/children`, written where it allocates nothing.
+/// Formats `/proc/<pid>/stat` or `/proc/<pid>/task/<pid>/children` without allocating.
 fn proc_path<'a>(buffer: &'a mut [u8; 64], pid: i32, file: &str) -> Option<&'a str> {
     use std::io::Write;
     let room = buffer.len();

@@ -1,4 +1,4 @@
-//! What devices there are.
+//! Watchdog drivers.
 
 use std::ffi::c_int;
 use std::fs::File;
@@ -7,26 +7,24 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Kind of device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Driver {
-    /// `/dev/watchdog` and its like, by the ioctls of Linux.
+    /// A device such as `/dev/watchdog`, controlled with Linux ioctls.
     Linux,
-    /// A file or FIFO that is told in text what a device would be told, for tests.
+    /// A file or FIFO that receives the commands as text, for tests.
     Testing,
 }
 
-/// An open device, which counts.
+/// An open device. Its countdown is running.
 pub trait Device: Send {
-    /// It takes a timeout.
     fn can_set_timeout(&self) -> bool;
-    /// It can be stopped.
+    /// Returns whether the countdown can be stopped ("magic close").
     fn can_be_closed(&self) -> bool;
-    /// Sets the timeout, in seconds; the device may choose another. Counting begins anew.
+    /// Sets the timeout and restarts the countdown. The device may round the value.
     fn set_timeout(&mut self, seconds: u32) -> io::Result<()>;
-    /// The timeout in force, in seconds.
+    /// Returns the effective timeout in seconds.
     fn timeout(&mut self) -> io::Result<u32>;
-    /// Counting begins anew.
+    /// Restarts the countdown.
     fn ping(&mut self) -> io::Result<()>;
     /// The next close of the file stops the device.
     fn close(&mut self) -> io::Result<()>;
@@ -35,9 +33,9 @@ pub trait Device: Send {
 impl Driver {
     pub(crate) fn open(self, path: &Path) -> io::Result<Box<dyn Device>> {
         let mut options = std::fs::OpenOptions::new();
-        // A FIFO without a reader is an error then, instead of a wait.
+        // Fail instead of blocking if the path is a FIFO without a reader.
         let nonblocking = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
-        // What a testing device was told before is kept.
+        // Keep the commands that a testing device has already recorded.
         let append = self == Driver::Testing;
         let file = options
             .write(true)
@@ -66,7 +64,7 @@ struct Info {
 const SETTIMEOUT: u32 = 0x0080;
 const MAGICCLOSE: u32 = 0x0100;
 
-/// The requests of `linux/watchdog.h`, by the C library, so that a test can take the place of a device.
+/// The ioctls of `linux/watchdog.h`. They go through the C library, so that a test can intercept them.
 mod request {
     use std::ffi::c_int;
 
@@ -124,8 +122,8 @@ impl Device for LinuxDevice {
 )]
 fn support(file: &File) -> io::Result<Info> {
     let mut info = Info::default();
-    // SAFETY: WDIOC_GETSUPPORT fills a `struct watchdog_info`, which `Info` is laid out as; all of its bit patterns are
-    // valid. A file that is no watchdog refuses the request by its number, which also encodes the length.
+    // SAFETY: WDIOC_GETSUPPORT fills a `struct watchdog_info`. `Info` has the same layout, and all its bit patterns are valid. Other kinds
+    // of files reject the request by its number, which also encodes the length.
     unsafe { request::getsupport(file.as_raw_fd(), &raw mut info) }?;
     Ok(info)
 }
@@ -151,7 +149,7 @@ fn timeout(file: &File) -> io::Result<c_int> {
     Ok(seconds)
 }
 
-/// The timeout of a testing device that was not told any, in seconds.
+/// Default timeout of a testing device, in seconds.
 const TESTING_TIMEOUT: u32 = 60;
 
 struct TestingDevice {

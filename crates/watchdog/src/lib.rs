@@ -1,14 +1,13 @@
-//! The watchdog device: hardware, or the kernel, that resets the machine unless it is told in time not to.
+//! The watchdog device: hardware or a kernel driver that resets the host unless it is pinged in time.
 //!
-//! The hazard: agent and fence may both be unable to stop PostgreSQL when the lease ends, because the machine starves or
-//! hangs. A device that was told "in 25 seconds" at the last renewal needs neither of them.
+//! On a starved or hung host, neither the agent nor the fence may be able to stop PostgreSQL when the lease expires. The device needs
+//! neither of them. The caller must follow these rules:
 //!
-//! 1. It is opened, and counts from then on, before a server may accept writes.
-//! 2. It is pinged only after a renewal of the lease was confirmed, with a timeout that ends before the lease.
-//! 3. It is closed in order, by the magic character, only once no server here can accept writes any more. One that an
-//!    agent leaves behind by dying resets the machine.
+//! 1. Open the device, which starts the countdown, before PostgreSQL may accept writes.
+//! 2. Ping it only after a confirmed lease renewal, with a timeout that expires before the lease.
+//! 3. Disable it only when PostgreSQL can no longer accept writes. If the agent dies before that, the device resets the host.
 //!
-//! When to do what is decided elsewhere. Every call may block as long as the device does: call from a thread that may.
+//! Every call may block on the device, so use a thread that may block.
 
 mod device;
 
@@ -18,61 +17,54 @@ use std::time::Duration;
 
 pub use device::{Device, Driver};
 
-/// The device cannot be used as it would have to be.
+/// The reason why the device cannot guarantee fencing.
 #[derive(Debug, thiserror::Error)]
 pub enum WatchdogError {
-    /// It could not be opened, or is no watchdog.
+    /// The file cannot be opened, or is not a watchdog.
     #[error("the watchdog device {path} cannot be used")]
     Unusable {
-        /// Which.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// It resets the machine later than the lease ends, and cannot be told otherwise.
+    /// The device would reset the host only after the lease has expired.
     #[error(
         "the watchdog device {path} has a timeout of {actual} s, which cannot be set to {wanted} s"
     )]
     TooLong {
-        /// Which.
         path: PathBuf,
         /// Seconds.
         actual: u32,
         /// Seconds.
         wanted: u32,
     },
-    /// It would reset the machine before the next renewal.
+    /// The device would reset the host before the next renewal.
     #[error(
         "the watchdog device {path} has a timeout of {actual} s, shorter than the {least} s from one ping to the next"
     )]
     TooShort {
-        /// Which.
         path: PathBuf,
         /// Seconds.
         actual: u32,
         /// Seconds.
         least: u32,
     },
-    /// It was not heard.
+    /// A command to the device failed.
     #[error(
         "the watchdog device {path} could not be told, and resets this machine unless it hears the next ping"
     )]
     Write {
-        /// Which.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
 }
 
-/// How the device was activated.
+/// The result of [`Watchdog::activate`].
 #[derive(Debug)]
 pub struct Activated {
-    /// Its timeout.
     pub timeout: Duration,
-    /// It counts, and does not protect: why.
+    /// Set if the countdown runs with an unsuitable timeout.
     pub unsafe_because: Option<WatchdogError>,
 }
 
@@ -81,12 +73,12 @@ pub struct Watchdog {
     path: PathBuf,
     driver: Driver,
     device: Option<Box<dyn Device>>,
-    /// The timeout that it was last told, in seconds.
+    /// The last requested timeout, in seconds.
     wanted: u32,
 }
 
 impl Watchdog {
-    /// Touches nothing.
+    /// Creates the handle without opening the device.
     pub fn new(path: impl Into<PathBuf>, driver: Driver) -> Self {
         Watchdog {
             path: path.into(),
@@ -96,12 +88,13 @@ impl Watchdog {
         }
     }
 
-    /// Opens the device, which counts from now on, with this timeout. `least` is the time from one ping to the next.
+    /// Opens the device and starts the countdown with the timeout `wanted`. `least` is the time between two pings.
+    ///
+    /// If the effective timeout is too long, or is too short on a device that cannot be disabled, the device stays open.
+    /// [`Activated::unsafe_because`] then contains the reason.
     ///
     /// # Errors
-    /// It is not open: it could not be opened, or would reset the machine between two pings and was closed again.
-    /// One whose timeout is too long, or that is too short and cannot be closed, is open and says so in
-    /// [`Activated::unsafe_because`].
+    /// The device could not be set up, or was closed again because it would reset the host between two pings.
     pub fn activate(
         &mut self,
         wanted: Duration,
@@ -159,11 +152,10 @@ impl Watchdog {
         })
     }
 
-    /// Counting begins anew, with this timeout from now on where the device can be told one.
+    /// Restarts the countdown, with the new timeout if the device supports setting one.
     ///
     /// # Errors
-    /// The device did not hear it, and goes on counting from the ping before; or it heard, and has no timeout as short
-    /// as this.
+    /// The command failed and the previous countdown continues, or the ping succeeded but the effective timeout is too long.
     pub fn ping(&mut self, timeout: Duration) -> Result<(), WatchdogError> {
         let wanted = seconds(timeout);
         let path = &self.path;
@@ -190,10 +182,10 @@ impl Watchdog {
         }
     }
 
-    /// It resets nothing any more. `false`: it cannot be stopped, was pinged for the last time, and resets the machine.
+    /// Disables the device. Returns false if it cannot be disabled: it was pinged once more and will reset the host.
     ///
     /// # Errors
-    /// It was not heard, and resets the machine.
+    /// The command failed, and the device will reset the host.
     pub fn disable(&mut self) -> Result<bool, WatchdogError> {
         match self.device.take() {
             Some(device) => self.close(device),
@@ -222,10 +214,8 @@ impl Watchdog {
     }
 }
 
-/// Has the device take the longest of its timeouts that is no longer than this, and returns it. Devices have timeouts in
-/// steps of their own, and may take the next longer one: then they are asked for less.
-///
-/// The shortest that the device has is longer: returns what it took.
+/// Sets and returns the longest supported timeout of at most `wanted` seconds. Devices may round up, so this retries with smaller values.
+/// The result exceeds `wanted` if the device supports nothing shorter.
 fn set_timeout(device: &mut dyn Device, wanted: u32) -> io::Result<u32> {
     device.set_timeout(wanted)?;
     let mut actual = device.timeout()?;
@@ -238,7 +228,7 @@ fn set_timeout(device: &mut dyn Device, wanted: u32) -> io::Result<u32> {
     Ok(actual)
 }
 
-/// Whether the device is there and may be opened for writing: what a member can know that must not open it yet.
+/// Returns whether the device exists and is writable. Does not open it, because that would start the countdown.
 pub fn is_usable(path: &Path) -> bool {
     rustix::fs::access(path, rustix::fs::Access::WRITE_OK).is_ok()
 }

@@ -3,7 +3,7 @@ use std::sync::{Arc, Mutex};
 
 use super::*;
 
-/// A device as some hardware is.
+/// A fake device with the limitations of real hardware.
 #[derive(Clone)]
 struct Hardware {
     settable: bool,
@@ -121,7 +121,7 @@ fn device_that_rounds_up_gets_a_shorter_timeout() {
             "ping"
         ]
     );
-    // Shorter than its hardware can be.
+    // Shorter than the device's minimum timeout.
     let outlasts = watchdog.ping(Duration::from_secs(3));
     assert!(matches!(
         outlasts,

@@ -1,5 +1,4 @@
-//! Who may change something. Pure but for the host names of the allowlist, which are resolved when the
-//! settings are taken.
+//! Access control for protected requests. The only I/O is the resolution of host names.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -10,14 +9,12 @@ use primacy_config::local::{RestApi, VerifyClient};
 
 use super::answer::Answer;
 
-/// For one name of the allowlist or of a member's address: a resolver that does not answer must not hold a
-/// request for longer.
+/// Maximum time to resolve one host name, so that an unresponsive resolver cannot block a request.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The rules in force.
 #[derive(Debug, Default)]
 pub(crate) struct Access {
-    /// Something is on the list, even if it could not be resolved: then nobody else is let in.
+    /// Whether the allowlist has entries. It restricts access even if none of them could be resolved.
     listed: bool,
     networks: Vec<Network>,
     include_members: bool,
@@ -25,7 +22,6 @@ pub(crate) struct Access {
     authorization: Option<Expected>,
 }
 
-/// What is known of the caller.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Caller<'a> {
     pub(crate) address: IpAddr,
@@ -34,7 +30,7 @@ pub(crate) struct Caller<'a> {
 }
 
 impl Access {
-    /// Takes the settings; what cannot be used of the allowlist is logged and left out.
+    /// Builds the rules and resolves the allowlist. Logs and skips invalid entries.
     pub(crate) async fn new(section: &RestApi) -> Self {
         let mut networks = Vec::new();
         for entry in &section.allowlist {
@@ -61,14 +57,12 @@ impl Access {
         }
     }
 
-    /// Whether the members' addresses must be known for [`Access::check`]: they are resolved per request,
-    /// and only when the list alone does not let the caller in.
+    /// Returns whether [`Access::check`] needs the members' addresses, which must be resolved for each request.
     pub(crate) fn needs_members(&self, address: IpAddr) -> bool {
         self.include_members && !self.is_listed(address)
     }
 
-    /// Returns the first failed check, if any. `members` are the members' addresses; a request between members
-    /// (`failsafe`) is judged by the list alone.
+    /// Returns the response for the first failed check. `allowlist_include_members` does not apply to `failsafe` requests.
     pub(crate) fn check(
         &self,
         caller: Caller<'_>,
@@ -125,12 +119,12 @@ pub(crate) async fn resolve(host: &str) -> Vec<IpAddr> {
     }
 }
 
-/// On a dual-stack socket an IPv4 client appears as `::ffff:a.b.c.d`, and is meant by IPv4 entries (A6).
+/// Converts `::ffff:a.b.c.d`, an IPv4 client on a dual-stack socket, so that it matches IPv4 entries.
 fn unmap(address: IpAddr) -> IpAddr {
     address.to_canonical()
 }
 
-/// An address and how many of its leading bits count.
+/// An address with a prefix length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Network {
     address: IpAddr,
@@ -198,7 +192,7 @@ impl Expected {
         )
     }
 
-    /// Takes the same time whatever bytes differ.
+    /// Compares in constant time.
     fn is(&self, given: &[u8]) -> bool {
         let differing = self
             .0

@@ -5,47 +5,36 @@ use std::borrow::Cow;
 use primacy_net::Bytes;
 use serde_json::Value;
 
-/// An answer, before the server's own headers are put around it.
+/// A response, without the headers that the server adds to all responses.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Answer {
-    /// S: a status line only.
+    /// Only a status line.
     Status(u16),
-    /// J: a JSON document.
+    /// A JSON document.
     Json {
-        /// Status code.
         code: u16,
-        /// The document.
         document: Value,
-        /// Headers of this answer.
         headers: Headers,
     },
-    /// T: a bare text.
     Text {
-        /// Status code.
         code: u16,
-        /// The text.
         text: Cow<'static, str>,
-        /// `Content-Type`.
         content_type: &'static str,
-        /// Headers of this answer.
         headers: Headers,
     },
-    /// J or T with code 200: what was made before.
+    /// A cached document or text, with status 200.
     Made {
-        /// The document or text.
         text: Bytes,
-        /// `Content-Type`.
         content_type: &'static str,
-        /// Headers of this answer.
         headers: Headers,
     },
-    /// H: a page that explains an error.
+    /// An HTML error page.
     Page(ErrorPage),
-    /// D: nothing at all, the connection is closed; why, for the log.
+    /// Close the connection without a response. The text is the reason, for the log.
     Dropped(String),
 }
 
-/// Headers of one answer, beside those that every answer has.
+/// Additional headers of one response.
 pub(crate) type Headers = Vec<(&'static str, String)>;
 
 /// The errors that are answered with a page.
@@ -53,15 +42,15 @@ pub(crate) type Headers = Vec<(&'static str, String)>;
 pub(crate) enum ErrorPage {
     /// 400: the body cannot be used.
     BadRequest,
-    /// 409: somebody else's write came first.
+    /// 409: a concurrent write came first.
     Conflict,
     /// 411: a body is needed.
     LengthRequired,
     /// 413: the body is larger than anything that this API takes.
     TooLarge,
-    /// 501: nothing answers this method here. patronictl looks for the sentence.
+    /// 501: no handler for this method and path. patronictl matches the text.
     UnsupportedMethod(String),
-    /// 502: what the store holds cannot be used.
+    /// 502: the value in the store is missing or unusable.
     BadGateway,
     /// 503: there is no configuration to change.
     Unavailable,
@@ -78,7 +67,6 @@ impl Answer {
         }
     }
 
-    /// A document.
     pub(crate) fn json(code: u16, document: impl Into<Value>) -> Self {
         Answer::Json {
             code,
@@ -97,7 +85,7 @@ impl Answer {
         }
     }
 
-    /// Adds a header, where the shape has any.
+    /// Adds a header if the variant has headers.
     pub(crate) fn with_header(mut self, name: &'static str, value: impl Into<String>) -> Self {
         if let Answer::Json { headers, .. }
         | Answer::Text { headers, .. }
@@ -110,7 +98,6 @@ impl Answer {
 }
 
 impl ErrorPage {
-    /// The status code.
     pub(crate) fn code(&self) -> u16 {
         match self {
             ErrorPage::BadRequest => 400,
@@ -150,7 +137,6 @@ impl ErrorPage {
         }
     }
 
-    /// The page.
     pub(crate) fn html(&self) -> String {
         let (code, explanation) = (self.code(), self.explanation());
         let reason = escape(&self.reason());
@@ -172,7 +158,7 @@ impl ErrorPage {
     }
 }
 
-/// The method is the client's text; a quotation mark stays as it is, as in the original.
+/// Escapes the method, which the client controls. Like Patroni, it leaves quotation marks unchanged.
 fn escape(text: &str) -> String {
     text.replace('&', "&amp;")
         .replace('<', "&lt;")
@@ -183,7 +169,7 @@ fn escape(text: &str) -> String {
 mod tests {
     use super::*;
 
-    /// The page of a POST nowhere has 357 bytes, and patronictl finds its sentence.
+    /// Patroni's page for a POST to an unknown path has 357 bytes, and patronictl matches its message.
     #[test]
     fn page_is_the_originals() {
         let page = ErrorPage::UnsupportedMethod("POST".into());

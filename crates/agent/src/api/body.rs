@@ -5,14 +5,13 @@ use serde_json::{Map, Value};
 
 use super::answer::{Answer, ErrorPage};
 
-/// Whether the client says that a body comes, and how long it is. One in chunks has no length beforehand; to
-/// overlook it, as HTTP/1.0 servers do, would restart a server whatever the filters in it say.
+/// Returns whether the request has a body. Chunked bodies count too: ignoring one would restart PostgreSQL regardless of its filters.
 fn is_announced(headers: &HeaderMap) -> bool {
     let length = headers.get(header::CONTENT_LENGTH);
     length.is_some() || headers.contains_key(header::TRANSFER_ENCODING)
 }
 
-/// Reads a body without which the request means nothing.
+/// Reads a body that must be a non-empty JSON object.
 pub(crate) async fn required(
     headers: &HeaderMap,
     body: RequestBody,

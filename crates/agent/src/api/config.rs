@@ -12,8 +12,8 @@ use super::Api;
 use super::answer::{Answer, ErrorPage};
 use crate::request::Request;
 
-/// How long the answer to a write waits for the loop to have read what was written, so that a GET that
-/// follows shows it (A7). The write has happened; past this the answer goes out anyway.
+/// Maximum time to wait until the HA loop has read a written configuration, so that a following GET shows it. The request succeeds even
+/// after a timeout, because the write has been applied.
 const READ_YOUR_WRITES: Duration = Duration::from_secs(1);
 
 impl Api {

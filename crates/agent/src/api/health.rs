@@ -1,4 +1,4 @@
-//! Health checks: what load balancers and supervisors ask. Nothing here does I/O.
+//! Health checks for load balancers and supervisors. This module does no I/O.
 
 use primacy_config::scalar;
 use primacy_model::{Lsn, ReplicationState, Role, State};
@@ -22,7 +22,7 @@ pub(crate) fn check(path: &str, query: &Query, status: &Status<'_>) -> u16 {
 fn passes(path: &str, query: &Query, status: &Status<'_>) -> bool {
     let contains = |words: &[&str]| words.iter().any(|word| path.contains(word));
     let base = Base::new(query, status);
-    // Rules 0 to 3 do not look at tags.
+    // The leader checks ignore tags.
     if path == "/" {
         return base.primary;
     } else if contains(&["standby_leader", "standby-leader"]) {
@@ -87,8 +87,7 @@ impl Base {
                 leader_serves_reads: primary || standby,
             };
         }
-        // The lease's own deadline decides, at the moment of the answer: an agent that was frozen must not
-        // claim a lock that may have passed to another.
+        // Check the lease deadline at response time: an agent that was frozen must not claim a lock that another member may now hold.
         match (
             published.holds_lock(status.now),
             published.global.standby_cluster.is_some(),
@@ -150,7 +149,7 @@ fn bytes(text: &str) -> Option<i128> {
     scalar::parse_int_in(&Value::from(text), Some("B")).map(i128::from)
 }
 
-/// Every tag that is asked for is configured and has that value. A falsy predefined tag is not there.
+/// Returns whether all tags in the query have the requested values. A predefined tag that is false counts as absent.
 fn tags_match(query: &Query, status: &Status<'_>) -> bool {
     let tags = &status.published.configured_tags;
     query.tags().all(|(name, wanted)| match tags.get(name) {
@@ -160,7 +159,7 @@ fn tags_match(query: &Query, status: &Status<'_>) -> bool {
     })
 }
 
-/// The code of GET `/liveness`: whether the loop still turns.
+/// Returns the status code of `GET /liveness`, which fails if the HA loop is stuck.
 pub(crate) fn liveness(published: &Published, now: Instant) -> u16 {
     let primary = published.role == Role::Primary && published.postmaster_alive;
     let patience = published.global.ttl * if primary { 1 } else { 2 };
@@ -221,7 +220,7 @@ pub(crate) fn readiness(query: &Query, status: &Status<'_>) -> Result<(), NotRea
         .and_then(bytes)
         .unwrap_or_else(|| i128::from(published.global.maximum_lag_on_failover));
     let position = position.unwrap_or_default();
-    // Less than nothing where it is ahead of what the leader last told.
+    // Negative if this standby is ahead of the leader's last reported position.
     let lag = i128::from(status.leader_position().0) - i128::from(position.0);
     if lag > limit {
         Err(NotReady::Lagging { mode, lag, limit })

@@ -1,4 +1,4 @@
-//! Documents that many clients ask for at once are made once.
+//! Caches responses that many clients request at the same time.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -10,10 +10,10 @@ use super::status::Status;
 use crate::logging::QueueStatus;
 use crate::published::Published;
 
-/// Beside the snapshot a document tells of the time: whether the view and failsafe mode still count.
+/// Maximum age of a cached response. The cluster view and failsafe mode can expire even if the snapshot does not change.
 const FRESHNESS: Duration = Duration::from_millis(100);
 
-/// The last document of a kind.
+/// The latest response of one endpoint.
 #[derive(Default)]
 pub(super) struct Made(Mutex<Option<Document>>);
 
@@ -25,7 +25,7 @@ struct Document {
 }
 
 impl Made {
-    /// The document of this snapshot and its own look at the server; `make` is called where the last one is not it.
+    /// Returns the response for this snapshot and its observation. Calls `make` on a cache miss.
     pub(super) fn get(
         &self,
         published: &Arc<Published>,

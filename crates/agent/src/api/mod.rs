@@ -1,18 +1,13 @@
-//! The REST API, compatible with Patroni 4.1: health checks for load balancers, documents for members and
-//! people, operations for operators.
+//! The REST API, compatible with Patroni 4.1: health checks, status documents, and operations.
 //!
-//! The way of a request: [`route`] finds the handler, [`access`] judges the caller, the handler makes an
-//! [`answer::Answer`], and [`server`] puts it on the wire. Handlers read the published snapshot and send
-//! requests to the machine; nothing is shared with it. What is answered from what is decided in pure
-//! functions: [`status`], [`health`], [`metrics`], and the wishes of [`switchover`] and [`restart`].
+//! [`route`] selects the handler, [`access`] authorizes the caller, the handler returns an [`answer::Answer`], and [`server`] sends it.
+//! Handlers read the published snapshot and send requests to the HA loop; they share no other state with it. The logic is in pure
+//! functions: [`status`], [`health`], [`metrics`], and the request validation in [`switchover`] and [`restart`].
 //!
-//! Three hazards are guarded against here:
-//! 1. A member that races for the leadership reads a position that is no longer true. So `/patroni` tells members
-//!    of PostgreSQL only what was observed after the request came.
-//! 2. An agent that was frozen wakes up and still calls itself the leader. So the lock counts by its lease's
-//!    deadline at the moment of the answer.
-//! 3. A slow client or a slow store holds up the health checks. So no request waits for another one, and
-//!    every wait has an end.
+//! The API handles three hazards:
+//! 1. A leader race could use a stale WAL position. For members, `/patroni` therefore observes PostgreSQL after the request arrives.
+//! 2. An agent that was frozen could still claim to lead. Handlers therefore check the lease deadline at response time.
+//! 3. A slow client or store could block health checks. Requests therefore never wait for each other, and waits are bounded.
 
 mod access;
 mod answer;
@@ -64,12 +59,12 @@ use crate::request::Request;
 
 pub use self::server::{ApiError, ApiServer};
 
-/// The channel to the machine is drained all the time; one that is full for so long means that it hangs.
+/// Maximum time to queue a request. The HA loop drains its channel continuously, so a timeout means that the loop hangs.
 const SEND_PATIENCE: Duration = Duration::from_secs(2);
-/// For answers that the machine gives without doing anything first.
+/// Maximum time to wait for a reply that needs no long operation.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(10);
 
-/// What the handlers answer from.
+/// The state that all handlers share.
 pub struct Api {
     published: watch::Receiver<Arc<Published>>,
     requests: mpsc::Sender<Request>,
@@ -79,25 +74,24 @@ pub struct Api {
     journal: Arc<Journal>,
     contact: SharedContact,
     checks: Option<mpsc::Sender<CheckRequest>>,
-    /// In the coordinator's group of a Citus cluster.
+    /// Set only in the coordinator group of a Citus cluster.
     citus: Option<CitusHandle>,
-    /// The answers of `/patroni` and `/metrics`.
+    /// Cached responses of `/patroni` and `/metrics`.
     status_made: Made,
     metrics_made: Made,
-    /// The look after which another one was asked for, so that many requests ask for one.
+    /// The time of the observation for which a refresh was requested. It prevents duplicate refreshes.
     refreshed: Mutex<Option<Instant>>,
     changing: RwLock<Changing>,
 }
 
-/// What a reload exchanges.
+/// The state that a reload replaces.
 struct Changing {
     settings: Arc<Settings>,
     peers: HttpClient,
 }
 
 impl Api {
-    /// `limits` are those of the store, `peers` asks other members and carries the credentials for them,
-    /// `log` tells of the log's own queue.
+    /// Creates the API. `limits` are the store's timing limits, and `peers` is the authenticated client for other members.
     pub fn new(
         published: watch::Receiver<Arc<Published>>,
         requests: mpsc::Sender<Request>,
@@ -127,25 +121,25 @@ impl Api {
         }
     }
 
-    /// With the task that keeps `pg_dist_node`.
+    /// Sets the task that maintains `pg_dist_node`.
     pub fn with_citus(mut self, citus: Option<CitusHandle>) -> Self {
         self.citus = citus;
         self
     }
 
-    /// With the record of the leader's responses that `GET /pulse` shows.
+    /// Sets the record of the leader's responses that `GET /pulse` shows.
     pub(crate) fn with_contact(mut self, contact: SharedContact) -> Self {
         self.contact = contact;
         self
     }
 
-    /// With the task that runs the tests of `POST /check`.
+    /// Sets the task that runs the tests of `POST /check`.
     pub(crate) fn with_checks(mut self, checks: mpsc::Sender<CheckRequest>) -> Self {
         self.checks = Some(checks);
         self
     }
 
-    /// With the journal that `GET /journal` serves.
+    /// Sets the journal that `GET /journal` serves.
     pub fn with_journal(mut self, journal: Arc<Journal>) -> Self {
         self.journal = journal;
         self
@@ -179,7 +173,7 @@ impl Api {
         answer
     }
 
-    /// Finds who answers. Both sides are answers; `Err` ends a handler early.
+    /// Calls the handler of the route. `Err` is also a response, so that handlers can return early with `?`.
     async fn handle(
         &self,
         route: Route,
@@ -229,7 +223,7 @@ impl Api {
             Route::PostFailsafe => self.post_failsafe(headers, body).await,
             Route::Pulse => Ok(Answer::json(200, self.contact.document(&self.published()))),
             Route::Seal => self.seal(body::required(headers, body).await?).await,
-            // Accepted and without effect, as in the original outside of its own tests.
+            // Has no effect, as in Patroni outside its own tests.
             Route::Sigterm => Ok(Answer::text(202, "shutdown scheduled")),
             Route::Multi => self.citus(body::required(headers, body).await?).await,
             Route::DeleteRestart => self.delete_restart().await,
@@ -261,7 +255,7 @@ impl Api {
         settings.access.check(caller, &members, failsafe)
     }
 
-    /// The addresses of the members' APIs, by the view; of a Citus coordinator's those of all groups.
+    /// Resolves the API addresses of the members in the cluster view. A Citus coordinator includes all groups.
     async fn member_addresses(&self) -> Vec<IpAddr> {
         let published = self.published();
         let view = published.view(Instant::now());
@@ -310,13 +304,13 @@ impl Api {
         );
     }
 
-    /// Until when a call to the store may take: what the operator grants every operation on it.
+    /// Returns the deadline for a store request that starts now.
     fn store_deadline(&self) -> Instant {
         Instant::now() + self.published().global.retry_timeout
     }
 
-    /// A fresh read. Without the store the connection is dropped, since patronictl then goes on to the next
-    /// member or writes by itself, while any answer makes it stop (A4).
+    /// Reads the cluster from the store. A failure drops the connection: patronictl then tries the next member or writes to the store
+    /// itself, whereas any response would make it stop.
     async fn read_cluster(&self) -> Result<Cluster, Answer> {
         let read = self.read_store(self.store_deadline()).await;
         read.map_err(|error| Answer::Dropped(error.to_string()))
@@ -324,14 +318,14 @@ impl Api {
 
     async fn read_store(&self, deadline: Instant) -> Result<Cluster, StoreError> {
         let cluster = self.store.read(deadline).await?;
-        // Once a second is enough for `dcs_last_seen`, and a busy loop has seen the store itself.
+        // `dcs_last_seen` needs one update per second at most. If the channel is full, the busy loop updates the value itself.
         if self.published().dcs_last_seen < Timestamp::now().as_second() {
             let _ = self.requests.try_send(Request::StoreRead);
         }
         Ok(cluster)
     }
 
-    /// The settings that a cluster's own configuration gives, else those last known.
+    /// Returns the dynamic configuration of `cluster`, or the last known one if it has none.
     fn global_of(&self, cluster: &Cluster) -> GlobalConfig {
         match &cluster.config {
             Some(config) => {
@@ -353,7 +347,7 @@ impl Api {
             })
     }
 
-    /// Sends a request and waits for what needs no long work.
+    /// Sends the HA loop a request that needs no long operation, and waits for the reply.
     async fn ask<T>(
         &self,
         request: impl FnOnce(oneshot::Sender<T>) -> Request,

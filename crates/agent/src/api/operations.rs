@@ -15,7 +15,7 @@ use crate::pulse;
 use crate::request::Request;
 
 impl Api {
-    /// `POST /citus` and `/mpp`: what a worker group's leader tells the coordinator's. Whoever is not that says OK.
+    /// `POST /citus` and `/mpp`: a notification from a worker group's leader. All members but the coordinator's leader ignore it.
     pub(super) async fn citus(&self, body: Map<String, Value>) -> Result<Answer, Answer> {
         if let Some(citus) = &self.citus
             && self.published().holds_lock(Instant::now())
@@ -95,7 +95,7 @@ impl Api {
             }
             FailsafeAnswer::Off => Err(Answer::Page(ErrorPage::BadGateway)),
             FailsafeAnswer::RunningAsLeader => Err(leads()),
-            // The asking member takes anything but `Accepted` for a refusal.
+            // The leader treats every body except `Accepted` as a refusal.
             FailsafeAnswer::OtherLeader(name) => Err(Answer::text(
                 500,
                 format!("Another leader is known: {name}"),

@@ -1,4 +1,4 @@
-//! What is only read: status, health, metrics, the cluster's documents.
+//! Read-only endpoints: status, health checks, metrics, and cluster documents.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -18,27 +18,25 @@ use crate::journal::JournalQuery;
 use crate::published::Published;
 use crate::request::Request;
 
-/// How old an observation health checks and metrics are answered from. Load balancers ask every second or two, from
-/// several places: one look at the server serves them all.
+/// Maximum age of the observation for health checks and metrics. Load balancers that poll every second or two share one observation.
 const HEALTH_FRESHNESS: Duration = Duration::from_secs(1);
-/// The same for `/patroni` when no member asks: scripts compare positions with it, which they may have read from the
-/// server a moment before.
+/// Maximum age of the observation for `/patroni` if the caller is not a member. Scripts compare its WAL positions with those that they have
+/// just read from PostgreSQL.
 const STATUS_FRESHNESS: Duration = Duration::from_millis(100);
-/// How long a health check waits for a look at the server: load balancers give up after one to a few seconds,
-/// and the lock part of the answer needs no look.
+/// Maximum time that a health check waits for an observation. Load balancers give up after one to a few seconds, and the state of the
+/// leader lock is known without an observation.
 const HEALTH_PATIENCE: Duration = Duration::from_secs(1);
-/// How long `/patroni` waits: racing members wait 2 s for the whole answer.
+/// Maximum time that `/patroni` waits for an observation. In a leader race, members wait 2 s for the whole response.
 const STATUS_PATIENCE: Duration = Duration::from_millis(1500);
-/// How old what is told of PostgreSQL is, at most; ours, ignored by everybody else.
+/// Header with an upper bound on the age of the observation. Only in Primacy.
 const OBSERVED_AGO: &str = "X-Primacy-Observed-Ago-Ms";
 
-/// How many entries of the journal are told when nobody says how many.
+/// Default `limit` of `GET /journal`.
 const JOURNAL_LIMIT: usize = 1000;
 
-/// What this API is, for programs: the tests hold every answer to it.
+/// The OpenAPI description. The tests validate responses against it.
 const DESCRIPTION: &str = include_str!("openapi.json");
 
-/// GET `/openapi.json`.
 pub(super) fn description() -> Answer {
     Answer::Text {
         code: 200,
@@ -48,16 +46,16 @@ pub(super) fn description() -> Answer {
     }
 }
 
-/// An observation that may be told of, and the snapshot that goes with it.
+/// A snapshot, with an observation if a sufficiently recent one is available.
 struct Sight {
     published: Arc<Published>,
     fresh: Option<Arc<Observation>>,
-    /// Of the observation, or of the snapshot where there is none.
+    /// The age of `fresh`, or else of the snapshot's observation.
     age: Duration,
 }
 
 impl Sight {
-    /// Whether it is the look that every reader of the snapshot has.
+    /// Returns whether `fresh` is the snapshot's own observation, in which case the response can be cached.
     fn is_last(&self) -> bool {
         let last = &self.published.observation;
         self.fresh
@@ -65,15 +63,15 @@ impl Sight {
             .is_some_and(|look| Arc::ptr_eq(look, last))
     }
 
-    /// Tells how old the sight is that the answer was made of.
+    /// Adds the header with the age of the observation.
     fn date(&self, answer: Answer) -> Answer {
         answer.with_header(OBSERVED_AGO, self.age.as_millis().to_string())
     }
 }
 
 impl Api {
-    /// GET `/patroni`. For a member with a look that begins after the question: those that race for the lock rely on a
-    /// position not being older than the lease that has just ended.
+    /// `GET /patroni`. A member gets an observation that starts after its request, because the leader race needs WAL positions from after
+    /// the expiry of the lease.
     pub(super) async fn status(&self, for_member: bool) -> Answer {
         let sight = match for_member {
             true => self.look(STATUS_PATIENCE).await,
@@ -97,7 +95,7 @@ impl Api {
         })
     }
 
-    /// GET `/journal`: what was done and why, oldest first, the newest `limit` between `since` and `until` (RFC 3339).
+    /// `GET /journal`: the newest `limit` entries between `since` and `until` (RFC 3339), oldest first.
     pub(super) fn journal(&self, query: &Query) -> Result<Answer, Answer> {
         let query = journal_query(query).map_err(|text| Answer::text(400, text))?;
         Ok(Answer::Text {
@@ -108,13 +106,11 @@ impl Api {
         })
     }
 
-    /// GET `/metrics`.
     pub(super) async fn metrics(&self) -> Answer {
         let sight = self.look_for_health().await;
         self.tell_made(&self.metrics_made, &sight, "text/plain", metrics::text)
     }
 
-    /// GET `/readiness`.
     pub(super) async fn readiness(&self, query: &Query) -> Answer {
         let published = self.published();
         let sight = if health::readiness_needs_status(&published, Instant::now()) {
@@ -135,7 +131,7 @@ impl Api {
         })
     }
 
-    /// GET `/cluster`: a fresh read, always.
+    /// `GET /cluster`. Always reads the store.
     pub(super) async fn cluster(&self) -> Result<Answer, Answer> {
         let cluster = self.read_cluster().await?;
         Ok(Answer::json(
@@ -144,7 +140,6 @@ impl Api {
         ))
     }
 
-    /// GET `/history`.
     pub(super) async fn history(&self) -> Result<Answer, Answer> {
         let published = self.published();
         let history = match published.view(Instant::now()) {
@@ -158,7 +153,6 @@ impl Api {
         ))
     }
 
-    /// GET `/config`.
     pub(super) async fn config(&self) -> Result<Answer, Answer> {
         let published = self.published();
         let config = match published.view(Instant::now()) {
@@ -171,7 +165,6 @@ impl Api {
         }
     }
 
-    /// GET `/failsafe`.
     pub(super) fn failsafe(&self) -> Result<Answer, Answer> {
         match &self.published().failsafe_map {
             Some(map @ Value::Object(_)) => Ok(Answer::json(200, map.clone())),
@@ -189,7 +182,7 @@ impl Api {
         sight.date(answer(&status))
     }
 
-    /// As [`Api::tell`], from what was made for another request where it is of the same look.
+    /// Like [`Api::tell`], but reuses a cached response for the same observation.
     fn tell_made(
         &self,
         made: &Made,
@@ -213,8 +206,8 @@ impl Api {
         self.recent_look(HEALTH_FRESHNESS, HEALTH_PATIENCE).await
     }
 
-    /// The last look, where it is younger than this. In the second half of that time the next one is asked for, so that
-    /// who asks often never waits for one.
+    /// Returns the latest observation if it is younger than `freshness`, or else waits for a new one. After half of that time, it requests
+    /// a new observation in the background, so frequent callers never wait.
     async fn recent_look(&self, freshness: Duration, patience: Duration) -> Sight {
         let published = self.published();
         let age = published.observed_at.elapsed();
@@ -232,7 +225,7 @@ impl Api {
         }
     }
 
-    /// Asks for the look that comes after the one of then, once.
+    /// Requests a new observation, at most once for each `observed_at`.
     fn refresh(&self, observed_at: Instant) {
         let mut refreshed = self
             .refreshed
@@ -240,14 +233,13 @@ impl Api {
             .unwrap_or_else(PoisonError::into_inner);
         if *refreshed != Some(observed_at) {
             let (reply, _) = oneshot::channel();
-            // Where the machine takes no requests the next one waits for it.
+            // If the channel is full, a later caller waits for the observation instead.
             let _ = self.requests.try_send(Request::Observe { reply });
             *refreshed = Some(observed_at);
         }
     }
 
-    /// Asks for a look at the server. Where none comes in time, the snapshot alone is told of, without
-    /// anything that an old look would say of PostgreSQL.
+    /// Requests a new observation. After a timeout, it returns only the snapshot, so that no stale WAL position is reported.
     async fn look(&self, patience: Duration) -> Sight {
         let asked = Instant::now();
         let observed = tokio::time::timeout(patience, async {

@@ -13,10 +13,10 @@ use super::answer::Answer;
 use super::time::Schedule;
 use crate::request::{NotScheduled, Request, RestartAnswer, RestartFilters};
 
-/// A restart that makes sense.
+/// A validated restart request.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Wish {
-    /// When; `None` is at once.
+    /// `None` for an immediate restart.
     pub(crate) schedule: Option<String>,
     pub(crate) filters: RestartFilters,
     pub(crate) timeout: Option<Duration>,
@@ -25,7 +25,7 @@ pub(crate) struct Wish {
 }
 
 impl Wish {
-    /// Checks the fields in the order in which they stand in the body.
+    /// Validates the fields in the order of the body.
     pub(crate) fn new(
         body: &Map<String, Value>,
         paused: bool,
@@ -115,8 +115,7 @@ fn version(text: &str) -> Result<u32, String> {
 }
 
 impl Api {
-    /// `POST /restart`. How long an immediate restart may take is the machine's business: it answers in the end, or it
-    /// is gone and with it the channel.
+    /// `POST /restart`. An immediate restart has no timeout here: the HA loop either replies or exits, which closes the channel.
     pub(super) async fn restart(&self, body: Map<String, Value>) -> Result<Answer, Answer> {
         let wish = Wish::new(&body, self.published().global.pause, Timestamp::now())?;
         let Some(schedule) = wish.schedule else {

@@ -1,9 +1,8 @@
-//! Which handler a request goes to, and its query string.
+//! Request routing and query strings.
 
-/// A handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
-    /// Section 4: the whole path counts.
+    /// A health check, which is selected by the whole path.
     Health,
     Liveness,
     Readiness,
@@ -13,11 +12,11 @@ pub(crate) enum Route {
     Config,
     Metrics,
     Failsafe,
-    /// Ours: why things were done.
+    /// Only in Primacy: the decisions and their reasons.
     Journal,
-    /// Ours: what this API is.
+    /// Only in Primacy: the OpenAPI description.
     Description,
-    /// Ours: test what a failover needs.
+    /// Only in Primacy: tests the prerequisites of a failover.
     Check,
     PatchConfig,
     PutConfig,
@@ -27,9 +26,9 @@ pub(crate) enum Route {
     Reinitialize,
     Reload,
     PostFailsafe,
-    /// Ours: how this member sees the leader.
+    /// Only in Primacy: this member's contact with the leader.
     Pulse,
-    /// Ours: a standby asks this one to refuse the leader's WAL.
+    /// Only in Primacy: a standby asks this member to refuse the leader's WAL.
     Seal,
     /// Only in Primacy: the remaining time of the leader's lease.
     Lease,
@@ -109,7 +108,7 @@ pub(crate) fn collapse(path: &str) -> String {
 pub(crate) struct Query(Vec<(String, String)>);
 
 impl Query {
-    /// Reads the text after the `?`. What has no value is dropped.
+    /// Parses the text after the `?`. Drops parameters without a value.
     pub(crate) fn parse(text: &str) -> Self {
         Query(
             text.split('&')
@@ -128,7 +127,7 @@ impl Query {
             .map(|(_, value)| value.as_str())
     }
 
-    /// What is asked of tags: name without its prefix, and value; the first one of each name.
+    /// Returns the names and values of the `tag_*` parameters, without the prefix. The first value of each name wins.
     pub(crate) fn tags(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0
             .iter()
@@ -140,7 +139,7 @@ impl Query {
     }
 }
 
-/// `+` is a blank, `%XX` a byte; what is not a proper escape stays as it is.
+/// Decodes `+` and `%XX`. Keeps invalid escapes unchanged.
 fn decode(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -197,7 +196,7 @@ mod tests {
         }
     }
 
-    /// Whoever may call one of them may make a coordinator hold back a worker's clients.
+    /// Both endpoints can make a coordinator block the clients of a worker.
     #[test]
     fn mpp_needs_the_same_credentials_as_citus() {
         for path in ["/citus", "/mpp", "/mpp/x"] {

@@ -1,4 +1,4 @@
-//! The listening side: binding, exchanging listener and certificates at a reload, and answers on the wire.
+//! The HTTP server: binds the address, replaces the listener and certificates on reload, and renders responses.
 
 use std::borrow::Cow;
 use std::io;
@@ -25,16 +25,15 @@ use super::Api;
 use super::answer::Answer;
 use super::settings::Settings;
 
-/// A client that says nothing for so long is hung up on, also between two requests; it holds no one up meanwhile.
+/// Maximum time to wait for request headers, also on an idle connection. The wait blocks no other client.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How the requests of members and of their commands begin to say from whom they are.
+/// `User-Agent` prefixes of members and of their command-line tools.
 const MEMBERS: [&str; 2] = ["Patroni/", "primacy/"];
-/// At least so many connections wait for a busy accept loop: a client that finds the queue full tries again only
-/// after a second, which for a health check is too late.
+/// Minimum listen backlog. If the queue is full, a client retries only after a second, which is too late for a health check.
 const LEAST_BACKLOG: u32 = 128;
-/// A listener that is exchanged lets its requests end. The longest wait for a switchover of at least 20 s.
+/// Maximum time for requests on a replaced listener to finish. A switchover request may take 20 s or more.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same when the agent stops: PostgreSQL is stopped after that.
+/// Maximum time for requests to finish when the agent stops. It is short because PostgreSQL is stopped afterward.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why the API cannot be served.
@@ -47,7 +46,6 @@ pub enum ApiError {
     Bind {
         /// `host:port` as configured.
         address: String,
-        /// Why not.
         reason: io::Error,
     },
     /// The certificate, the key or the list of ciphers cannot be used.
@@ -61,18 +59,17 @@ impl ApiError {
     }
 }
 
-/// The API being served. Dropping it without [`ApiServer::stop`] cuts every request off.
+/// The running server. Dropping it without [`ApiServer::stop`] aborts all requests.
 pub struct ApiServer {
     api: Arc<Api>,
     listener: Listener,
     accepting: Accepting,
 }
 
-/// A listening socket. It is kept beside the task that accepts from it, so that the task can be exchanged
-/// while clients wait in the kernel's queue.
+/// A listening socket. It outlives the accept task, so clients wait in the kernel's queue while that task is replaced.
 struct Listener {
     listen: HostPort,
-    /// `None` when the address had to be given up and could not be had again.
+    /// `None` if the address was released and could not be bound again.
     socket: Option<StdListener>,
 }
 
@@ -83,10 +80,7 @@ struct Accepting {
 }
 
 impl ApiServer {
-    /// Binds the address and begins to serve.
-    ///
-    /// # Errors
-    /// [`ApiError`]: nothing is served.
+    /// Binds the address and starts serving.
     pub async fn start(api: Api, section: &RestApi) -> Result<Self, ApiError> {
         let api = Arc::new(api);
         let tls = tls_options(section)?
@@ -105,18 +99,15 @@ impl ApiServer {
         })
     }
 
-    /// The address that is listened on.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
         self.listener.socket()?.local_addr()
     }
 
-    /// Takes new settings and certificates, and re-binds where the address changed: the new listener first,
-    /// then the old one goes, its requests ending as they may. Call it at every reload, since certificates
-    /// are read anew.
+    /// Applies new settings and rereads the certificates, so call it on every reload. If the address has changed, it binds the new listener
+    /// first and then drains the old one.
     ///
     /// # Errors
-    /// [`ApiError`]: the old settings are still in force, unless the same port had to be given up first and
-    /// the new address could not be bound either.
+    /// The old settings stay in effect. If the old address had to be released first, binding it again may also have failed.
     pub async fn reconfigure(
         &mut self,
         section: &RestApi,
@@ -146,7 +137,7 @@ impl ApiServer {
             .local_address()
             .is_ok_and(|old| old.port() == section.listen.port);
         match Listener::bind(section).await {
-            // The old listener itself may be in the way: `*` and an address of the same port.
+            // The conflict may be with the old listener, for example `*` and a specific address on the same port.
             Err(error) if same_port && error.is_address_in_use() => {
                 self.move_on_port(section, tls).await
             }
@@ -158,7 +149,7 @@ impl ApiServer {
         }
     }
 
-    /// Gives the old address up for the new one, and takes it back when the new one cannot be had.
+    /// Releases the old address and binds the new one. If that fails, it binds the old address again.
     async fn move_on_port(
         &mut self,
         section: &RestApi,
@@ -183,7 +174,7 @@ impl ApiServer {
         outcome.and(accepting)
     }
 
-    /// Accepts from the listener anew, and lets the requests of the task before end.
+    /// Starts a new accept task, and lets the previous task finish its requests.
     fn exchange(&mut self, tls: Option<TlsServer>) -> io::Result<()> {
         let new = self.listener.accept(&self.api, tls)?;
         let old = std::mem::replace(&mut self.accepting, new);
@@ -191,7 +182,7 @@ impl ApiServer {
         Ok(())
     }
 
-    /// Stops accepting, lets requests end for a short while, and returns.
+    /// Stops accepting connections, and waits up to [`STOP_TIMEOUT`] for running requests.
     pub async fn stop(self) {
         self.accepting.stop.cancel();
         drop(self.listener);
@@ -222,8 +213,7 @@ impl Listener {
         Err(bind_error(section, problem))
     }
 
-    /// As [`Listener::bind`], for an address that is being given up: the task that accepts from it still
-    /// has to let go.
+    /// Like [`Listener::bind`], but retries until the previous accept task has released the address.
     async fn rebind(section: &RestApi) -> Result<Self, ApiError> {
         const PATIENCE: Duration = Duration::from_secs(2);
         const PAUSE: Duration = Duration::from_millis(20);
@@ -269,7 +259,7 @@ impl Listener {
     }
 }
 
-/// Where to listen, the best first. All addresses means one dual-stack socket where the system has it.
+/// Returns the addresses to try, in order of preference. For `*`, a dual-stack socket comes first.
 async fn addresses(listen: &HostPort) -> io::Result<Vec<SocketAddr>> {
     let port = listen.port;
     if matches!(listen.host.as_str(), "" | "*") {
@@ -303,7 +293,7 @@ fn bind_error(section: &RestApi, reason: io::Error) -> ApiError {
     }
 }
 
-/// Their disk may hang, which costs a thread and not the runtime.
+/// Reads the certificates on a blocking thread, so that a hung disk cannot block the runtime.
 async fn read_certificates(
     options: TlsServerOptions,
     current: Option<TlsServer>,
@@ -354,15 +344,14 @@ fn tls_options(section: &RestApi) -> Result<Option<TlsServerOptions>, TlsError> 
     }))
 }
 
-/// Whether the client may send another request over the connection. Nobody may after an operation. Members may
-/// not: they ask once per `loop_wait`, and a question that meets a connection just being closed for its silence
-/// makes this member count as unreachable, in a race or in failsafe mode.
+/// Returns whether to keep the connection alive: only after a read, and never for members. Their requests come once per `loop_wait` and
+/// could race with the idle timeout. This member would then appear unreachable in a leader race or in failsafe mode.
 fn is_reusable(request: &HttpRequest<RequestBody>) -> bool {
     let reads = [Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method());
     reads && !is_member(request.headers())
 }
 
-/// Whether a member asks, or a command of one's.
+/// Returns whether the client is a member or a command-line tool of Patroni or Primacy.
 pub(super) fn is_member(headers: &HeaderMap) -> bool {
     let agent = headers.get(header::USER_AGENT);
     let agent = agent.map_or(&b""[..], |agent| agent.as_bytes());
@@ -371,7 +360,6 @@ pub(super) fn is_member(headers: &HeaderMap) -> bool {
         .any(|name| agent.starts_with(name.as_bytes()))
 }
 
-/// An answer as a response.
 fn render(answer: Answer, settings: &Settings) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::default());
     let code = answer.code();

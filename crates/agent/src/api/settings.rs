@@ -1,4 +1,4 @@
-//! What the `restapi` section says of answers and callers.
+//! Access rules and response headers from the `restapi` section.
 
 use primacy_config::local::{RestApi, ServerTokens};
 use primacy_model::PATRONI_VERSION;
@@ -6,18 +6,18 @@ use primacy_net::{HeaderName, HeaderValue, header};
 
 use super::access::Access;
 
-/// The settings in force; a reload exchanges them as a whole.
+/// The current settings. A reload replaces them as a whole.
 #[derive(Debug, Default)]
 pub(crate) struct Settings {
     pub(crate) access: Access,
     /// The `Server` header.
     pub(crate) server: Option<HeaderValue>,
-    /// Added to answers of shapes J and T, in the order configured.
+    /// Added to JSON and text responses, in the configured order.
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
 }
 
 impl Settings {
-    /// Takes the section; resolves the host names of the allowlist.
+    /// Builds the settings, and resolves the host names of the allowlist.
     pub(crate) async fn new(section: &RestApi) -> Self {
         Settings {
             access: Access::new(section).await,
@@ -27,7 +27,7 @@ impl Settings {
     }
 }
 
-/// Where an answer ends; a second opinion on it would break it.
+/// Headers that delimit a response. A configured duplicate would corrupt it.
 const FRAMING: [HeaderName; 2] = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING];
 
 fn server_token(tokens: ServerTokens) -> String {

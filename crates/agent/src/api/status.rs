@@ -1,4 +1,4 @@
-//! The status document: what `/patroni` and every health check tell of this member.
+//! The status document that `/patroni` and the health checks return.
 
 use jiff::Timestamp;
 use primacy_config::SynchronousMode;
@@ -12,11 +12,9 @@ use tokio::time::Instant;
 use crate::logging::QueueStatus;
 use crate::published::Published;
 
-/// Everything that the status document tells, before it is text.
+/// The content of the status document.
 ///
-/// What comes from PostgreSQL is from an observation that was taken for this request, or it is missing:
-/// members compare WAL positions by this document when they race for the leadership, and an old position
-/// would let the wrong one win.
+/// WAL positions come from a fresh observation or are omitted: a stale position could let the wrong member win the leader race.
 #[derive(Clone, Debug)]
 pub(crate) struct Status<'a> {
     pub(crate) published: &'a Published,
@@ -60,7 +58,7 @@ impl<'a> Status<'a> {
         let wal = fresh
             .filter(|_| asked)
             .and_then(|observation| observation.wal.as_ref())
-            // A replica that hangs could not be promoted: whoever asks shall not count on it.
+            // A hung replica cannot be promoted, so it must not appear to be a candidate.
             .filter(|wal| wal.is_primary() || probes.is_answered());
         let state = match published.state {
             State::Running if wal.is_none() => "unknown",
@@ -93,7 +91,7 @@ impl<'a> Status<'a> {
         self.state == State::Running.as_str()
     }
 
-    /// Nobody leads, as far as is known.
+    /// Returns whether no leader is known.
     pub(crate) fn is_unlocked(&self) -> bool {
         self.published
             .view(self.now)
@@ -107,18 +105,18 @@ impl<'a> Status<'a> {
             .is_some_and(|until| self.now < until)
     }
 
-    /// In recovery: how far WAL was received.
+    /// Returns the received WAL position of a standby.
     pub(crate) fn received(&self) -> Option<Lsn> {
         let wal = self.wal.filter(|wal| !wal.is_primary())?;
         wal.receive_lsn.known().or(wal.replay_lsn.known())
     }
 
-    /// In recovery: how far WAL was replayed.
+    /// Returns the replayed WAL position of a standby.
     pub(crate) fn replayed(&self) -> Option<Lsn> {
         self.wal.filter(|wal| !wal.is_primary())?.replay_lsn.known()
     }
 
-    /// How far the leader's WAL is known to go; zero when it is not known at all.
+    /// Returns the highest known WAL position of the leader, or zero if none is known.
     pub(crate) fn leader_position(&self) -> Lsn {
         let published = self
             .published
@@ -132,7 +130,6 @@ impl<'a> Status<'a> {
         self.wal?.receiver.as_ref()?.latest_end_lsn.known()
     }
 
-    /// The document.
     pub(crate) fn to_json(&self) -> Value {
         let published = self.published;
         let mut map = Map::new();
@@ -205,7 +202,7 @@ impl<'a> Status<'a> {
             }),
         );
         put("watchdog_failed", flag(published.watchdog_failed));
-        // Ours: Patroni's members and clients overlook it.
+        // Only in Primacy. Patroni's members and clients ignore these fields.
         put("hang", hang(&self.probes));
         put("fence", published.fence.map(|fence| json!(fence)));
         put("sealed", published.sealed.map(|version| json!(version.0)));
@@ -233,7 +230,7 @@ impl<'a> Status<'a> {
         })
     }
 
-    /// Not told before there is a cluster, or while it is being made.
+    /// Returns `None` before and during the bootstrap.
     fn system_identifier(&self) -> Option<&str> {
         if self.published.role == Role::Uninitialized && self.wal.is_none() {
             return None;
@@ -307,8 +304,7 @@ fn replayed_time(wal: &WalStatus) -> Option<String> {
     )
 }
 
-/// PostgreSQL's `2026-11-20 23:13:29.13+00` in the form `2026-11-20 23:13:29.130000+00:00`. A text in another
-/// `DateStyle` is told from the instant, in UTC.
+/// Converts `2026-11-20 23:13:29.13+00` to `2026-11-20 23:13:29.130000+00:00`. For another `DateStyle`, it formats `instant` in UTC.
 fn time_text(text: Option<&str>, instant: Option<Timestamp>) -> Option<String> {
     text.and_then(isoformat).or_else(|| {
         let instant = instant?.to_zoned(jiff::tz::TimeZone::UTC);

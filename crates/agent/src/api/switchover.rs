@@ -17,10 +17,9 @@ use super::time::Schedule;
 use crate::peers::ask_members;
 use crate::request::Request;
 
-/// Between two looks at what became of a request.
+/// Time between two checks for the result of a request.
 const POLL: Duration = Duration::from_millis(200);
 
-/// What is asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Switchover,
@@ -51,7 +50,7 @@ impl Action {
     }
 }
 
-/// A request that makes sense by itself (rows 1 to 8).
+/// A well-formed request that has not yet been checked against the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Wish {
     action: Action,
@@ -61,7 +60,7 @@ pub(crate) struct Wish {
 }
 
 impl Wish {
-    /// Rows 1 to 8.
+    /// Validates the body, in the same order as Patroni.
     pub(crate) fn new(
         asked: Action,
         body: &Map<String, Value>,
@@ -90,7 +89,7 @@ impl Wish {
             }
             _ => {}
         }
-        // A field that is there and empty is not given, as the original has it.
+        // As in Patroni, an empty field counts as absent.
         let scheduled_at = match field("scheduled_at") {
             None => None,
             Some(_) if asked == Action::Failover => return refuse("Failover can't be scheduled"),
@@ -118,7 +117,7 @@ impl Wish {
         })
     }
 
-    /// Rows 9 to 13: whom to ask whether they can take over.
+    /// Checks the request against the cluster, and returns the possible candidates.
     pub(crate) fn candidates<'a>(
         &self,
         cluster: &'a Cluster,
@@ -161,7 +160,7 @@ impl Wish {
         }
     }
 
-    /// Where nobody leads, whom an operator chooses may be one that withdrew itself: it may be all that is left.
+    /// Returns whether the chosen candidate may lead although it has withdrawn itself. Without a leader, it may be the only member left.
     pub(crate) fn overrules_withdrawal(&self, cluster: &Cluster) -> bool {
         let chosen = self
             .candidate
@@ -172,7 +171,7 @@ impl Wish {
             && chosen.is_some_and(|member| member.data.may_be_chosen())
     }
 
-    /// What the poll makes of one look at the cluster; `None` while it is under way.
+    /// Returns the response for this cluster view, or `None` while the request is in progress.
     pub(crate) fn outcome(&self, before: Option<&MemberName>, cluster: &Cluster) -> Option<Answer> {
         let done = self.action.done();
         match cluster.leader_name() {
@@ -195,7 +194,7 @@ impl Wish {
     }
 }
 
-/// Row 14: somebody answered who may and can be promoted.
+/// Returns whether any member that responded can be promoted.
 pub(crate) fn somebody_can(
     answers: &[(MemberName, Option<PeerReport>)],
     overrules_withdrawal: bool,
@@ -209,7 +208,6 @@ pub(crate) fn somebody_can(
 }
 
 impl Api {
-    /// `POST /switchover` and `POST /failover`.
     pub(super) async fn switchover(
         &self,
         asked: Action,
@@ -242,7 +240,7 @@ impl Api {
             .await;
         match written {
             Ok(Outcome::Done(_)) => {}
-            // The write may have happened: whether it has shows in what becomes of the leadership.
+            // The write may have been applied. Polling for a new leader will show it.
             Err(error) if error.is_unknown() && scheduled_at.is_none() => {
                 tracing::warn!("the failover key may not have been written: {error}");
             }
@@ -250,7 +248,7 @@ impl Api {
                 return Err(Answer::text(503, "failed to write failover key into DCS"));
             }
         }
-        // The watch tells the loop as well; this spares the wait for it.
+        // The watch also wakes the loop, but later.
         let _ = self.send(Request::WakeUp).await;
         if scheduled_at.is_some() {
             return Ok(Answer::text(202, "Switchover scheduled"));

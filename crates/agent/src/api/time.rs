@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::answer::Answer;
 
-/// A point in time that somebody asked for, with the offset it was given in.
+/// A requested time, with its original UTC offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Schedule {
     local: DateTime,
@@ -16,7 +16,7 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// Reads what [`parse_time`] does, with a zone. `what` is `switchover` or `restart`.
+    /// Parses the formats of [`parse_time`], and requires a time zone. `what` is `switchover` or `restart`.
     pub(crate) fn parse(value: &Value, what: &str, now: Timestamp) -> Result<Self, Answer> {
         const UNPARSABLE: &str = "Unable to parse scheduled timestamp. \
                                   It should be in an unambiguous format, e.g. ISO 8601";

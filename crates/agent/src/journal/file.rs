@@ -1,5 +1,4 @@
-//! The journal's file: a JSON object per line. It is two files, the current one and the one before, each of at most
-//! half the size; a full one takes the place of the older.
+//! The journal on disk, with one JSON object per line. It rotates between two files, each limited to half the configured size.
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -9,11 +8,10 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use primacy_model::JournalRecord;
 
-/// What is kept where.
 #[derive(Debug)]
 pub(super) struct JournalFile {
     path: PathBuf,
-    /// Of one file.
+    /// Maximum size of one file, in bytes.
     limit: u64,
     open: Option<(File, u64)>,
 }
@@ -37,7 +35,7 @@ impl JournalFile {
         path.into()
     }
 
-    /// Appends whole lines, durably. After an error the file is opened anew the next time.
+    /// Appends whole lines and syncs them. After an error, the next call reopens the file.
     pub(super) fn append(&mut self, lines: &str) -> io::Result<()> {
         let (mut file, mut size) = match self.open.take() {
             Some(open) => open,
@@ -58,8 +56,7 @@ impl JournalFile {
     }
 }
 
-/// Opens for appending, readable by its owner only. A line that an earlier write left unfinished gets its end, so that
-/// it spoils no other one.
+/// Opens the file for appending, with mode 0600. Terminates a torn last line, so that it cannot corrupt the next one.
 fn open(path: &Path) -> io::Result<(File, u64)> {
     let no_links = rustix::fs::OFlags::NOFOLLOW.bits();
     let mut file = OpenOptions::new()
@@ -83,15 +80,14 @@ fn open(path: &Path) -> io::Result<(File, u64)> {
     Ok((file, size))
 }
 
-/// The entries of both files, oldest first; what is torn or none of ours is left out. A file that is not there, or
-/// cannot be read, has none.
+/// Returns the entries of both files, oldest first. Skips invalid lines and unreadable files.
 pub(super) fn read(file: &JournalFile) -> Vec<(Timestamp, String)> {
     let mut entries = Vec::new();
     for path in [&file.before(), &file.path] {
         let Ok(open) = File::open(path) else {
             continue;
         };
-        // One that somebody put there may be of any size.
+        // Limit the read, because a foreign file may have any size.
         let mut bytes = Vec::new();
         if let Err(error) = open.take(2 * file.limit).read_to_end(&mut bytes) {
             tracing::warn!("the journal {} cannot be read: {error}", path.display());
@@ -165,7 +161,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// A crash may cut the file at any byte: what was written before is read, and what is written after.
+        /// A crash may truncate the file at any byte. Earlier and later entries must stay readable.
         #[test]
         fn a_file_cut_at_any_byte_is_readable(
             texts in prop::collection::vec(any::<String>(), 1..6),
@@ -184,7 +180,7 @@ mod tests {
             }
             let cut = cut.index(length);
             File::options().write(true).open(&path).unwrap().set_len(cut as u64).unwrap();
-            // A line without its end is whole.
+            // A line that lacks only its newline is complete.
             let mut expected: Vec<i64> =
                 (0..texts.len()).filter(|n| ends[*n] <= cut + 1).map(|n| n as i64).collect();
             prop_assert_eq!(numbers(&file), expected.clone());
@@ -194,7 +190,7 @@ mod tests {
             prop_assert_eq!(numbers(&again), expected);
         }
 
-        /// Whatever is in the file, it is read without an end of the agent.
+        /// No file content may cause a panic.
         #[test]
         fn any_bytes_are_read(bytes: Vec<u8>) {
             let directory = tempfile::tempdir().unwrap();

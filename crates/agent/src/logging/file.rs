@@ -49,7 +49,7 @@ impl RotatedFile {
         let is_full =
             self.kept > 0 && self.limit > 0 && self.size > 0 && self.size + length >= self.limit;
         if is_full && let Err(error) = self.rotate() {
-            // Tried again once as much more was written, lest every line moves the older files.
+            // Retry only after another `limit` bytes, because each attempt shifts the older files.
             self.size = 0;
             let path = self.path.display();
             let _ = writeln!(
@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn a_file_that_cannot_be_rotated_goes_on_growing() {
         let directory = tempfile::tempdir().unwrap();
-        // No file takes the place of a directory, whoever asks.
+        // Not even root can rename a file over a directory.
         fs::create_dir(directory.path().join("patroni.log.1")).unwrap();
         let mut file =
             RotatedFile::open(directory.path().to_str().unwrap(), &section(1, 10, None)).unwrap();

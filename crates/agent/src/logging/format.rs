@@ -30,7 +30,6 @@ enum Shape {
     },
 }
 
-/// A piece of a format.
 #[derive(Clone, Debug, PartialEq)]
 enum Token {
     Literal(String),
@@ -51,7 +50,7 @@ impl Format {
             .filter(|format| !format.is_empty());
         let shape = match (section.kind, &section.format) {
             (LogType::Plain, LogFormat::Text(text)) => Shape::Plain(tokens(text)),
-            // The configuration has warned of this one.
+            // Loading the configuration has already warned about this combination.
             (LogType::Plain, LogFormat::Fields(_)) => Shape::Plain(tokens(DEFAULT)),
             (LogType::Json, format) => Shape::Json {
                 fields: match format {
@@ -64,13 +63,13 @@ impl Format {
         Format { shape, dateformat }
     }
 
-    /// The line, with its end.
+    /// Formats a record, including the newline.
     pub(super) fn line(&self, record: &Record, zone: &TimeZone) -> String {
         let value = |name: &str| attribute(record, name, self.dateformat.as_deref(), zone);
         let mut line = match &self.shape {
             Shape::Plain(tokens) => {
                 let mut line = String::new();
-                // Here the message is the only place for what else the event carries.
+                // The plain format appends the fields to the message.
                 let value = |name: &str| match name {
                     "message" => Some(json!(record.text())),
                     name => value(name),
@@ -186,7 +185,7 @@ fn attributes(format: &str) -> Vec<(String, String)> {
     tokens(format).into_iter().filter_map(attribute).collect()
 }
 
-/// Reads `text %(attribute)-8s text`. What does not look like that stays as it is.
+/// Parses a format such as `text %(attribute)-8s text`. Invalid placeholders become literals.
 fn tokens(format: &str) -> Vec<Token> {
     let mut tokens = Vec::new();
     let mut literal = String::new();
@@ -214,7 +213,7 @@ fn tokens(format: &str) -> Vec<Token> {
     tokens
 }
 
-/// What stands behind the `%`: `(attribute)`, flags, width, precision, and the type.
+/// Parses the text after a `%`: `(attribute)`, flags, width, precision, and type.
 fn specification(text: &str) -> Option<(Token, &str)> {
     let (name, rest) = text.strip_prefix('(')?.split_once(')')?;
     let flags = rest.len() - rest.trim_start_matches(['-', '0', '+', ' ', '#']).len();
@@ -230,13 +229,13 @@ fn specification(text: &str) -> Option<(Token, &str)> {
         left: flags.contains('-'),
         zero: flags.contains('0'),
         width: width.unwrap_or(0).min(MOST),
-        // Of a number the precision is the least number of digits, which nobody asks for.
+        // Precision is supported only for strings.
         precision: precision.filter(|_| matches!(kind, 's' | 'r' | 'a')),
     };
     Some((token, &rest[kind.len_utf8()..]))
 }
 
-/// A wider column is a mistake, and would be a way to fill the disk.
+/// Maximum column width, so that a typo cannot fill the disk.
 const MOST: usize = 1000;
 
 fn digits(text: &str) -> (Option<usize>, &str) {
@@ -343,7 +342,7 @@ mod tests {
     }
 }
 
-/// What operators have in `log.format` and `log.dateformat`, spoiled; `make fuzz`.
+/// Mutations of typical `log.format` and `log.dateformat` values, for `make fuzz`.
 #[cfg(test)]
 mod fuzz {
     use super::super::Level;

@@ -1,8 +1,8 @@
-//! What Patroni calls the logger of a line: `%(name)s`, and the keys of `log.loggers`.
+//! Patroni's logger names, for `%(name)s` and the keys of `log.loggers`.
 
 use std::borrow::Cow;
 
-/// Where a line comes from here, and the logger that says such things there. The first that fits counts.
+/// Rust modules and the corresponding Patroni loggers. The first match wins.
 const LOGGERS: [(&str, &str); 36] = [
     ("primacy_agent::api", "patroni.api"),
     ("primacy_agent::configuration", "patroni.config"),

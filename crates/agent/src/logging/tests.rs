@@ -52,7 +52,7 @@ fn records_reach_the_file_and_a_reload_changes_the_level() {
     assert_eq!(logging.queue().status(), QueueStatus::default());
 }
 
-/// A task of the store that still runs would otherwise have the last word, behind the reason why the process ends.
+/// Otherwise a store task could log after the reason for the exit.
 #[test]
 fn nothing_is_logged_behind_the_end() {
     let directory = tempfile::tempdir().unwrap();
@@ -142,7 +142,7 @@ fn whoever_could_read_patronis_log_can_read_ours() {
     assert_eq!(mode(&directory, Some(0o600)), 0o600);
 }
 
-/// Standard output of nobody: the writer never gets to a record, since it waits for the lock on its file.
+/// Simulates a blocked output: the writer waits for a lock and processes no record.
 #[test]
 fn a_full_queue_loses_records_instead_of_blocking() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The thread that writes, and what it leaves out.
+//! The writer thread, which also suppresses repetitive lines.
 
 use std::io::{self, Write};
 use std::sync::mpsc::Receiver;
@@ -17,7 +17,7 @@ pub(super) struct Output {
     format: Format,
     /// `None`: standard error. Only the writing thread locks it.
     file: Option<Mutex<RotatedFile>>,
-    /// At this level exactly the lock owner is told only when the pass had something to do.
+    /// Whether the level is exactly INFO. The "Lock owner" line is then omitted for idle passes.
     info: bool,
     deduplicate: bool,
 }
@@ -39,7 +39,7 @@ impl Output {
     fn write(&self, record: &Record) {
         let line = self.format.line(record, &TimeZone::system());
         let Some(file) = &self.file else {
-            // There is nowhere left to tell that standard error is gone.
+            // A failure to write to standard error cannot be reported anywhere.
             let _ = io::stderr().write_all(line.as_bytes());
             return;
         };
@@ -53,7 +53,7 @@ impl Output {
     }
 }
 
-/// Writes until nobody can log any more. `done` is called for each record once it is dealt with.
+/// Writes records until all senders are dropped. Calls `done` after each record.
 pub(super) fn run(records: &Receiver<Record>, output: &RwLock<Arc<Output>>, done: impl Fn()) {
     let mut repetition = Repetition::default();
     while let Ok(record) = records.recv() {
@@ -65,7 +65,7 @@ pub(super) fn run(records: &Receiver<Record>, output: &RwLock<Arc<Output>>, done
     }
 }
 
-/// Leaves out what says the same again and again.
+/// A filter for the lines that every idle pass repeats.
 #[derive(Default)]
 struct Repetition {
     lock_owner: Option<Record>,
@@ -73,7 +73,7 @@ struct Repetition {
 }
 
 impl Repetition {
-    /// What is to be written now: the line that was held back, the record, both or none.
+    /// Returns the records to write now: the delayed "Lock owner" line, this record, both, or neither.
     fn sift(&mut self, record: Record, output: &Output) -> Vec<Record> {
         if !output.info {
             return vec![record];
@@ -82,7 +82,7 @@ impl Repetition {
             self.lock_owner = Some(record);
             return Vec::new();
         }
-        // What others say meanwhile is none of the loop's business.
+        // Only a line from the HA loop releases the delayed "Lock owner" line.
         let held = match is_of_the_loop(record.target) {
             true => self.lock_owner.take(),
             false => None,
@@ -102,7 +102,7 @@ impl Repetition {
     }
 }
 
-/// The machine tells of a pass through the shell.
+/// Returns whether the HA loop logs to this target.
 fn is_of_the_loop(target: &str) -> bool {
     target == "primacy_agent::shell" || target == OUTCOME
 }

@@ -22,7 +22,7 @@ const TRANSIENT: [ProblemKind; 9] = [
     ProblemKind::ArchiveFails,
 ];
 
-/// What the log must show.
+/// A change to log.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Started(Problem),

@@ -28,7 +28,7 @@ use crate::upstream::conninfo;
 
 /// Time between two rounds while nothing changes. A round costs one query.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// The same while a problem is critical, so that its figures and its end appear soon.
+/// Time between two rounds while a problem is critical, so that its figures and its end appear soon.
 const CRITICAL_INTERVAL: Duration = Duration::from_secs(5);
 /// Time between two runs of the tests that start a program or ask another member.
 const COSTLY_INTERVAL: Duration = Duration::from_secs(600);
@@ -44,7 +44,6 @@ pub(crate) struct CheckRequest {
     pub(crate) reply: oneshot::Sender<Vec<Problem>>,
 }
 
-/// What the task works with.
 pub(crate) struct Monitor {
     pub(crate) server: Server,
     pub(crate) store: Arc<dyn Store>,
@@ -54,7 +53,7 @@ pub(crate) struct Monitor {
     pub(crate) shell: mpsc::Sender<Request>,
 }
 
-/// What one round leaves for the next.
+/// The state kept between rounds.
 #[derive(Default)]
 struct Memory {
     list: ProblemList,

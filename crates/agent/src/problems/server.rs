@@ -13,7 +13,7 @@ use crate::published::Published;
 
 /// WAL that a slot without a consumer may retain. A consumer that only reconnects stays below it.
 const MAX_RETAINED_BYTES: u64 = 256 << 20;
-/// The same for a slot with a consumer, in multiples of `max_wal_size`, for which the disk was sized.
+/// WAL that a slot with a consumer may retain, in multiples of `max_wal_size`, for which the disk was sized.
 const MAX_RETAINED_WAL_SIZES: u64 = 4;
 const MIN_FREE_PERCENT: u64 = 5;
 /// Time for which a gap in the archive is reported. The agent cannot see the next base backup, which usually runs daily.

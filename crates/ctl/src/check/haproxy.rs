@@ -52,7 +52,7 @@ struct Server {
     name: String,
     host: String,
     port: Option<u16>,
-    /// Those of `default-server`, then its own.
+    /// The options of `default-server`, followed by the server's own.
     options: Vec<String>,
 }
 

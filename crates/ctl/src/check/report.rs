@@ -1,4 +1,4 @@
-//! The result of `check`, for people and for programs.
+//! The result of `check`, as text and JSON.
 
 use primacy_model::{MemberName, Problem, Severity};
 use serde_json::{Value, json};

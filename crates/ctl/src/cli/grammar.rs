@@ -3,7 +3,7 @@ use clap::{Arg, ArgAction, Command, ValueHint};
 
 use crate::render::Format;
 
-/// Which command line is spoken.
+/// The variant of the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Program {
     /// Exactly Patroni's `patronictl`.
@@ -13,7 +13,7 @@ pub enum Program {
 }
 
 impl Program {
-    /// As it is called in usage texts.
+    /// Returns the program name for usage texts.
     pub fn name(self) -> &'static str {
         match self {
             Program::Patronictl => "patronictl",
@@ -22,7 +22,7 @@ impl Program {
     }
 }
 
-/// A command: its name, what its usage says after the name, what it is for.
+/// A command's name, usage arguments, and description.
 struct Summary(&'static str, &'static str, &'static str);
 
 const ONE: &str = "[OPTIONS] [CLUSTER_NAME]";
@@ -118,10 +118,10 @@ pub(super) const ROLES: [&str; 6] = [
     "any",
 ];
 
-/// The order in which people know it.
+/// The help layout, in the same order as patronictl's.
 const HELP: &str = "Usage: {usage}\n\n  {about}\n\nOptions:\n{options}\n";
 
-/// Whether it is one of the commands of this crate.
+/// Returns whether this crate implements the command.
 pub fn is_command(name: &str) -> bool {
     SUMMARIES.iter().any(|Summary(known, ..)| *known == name)
 }
@@ -143,8 +143,7 @@ pub fn command(program: Program) -> Command {
     command.subcommands(subcommands(program))
 }
 
-/// The commands, to be put below a command line. As `primacy` each also takes the options that choose the
-/// configuration.
+/// Returns the subcommands. For `primacy`, each also accepts the [`configuration_options`].
 pub fn subcommands(program: Program) -> Vec<Command> {
     SUMMARIES
         .iter()
@@ -162,7 +161,7 @@ pub fn subcommands(program: Program) -> Vec<Command> {
                 .arg(help_option());
             match program {
                 Program::Patronictl => command,
-                // Whose own options have these letters.
+                // `query` uses these short options for other purposes.
                 Program::Primacy if *name == QUERY => {
                     command.args(configuration_options().map(|option| option.short(None::<char>)))
                 }
@@ -172,7 +171,8 @@ pub fn subcommands(program: Program) -> Vec<Command> {
         .collect()
 }
 
-/// The options that choose the configuration. Their variables are read elsewhere: these must count less than an option given after the command.
+/// Returns the options that select the configuration. clap does not read their environment variables, because an option after the
+/// subcommand must take precedence.
 pub fn configuration_options() -> [Arg; 3] {
     [
         option("config-file", Some('c'), "Configuration file").value_hint(ValueHint::AnyPath),
@@ -202,12 +202,12 @@ fn option(name: &'static str, short: Option<char>, help: &'static str) -> Arg {
     }
 }
 
-/// One of these words. Others are refused elsewhere, in the words that scripts know.
+/// Suggests values for an option. Invalid values are rejected later, with patronictl's error text.
 fn choice(option: Arg, words: &'static [&'static str]) -> Arg {
     option.value_parser(Suggested(words))
 }
 
-/// Takes any text, and tells shells and readers what it should be.
+/// A parser that accepts any text, and lists suggested values in help and shell completion.
 #[derive(Clone)]
 struct Suggested(&'static [&'static str]);
 
@@ -429,7 +429,7 @@ fn arguments(command: &str) -> Vec<Arg> {
     }
 }
 
-/// How a command line begins and goes on in its usage text: of a command, or of the whole program.
+/// Returns the command path and the arguments for the usage line of a command, or of the program.
 pub(super) fn usage(program: Program, command: Option<&str>) -> (String, &'static str) {
     let mut summaries = SUMMARIES.iter();
     match summaries.find(|Summary(name, ..)| Some(*name) == command) {

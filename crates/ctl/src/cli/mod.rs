@@ -1,4 +1,4 @@
-//! The command line: what it may say ([`grammar`]), and what it says.
+//! Command-line parsing. [`grammar`] defines the commands and options.
 
 mod grammar;
 
@@ -14,12 +14,11 @@ use crate::render::Format;
 pub use grammar::{Program, command, configuration_options, is_command, subcommands};
 use grammar::{ROLES, usage};
 
-/// What the command line says.
+/// A parsed command line.
 #[derive(Debug)]
 pub(crate) struct Parsed {
-    /// Of the program.
+    /// The options before the subcommand.
     pub(crate) global: ArgMatches,
-    /// Of the command.
     pub(crate) command: String,
     pub(crate) options: Options,
 }
@@ -27,9 +26,8 @@ pub(crate) struct Parsed {
 /// The outcome of reading a command line.
 #[derive(Debug)]
 pub(crate) enum Reading {
-    /// Carry it out.
     Command(Box<Parsed>),
-    /// Print this help; whether somebody asked for it.
+    /// Print help. `asked` is false if the command line was empty.
     Help { text: String, asked: bool },
 }
 
@@ -140,7 +138,7 @@ pub(crate) fn usage_text(program: Program, command: Option<&str>, text: &str) ->
     format!("{usage}\nTry '{path} --help' for help.\n\nError: {text}\n")
 }
 
-/// Breaks the words at 78 columns, further lines below the first word.
+/// Wraps at 78 columns, and aligns continuation lines with the first word.
 fn wrap(prefix: &str, words: &str) -> String {
     const WIDTH: usize = 78;
     let mut text = prefix.trim_end().to_owned();
@@ -221,7 +219,7 @@ impl Options {
         Format::parse(text).ok_or_else(|| self.not_one_of("'--format'", text, &Format::NAMES))
     }
 
-    /// The role's name; whether it is a role is checked here, what it means is `members::Role`.
+    /// Returns the validated name of the role. `members::Wanted` interprets it.
     pub(crate) fn role(&self) -> Result<Option<&str>, Failure> {
         match self.text("role") {
             Some(text) if !ROLES.contains(&text) => {

@@ -67,7 +67,7 @@ async fn restarts(
     Ok(())
 }
 
-/// Discards the member's scheduled restart; the error is the line that says why not.
+/// Cancels the member's scheduled restart. The error is the line to print.
 pub(super) async fn discard_restart(remote: &Remote, member: &Member) -> Result<(), String> {
     let failed = format!("Failed: flush scheduled restart for member {}", member.name);
     match remote
@@ -85,7 +85,7 @@ pub(super) async fn discard_restart(remote: &Remote, member: &Member) -> Result<
 }
 
 async fn switchover(context: &mut Context, target: &Target) -> Result<(), Failure> {
-    // The coordinator's group is the one that switchovers are scheduled in, unless another is named.
+    // For Citus, default to the coordinator group.
     let target = match (target.group, context.configured_group()) {
         (None, Some(_)) => target.in_group(COORDINATOR),
         _ => target.clone(),

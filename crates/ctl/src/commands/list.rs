@@ -15,7 +15,7 @@ pub(super) enum Shape {
     Tree,
 }
 
-/// Clears the screen and goes to its first corner.
+/// Clears the screen and moves the cursor to the top left.
 const CLEAR: &str = "\u{1b}[2J\u{1b}[1;1H";
 
 pub(super) async fn run(context: &mut Context, shape: Shape) -> Result<(), Failure> {

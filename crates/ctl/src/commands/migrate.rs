@@ -12,7 +12,7 @@ use super::pause;
 use crate::Failure;
 use crate::context::{Context, Remote, Target, global_config, store_deadline};
 
-/// Time between two looks at the stores while agents are restarted.
+/// Time between two reads of the stores while agents are restarted.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 struct Move {
@@ -120,7 +120,7 @@ impl Move {
         self.finish(context).await
     }
 
-    /// Checks what shows before anything is changed.
+    /// Checks the preconditions, before anything is changed.
     async fn check(&self, old: &Cluster, new: &Cluster) -> Result<(), Failure> {
         let leader = old.leader.as_ref();
         let Some(leader) = leader.filter(|leader| leader.session.is_some()) else {
@@ -144,7 +144,7 @@ impl Move {
             .iter()
             .filter(|member| member.state != primacy_dcs::StoreMemberState::Silent)
             .count();
-        // The agent of the primary takes its part of the store with it.
+        // Restarting the primary's agent also removes its member from the embedded store.
         if responsive.saturating_sub(1) <= members.len() / 2 {
             return Err(Failure::refused(format!(
                 "without the agent of {}, the embedded store has no majority: {responsive} of its {} members respond. Start the \

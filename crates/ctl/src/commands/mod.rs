@@ -1,4 +1,4 @@
-//! The commands, a file each.
+//! The commands, one per module.
 
 mod check;
 mod drill;
@@ -34,10 +34,10 @@ use crate::cli::{Parsed, Reading, read, usage_text};
 use crate::context::Context;
 use crate::{Failure, Program, Surroundings};
 
-/// Carries out a command line; `arguments` are without the program's own name.
+/// Runs a command line. `arguments` excludes the program name.
 ///
-/// *Exit codes*: 0 done, also when members refused; 1 refused or aborted; 2 the command line cannot be
-/// understood. `check` has its own.
+/// Exit codes: 0 for success, even if members refused; 1 if the command failed or was aborted; 2 for a usage error. `check` and `drill`
+/// have their own codes.
 pub async fn run(
     program: Program,
     arguments: Vec<OsString>,
@@ -155,8 +155,7 @@ async fn carry_out(
     }
 }
 
-/// The last word on members that gave no answer, after their lines. Patroni's command ends with 1 there as well; of what a
-/// member refused, its exit code says nothing.
+/// Fails if any member did not respond. As in patronictl, that gives exit code 1, whereas a member's refusal does not.
 fn all_answered(silent: &[&MemberName]) -> Result<(), Failure> {
     if silent.is_empty() {
         return Ok(());
@@ -168,7 +167,7 @@ fn all_answered(silent: &[&MemberName]) -> Result<(), Failure> {
     )))
 }
 
-/// Whether a write was done; `conflict` is the refusal when somebody else was faster.
+/// Converts the outcome of a write. `conflict` is the error text for a failed precondition.
 fn written(outcome: Result<Outcome, StoreError>, conflict: &str) -> Result<(), Failure> {
     match outcome? {
         Outcome::Done(_) => Ok(()),

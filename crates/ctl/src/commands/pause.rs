@@ -106,7 +106,8 @@ pub(super) async fn set(
     Err(Failure::refused("Can not find accessible cluster member"))
 }
 
-/// Waits until every member publishes the state; the text about those that published something else since.
+/// Waits until every member publishes the pause state. After a timeout, it returns a message about members that updated their keys without
+/// that state.
 async fn wait_for(
     remote: &Remote,
     target: &Target,

@@ -14,12 +14,11 @@ use crate::context::{Context, Remote};
 use crate::http::PROMPT;
 use crate::members::names;
 
-/// Between two looks at the members.
+/// Time between two status requests.
 const PERIOD: Duration = Duration::from_secs(2);
-/// Time within which a member that accepted is taken to have begun: it stops its server first. One that is
-/// seen doing anything else after that has nothing more to do.
+/// Maximum time for a member to stop its server and start copying. A member that is not copying after this time counts as done.
 const BEGIN: Duration = Duration::from_secs(60);
-/// When waiting ends, whatever the members do: a base backup of many terabytes takes less.
+/// Maximum total wait. It exceeds the time for a base backup of many terabytes.
 const PATIENCE: Duration = Duration::from_secs(48 * 3600);
 
 const CREATING: &str = "creating replica";
@@ -66,7 +65,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     all_answered(&silent)
 }
 
-/// What a member made of the request.
+/// A member's response to the request.
 enum Reply {
     Accepted,
     Refused,
@@ -117,10 +116,10 @@ async fn reinitialize(
     }
 }
 
-/// What `GET /patroni` says.
+/// The relevant fields of `GET /patroni`.
 struct Look {
     state: String,
-    /// When its postmaster was started: changes when the new copy comes up.
+    /// The postmaster's start time, which changes when the new copy starts.
     started: Option<String>,
 }
 
@@ -138,8 +137,7 @@ async fn look(remote: &Remote, member: &Member) -> Option<Look> {
     })
 }
 
-/// A member is done when it has been seen copying and copies no more, or when its server is another one than
-/// before. A member that does not answer is waited for.
+/// Waits until each member has stopped copying or runs a new postmaster. Keeps waiting for members that do not respond.
 async fn wait_for(
     context: &mut Context,
     remote: &Remote,

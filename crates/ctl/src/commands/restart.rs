@@ -16,8 +16,7 @@ use crate::http::{Answer, PROMPT};
 use crate::members::names;
 use crate::schedule::{iso_8601, parse, suggestion};
 
-/// How long an immediate restart may take when no timeout is given: the checkpoint before the shutdown
-/// of a large and busy server, and the crash recovery that may follow.
+/// Maximum time for an immediate restart. It covers the shutdown checkpoint of a large, busy server and a possible crash recovery.
 const PATIENCE: Duration = Duration::from_secs(3600);
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
@@ -53,7 +52,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     }
 
     let body = body(context, scheduled.as_ref(), version, pending);
-    // A member refuses a time that is over: what is scheduled there stays then.
+    // Members reject a time in the past, so do not cancel their existing schedule for it.
     let moves =
         context.options.is_set("force") && scheduled.as_ref().is_some_and(|at| *at > Zoned::now());
     // PostgreSQL may refuse to start with its new settings. Then the leader must still run with the old ones.
@@ -80,7 +79,7 @@ fn leads(member: &Member) -> bool {
     role.is_some_and(|role| role.accepts_writes() || role == Role::StandbyLeader)
 }
 
-/// What came of a request to restart.
+/// The result of a restart request.
 struct Outcome {
     /// Lines to print.
     text: String,
@@ -183,7 +182,7 @@ async fn choose_version(context: &mut Context) -> Result<Option<String>, Failure
     Ok(Some(text))
 }
 
-/// `X.Y` from version 10 on, or `X.Y.Z`, which counts as it is written also from 10 on: every 15 is below 15.1.1.
+/// Accepts `X.Y` from version 10 on, or `X.Y.Z`. Three parts are always taken literally, so every 15.x is below 15.1.1.
 fn check_version(text: &str) -> Result<(), Failure> {
     let parts: Result<Vec<u32>, _> = text.split('.').map(str::parse).collect();
     match parts.as_deref() {

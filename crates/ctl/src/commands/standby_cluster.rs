@@ -12,18 +12,18 @@ use crate::http::PROMPT;
 use crate::members::leader;
 use crate::schedule::timestamp;
 
-/// How often the cluster is looked at while it changes.
+/// Time between two reads of the cluster.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// For the change to come about: a shutdown with a large checkpoint, or the end of recovery.
+/// Maximum time for the role change, which may need a large shutdown checkpoint or the end of recovery.
 const PATIENCE: Duration = Duration::from_secs(3600);
 
-/// What becomes of the whole cluster.
+/// The role change of the whole cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Its leader follows a primary elsewhere.
+    /// Become a standby cluster.
     Demote,
-    /// It stands alone.
+    /// Stop following the remote primary.
     Promote,
 }
 
@@ -86,7 +86,7 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
         .await
         .map_err(failed)?;
     if answer.status != 200 {
-        // Scripts know the text with its beginning twice.
+        // The prefix appears twice, as in patronictl, because scripts match the text.
         return Err(failed(format!(
             "Failed to {verb} {scope} cluster: /config PATCH status code={}, ({})",
             answer.status, answer.body
@@ -132,7 +132,7 @@ fn remote_primary(context: &Context) -> Result<Map<String, Value>, Failure> {
     Ok(section)
 }
 
-/// Tells how it goes until the leader has its new role.
+/// Prints progress until the leader has its new role.
 async fn wait_for(
     context: &mut Context,
     remote: &Remote,

@@ -56,7 +56,6 @@ fn embedded(context: &Context) -> Result<RaftClient, Failure> {
     RaftClient::new(&(&section).into()).map_err(|error| Failure::refused(chain(&error)))
 }
 
-/// `store backup`.
 async fn backup(context: &mut Context, path: &Path) -> Result<(), Failure> {
     let client = embedded(context)?;
     let backup = client.backup(Instant::now() + STATUS_TIMEOUT).await;
@@ -80,7 +79,6 @@ async fn backup(context: &mut Context, path: &Path) -> Result<(), Failure> {
     ))
 }
 
-/// `store restore`.
 async fn restore(context: &mut Context, path: &Path) -> Result<(), Failure> {
     let client = embedded(context)?;
     let text = fs::read_to_string(path)
@@ -117,7 +115,6 @@ async fn restore(context: &mut Context, path: &Path) -> Result<(), Failure> {
     })
 }
 
-/// `store recover`.
 async fn recover(context: &mut Context) -> Result<(), Failure> {
     let client = embedded(context)?;
     let remains = client.remains(Instant::now() + STATUS_TIMEOUT).await;

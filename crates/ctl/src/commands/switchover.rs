@@ -13,7 +13,7 @@ use crate::members::leader;
 use crate::schedule::{iso_8601, parse, precise_timestamp, suggestion};
 use crate::{Failure, Program};
 
-/// Whether the leader hands over in good order, or a member takes over from whoever leads.
+/// A planned or a forced change of leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Switchover,
@@ -82,7 +82,7 @@ async fn ask_group(context: &mut Context) -> Result<u32, Failure> {
     }
 }
 
-/// Steps 3 to 10: asks for what the command line leaves open, and checks it.
+/// Prompts for missing arguments and validates them.
 async fn plan(
     context: &mut Context,
     target: &Target,
@@ -167,7 +167,7 @@ async fn choose_candidate(
     cluster: &Cluster,
     kind: Kind,
 ) -> Result<Option<Member>, Failure> {
-    // Where nobody leads an operator may choose one that withdrew itself.
+    // Without a leader, the operator may choose a member that has withdrawn itself.
     let by_hand = kind == Kind::Failover && cluster.is_unlocked();
     let is_candidate = |data: &MemberData| match by_hand {
         true => data.may_be_chosen(),
@@ -276,7 +276,7 @@ async fn choose_time(context: &mut Context, cluster: &Cluster) -> Result<Option<
     Ok(Some(iso_8601(&at, 'T')))
 }
 
-/// Steps 11 and 12.
+/// Sends the request to the leader, or else to the candidate. Falls back to `/failover` for old Patroni versions.
 async fn ask_member(remote: &Remote, cluster: &Cluster, plan: &Plan) -> Result<Answer, String> {
     let name = |member: &Option<Member>| {
         member
@@ -319,7 +319,7 @@ async fn ask_member(remote: &Remote, cluster: &Cluster, plan: &Plan) -> Result<A
     Ok(answer)
 }
 
-/// Steps 13 and 14.
+/// Prints the response, and the member table on success.
 async fn finish(
     context: &mut Context,
     remote: &Remote,
@@ -362,8 +362,7 @@ async fn finish(
     Ok(())
 }
 
-/// Step 15: nobody answers, so the request is written where the members will find it. None of the members'
-/// own checks has been made then.
+/// Writes the request to the store if the REST API is unreachable. This bypasses the API's checks.
 async fn write_request(
     context: &mut Context,
     remote: &Remote,

@@ -18,7 +18,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
             )
         }
     };
-    // Judged also where it is of no use.
+    // Validate `--group` even if it is not used.
     context.options.group()?;
     context.console.print(&own)?;
     if context.options.cluster().is_none() {

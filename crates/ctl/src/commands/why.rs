@@ -11,16 +11,16 @@ use crate::context::{Context, Remote};
 use crate::render::Story;
 use crate::schedule;
 
-/// For one member: a dead one is not waited for longer.
+/// Maximum time to wait for one member's journal.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// What belongs to a moment: a lease that ran out was renewed last so long before.
+/// Time to show before and after `--at`. It reaches back to the last renewal of an expired lease.
 const AROUND: SignedDuration = SignedDuration::from_secs(60);
-/// Entries that are told when nobody says how many.
+/// Default for `--limit`.
 const LIMIT: usize = 100;
-/// Entries that are asked of one member: all of a bad night.
+/// Maximum number of entries to request from one member, enough for a long incident.
 const MEMBER_LIMIT: usize = 2000;
 
-/// `why`: what the members did and left, and why. Ours; Patroni has none.
+/// `why`: explains what the members did or did not do. Patroni has no such command.
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let format = context.options.format()?;
     let time = |name: &str| context.options.text(name).map(schedule::past).transpose();
@@ -53,7 +53,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         .write(&chosen.draw(&whole.leaders(), format, &TimeZone::system()))
 }
 
-/// Everybody at once; who does not answer is told.
+/// Requests all journals in parallel, and warns about members that do not respond.
 async fn ask(
     context: &mut Context,
     until: Option<Timestamp>,

@@ -7,10 +7,10 @@ use super::{Align, Table};
 /// How a table is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Format {
-    /// Ruled, for people.
+    /// A table with borders.
     #[default]
     Pretty,
-    /// Cells parted by tabs, unquoted.
+    /// Tab-separated cells, unquoted.
     Tsv,
     /// One line: an array of objects.
     Json,
@@ -22,7 +22,6 @@ impl Format {
     /// The names on the command line, in the order of the help.
     pub const NAMES: [&str; 5] = ["pretty", "tsv", "json", "yaml", "yml"];
 
-    /// Reads a name.
     pub fn parse(name: &str) -> Option<Self> {
         Some(match name {
             "pretty" => Format::Pretty,
@@ -34,7 +33,7 @@ impl Format {
     }
 }
 
-/// A column: its name in data formats, its header for people, its side.
+/// A column. Data formats use `name`, and the pretty format uses `header`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Column {
     pub(super) name: &'static str,

@@ -1,4 +1,4 @@
-//! What the members' journals tell, in the order of time.
+//! Merges and formats the members' journals.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::format::{Column, Format, write_rows};
 
-/// Members that see the same thing within it are told in one line.
+/// Identical events from different members within this time are shown as one line.
 const SAME_NEWS: SignedDuration = SignedDuration::from_secs(3);
 
 const COLUMNS: [Column; 5] = [
@@ -34,7 +34,7 @@ impl Story {
         Story { records }
     }
 
-    /// Who led since when, as the members saw it; `None` for nobody.
+    /// Returns the changes of leader that the members observed. `None` means no leader.
     pub fn leaders(&self) -> Vec<(Timestamp, Option<MemberName>)> {
         let mut seen: BTreeMap<&MemberName, Option<&MemberName>> = BTreeMap::new();
         let mut leaders: Vec<(Timestamp, Option<MemberName>)> = Vec::new();
@@ -43,7 +43,7 @@ impl Story {
             let before = seen.insert(&record.member, leader);
             let current = leaders.last().map(|(_, leader)| leader.as_ref());
             let changed = before.is_some_and(|before| before != leader);
-            // One that lags behind sees what is over already: only who knew the last state tells that nobody leads.
+            // A lagging member reports stale states. Accept "no leader" only from a member that knew the latest leader.
             let news = match current {
                 None => leader.is_some(),
                 Some(current) => {
@@ -57,7 +57,7 @@ impl Story {
         leaders
     }
 
-    /// Only what that member did, or others did or left because of it.
+    /// Keeps the entries that these members wrote or that mention them.
     #[must_use]
     pub fn about(mut self, names: &[String]) -> Self {
         let mentions = |text: &str, name: &str| {
@@ -78,7 +78,7 @@ impl Story {
         self
     }
 
-    /// What it tells between two moments, the newest so many; and of each member the last thing before them.
+    /// Keeps the newest `limit` entries of the period, and each member's last entry before it.
     #[must_use]
     pub fn between(
         mut self,
@@ -105,7 +105,7 @@ impl Story {
         Story::new(records)
     }
 
-    /// Without the passes in which no rule had anything to say.
+    /// Removes the passes that only waited and recorded no reason.
     #[must_use]
     pub fn without_calm(mut self) -> Self {
         self.records
@@ -113,7 +113,7 @@ impl Story {
         self
     }
 
-    /// Draws it; times are told in `zone`.
+    /// Formats the entries. The pretty format shows times in `zone`.
     pub fn draw(
         &self,
         leaders: &[(Timestamp, Option<MemberName>)],
@@ -195,7 +195,7 @@ impl Story {
         text
     }
 
-    /// One per line: the names of those who saw it, and what it was.
+    /// Returns each entry with the names of the members that recorded it.
     fn entries(&self) -> Vec<(String, &JournalRecord)> {
         let mut entries: Vec<(Vec<&str>, &JournalRecord)> = Vec::new();
         for record in &self.records {
@@ -429,7 +429,7 @@ What happened, and why
     #[test]
     fn a_member_is_asked_about() {
         let about = |name: &str| night().about(&[name.to_owned()]).records.len();
-        // Its own four, and the one that asked it; those of pg2 about the others are left out.
+        // The four entries of pg3, and the one in which another member queried it.
         assert_eq!(about("pg3"), 5);
         assert_eq!(about("pg"), 0);
         let text = night()

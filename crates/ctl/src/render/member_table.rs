@@ -8,7 +8,6 @@ use super::topology::{Node, branch, tree};
 /// What a member table shows.
 #[derive(Clone, Copy, Debug)]
 pub enum View<'a> {
-    /// One cluster.
     Cluster(&'a Cluster),
     /// One group of a Citus cluster.
     Group(u32, &'a Cluster),
@@ -21,11 +20,11 @@ pub enum View<'a> {
 pub enum Style {
     /// Rows by name, in a format.
     List(Format),
-    /// For people, as a replication tree.
+    /// A replication tree in the pretty format.
     Topology,
 }
 
-/// A line of the reasons for a restart that is longer than this is not shown to people.
+/// Maximum width of a pending restart reason. The pretty format hides longer ones.
 const REASON_WIDTH: usize = 50;
 
 /// Draws the member table with its title and footer. `extended` shows the columns about restarts and
@@ -175,8 +174,7 @@ fn columns(
             .filter(|name| extended || any(name))
             .map(Column::left),
     );
-    // Ours: the table is Patroni's, unless it is asked for more, where fences are as they should be and every server
-    // answers.
+    // Primacy's columns appear only for a problem or with `--extended`, so that the usual table matches Patroni's.
     let fence_tells = rows
         .iter()
         .any(|row| !matches!(text(row, "Fence"), "" | "armed"));
@@ -247,7 +245,7 @@ fn order(members: &[&Map<String, Value>], style: Style) -> Vec<(usize, String)> 
         .collect()
 }
 
-/// Ports are shown for all members once they tell something: one is unusual, or two members share a host.
+/// Returns whether to show ports: a member has a non-default port, or two members share a host.
 fn ports_needed<'a>(members: impl Iterator<Item = &'a Map<String, Value>>) -> bool {
     let mut hosts = std::collections::BTreeSet::new();
     members
@@ -326,7 +324,7 @@ fn positions(member: &Map<String, Value>) -> ((Value, Value), (Value, Value)) {
     }
 }
 
-/// Whole mebibytes, halves to the even neighbour; empty when the lag is not known.
+/// Rounds to MiB, with ties to even. Returns an empty string if the lag is unknown.
 fn lag_mb(lag: Option<&Value>) -> Value {
     const MB: u64 = 1 << 20;
     match lag.and_then(Value::as_u64) {

@@ -1,4 +1,4 @@
-//! How things are drawn. Everything here is pure: a cluster in, text out.
+//! Output formatting. This module does no I/O.
 
 mod format;
 mod history;

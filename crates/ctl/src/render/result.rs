@@ -5,8 +5,7 @@ use serde_json::{Map, Value};
 
 use super::{Align, Format, Table};
 
-/// The answer to a query, or one row that tells why there is none: that has no column names. Ends with
-/// a newline.
+/// Formats a query result, or an error row if `columns` is `None`. Ends with a newline.
 pub fn write_result(
     columns: Option<&[String]>,
     rows: &[Vec<Value>],
@@ -42,7 +41,7 @@ pub fn write_result(
     }
 }
 
-/// Of columns with the same name the last one counts.
+/// Converts rows to objects. If column names repeat, the last column wins.
 fn objects(names: &[String], rows: &[Vec<Value>]) -> Value {
     let object = |row: &Vec<Value>| {
         let pairs = names.iter().cloned().zip(row.iter().cloned());

@@ -9,12 +9,10 @@ pub struct Table {
     rows: Vec<Vec<String>>,
 }
 
-/// On which side of its cell the text stands; the header stands as its column does.
+/// The alignment of a column's cells and header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Align {
-    /// Names and sentences.
     Left,
-    /// Numbers and positions.
     Right,
 }
 
@@ -44,7 +42,7 @@ impl Table {
             .collect();
         let rule = rule(&widths);
         let header: Vec<String> = self.columns.iter().map(|(name, _)| name.clone()).collect();
-        // A cell of several lines can only be told from the next row by a rule between them.
+        // If any cell has several lines, separate the rows with rules.
         let ruled = self
             .rows
             .iter()

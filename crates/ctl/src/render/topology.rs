@@ -8,11 +8,10 @@ pub(super) struct Node<'a> {
     pub(super) replicatefrom: Option<&'a str>,
 }
 
-/// Orders the members as a replication tree: index into `nodes` and depth, the leader at 0. Without a
-/// leader the members that would follow it are still at depth 1.
+/// Orders the members as a replication tree, and returns their indexes and depths. The leader has depth 0, and its direct standbys have
+/// depth 1 even if no member leads.
 ///
-/// Members that follow each other in a circle would not hang below anyone: the first of them by name is
-/// shown under the leader.
+/// If members replicate in a cycle, the first of them by name is shown under the leader.
 pub(super) fn tree(nodes: &[Node<'_>]) -> Vec<(usize, usize)> {
     let index_of = |name: &str| {
         nodes
@@ -63,7 +62,7 @@ fn break_circles(nodes: &[Node<'_>], parents: &mut [Option<usize>]) {
             at = parents[index];
         }
         let Some(entry) = at else { continue };
-        // `entry` is on a circle, though `start` may only hang below it.
+        // `entry` is part of a cycle; `start` may only be a descendant of it.
         let mut first = entry;
         let mut next = parents[entry];
         while let Some(index) = next.filter(|index| *index != entry) {
@@ -116,7 +115,7 @@ mod tests {
                 &["+ a", "  + b"],
             ),
             (&[("a", false, Some("a")), ("z", true, None)], &["z", "+ a"]),
-            // b and c follow each other, a hangs below c
+            // b and c follow each other, and a follows c.
             (
                 &[
                     ("a", false, Some("c")),

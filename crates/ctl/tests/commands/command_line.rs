@@ -1,4 +1,4 @@
-//! What cannot be understood, configured or reached.
+//! Usage, configuration, and connection errors.
 
 use primacy_dcs::Fault;
 
@@ -85,7 +85,7 @@ async fn configuration_is_found_where_it_may_be() {
         all.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
             .collect()
     };
-    // The whole of it, and then no other variable.
+    // PATRONI_CONFIGURATION overrides all other variables.
     let whole = "{scope: demo, etcd3: {host: h:1}}";
     world.variables = variables(&[("PATRONI_SCOPE", "other"), ("PATRONI_CONFIGURATION", whole)]);
     world.run("list", "").await.is(0, TABLE, "");
@@ -144,7 +144,7 @@ async fn configuration_is_found_where_it_may_be() {
         .is(0, "host=elsewhere port=1\n", "");
 }
 
-/// The last one set of the three counts.
+/// Each variable takes precedence over those before it.
 #[tokio::test]
 async fn warnings_are_told_unless_the_level_is_higher() {
     let mut world = World::demo().await;

@@ -1,4 +1,4 @@
-//! The dynamic configuration's changes.
+//! `edit-config`.
 
 use std::process::ExitCode;
 
@@ -76,7 +76,7 @@ async fn edit_config_with_options() {
     );
 }
 
-/// Each key is set by two neighbours of the order: replace, apply, `-s`, `-p`.
+/// Each key is set by two options that are adjacent in the order: replace, apply, `-s`, `-p`.
 #[tokio::test]
 async fn edit_config_applies_its_options_in_their_order_and_not_in_that_of_the_line() {
     let world = World::demo().await;
@@ -159,7 +159,7 @@ async fn edit_config_in_an_editor() {
     let script = |text: &str| {
         use std::os::unix::fs::PermissionsExt as _;
         let path = world.directory.path().join("my-editor");
-        // By another name first: a file that is open for writing cannot be run.
+        // Write under another name first, because a file that is open for writing cannot be executed.
         let draft = world.directory.path().join("draft");
         std::fs::write(&draft, format!("#!/bin/sh\n{text}\n")).unwrap();
         std::fs::set_permissions(&draft, std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -219,7 +219,7 @@ async fn edit_config_in_an_editor() {
 #[tokio::test]
 async fn edit_config_loses_against_a_concurrent_change() {
     let mut world = World::demo().await;
-    // The editor's time is when somebody else writes: it waits for a file that appears after the write.
+    // Another client writes while the editor is open. The editor waits for a file that appears after that write.
     let (begun, go) = (
         world.directory.path().join("begun"),
         world.directory.path().join("go"),

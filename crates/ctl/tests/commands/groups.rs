@@ -191,7 +191,7 @@ async fn switchover_shows_all_groups_and_asks_for_one() {
     assert_eq!(body(&world.asked()[0])["leader"], "n1a");
 }
 
-/// Whatever group the configuration is of.
+/// The configured group does not matter.
 #[tokio::test]
 async fn whole_clusters_are_demoted_by_their_coordinator() {
     let world = two_groups().await;
@@ -205,7 +205,7 @@ async fn whole_clusters_are_demoted_by_their_coordinator() {
         body(&world.asked()[0]),
         json!({"standby_cluster": {"host": "h"}})
     );
-    // Every member has the same port here, so roles tell whose leader was asked.
+    // All members share one port, so only the role shows which leader was selected.
     world
         .put("0/members/n0a", r#"{"role": "standby_leader"}"#)
         .await;
@@ -263,7 +263,7 @@ async fn switchovers_are_flushed_in_the_coordinators_group() {
     world.answer(404, "");
     let told = "Failed: no switchover is scheduled\n";
     world.run("flush demo switchover", "").await.is(0, told, "");
-    // No answer any more: the store is written to, and only where that group has its key.
+    // If no member responds, the command writes to the store, and changes only this group's key.
     let alone = world.run("flush demo switchover", "").await;
     for (member, asked) in [("n0a", true), ("n0b", true), ("n1a", false)] {
         let silent = format!("Member {member} is not accessible\n");
@@ -283,7 +283,7 @@ async fn one_group_alone_is_removed() {
         "",
         "Error: For Citus clusters the --group must me specified\n",
     );
-    // Its number begins with that of the one removed.
+    // Group 10 shares a prefix with group 1, which is removed.
     world.put("10/config", "{}").await;
     let typed = "demo\nYes I am aware\nn1a\n";
     let removed = world.run("remove demo --group 1", typed).await;

@@ -1,4 +1,4 @@
-//! What operators type and see, command by command.
+//! The input and output of each command.
 
 mod check;
 mod command_line;
@@ -24,7 +24,6 @@ const TABLE: &str = "\
 +--------+-----------------+---------+-----------+----+-------------+-----+------------+-----+
 ";
 
-/// The table, then this.
 fn after_table(text: &str) -> String {
     format!("{TABLE}{text}")
 }

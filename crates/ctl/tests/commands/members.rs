@@ -1,4 +1,4 @@
-//! What members are asked for, but for restarts.
+//! Commands that act on members, except for restarts.
 
 use serde_json::{Value, json};
 

@@ -86,7 +86,7 @@ async fn restart_goes_on_after_a_member_that_does_not_answer() {
         .await;
     world.answer(409, "Another restart is already scheduled");
     let outcome = world.run("restart demo --force", "").await;
-    // Who is silent is told by the exit code, who refuses is not.
+    // A missing response changes the exit code; a refusal does not.
     outcome.is(1, &outcome.output, "Error: no answer from pg0\n");
     assert!(
         outcome
@@ -255,7 +255,7 @@ async fn restart_of_those_that_wait_for_one_and_of_any() {
     );
     assert_eq!(world.asked(), [r#"POST /restart {"restart_pending":true}"#]);
 
-    // Who waits for one then is not known yet.
+    // It is not known yet which members will have a pending restart at that time.
     for _ in 0..2 {
         world.answer(202, "Restart scheduled");
     }

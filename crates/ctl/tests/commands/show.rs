@@ -1,4 +1,4 @@
-//! What only shows something.
+//! Read-only commands.
 
 use primacy_ctl::Program;
 

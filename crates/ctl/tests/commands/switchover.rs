@@ -1,4 +1,4 @@
-//! Another leader: at once, in time, and by way of the store.
+//! Changes of leader: immediate, scheduled, and through the store.
 
 use serde_json::json;
 
@@ -183,7 +183,7 @@ async fn failover_to_an_asynchronous_member_is_asked_about() {
     assert_eq!(body(&world.asked()[0]), json!({"candidate": "pg1"}));
 }
 
-/// One whose WAL may be none of what clients were told; what its configuration withdrew stays that.
+/// The operator may choose a member that withdrew because its WAL diverged, but not one with a configured `nofailover`.
 #[tokio::test]
 async fn failover_to_a_member_that_withdrew_itself_where_nobody_leads() {
     let world = World::empty().await;
@@ -209,7 +209,7 @@ async fn failover_to_a_member_that_withdrew_itself_where_nobody_leads() {
     );
 }
 
-/// Members of before there were two endpoints.
+/// Old Patroni versions have only `/failover`.
 #[tokio::test]
 async fn switchover_that_a_member_does_not_know_becomes_a_failover() {
     let world = World::demo().await;

@@ -1,4 +1,4 @@
-//! What is done to a cluster as a whole.
+//! Commands that act on the whole cluster.
 
 use serde_json::json;
 
@@ -101,7 +101,7 @@ async fn members_that_stay_silent_do_not_spoil_a_resume() {
     let world = World::demo().await;
     world.put("config", r#"{"pause":true,"loop_wait":1}"#).await;
     world.member("pg1", json!({"pause": true})).await;
-    // Nobody waits for who published no address.
+    // The command does not wait for a member without an API address.
     world.member("pg2", json!({"api_url": null})).await;
     world.answer(200, "{}");
     world.then("members/pg2", &json!({"pause": true}).to_string());

@@ -1,4 +1,4 @@
-//! Ours: the members' journals as one.
+//! `why`, which merges the members' journals.
 
 use primacy_ctl::Program;
 use serde_json::Value;
@@ -39,7 +39,7 @@ async fn why() {
         assert!(told.output.contains(expected), "{}", told.output);
     }
 
-    // One that is gone, and one that runs Patroni.
+    // One member is unreachable, and one runs Patroni.
     world.answer(200, r#"{"state": "running"}"#);
     let told = world
         .run_as(Program::Primacy, "why --since 02:00", "")
@@ -53,7 +53,7 @@ async fn why() {
     );
     assert!(told.errors.contains("demo-pg1.journal"), "{}", told.errors);
 
-    // Without anybody to ask: a file, whose last line is torn.
+    // Read a file with a torn last line, without contacting any member.
     let path = world.directory.path().join("demo-pg0.journal");
     let whole = entry("pg0", 1, "the agent begins", "");
     std::fs::write(&path, format!("{whole}\n{}", &whole[..40])).unwrap();

@@ -1,5 +1,4 @@
-//! A cluster in a store in memory, members that answer HTTP as the test tells them, and an operator who
-//! types what the test says.
+//! The test fixture: an in-memory store, scripted HTTP responses, and scripted operator input.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
@@ -39,14 +38,13 @@ pub(crate) struct World {
 
 #[derive(Default)]
 struct Members {
-    /// What was asked: `POST /restart {"timeout":"5"}`.
+    /// The received requests, such as `POST /restart {"timeout":"5"}`.
     asked: Vec<String>,
     answers: VecDeque<(u16, String)>,
     /// A key and its value, written when the next request comes.
     then: Option<(&'static str, String)>,
 }
 
-/// What a command did.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) code: ExitCode,
@@ -69,7 +67,6 @@ impl Outcome {
 }
 
 impl World {
-    /// Nothing in the store yet.
     pub(crate) async fn empty() -> World {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("config.yml"), CONFIG).unwrap();
@@ -135,7 +132,7 @@ impl World {
         Some(String::from_utf8(entry.value).unwrap())
     }
 
-    /// What the members answer next; when nothing is left they hang up.
+    /// Queues a response. If the queue is empty, members close the connection.
     pub(crate) fn answer(&self, status: u16, body: &str) {
         self.members
             .lock()
@@ -144,7 +141,7 @@ impl World {
             .push_back((status, body.to_owned()));
     }
 
-    /// What is written into the store when a member is asked next.
+    /// Writes the key when the next request arrives.
     pub(crate) fn then(&self, key: &'static str, value: &str) {
         self.members.lock().unwrap().then = Some((key, value.to_owned()));
     }
@@ -153,7 +150,7 @@ impl World {
         std::mem::take(&mut self.members.lock().unwrap().asked)
     }
 
-    /// Carries out a command; words of the line are parted by blanks.
+    /// Runs a command line whose arguments are separated by spaces.
     pub(crate) async fn run(&self, line: &str, typed: &str) -> Outcome {
         self.run_as(Program::Patronictl, line, typed).await
     }

@@ -1,4 +1,4 @@
-//! An API over real sockets, with a made-up machine and a store in memory behind it.
+//! An API on real sockets, with a fake HA loop and an in-memory store.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,10 +23,9 @@ use crate::problems::CheckRequest;
 use crate::published::Published;
 use crate::request::{Request, RestartAnswer};
 
-/// Generous: the machine may be busy.
+/// Long enough for a busy host.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// An API with a made-up machine behind it.
 pub(super) struct Bench {
     pub(super) server: ApiServer,
     pub(super) address: SocketAddr,
@@ -41,7 +40,7 @@ impl Bench {
         Bench::with_store(published, section, memory.clone(), memory, None).await
     }
 
-    /// With a store whose reads wait to be let through.
+    /// Creates an API whose store reads block until the test releases them.
     pub(super) async fn gated(published: Published, section: RestApi) -> (Self, Reads) {
         let memory = MemoryStore::new();
         let (gated, reads) = Gated::new(memory.clone());
@@ -49,7 +48,7 @@ impl Bench {
         (bench, reads)
     }
 
-    /// Of a member of the coordinator's group.
+    /// Creates the API of a member of the coordinator group.
     pub(super) async fn of_coordinator(published: Published, section: RestApi) -> Self {
         let memory = MemoryStore::new();
         let citus = Some(CitusHandle::unheard());
@@ -143,7 +142,7 @@ async fn monitor(mut requests: mpsc::Receiver<CheckRequest>) {
     }
 }
 
-/// Answers as the machine would.
+/// Runs the fake HA loop.
 async fn machine(
     mut requests: mpsc::Receiver<Request>,
     published: watch::Receiver<Arc<Published>>,

@@ -1,5 +1,5 @@
-//! The API held to its own description, `openapi.json`: requests are made from it, fitting ones and others, in many
-//! situations, and every answer must be one that it announces. It must announce nothing else, either.
+//! Tests the API against `openapi.json` with valid and invalid requests in many states. Every response must be documented, and every
+//! documented response must occur.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,18 +23,17 @@ use super::*;
 
 const DESCRIPTION: &str = include_str!("../openapi.json");
 
-/// So many requests are made, and up to ten times as many until every answer was seen. They are the same ones in
-/// every run.
+/// Minimum number of requests. Up to ten times as many are sent until every response has occurred. They are the same in every run.
 const CASES: usize = 1500;
 
-/// Announced, and not to be had here: somebody else's write, or a failure, between reading the store and writing it.
+/// Documented responses that this test cannot cause: they need a concurrent write or a failure between a read and a write.
 const NEVER_SEEN: [(&str, &str, u16); 3] = [
     ("PATCH", "/config", 409),
     ("PUT", "/config", 502),
     ("DELETE", "/switchover", 409),
 ];
 
-/// A request, and the cluster that it meets.
+/// A request and the cluster's state.
 #[derive(Clone, Debug)]
 struct Case {
     operation: usize,
@@ -46,14 +45,14 @@ struct Case {
     body: Option<String>,
 }
 
-/// What the store holds, and what becomes of a failover key.
+/// The content of the store, and the reaction to a failover key.
 #[derive(Clone, Debug)]
 struct World {
     reachable: bool,
     failsafe_mode: bool,
     config: Option<Value>,
     scheduled: bool,
-    /// `None`: it is cleared, and nobody takes over.
+    /// If `None`, the failover key is cleared without a change of leader.
     successor: Option<&'static str>,
 }
 
@@ -127,7 +126,7 @@ fn publish(bench: &Bench, situation: usize, failsafe_mode: bool) {
     bench.published.send_replace(Arc::new(situation));
 }
 
-/// Nothing else is answered but by a health check that fails, or a page.
+/// An undocumented request gets a failed health check or an error page.
 #[tokio::test]
 async fn what_is_not_described_is_not_there() {
     let contract = Contract::parse(DESCRIPTION).unwrap();
@@ -200,7 +199,7 @@ async fn with_allowlist() -> Bench {
     Bench::new(primary(), section).await
 }
 
-/// Members in all conditions that the status document tells apart.
+/// Returns members in all states that the status document distinguishes.
 fn situations() -> Vec<Published> {
     let configured = |view: &mut Cluster| {
         view.config = Some(primacy_model::DynamicConfig {
@@ -318,7 +317,7 @@ async fn prepare(bench: &Bench, world: &World) {
     }
 }
 
-/// What the agents of the cluster do meanwhile: they look at the store, and heed a failover key.
+/// Simulates the agents: reads the store, and acts on a failover key.
 async fn cluster(bench: &Bench, successor: Option<&str>) {
     let store = &bench.store;
     loop {
@@ -353,7 +352,7 @@ async fn cluster(bench: &Bench, successor: Option<&str>) {
 }
 
 fn cases(contract: &Contract, benches: usize) -> impl Strategy<Value = Case> {
-    // Each as often as it has answers.
+    // Weight each operation by its number of responses.
     let requests = contract
         .operations
         .iter()
@@ -368,7 +367,7 @@ fn cases(contract: &Contract, benches: usize) -> impl Strategy<Value = Case> {
         "Authorization: Basic cGF0cm9uaTpzZWNyZXQ=\r\n",
         "Authorization: Basic cGF0cm9uaTp3cm9uZw==\r\n",
     ]);
-    // Most are let in: the others are all answered alike.
+    // Authorize most requests, because all rejections look alike.
     let benches = prop_oneof![8 => Just(0), 3 => 0..benches];
     (
         requests,
@@ -500,7 +499,7 @@ fn fitting(schema: &Value) -> BoxedStrategy<Value> {
     }
 }
 
-/// Most of an object's members, and perhaps one that nobody knows.
+/// Generates most of an object's properties, and sometimes an unknown one.
 fn members(schema: &Value) -> BoxedStrategy<Value> {
     let required = schema["required"].as_array().into_iter().flatten();
     let required: Vec<_> = required.filter_map(Value::as_str).collect();

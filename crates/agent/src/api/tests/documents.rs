@@ -162,7 +162,7 @@ fn flags_stand_where_the_original_has_them() {
     }
 }
 
-/// An old position must never be told: without a look taken for the request there is none.
+/// Without a fresh observation, the status contains no WAL position.
 #[test]
 fn nothing_old_is_told_of_postgresql() {
     let published = replica();

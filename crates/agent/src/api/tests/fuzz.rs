@@ -1,4 +1,4 @@
-//! What clients and other members send, spoiled; `make fuzz`.
+//! Mutations of input from clients and members, for `make fuzz`.
 
 use jiff::Timestamp;
 use serde_json::{Map, Value};
@@ -12,7 +12,6 @@ use crate::api::switchover::{Action, Wish};
 use crate::api::time::Schedule;
 use primacy_ha::PeerReport;
 
-/// Paths with queries.
 #[test]
 #[ignore = "long: make fuzz"]
 fn paths_and_queries() {
@@ -32,7 +31,7 @@ fn paths_and_queries() {
     });
 }
 
-/// Bodies, and what members answer about themselves.
+/// Request bodies, and status documents of members.
 #[test]
 #[ignore = "long: make fuzz"]
 fn bodies() {
@@ -55,7 +54,7 @@ fn bodies() {
         }
         for value in body.values() {
             if let Ok(schedule) = Schedule::parse(value, "restart", now) {
-                // As it is echoed it can be asked for again.
+                // The formatted schedule must be valid input.
                 let echoed = Value::from(schedule.to_string());
                 assert!(Schedule::parse(&echoed, "restart", now).is_ok(), "{echoed}");
                 understood = true;
@@ -65,7 +64,7 @@ fn bodies() {
     });
 }
 
-/// Bytes on the socket: whatever they are, the server answers, or hangs up, and serves the next one.
+/// For any bytes, the server responds or closes the connection, and then serves the next client.
 #[test]
 #[ignore = "long: make fuzz"]
 fn connections() {
@@ -94,8 +93,7 @@ fn connections() {
     assert!(alive.starts_with(b"HTTP/1."));
 }
 
-/// Sends bytes as they are, and returns everything that comes back. Who has hung up, so that no more can come, need not be
-/// answered.
+/// Sends raw bytes and returns the response. With `hang_up`, the client closes its side, and the server need not respond.
 async fn exchange(bench: &Bench, bytes: &[u8], hang_up: bool) -> Vec<u8> {
     let exchange = async {
         let mut stream = TcpStream::connect(bench.address).await.unwrap();

@@ -1,4 +1,4 @@
-//! A store of which a test says what happens between a look at it and the writes that rely on the look.
+//! A store that lets a test intervene between a read and the writes that depend on it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use primacy_model::Session;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// Tells of every read that was carried out, and keeps its answer back until it is let through.
+/// A store that reports each completed read, and holds back the result until the test releases it.
 pub(super) struct Gated {
     memory: Arc<MemoryStore>,
     reads: mpsc::Sender<oneshot::Sender<()>>,
@@ -26,7 +26,7 @@ impl Gated {
 }
 
 impl Reads {
-    /// Waits for the next read, and has this happen before its answer is seen.
+    /// Waits for the next read, and runs `meanwhile` before it releases the result.
     pub(super) async fn then<T>(&mut self, meanwhile: impl Future<Output = T>) -> T {
         let open = self.0.recv().await.expect("nobody reads any more");
         let done = meanwhile.await;

@@ -56,7 +56,7 @@ async fn protected_requests_need_credentials_and_an_address() {
             .starts_with("HTTP/1.0 200")
     );
 
-    // A reload takes effect without a new listener, and a dual-stack one knows IPv4 clients (A6).
+    // A reload takes effect without a new listener. A dual-stack listener matches IPv4 entries.
     let mut bench = bench;
     section.allowlist = vec!["192.0.2.0/24".into()];
     let peers = || HttpClient::new(ClientOptions::default());
@@ -89,7 +89,7 @@ async fn members_may_change_what_strangers_may_not() {
     assert_eq!(bench.ask("POST", "/failsafe", None).await, denied);
 }
 
-/// What cannot be used of the list lets nobody in, and is told of in the known words.
+/// Invalid allowlist entries grant no access, and are logged with Patroni's texts.
 #[tokio::test]
 async fn entries_of_the_list_that_cannot_be_used_are_told_of() {
     let mut section = section();
@@ -110,7 +110,7 @@ async fn entries_of_the_list_that_cannot_be_used_are_told_of() {
         let line = told.lines().find(|line| line.contains(sentence));
         assert!(line.is_some_and(|line| line.contains("ERROR")), "{told}");
     }
-    // Members are looked up for those who are not on the list.
+    // Member addresses are resolved only for callers that are not on the list.
     assert!(access.needs_members("10.0.0.1".parse().unwrap()));
     assert!(!access.needs_members("192.0.2.1".parse().unwrap()));
 }
@@ -139,7 +139,7 @@ async fn an_address_in_use_is_told_in_patronis_words() {
     );
 }
 
-/// `request_queue_size`: what waits in the kernel, as `ss` tells it, and never less than a burst of health checks.
+/// The backlog that `ss` shows is `request_queue_size`, but always enough for a burst of health checks.
 #[tokio::test]
 async fn a_burst_of_connections_finds_a_place() {
     for (configured, expected) in [(5, "128"), (1, "128"), (300, "300")] {
@@ -261,7 +261,7 @@ async fn operations() {
     assert_eq!(asked, (500, "Running as a leader".into()));
 }
 
-/// Whoever leads the coordinator's group says what is wrong with an event, to the others it does not matter.
+/// The coordinator's leader rejects an invalid notification. Other members ignore it.
 #[tokio::test]
 async fn an_event_that_is_none_is_refused_by_who_would_act_on_it() {
     let event = json!({"type": "after_promote", "group": 1, "leader": "w1", "timeout": 30});
@@ -274,7 +274,7 @@ async fn an_event_that_is_none_is_refused_by_who_would_act_on_it() {
     }
 }
 
-/// The configuration over the store, with the view following it as the loop would have it.
+/// The test updates the cluster view from the store, as the HA loop would.
 #[tokio::test]
 async fn configuration_is_written_and_read() {
     let bench = Bench::new(replica().without_view(), section()).await;
@@ -339,7 +339,7 @@ async fn configuration_is_written_and_read() {
     );
 }
 
-/// Another one's write between reading and writing.
+/// Another client writes between the read and the write.
 #[tokio::test]
 async fn who_comes_second_is_told_so() {
     let (bench, mut reads) = Bench::gated(replica(), section()).await;
@@ -380,7 +380,7 @@ async fn a_configuration_that_was_not_written_is_not_told_as_written() {
     assert_eq!(answer.0, 502);
 }
 
-/// The same for a switchover, of which nothing would show.
+/// The store fails before the write. Nothing else would reveal that the schedule was lost.
 #[tokio::test]
 async fn a_switchover_that_was_not_written_is_not_told_as_scheduled() {
     let (bench, mut reads) = Bench::gated(replica(), section()).await;
@@ -434,7 +434,7 @@ async fn a_restart_that_nobody_answers_for_has_failed() {
     assert_eq!(answer, Ok(Answer::text(400, "restart failed")));
 }
 
-/// An API without a listener, and what it asks of the machine.
+/// Returns an API without a listener, and the receiver of its requests to the HA loop.
 fn api() -> (Api, mpsc::Receiver<Request>) {
     let published = watch::channel(Arc::new(replica())).1;
     let (requests, asked) = mpsc::channel(8);
@@ -547,7 +547,7 @@ async fn switchover_follows_the_leader_key() {
     );
 }
 
-/// The machine is stuck: the lock still answers for the primary, and nothing old is told.
+/// If the HA loop is stuck, the lease still decides the primary check, and no stale data is reported.
 #[tokio::test]
 async fn health_checks_do_not_wait_for_a_stuck_machine() {
     let old = Instant::now() - Duration::from_secs(5);
@@ -584,11 +584,11 @@ async fn health_checks_do_not_wait_for_a_stuck_machine() {
     );
 }
 
-/// Members compare positions in a race: what they are told is from a look that began after they asked. Others share a
-/// look while it is young, and what was made of it, until there is another snapshot.
+/// Members get an observation that starts after their request. Other clients share a recent observation, and its cached response until the
+/// snapshot changes.
 #[tokio::test]
 async fn a_member_that_asks_has_the_server_looked_at() {
-    // As young as can be, however slow the test.
+    // A future time keeps the observation fresh even if the test is slow.
     let young = Instant::now() + Duration::from_secs(3600);
     let (publish, published) = watch::channel(Arc::new(primary().with(|p| p.observed_at = young)));
     let (requests, mut asked) = mpsc::channel(8);
@@ -635,7 +635,7 @@ async fn a_member_that_asks_has_the_server_looked_at() {
     assert!(answer.contains(new), "{answer}");
 }
 
-/// `dcs_last_seen`: also a read for a request counts, and is told once.
+/// A read by the API also updates `dcs_last_seen`, and is reported once.
 #[tokio::test]
 async fn a_read_beside_the_loop_is_told_to_it() {
     let (publish, published) = watch::channel(Arc::new(primary()));

@@ -1,4 +1,4 @@
-//! Answers of the API to made-up snapshots, and over real sockets.
+//! API tests with fake snapshots, and over real sockets.
 
 mod bench;
 mod contract;
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 use crate::published::Published;
 
-/// The member `pg1` of a cluster that `pg0` leads, everything well: a streaming replica.
+/// Returns `pg1`, a healthy streaming replica of `pg0`.
 fn replica() -> Published {
     let now = Instant::now();
     let later = now + Duration::from_secs(30);

@@ -111,7 +111,7 @@ fn codes_in_common_situations() {
          paused(no_lock(primary())).with_view(|view| *view = Cluster::default()), "11..1.....11."),
         ("everything deleted: replica", replica().with_view(|view| *view = Cluster::default()), "...11.....111"),
         ("no DCS, paused: replica", paused(replica()).without_view(), "...11.....111"),
-        // The lease has passed and nobody has noticed yet.
+        // The lease has expired, and the HA loop has not noticed yet.
         ("frozen leader awakes",
          primary().with(|p| p.lease_until = Some(Instant::now() - Duration::from_millis(1))), "..........11."),
     ];
@@ -175,7 +175,7 @@ fn parameters_limit_replicas() {
     assert_eq!(codes(&unknown, &["/replica?lag=0"]), "1");
 }
 
-/// The parameters are those of `/replica`, and who leads is asked for its tags alone.
+/// The parameters of `/replica` apply to all standbys. Only the tags apply to the leader.
 #[test]
 fn parameters_limit_standbys_of_every_kind() {
     let tag = |p: &mut Published| {
@@ -227,7 +227,7 @@ fn parameters_limit_standbys_of_every_kind() {
     }
 }
 
-/// One that is older than `ttl` is none, whoever leads in it.
+/// A view older than `ttl` counts as absent, regardless of its leader.
 #[test]
 fn a_view_expires() {
     let old = |p: &mut Published| p.view_until = Instant::now();
@@ -346,7 +346,7 @@ fn readiness_looks_at_the_lag() {
     assert_eq!(codes(&behind, &paths), ".1.1.");
     let at_the_limit = replica().with_wal(|wal| wal.replay_lsn = Lsn(50_331_744 - 1_048_576));
     assert_eq!(codes(&at_the_limit, &paths), "11111");
-    // The leader last told an earlier position than the one that is replayed here.
+    // The replayed position is ahead of the leader's last reported position.
     let ahead = |by: u64| replica().with_wal(move |wal| wal.replay_lsn = Lsn(50_331_744 + by));
     let paths = ["/readiness?lag=0", "/readiness?lag=-1", "/readiness?lag=-2"];
     assert_eq!(codes(&ahead(0), &paths), "1..");
@@ -364,7 +364,7 @@ fn readiness_looks_at_the_lag() {
     assert_eq!(codes(&failsafe, &["/readiness"]), "1");
 }
 
-/// A leader, and a member whose server does not run, is not asked for more.
+/// Readiness needs no observation on a leader, or if PostgreSQL is not running.
 #[test]
 fn readiness_says_what_is_missing() {
     let reason = |published: Published, query: &str| {

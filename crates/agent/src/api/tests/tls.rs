@@ -1,4 +1,4 @@
-//! The API over TLS, and the exchange of certificates.
+//! The API over TLS, and certificate reloads.
 
 use std::process::Stdio;
 
@@ -29,7 +29,7 @@ impl Files {
         self.0.path().join(name).to_str().unwrap().to_owned()
     }
 
-    /// Makes `<name>.pem` and `<name>-key.pem`, signed by `authority`, or else an authority.
+    /// Creates `<name>.pem` and `<name>-key.pem`. Without `authority`, the certificate is a CA.
     async fn make(&self, name: &str, authority: Option<&str>) {
         let mut command = tokio::process::Command::new("openssl");
         command.args(
@@ -73,7 +73,7 @@ impl Files {
             key: self.path(&format!("{name}-key.pem")).into(),
             passphrase: None,
         });
-        // Not one of the cluster: members' connections are not kept.
+        // Do not identify as a member, because members get no keep-alive.
         let anybody = HeaderValue::from_static("monitoring");
         options.headers.insert(header::USER_AGENT, anybody);
         HttpClient::new(options)
@@ -103,7 +103,7 @@ async fn ask(
         .await
 }
 
-/// An exchange of plain for encrypted on a live listener; certificates that clients may show.
+/// Switches a live listener to HTTPS with optional client certificates.
 #[tokio::test]
 async fn https_can_be_switched_on() {
     let files = Files::new();
@@ -162,7 +162,7 @@ async fn https_can_be_switched_on() {
     bench.server.stop().await;
 }
 
-/// Nobody gets in without one, not even for `/liveness`. Without an authority, `optional` still begins.
+/// `required` applies even to `/liveness`. `optional` starts even without a CA.
 #[tokio::test]
 async fn certificates_can_be_required() {
     let files = Files::new();
@@ -215,7 +215,7 @@ async fn certificates_can_be_required() {
     }
 }
 
-/// Which requests need a certificate, and that one by a stranger is refused before any. 0 is no connection.
+/// A certificate from an unknown CA fails in the handshake. Status 0 means no connection.
 #[tokio::test]
 async fn certificates_are_needed_by_mode_and_request() {
     let files = Files::new();
@@ -271,8 +271,8 @@ async fn certificates_are_needed_by_mode_and_request() {
     }
 }
 
-/// Members bring the credentials of `ctl`, else of `restapi`. Whom they ask is verified only with a client certificate to
-/// show, and then without looking at the name.
+/// Members send the credentials of `ctl`, or else `restapi`. They verify the server only if they have a client certificate, and never
+/// verify its name.
 #[tokio::test]
 async fn members_ask_each_other() {
     let files = Files::new();
@@ -299,7 +299,7 @@ async fn members_ask_each_other() {
     let mut by_ctl = certificate.clone();
     by_ctl["authentication"] = user("secret");
     by_ctl["cacert"] = files.path("ca.pem").into();
-    // What `POST /reload` of a server with the first and of one with the second certificate answers.
+    // The expected status of `POST /reload` for each of the two server certificates.
     let cases = [
         (json!({}), json!({}), [401, 401]),
         (
@@ -324,7 +324,7 @@ async fn members_ask_each_other() {
                 password: Secret::new("secret"),
             });
             bench.server.reconfigure(&https, no_peers()).await.unwrap();
-            // Neither certificate is of that name.
+            // Neither certificate matches this host name.
             let url = format!("https://localhost:{}/reload", bench.address.port());
             let deadline = Instant::now() + PATIENCE;
             let (headers, body) = Default::default();
@@ -337,7 +337,7 @@ async fn members_ask_each_other() {
     }
 }
 
-/// `keyfile_password`, for keys as OpenSSL encrypts them, now and in former days.
+/// `keyfile_password` works with OpenSSL's current and older ciphers.
 #[tokio::test]
 async fn keys_may_be_encrypted() {
     let files = Files::new();
@@ -435,7 +435,7 @@ async fn ciphers_can_be_chosen() {
     assert!(handshake("-tls1_3").await.is_some(), "the old ones stay");
 }
 
-/// A reload reads the files anew; those who are connected come in anew, too.
+/// A reload rereads the files, and connected clients must reconnect.
 #[tokio::test]
 async fn certificates_are_exchanged_at_a_reload() {
     let files = Files::new();
@@ -493,7 +493,7 @@ async fn certificates_are_exchanged_at_a_reload() {
         "on a new one"
     );
 
-    // What cannot be used is not taken.
+    // An invalid certificate does not replace the current one.
     std::fs::write(files.path("member.pem"), "no certificate").unwrap();
     bench
         .server

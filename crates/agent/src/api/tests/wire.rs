@@ -164,8 +164,7 @@ async fn status_lines() {
     }
 }
 
-/// Names as scripts look for them, ours first, then those configured in their order. Those of HTTPS alone are not sent
-/// without it.
+/// Header names have the case that scripts expect. Built-in headers precede the configured ones. HTTP omits the HTTPS headers.
 #[tokio::test]
 async fn headers_come_in_order() {
     let mut section = section();
@@ -214,7 +213,7 @@ async fn headers_come_in_order() {
     );
 }
 
-/// Whoever reads may ask again over the same connection; members, who ask once in a while, may not.
+/// Read requests get keep-alive, unless they come from a member.
 #[tokio::test]
 async fn connections_are_kept_for_those_who_read() {
     let bench = Bench::new(primary(), section()).await;
@@ -246,7 +245,7 @@ async fn connections_are_kept_for_those_who_read() {
     }
 }
 
-/// A5: more silent clients than the original has workers.
+/// More stalled clients than Patroni has worker threads.
 #[tokio::test]
 async fn slow_clients_hold_nobody_up() {
     let bench = Bench::new(primary(), section()).await;
@@ -302,7 +301,7 @@ async fn bodies() {
     }
 }
 
-/// A length that is not told beforehand hides no filter.
+/// The filters in a chunked body must apply.
 #[tokio::test]
 async fn a_body_in_chunks_counts() {
     let bench = Bench::new(replica(), section()).await;

@@ -121,7 +121,6 @@ fn wish(action: Action, body: Value) -> Wish {
     Wish::new(action, &object(body), false, now()).unwrap()
 }
 
-/// Rows 9 to 13.
 #[test]
 fn requests_that_do_not_fit_the_cluster_are_refused() {
     use Action::{Failover, Switchover};
@@ -221,7 +220,6 @@ fn requests_that_do_not_fit_the_cluster_are_refused() {
     }
 }
 
-/// Row 14.
 #[test]
 fn somebody_must_be_able_to_take_over() {
     let peer = |tags: Value, watchdog_failed| PeerReport {

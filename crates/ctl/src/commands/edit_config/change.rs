@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::Failure;
 
-/// The place below which a name is one name, dots and all: parameters of extensions have dots.
+/// The path below which dots are part of a name, as in the parameters of extensions.
 const PARAMETERS: [&str; 2] = ["postgresql", "parameters"];
 
 /// Merges a file into the configuration, by the rules of `PATCH /config`.
@@ -21,8 +21,8 @@ pub(super) fn apply(config: &mut Map, bytes: &[u8], path: &str) -> Result<(), Fa
     }
 }
 
-/// Carries out `PATH=VALUE`: the path is parted by dots, the value is YAML, null removes the key and with it
-/// the objects that become empty. Whatever is in the way of the path is replaced.
+/// Applies `PATH=VALUE`, with a dotted path and a YAML value. Null removes the key and any parents that become empty. A value on the path
+/// that is not an object is replaced.
 pub(super) fn set(config: &mut Map, assignment: &str) -> Result<(), Failure> {
     let (path, value) = parse(assignment)?;
     let mut path: Vec<&str> = path.split('.').collect();
@@ -34,7 +34,7 @@ pub(super) fn set(config: &mut Map, assignment: &str) -> Result<(), Failure> {
     assign(config, &path, value)
 }
 
-/// Carries out `NAME=VALUE` below `postgresql.parameters`.
+/// Applies `NAME=VALUE` to `postgresql.parameters`.
 pub(super) fn set_parameter(config: &mut Map, assignment: &str) -> Result<(), Failure> {
     let (name, value) = parse(assignment)?;
     assign(config, &[PARAMETERS[0], PARAMETERS[1], name], value)
@@ -51,7 +51,7 @@ fn parse(assignment: &str) -> Result<(&str, Value), Failure> {
     ))
 }
 
-/// What is nested too deep could be stored, and edited no more.
+/// Sets a value. Rejects nesting beyond the YAML parser's limit, because the stored result could not be edited again.
 fn assign(config: &mut Map, path: &[&str], value: Value) -> Result<(), Failure> {
     if path.len() + depth(&value) > yaml::MAX_DEPTH {
         return Err(Failure::refused(format!(
@@ -237,13 +237,13 @@ mod tests {
     }
 }
 
-/// What operators type, spoiled; `make fuzz`.
+/// Mutations of typical assignments, for `make fuzz`.
 #[cfg(test)]
 mod fuzz {
     use super::*;
     use serde_json::json;
 
-    /// What a path leads to is what was typed, and nothing beside it is touched.
+    /// An assignment sets its path and changes nothing else.
     #[test]
     #[ignore = "long: make fuzz"]
     fn assignments() {

@@ -10,12 +10,12 @@ use crate::Failure;
 use crate::context::{Context, store_deadline};
 use crate::diff::{coloured, unified};
 
-/// The configuration as it shall be.
+/// The edited configuration.
 struct Edited {
     config: Map,
-    /// As it is shown in the diff: what was typed in the editor, with its comments and order.
+    /// The text for the diff. It keeps the comments and the order from the editor.
     text: String,
-    /// The operator's input went into it, so that nobody can be asked any more.
+    /// Whether standard input was consumed, which rules out a prompt.
     input_used: bool,
 }
 

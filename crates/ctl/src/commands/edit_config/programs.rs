@@ -8,7 +8,7 @@ use tokio::process::Command;
 use crate::Failure;
 use crate::context::Context;
 
-/// Lets the operator edit a text; gives it back as it was left.
+/// Opens the text in the operator's editor, and returns the result.
 pub(super) async fn edit(
     context: &mut Context,
     scope: &str,
@@ -44,7 +44,7 @@ pub(super) async fn edit(
             "Editor exited with return code {code}"
         )));
     }
-    // By its path: editors replace the file rather than write into it.
+    // Reopen by path, because editors may replace the file.
     std::fs::read_to_string(file.path()).map_err(failed)
 }
 
@@ -55,7 +55,7 @@ pub(super) async fn page(context: &mut Context, text: &str) -> Result<(), Failur
     })?;
     pager.stdin(Stdio::piped());
     if !context.variables.contains_key("LESS") {
-        // Colours as they are; no paging of what fits on the screen.
+        // Pass colors through, and do not page text that fits on the screen.
         pager.env("LESS", "FRX");
     }
     let failed =
@@ -71,7 +71,7 @@ pub(super) async fn page(context: &mut Context, text: &str) -> Result<(), Failur
     status.map(|_| ()).map_err(failed)
 }
 
-/// The program of the variable, with its arguments, else the first of the others that is installed.
+/// Returns the command in `variable`, or else the first installed program of `others`.
 fn program(context: &Context, variable: &str, others: &[&str]) -> Result<Option<Command>, Failure> {
     let variables = &context.variables;
     if let Some(text) = variables

@@ -11,10 +11,10 @@ use tokio_postgres::{Client, Config, SimpleQueryMessage};
 use super::libpq::Login;
 use super::value::cell;
 
-/// For a session to be there.
+/// Maximum time to connect, excluding authentication.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A session with a member's server. It ends with this value.
+/// A session with a member's server. Dropping it closes the session.
 pub(crate) struct Connection {
     client: Client,
     driver: JoinHandle<()>,
@@ -32,11 +32,11 @@ pub(super) struct Outcome {
     pub(super) rows: Vec<Vec<Value>>,
 }
 
-/// Why there are none.
+/// A failed connection or query.
 pub(crate) struct QueryError {
-    /// What stands after `ERROR, SQLSTATE: `: a code, or a sentence where there is none.
+    /// The text after `ERROR, SQLSTATE: `: the code, or a message if there is no code.
     pub(crate) text: String,
-    /// What the server said besides its code.
+    /// The server's error message.
     pub(crate) detail: Option<String>,
 }
 
@@ -49,7 +49,7 @@ impl Connection {
             .user(&login.user)
             .dbname(&login.database)
             .application_name(&login.application_name)
-            // Timestamps are read in this style, as libpq's clients from Python do.
+            // Timestamp formatting expects the ISO style, as in psycopg.
             .options(format!(
                 "{} -c datestyle=ISO",
                 login.options.as_deref().unwrap_or_default()
@@ -60,7 +60,7 @@ impl Connection {
             config.password(password);
         }
         let failed = |problem: String| QueryError {
-            // Scripts know libpq's sentence, with the end of its line as a blank.
+            // Scripts match libpq's message, in which the final newline becomes a space.
             text: format!(
                 "connection to server at \"{}\", port {} failed: {problem} ",
                 server.host, server.port
@@ -78,7 +78,7 @@ impl Connection {
             Err(_) => return Err(failed("timeout expired".into())),
         };
         let driver = tokio::spawn(async move {
-            // Its end shows in the client.
+            // The client reports connection errors.
             let _ = connection.await;
         });
         Ok(Connection { client, driver })
@@ -104,9 +104,8 @@ impl Connection {
         Ok(values.collect())
     }
 
-    /// Sends the text as it is, so that it may hold several statements; they are one transaction then, unless
-    /// they say otherwise. The types of what comes back are those of a single statement; with several everything
-    /// is text.
+    /// Runs SQL with the simple protocol. Multiple statements form one transaction unless they contain transaction commands. Column types
+    /// are known only for a single statement; otherwise all values are text.
     pub(super) async fn execute(&self, sql: &str) -> Result<Outcome, QueryError> {
         let sentence = |text: &str| QueryError {
             text: text.to_owned(),
@@ -115,7 +114,7 @@ impl Connection {
         if sql.trim().is_empty() {
             return Err(sentence("can't execute an empty query"));
         }
-        // An error shows again below, as what it is.
+        // Prepare only to learn the column types. The query below reports any real error.
         let prepared = self.client.prepare(sql).await.ok();
         let messages = self
             .client
@@ -157,7 +156,7 @@ impl Connection {
     }
 }
 
-/// In libpq's words where scripts may know them.
+/// Formats a connection error like libpq, because scripts may match the text.
 fn connect_problem(error: &tokio_postgres::Error, has_password: bool) -> String {
     if let Some(refusal) = error.as_db_error() {
         return format!("{}:  {}", refusal.severity(), refusal.message());

@@ -1,5 +1,4 @@
-//! Who connects, and how: the command line, else what libpq takes from its environment. People have their passwords
-//! there.
+//! Login parameters from the command line, or else from libpq's environment variables and password file.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
@@ -71,7 +70,7 @@ impl Login {
         text.lines().find_map(|line| password_in(line, wanted))
     }
 
-    /// That the password file is passed over, and why.
+    /// Returns a warning if the password file is ignored because of its permissions.
     pub(super) fn warning(&self) -> Option<String> {
         let file = self
             .password_file
@@ -106,7 +105,7 @@ fn password_in(line: &str, wanted: [&str; 4]) -> Option<String> {
     while let Some(character) = characters.next() {
         match character {
             '\\' => field.extend(characters.next()),
-            // What comes after the fourth is the password, with the colons in it.
+            // The password after the fourth colon may contain more colons.
             ':' if fields.len() < wanted.len() => fields.push(std::mem::take(&mut field)),
             other => field.push(other),
         }
@@ -195,12 +194,12 @@ mod tests {
     }
 }
 
-/// What people have in their files, spoiled; `make fuzz`.
+/// Mutations of typical password files, for `make fuzz`.
 #[cfg(test)]
 mod fuzz {
     use super::*;
 
-    /// The password of any login is found again where it was written as the rules of the file have it.
+    /// Any correctly escaped user name and password can be read back.
     #[test]
     #[ignore = "long: make fuzz"]
     fn password_lines() {

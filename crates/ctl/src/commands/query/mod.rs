@@ -17,7 +17,7 @@ use crate::members::Wanted;
 use crate::render::write_result;
 use crate::schedule::timestamp;
 
-/// Whom to ask, and what.
+/// The SQL, and the member or role that runs it.
 struct Question {
     member: Option<String>,
     role: Option<String>,
@@ -69,7 +69,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     }
 }
 
-/// What to execute: exactly one of the two options gives it.
+/// Returns the SQL from either `--command` or `--file`.
 async fn sql(context: &mut Context) -> Result<String, Failure> {
     let command = context.options.text("command").map(str::to_owned);
     let Some(path) = context.options.text("file").map(str::to_owned) else {
@@ -77,7 +77,7 @@ async fn sql(context: &mut Context) -> Result<String, Failure> {
             .ok_or_else(|| Failure::refused("You need to specify either --command or --file"));
     };
     let unreadable = |error: &std::io::Error| {
-        // As other programs write it: without the number.
+        // Omit the error number, as other programs do.
         let text = error.to_string();
         let text = text
             .split(" (os error")
@@ -104,8 +104,7 @@ async fn sql(context: &mut Context) -> Result<String, Failure> {
     }
 }
 
-/// Looks for the member anew each time, so that a watched query follows the leader. The inner error is what
-/// stands in the place of an answer.
+/// Runs the query. Looks up the member each time, so that a watched query follows the leader. The inner error is printed as the result.
 async fn ask(
     context: &mut Context,
     remote: &Remote,
@@ -134,7 +133,7 @@ async fn ask(
     };
     let role = question.role.as_deref().map(Wanted::parse);
     let in_role = match role {
-        // The leader key's word is enough.
+        // These roles need no confirmation from PostgreSQL.
         None | Some(Wanted::Any | Wanted::Leader) => Ok(true),
         Some(Wanted::Primary) => connection.is_in_recovery().await.map(|standby| !standby),
         Some(Wanted::Replica | Wanted::StandbyLeader) => connection.is_in_recovery().await,

@@ -1,4 +1,4 @@
-//! What a server sends as text, as the value that Patroni's command shows: it goes through Python's types.
+//! Converts PostgreSQL's text values to the Python representation that patronictl prints.
 
 use serde_json::{Number, Value};
 use tokio_postgres::types::{Kind, Type};
@@ -17,7 +17,7 @@ pub(super) fn cell(kind: &Type, text: Option<&str>) -> Value {
     scalar(kind, text).unwrap_or_else(|| Value::String(text.to_owned()))
 }
 
-/// Arrays of other types stay text.
+/// Returns whether arrays of this type are parsed. Other arrays stay text.
 fn is_read(element: &Type) -> bool {
     let texts = [
         Type::CHAR,
@@ -50,7 +50,7 @@ fn is_read(element: &Type) -> bool {
     texts.contains(element) || others.contains(element)
 }
 
-/// `None`: text.
+/// Returns `None` if the value stays text.
 fn scalar(kind: &Type, text: &str) -> Option<Value> {
     Some(match *kind {
         Type::BOOL => Value::Bool(text == "t"),
@@ -72,7 +72,7 @@ fn scalar(kind: &Type, text: &str) -> Option<Value> {
     })
 }
 
-/// A fraction has six digits, an offset has minutes.
+/// Pads the fraction to six digits, and adds minutes to the offset.
 fn time(text: &str) -> Option<String> {
     let clock = text.find(':')?;
     let (body, offset) = match text[clock..].find(['+', '-']) {
@@ -148,10 +148,10 @@ fn clock(text: &str) -> Option<i64> {
         .checked_mul(sign)
 }
 
-/// How deep arrays go in a server; ours are read by recursion.
+/// PostgreSQL's maximum number of array dimensions. It bounds the parser's recursion.
 const MAX_DEPTH: usize = 6;
 
-/// `{1,NULL,"a b"}`, and arrays of arrays. `None`: something else, such as one with bounds.
+/// Parses a possibly nested array such as `{1,NULL,"a b"}`. Returns `None` for other forms, such as explicit bounds.
 fn array(element: &Type, text: &str) -> Option<Value> {
     let mut rest = text;
     let value = items(element, &mut rest, MAX_DEPTH)?;
@@ -182,7 +182,7 @@ fn items(element: &Type, rest: &mut &str, depth: usize) -> Option<Value> {
     }
 }
 
-/// One element, and whether it stood in quotes.
+/// Returns the next element, and whether it was quoted.
 fn item(rest: &mut &str) -> Option<(String, bool)> {
     let Some(inside) = rest.strip_prefix('"') else {
         let end = rest.find([',', '}'])?;
@@ -210,7 +210,7 @@ mod tests {
     use primacy_config::scalar::python_str;
     use proptest::prelude::*;
 
-    /// What Patroni's command prints for the same.
+    /// The expected texts are patronictl's output.
     #[test]
     fn values_are_shown_as_python_does() {
         for (kind, text, shown) in [
@@ -285,13 +285,13 @@ mod tests {
     }
 }
 
-/// What a server sends, spoiled; `make fuzz`.
+/// Mutations of typical column values, for `make fuzz`.
 #[cfg(test)]
 mod fuzz {
     use super::*;
     use crate::render::{Format, write_result};
 
-    /// A type by its place in the list, then a value of it.
+    /// Each input is an index into `types`, followed by a value.
     #[test]
     #[ignore = "long: make fuzz"]
     fn values() {
