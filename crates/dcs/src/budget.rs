@@ -36,8 +36,8 @@ impl Backoff {
     }
 }
 
-/// Attempts of one request, of which the first success counts. A slow attempt goes on while others are made: with a store
-/// that responds after a second, giving up after a second would never succeed.
+/// Concurrent attempts of one request; the first success counts. A slow attempt is not cancelled when the next starts, or no request would
+/// succeed against a uniformly slow store.
 pub(crate) struct Attempts<F> {
     pending: FuturesUnordered<F>,
 }

@@ -22,14 +22,11 @@ pub struct ClusterStore {
     base: String,
 }
 
-/// What a key must be for a write to happen.
+/// The state that a key must have for a write to be applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expected {
-    /// Whatever it is.
     Anything,
-    /// Not there.
     Absent,
-    /// Of this version.
     Version(Version),
 }
 
@@ -49,30 +46,23 @@ impl From<Option<Version>> for Expected {
     }
 }
 
-/// What a [`WatchEvent`] is about.
+/// The key that a [`WatchEvent`] concerns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// `initialize`.
     Initialize,
-    /// `config`.
     Config,
-    /// `leader`.
     Leader,
     /// `members/<name>`.
     Member(MemberName),
     /// `status`, or the old `optime/leader`.
     Status,
-    /// `history`.
     History,
-    /// `failover`.
     Failover,
-    /// `sync`.
     Sync,
-    /// `failsafe`.
     Failsafe,
-    /// A key that means nothing to us.
+    /// An unknown key.
     Other,
-    /// Possibly all of them: the watch may have missed something.
+    /// Possibly every key: the watch may have missed changes.
     Everything,
 }
 
@@ -106,24 +96,22 @@ impl ClusterStore {
         ClusterStore { store, base }
     }
 
-    /// The path below which all keys of the cluster are, without a trailing slash.
+    /// Returns the common prefix of the cluster's keys, without a trailing slash.
     pub fn base_path(&self) -> &str {
         &self.base
     }
 
-    /// The store itself.
     pub fn store(&self) -> &Arc<dyn Store> {
         &self.store
     }
 
-    /// Everything that the store has of the cluster, at one instant no older than the call. No key at all
-    /// is an empty cluster.
+    /// Reads the cluster linearizably. If there are no keys, the cluster is empty.
     pub async fn read(&self, deadline: Instant) -> Result<Cluster, StoreError> {
         let snapshot = self.store.read(&self.key(""), deadline).await?;
         Ok(assemble(&self.base, snapshot.entries))
     }
 
-    /// The group of that number of this cluster, where that is one of Citus.
+    /// Returns the store of one Citus group of this cluster.
     pub fn in_group(&self, group: CitusGroup) -> Self {
         ClusterStore {
             store: Arc::clone(&self.store),
@@ -131,7 +119,7 @@ impl ClusterStore {
         }
     }
 
-    /// All groups that have a key, at one instant no older than the call.
+    /// Reads, linearizably, all Citus groups that have a key.
     pub async fn read_groups(
         &self,
         deadline: Instant,
@@ -153,12 +141,12 @@ impl ClusterStore {
         Ok(groups.into_iter().map(assembled).collect())
     }
 
-    /// Reports changes of the cluster from about now on; [`ClusterStore::subject`] tells what they are about.
+    /// Reports changes of the cluster from about now on. [`ClusterStore::subject`] classifies them.
     pub fn watch(&self) -> mpsc::Receiver<WatchEvent> {
         self.store.watch(&self.key(""))
     }
 
-    /// What an event is about.
+    /// Returns the key that an event concerns.
     pub fn subject(&self, event: &WatchEvent) -> Subject {
         subject(&self.base, event)
     }
@@ -186,7 +174,7 @@ impl ClusterStore {
         self.store.revoke_lease(lease, deadline).await
     }
 
-    /// Takes the leader key if nobody has it. `ConditionFailed` is a lost race.
+    /// Creates the leader key if it is absent. `ConditionFailed` means that the race is lost.
     pub async fn acquire_leader(
         &self,
         name: &MemberName,
@@ -203,13 +191,14 @@ impl ClusterStore {
         .await
     }
 
-    /// Renews the lease, and makes sure that the leader key names `name` and hangs on that lease: a key that
-    /// is gone is created, one that names `name` under another lease is moved to this one. `holds` says
-    /// whether it is known to do so as of a revision of the store, and is asked before it is looked at. `known_sync` is the
-    /// version of `/sync` that this member read last.
+    /// Renews the lease, and ensures that the leader key names `name` and is attached to that lease. A missing key is created. A key that
+    /// names `name` under another lease is moved to this one.
     ///
-    /// `Lapsed` means that the leadership is lost: the lease is gone, or another member holds the key. An
-    /// error means that nothing is known. Count the lease from before the call.
+    /// If `holds` confirms the key as of the renewal's store revision, the key is not read. `known_sync` is the version of `/sync` that
+    /// this member read last.
+    ///
+    /// `Lapsed` means that leadership is lost: the lease is gone, or another member holds the key. After an error the outcome is unknown.
+    /// The caller must measure the lease from before the call.
     pub async fn renew_leader(
         &self,
         name: &MemberName,
@@ -230,8 +219,8 @@ impl ClusterStore {
         }
     }
 
-    /// As [`Self::renew_leader`], of a lease that the leader key was never seen to hang on: a key that is gone is not
-    /// created. Others may have led since it was there.
+    /// Like [`Self::renew_leader`], for a lease to which the leader key was never seen attached. A missing key is not created, because
+    /// other members may have led in the meantime.
     pub async fn adopt_leader(
         &self,
         name: &MemberName,
@@ -244,8 +233,7 @@ impl ClusterStore {
         }
     }
 
-    /// Has the key hang on this lease. A key that is gone is created only with `recreate`: the version of `/sync` that this
-    /// member knows.
+    /// Attaches the leader key to this lease. A missing key is created only if `recreate` is set, to the known version of `/sync`.
     async fn move_leader(
         &self,
         name: &MemberName,
@@ -323,8 +311,7 @@ impl ClusterStore {
             .await
     }
 
-    /// Claims the right to bootstrap the cluster for as long as the lease lives. `ConditionFailed` means that
-    /// somebody else has.
+    /// Claims the right to bootstrap the cluster until the lease expires. `ConditionFailed` means that the key already exists.
     pub async fn claim_initialize(
         &self,
         lease: &Session,
@@ -346,7 +333,7 @@ impl ClusterStore {
             .await
     }
 
-    /// Gives up a bootstrap, so that somebody else may try; `claim` is the version that claiming it returned.
+    /// Releases the bootstrap claim, so that another member may try. `claim` is the version from [`Self::claim_initialize`].
     pub async fn cancel_initialize(
         &self,
         claim: Version,
@@ -356,7 +343,6 @@ impl ClusterStore {
             .await
     }
 
-    /// Writes the dynamic configuration.
     pub async fn write_config(
         &self,
         config: &Map<String, Value>,
@@ -379,8 +365,7 @@ impl ClusterStore {
             .await
     }
 
-    /// Writes the sync key, only ever as a compare-and-set on what was last seen: a version, or `None` for no
-    /// key. The version that it has now comes back.
+    /// Writes the sync key if it has the `expected` version (`None`: is absent). Returns the new version.
     pub async fn write_sync(
         &self,
         sync: &SyncState,
@@ -425,7 +410,7 @@ impl ClusterStore {
             .await
     }
 
-    /// Publishes the leader's member key, and with it what [`Self::write_status`] does, which the answer is of.
+    /// Publishes the leader's member key together with [`Self::write_status`]. Returns the outcome of the status write.
     pub async fn write_status_and_member(
         &self,
         leader: &MemberName,
@@ -441,7 +426,7 @@ impl ClusterStore {
         self.store.write_both(status, member, deadline).await
     }
 
-    /// Writes the timelines that ended, if `leader` still holds the leader key.
+    /// Writes the timeline history, if `leader` still holds the leader key.
     pub async fn write_history(
         &self,
         leader: &MemberName,
@@ -452,7 +437,7 @@ impl ClusterStore {
             .await
     }
 
-    /// Writes who must be asked in failsafe mode, if `leader` still holds the leader key.
+    /// Writes the members to contact in failsafe mode, if `leader` still holds the leader key.
     pub async fn write_failsafe(
         &self,
         leader: &MemberName,
@@ -549,7 +534,7 @@ pub(crate) fn subject(base: &str, event: &WatchEvent) -> Subject {
     relative.map_or(Subject::Other, Subject::of_key)
 }
 
-/// What a write of the leader key means for the leadership.
+/// Converts the result of writing the leader key to a renewal result.
 fn renewal(written: Result<Outcome, StoreError>) -> Result<Renewal, StoreError> {
     match written {
         Ok(Outcome::Done(_)) => Ok(Renewal::Renewed { revision: None }),
@@ -617,7 +602,7 @@ pub(crate) fn assemble(base: &str, entries: impl IntoIterator<Item = Entry>) -> 
     cluster
 }
 
-/// Member to API address; what is not an object of texts is ignored.
+/// Parses the map from member names to API addresses. Values that are not strings are ignored.
 fn failsafe(text: &str) -> Option<BTreeMap<MemberName, String>> {
     let Ok(Value::Object(map)) = serde_json::from_str(text) else {
         return None;

@@ -1,4 +1,4 @@
-//! What others wrote into the store, spoiled; `make fuzz`.
+//! Fuzzes the parsing of a cluster's keys; run with `make fuzz`.
 
 use primacy_model::{Session, Version};
 

@@ -1,4 +1,4 @@
-//! Judges whether enough members of a store respond.
+//! Checks whether enough members of a store respond.
 
 use primacy_model::{Problem, ProblemKind};
 use tokio::time::Instant;

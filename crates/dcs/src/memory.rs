@@ -1,4 +1,4 @@
-//! A store in memory, for tests: leases lapse by tokio's clock, and faults can be switched on.
+//! A store in memory, for tests: leases expire by tokio's clock, and faults can be switched on.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::pending;
@@ -19,7 +19,7 @@ use crate::{
 
 const KIND: &str = "memory";
 
-/// What a watch may lag behind before it loses events.
+/// Maximum events by which a watch may lag before it loses some.
 const WATCH_BACKLOG: usize = 256;
 
 /// One client of a store in memory. Needs a tokio runtime with time; paused time works.
@@ -31,12 +31,11 @@ pub struct MemoryStore {
 /// What goes wrong between one client and the store. Watches are not affected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fault {
-    /// Nothing.
     #[default]
     None,
     /// Every call fails at once, definitely.
     Unavailable,
-    /// Every request is carried out, and its answer takes so long.
+    /// Every request is applied, and its response is delayed by this time.
     Slow(Duration),
     /// Every request is carried out, and no answer comes.
     AnswerLost,
@@ -84,7 +83,7 @@ impl MemoryStore {
         })
     }
 
-    /// From now on this goes wrong for this client.
+    /// Sets the fault for this client's later calls.
     pub fn set_fault(&self, fault: Fault) {
         *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
     }
@@ -96,7 +95,7 @@ impl MemoryStore {
         deadline: Instant,
         act: impl FnOnce(&Shared) -> Result<T, StoreError> + Send,
     ) -> Result<T, StoreError> {
-        // No store answers without letting others run.
+        // A real store always yields to other tasks.
         yield_now().await;
         let fault = *self.fault.lock().unwrap_or_else(PoisonError::into_inner);
         let unavailable = |reason: &str| StoreError::Unavailable {
@@ -165,7 +164,7 @@ impl Shared {
     }
 
     fn report(&self, event: WatchEvent) {
-        // An error means that nobody watches.
+        // An error means that there are no watchers.
         let _ = self.events.send(event);
     }
 
@@ -251,7 +250,7 @@ impl State {
     }
 }
 
-/// Ends the lease when it lapses, also when nobody calls.
+/// Expires the lease on time, even if no client calls.
 async fn lapse(shared: Weak<Shared>, session: Session) {
     loop {
         let lapses = match shared.upgrade() {

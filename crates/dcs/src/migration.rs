@@ -1,15 +1,14 @@
 //! Moves a cluster to another store while its primary runs.
 //!
-//! The leader key of a store decides who may lead. A store is *closed* while that key has no lease and names no member: the key
-//! never expires then, and nobody can lead. At each moment, at least one of the two stores is closed:
+//! A store is *closed* while its leader key has no lease and names no real member. The key then never expires, and no member can lead. At
+//! all times, at least one of the two stores is closed:
 //!
-//! 1. The new store is closed, and gets copies of all keys. The old store decides who leads.
-//! 2. The primary's agent is restarted, and publishes its member key in the new store. PostgreSQL keeps running, because the
-//!    cluster is paused.
-//! 3. The old store is closed. Only now are its keys copied for the last time, since `/sync` no longer changes there.
-//! 4. The new store is opened for the primary, whose agent takes the leader key over.
+//! 1. The new store is closed and receives copies of all keys. The old store determines the leader.
+//! 2. The primary's agent restarts and publishes its member key in the new store. PostgreSQL keeps running, because the cluster is paused.
+//! 3. The old store is closed. Only then are its keys copied for the last time, because `/sync` can no longer change there.
+//! 4. The new store is opened for the primary, whose agent adopts the leader key.
 //!
-//! Each write requires that its key is as it was read, so the steps can be repeated after any failure.
+//! Each write requires that its key is unchanged since it was read, so the steps can be repeated after any failure.
 
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ use crate::{Change, ClusterStore, Condition, Entry, Outcome, StoreError, Write};
 
 const MEMBERS: &str = "members/";
 
-/// What belongs to the cluster and not to one member. The last key tells agents that there is a cluster.
+/// The cluster-wide keys, in copy order. `initialize` is last, because it signals to agents that the cluster exists.
 const KEYS: [&str; 7] = [
     "config",
     "failover",
@@ -41,7 +40,7 @@ pub struct Migration {
     new: ClusterStore,
     /// The keys that the new store had at first, and when they were read.
     first: Option<(Keys, Instant)>,
-    /// Names it in both stores, if no earlier run has named it.
+    /// The migration's id in both stores, unless an earlier run has already chosen one.
     id: String,
 }
 
@@ -73,17 +72,16 @@ pub enum Obstacle {
 
 type Keys = Vec<(String, Entry)>;
 
-/// Whom the leader key of a closed store names. It has a member key with the address of the primary, so standbys keep their
-/// upstream.
+/// The placeholder member that the leader key of a closed store names. Its member key has the primary's address, so that standbys keep
+/// their upstream.
 struct Substitute {
     /// The primary that it stands for.
     primary: MemberName,
-    /// The same in both stores of one migration.
+    /// The migration id, which is the same in both stores.
     migration: String,
 }
 
 impl Migration {
-    /// Changes nothing yet.
     pub fn new(old: ClusterStore, new: ClusterStore) -> Self {
         Migration {
             old,
@@ -93,10 +91,10 @@ impl Migration {
         }
     }
 
-    /// Takes the steps that are possible now.
+    /// Performs the steps that are possible now.
     ///
     /// # Errors
-    /// Of either store. The next call continues from what is there, also in another process.
+    /// Either store fails. The next call resumes from the stored state, even in another process.
     pub async fn advance(&mut self, deadline: Instant) -> Result<Progress, StoreError> {
         loop {
             let old = self.old.keys(deadline).await?;
@@ -109,7 +107,7 @@ impl Migration {
                 let closed = Substitute::of(&old).map(|it| it.migration);
                 match reserved {
                     _ if find(&new, "initialize").is_none() => {}
-                    // It was opened before.
+                    // The new store is already open.
                     None => return Ok(Progress::Moved),
                     Some(reserved) if closed.as_ref() == Some(&reserved.migration) => {
                         if copy(&old, &self.new, &new, deadline).await? {
@@ -138,9 +136,9 @@ impl Migration {
             };
             let reserved = reserved.filter(|it| it.primary == primary && copied.is_some());
             let [before, here, there] = [&*first, &old, &new].map(|keys| live(keys, &primary));
-            // A key that was there before may be of an agent that has returned to the old store. Then it expires.
-            // If the old store does not show whether it is there, a key that outlives its lease shows that it is not. An election in the new
-            // store may prolong the lease once.
+            // A member key that existed from the start may belong to an agent that has returned to the old store. Such a key expires. If
+            // the old store cannot show whether the agent uses it, a key that outlives its lease proves that the agent has moved. Wait two
+            // TTLs, because an election in the new store may extend the lease once.
             let is_elsewhere = match self.old.store().member_keys_expire() {
                 true => here.is_none(),
                 false => since.elapsed() > 2 * ttl(&old),
@@ -172,10 +170,7 @@ impl Migration {
 }
 
 impl ClusterStore {
-    /// Removes the copies of members that do not use this store, and what is left of substitutes.
-    ///
-    /// # Errors
-    /// Of the store.
+    /// Removes the copied member keys of agents that do not use this store, and leftover substitutes.
     pub async fn remove_copies(&self, deadline: Instant) -> Result<(), StoreError> {
         for (key, copy) in self.keys(deadline).await? {
             if key.starts_with(MEMBERS) && copy.lease.is_none() {
@@ -187,11 +182,8 @@ impl ClusterStore {
         Ok(())
     }
 
-    /// Ends the pause in a closed store after all agents have left. An agent that is started with it by mistake stops a server that
-    /// runs as the primary, which it would not do in a paused cluster.
-    ///
-    /// # Errors
-    /// Of the store.
+    /// Ends the pause in a closed store after all agents have left. An agent that starts with this store by mistake then stops a running
+    /// primary, which it would not do in a paused cluster.
     pub async fn retire(&self, deadline: Instant) -> Result<(), StoreError> {
         let keys = self.keys(deadline).await?;
         if find(&keys, "leader").is_none_or(|leader| leader.lease.is_some()) {
@@ -205,8 +197,8 @@ impl ClusterStore {
         self.remove_copies(deadline).await
     }
 
-    /// Removes the member keys that agents have left in a store where such keys never expire. So a key that appears there later is of an
-    /// agent that uses the store. Returns whether there were any.
+    /// Removes leftover member keys from a store in which they never expire, so that any later key proves that its agent uses the store.
+    /// Returns whether there were any.
     async fn remove_stale_members(
         &self,
         keys: &Keys,
@@ -309,8 +301,8 @@ impl Substitute {
         })
     }
 
-    /// Returns the value of its member key. Without a `role`, standbys do not compare their WAL with it, which would interrupt
-    /// their replication. Without an `api_url`, no command sends it requests.
+    /// Returns the substitute's member key. It has no `role`, so that standbys do not compare their WAL with it, which would interrupt
+    /// replication. It has no `api_url`, so that commands send it no requests.
     fn member_key(&self, primary: &Entry) -> Vec<u8> {
         let mut fields = parse(&primary.value);
         fields.retain(|name, _| matches!(name.as_str(), "conn_url" | "state" | "version"));
@@ -392,7 +384,7 @@ fn parse(value: &[u8]) -> Map<String, Value> {
     serde_json::from_slice(value).unwrap_or_default()
 }
 
-/// Whether two values of a key say the same. Kubernetes stores the fields of some keys, and not their text.
+/// Whether two values of a key are equivalent. Kubernetes stores the fields of some keys, and not their text.
 fn is_equal(key: &str, one: Option<&[u8]>, other: Option<&[u8]>) -> bool {
     let (Some(one), Some(other)) = (one, other) else {
         return one == other;
@@ -451,7 +443,7 @@ mod tests {
     /// Loses one write, or only the response to it.
     struct Interrupted {
         store: Arc<MemoryStore>,
-        /// The writes until then, also in the other store.
+        /// The writes before the lost one, counted across both stores.
         left: Arc<AtomicUsize>,
         is_applied: bool,
     }
@@ -463,7 +455,7 @@ mod tests {
         }
 
         async fn write(&self, write: Write, deadline: Instant) -> Result<Outcome, StoreError> {
-            // It wraps around after the lost one.
+            // The counter wraps around after the lost write.
             if self.left.fetch_sub(1, Ordering::SeqCst) != 0 {
                 return self.store.write(write, deadline).await;
             }

@@ -1,11 +1,10 @@
-//! What a read told of a cluster, with the changes that the watch told of since: what another read would tell, without
-//! asking the store for it.
+//! A cached cluster view: the last read plus the changes that the watch has reported since.
 //!
-//! Two hazards are guarded against here:
-//! 1. A change is missed, or half of what one revision changed is taken for the whole. So the watch says up to where it
-//!    has told everything, what it tells until then is applied together, and a gap forgets everything.
-//! 2. A view that is a little older than a read decides who leads. So only members and `/status` are followed; any
-//!    other change of the cluster has it read.
+//! Hazards:
+//! 1. A change is missed, or only part of a revision is applied. Events are therefore buffered until the watch reports a complete revision,
+//!    and then applied together. A gap discards the cache.
+//! 2. A slightly stale view decides the leadership. Only member keys and `/status` are therefore updated from the watch. Any other change
+//!    of the cluster forces a read.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -16,15 +15,15 @@ use tokio::time::Instant;
 use crate::cluster::{ClusterStore, Subject, assemble, subject};
 use crate::{Entry, Snapshot, StoreError, WatchEvent};
 
-/// The keys of one cluster as of one revision of the store. Good for stores that count their revisions.
+/// The keys of one cluster at one store revision. Works only with stores that have revisions.
 pub struct Mirror {
     base: String,
     known: Option<Known>,
-    /// What the watch told since it last said that it has told everything; `None`: too much to keep.
+    /// The events since the last [`WatchEvent::Reached`]. `None`: there were too many.
     open: Option<Vec<WatchEvent>>,
-    /// Up to where it has.
+    /// The revision up to which the watch has reported all changes.
     reached: Version,
-    /// How often it may have missed something.
+    /// The number of times the watch may have missed changes.
     gaps: u64,
 }
 
@@ -33,17 +32,17 @@ struct Known {
     revision: Version,
 }
 
-/// A store that does not count its revisions never says how far it has got.
+/// Bounds the event buffer, because a store without revisions never reports `Reached`.
 const MOST_OPEN: usize = 128;
 
-/// When a read began.
+/// The mirror's state at the start of a read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadMark {
     gaps: u64,
 }
 
 impl Mirror {
-    /// Of the cluster below this path, of which nothing is known yet.
+    /// Creates an empty mirror of the cluster below `base`.
     pub(crate) fn new(base: &str) -> Self {
         Mirror {
             base: base.to_owned(),
@@ -54,7 +53,7 @@ impl Mirror {
         }
     }
 
-    /// Takes what the watch tells, in its order.
+    /// Processes a watch event. Events must be passed in order.
     pub fn take(&mut self, event: WatchEvent) {
         match event {
             WatchEvent::Resync => {
@@ -66,7 +65,7 @@ impl Mirror {
             WatchEvent::Reached(revision) => {
                 let events = self.open.replace(Vec::new());
                 self.reached = self.reached.max(revision);
-                // A read may have shown them already.
+                // A read may already include these events.
                 let outdated = self.known.take_if(|known| known.revision < revision);
                 if let (Some(mut known), Some(events)) = (outdated, events)
                     && events.iter().all(|event| self.follows(event))
@@ -97,13 +96,12 @@ impl Mirror {
         ReadMark { gaps: self.gaps }
     }
 
-    /// Takes what a read told that began at the mark.
+    /// Caches the result of the read that began at `mark`.
     pub(crate) fn adopt(&mut self, mark: ReadMark, snapshot: &Snapshot) {
         let Some(revision) = snapshot.revision else {
             return;
         };
-        // What the watch told of meanwhile, with nothing to apply it to, is not in an older read. What is known and
-        // newer than the read stays.
+        // Ignore a read that spans a gap or is older than the watch: it may lack events that were already discarded or applied.
         if mark.gaps != self.gaps || revision < self.reached {
             return;
         }
@@ -115,12 +113,12 @@ impl Mirror {
         });
     }
 
-    /// As of which revision the cluster is known.
+    /// Returns the revision of the cached view.
     pub fn revision(&self) -> Option<Version> {
         self.known.as_ref().map(|known| known.revision)
     }
 
-    /// Whether the leader key named `name` then, and hung on this lease.
+    /// Returns true if the cached leader key names `name` and is attached to `lease`.
     pub fn is_led_by(&self, name: &MemberName, lease: &Session) -> bool {
         let leader = self
             .known
@@ -131,7 +129,7 @@ impl Mirror {
         })
     }
 
-    /// The cluster as of then.
+    /// Returns the cached cluster view.
     pub fn cluster(&self) -> Option<Cluster> {
         let known = self.known.as_ref()?;
         Some(assemble(&self.base, known.entries.values().cloned()))
@@ -139,7 +137,7 @@ impl Mirror {
 }
 
 impl Known {
-    /// All changes of some revisions, in order: each key ends as the last of them left it.
+    /// Applies the changes of complete revisions, in order.
     fn apply(&mut self, events: Vec<WatchEvent>) {
         for event in events {
             match event {
@@ -156,13 +154,12 @@ impl Known {
 }
 
 impl ClusterStore {
-    /// A [`Mirror`] of the cluster that knows nothing yet.
+    /// Returns an empty [`Mirror`] of the cluster.
     pub fn mirror(&self) -> Mirror {
         Mirror::new(self.base_path())
     }
 
-    /// As [`ClusterStore::read`]; what was read is shown to the mirror as well. The revision comes with it, where the
-    /// store counts that.
+    /// Like [`ClusterStore::read`], and also updates the mirror. Returns the revision too, if the store has revisions.
     pub async fn read_mirrored(
         &self,
         mirror: &Mutex<Mirror>,
@@ -196,16 +193,16 @@ mod tests {
         "1/leader",
     ];
 
-    /// What happens, in this order.
+    /// A step of the property test.
     #[derive(Clone, Debug)]
     enum Happening {
         /// One revision of the store: keys are put or removed.
         Write(Vec<(usize, Option<u8>)>),
-        /// So many revisions are put into one message of the watch.
+        /// This many revisions are put into one message of the watch.
         Send(usize),
-        /// So many events of it arrive.
+        /// This many sent events arrive.
         Arrive(usize),
-        /// What was not sent is lost, and what was sent but for so many events; the watch says so.
+        /// The watch loses everything except this many sent events, and reports `Resync`.
         Lose(usize),
         /// A read shows the store.
         Read,
@@ -214,7 +211,7 @@ mod tests {
     }
 
     fn happening() -> impl Strategy<Value = Happening> {
-        // What changes who leads is rare.
+        // Changes that affect leadership are rare.
         let key = prop_oneof![9 => 0..4usize, 1 => 4..KEYS.len()];
         let change = (key, proptest::option::of(any::<u8>()));
         prop_oneof![
@@ -227,7 +224,7 @@ mod tests {
         ]
     }
 
-    /// A store that remembers everything, its watch, and the reads under way.
+    /// A store with its full history, its watch, and the reads in flight.
     struct World {
         history: Vec<BTreeMap<String, Entry>>,
         unsent: VecDeque<Vec<WatchEvent>>,
@@ -337,7 +334,7 @@ mod tests {
         mirror
     }
 
-    /// Hazard 2: whatever else changes has the cluster read.
+    /// Hazard 2: any other change forces a read.
     #[test]
     fn only_members_and_status_are_followed() {
         for (key, followed) in [
@@ -404,7 +401,7 @@ mod tests {
         assert!(!leads(&Mirror::new(BASE), "a", "1"), "nothing is known");
     }
 
-    /// A store that was restored from a backup counts from there.
+    /// The revision goes back when a store is restored from a backup.
     #[test]
     fn a_store_that_went_back_is_read_again() {
         let mut mirror = mirror();
@@ -417,9 +414,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(400))]
 
-        /// Whatever is written, in whatever pieces the watch tells of it, and whenever reads are answered: what the
-        /// mirror shows is what a read at that revision would have shown. And once everything has arrived and was read,
-        /// it shows that.
+        /// For any interleaving of writes, watch messages, and reads, the mirror equals a read at its revision. After all events have
+        /// arrived and a read has completed, the mirror is current.
         #[test]
         fn a_mirror_shows_what_a_read_would(happenings in prop::collection::vec(happening(), 1..80)) {
             let mut world = World {

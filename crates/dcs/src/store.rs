@@ -1,17 +1,14 @@
-//! The contract that every store keeps.
+//! The contract that every store implements.
 //!
-//! A store is a flat map from keys to bytes with atomic conditional writes, leases, a consistent prefix
-//! read, and a watch. Whoever calls it relies on four promises:
+//! A store is a flat map from keys to bytes with atomic conditional writes, leases, a consistent prefix read, and a watch. It guarantees:
 //!
-//! 1. A write is applied at most once, and its answer is the truth: *done* and *condition failed* are
-//!    definite. Everything else is an error, and the error says whether the write may have been applied.
-//! 2. A read shows one instant, no older than the beginning of the call.
-//! 3. A key that hangs on a lease is gone once the lease has lapsed, and a lease never lapses before its
-//!    time to live has passed since the last renewal *began*.
+//! 1. A write is applied at most once. *Done* and *condition failed* are definite. Any other result is an error that states whether the
+//!    write may have been applied.
+//! 2. A read returns a consistent snapshot that is no older than the start of the call.
+//! 3. A key is deleted when its lease expires. A lease never expires before its TTL has passed since the last renewal *began*.
 //! 4. No call outlives its deadline.
 //!
-//! What is left to the caller: to count a lease from before the renewing request was sent, and to treat an
-//! unknown outcome as neither success nor failure.
+//! The caller must measure a lease from before it sent the renewal, and treat an unknown outcome as neither success nor failure.
 
 use std::fmt;
 use std::time::Duration;
@@ -26,17 +23,17 @@ use tokio::time::Instant;
 /// Keys are absolute paths without a trailing slash: `/service/demo/leader`.
 #[async_trait]
 pub trait Store: Send + Sync + 'static {
-    /// Everything whose key begins with `prefix`, at one instant no older than the call.
+    /// Returns a linearizable snapshot of all keys that begin with `prefix`.
     async fn read(&self, prefix: &str, deadline: Instant) -> Result<Snapshot, StoreError>;
 
     /// Applies one conditional write.
     async fn write(&self, write: Write, deadline: Instant) -> Result<Outcome, StoreError>;
 
-    /// Applies `conditional` if its condition holds, and `always` whether it does or not; the answer is of the first. In
-    /// one request, and at one instant, where the store can.
+    /// Applies `conditional` if its condition holds, and `always` regardless. Returns the outcome of `conditional`. Uses one atomic request
+    /// if the store supports that.
     ///
     /// # Errors
-    /// Of either; the other one may have been applied all the same.
+    /// Either write fails. The other may still have been applied.
     async fn write_both(
         &self,
         conditional: Write,
@@ -48,13 +45,13 @@ pub trait Store: Send + Sync + 'static {
         outcome
     }
 
-    /// Makes all changes at one instant if every condition holds then, and none of them otherwise. No key is changed twice.
-    /// [`Outcome::Done`] has the version of every key that was set.
+    /// Atomically applies all changes if every condition holds, and none otherwise. A key must not be changed twice. [`Outcome::Done`] has
+    /// the version of every key that was set.
     ///
     /// # Errors
-    /// A store without transactions refuses: etcd's old API, and Kubernetes. On Kubernetes, the leader key and `/sync` are in two objects.
-    /// Writing one after the other would not keep this contract: if the client fails in between, only the first change is made, and other
-    /// clients may act on it. A caller that can live with that uses [`Store::write`] for each key.
+    /// Stores without transactions refuse: etcd v2, and Kubernetes, where the leader key and `/sync` are in two objects. Sequential writes
+    /// would break this contract: if the client fails in between, other clients may act on the first change alone. A caller that tolerates
+    /// this uses [`Store::write`] for each key.
     async fn write_all(
         &self,
         _conditions: &[Unchanged],
@@ -73,13 +70,12 @@ pub trait Store: Send + Sync + 'static {
         TakeoverMethod::Unsupported
     }
 
-    /// Makes a lease that lapses `ttl` after its last renewal.
+    /// Grants a lease that expires `ttl` after its last renewal.
     async fn grant_lease(&self, ttl: Duration, deadline: Instant) -> Result<Session, StoreError>;
 
-    /// Renews a lease.
     async fn renew_lease(&self, lease: &Session, deadline: Instant) -> Result<Renewal, StoreError>;
 
-    /// Ends a lease and with it its keys. A lease that is gone already is a success.
+    /// Revokes a lease and deletes its keys. Succeeds if the lease is already gone.
     async fn revoke_lease(&self, lease: &Session, deadline: Instant) -> Result<(), StoreError>;
 
     /// Removes everything whose key begins with `prefix`.
@@ -100,11 +96,10 @@ pub trait Store: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Makes its requests as this user from now on, whom it logs in first. Stores that know no users ignore it.
+    /// Authenticates later requests as this user. Stores without users ignore the call.
     fn authenticate_as(&self, _user: Option<Credentials>) {}
 
-    /// Whether `/sync` is emptied instead of deleted. Patroni does that where a key that is created again gets its old
-    /// versions again.
+    /// Whether `/sync` is emptied instead of deleted. Patroni does that in stores where a recreated key reuses its old versions.
     fn clears_sync_key(&self) -> bool {
         false
     }
@@ -114,38 +109,33 @@ pub trait Store: Send + Sync + 'static {
         true
     }
 
-    /// How the store is called in messages: `etcd3`, `raft`.
+    /// Returns the store's name for messages, such as `etcd3` or `raft`.
     fn kind(&self) -> &'static str;
 }
 
 /// One member of the store itself: a server that takes part in its decisions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreMember {
-    /// Its address, as other members know it.
+    /// The address by which the other members know this one.
     pub address: String,
-    /// What it does.
     pub state: StoreMemberState,
 }
 
-/// What a member of the store does.
+/// The role of a member of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreMemberState {
-    /// It orders the changes.
     Leader,
-    /// It stores them.
     Follower,
-    /// It has lost data, and takes no part in decisions until it has the data again.
+    /// The member lacks data, and does not vote until it has caught up.
     CatchingUp,
-    /// It does not respond.
+    /// The member does not respond.
     Silent,
 }
 
-/// A user of the store's own authentication. Not shown by `Debug`, for it holds a password.
+/// A user of the store's own authentication. `Debug` omits the password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// Who.
     pub username: String,
-    /// As the store knows it.
     pub password: String,
 }
 
@@ -162,7 +152,7 @@ impl fmt::Debug for Credentials {
 pub struct Snapshot {
     /// Sorted by key.
     pub entries: Vec<Entry>,
-    /// What the store as a whole was when it was read, where it counts that; see [`Renewal::Renewed`].
+    /// The store's global revision at the time of the read, if it has revisions; see [`Renewal::Renewed`].
     pub revision: Option<Version>,
 }
 
@@ -171,55 +161,48 @@ pub struct Snapshot {
 pub struct Entry {
     /// The absolute key.
     pub key: String,
-    /// Its value.
     pub value: Vec<u8>,
     /// Changes with every write of the key, and is never used again for another value of it.
     pub version: Version,
-    /// The lease that it hangs on.
+    /// The lease to which the key is attached.
     pub lease: Option<Session>,
 }
 
-/// One write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
     /// The absolute key.
     pub key: String,
-    /// What to do with it.
     pub change: Change,
-    /// What must hold for it to be done, checked atomically with the change.
+    /// The precondition, checked atomically with the change.
     pub condition: Condition,
 }
 
 /// What a write does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Sets the value, and the lease that the key hangs on from now on.
+    /// Sets the key's value and lease.
     Put {
-        /// The value.
         value: Vec<u8>,
         /// The lease; `None` makes the key permanent.
         lease: Option<Session>,
     },
-    /// Removes the key. Removing an absent key under [`Condition::Always`] is done.
+    /// Removes the key. Removing an absent key under [`Condition::Always`] succeeds.
     Delete,
 }
 
 /// What must hold for a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// Nothing.
     Always,
     /// The key does not exist.
     Absent,
     /// The key has this version.
     Version(Version),
-    /// The key has this value, whoever's lease it hangs on.
+    /// The key has this value, regardless of its lease.
     Value(Vec<u8>),
     /// Another key has this value: a write that only its holder may make.
     Holds {
-        /// The other key.
         key: String,
-        /// Its value.
         value: Vec<u8>,
     },
 }
@@ -236,7 +219,7 @@ pub struct Unchanged {
 /// A definite answer to a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Applied; the version that the key has now. Of a deletion it means nothing.
+    /// Applied. Contains the key's new version, which is meaningless for a deletion.
     Done(Version),
     /// Not applied: the condition did not hold.
     ConditionFailed,
@@ -245,13 +228,13 @@ pub enum Outcome {
 /// A definite answer to a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
-    /// Alive for another time to live, counted from when the request was sent.
+    /// The lease is valid for another TTL, measured from when the request was sent.
     Renewed {
-        /// What the store as a whole was then, as far as the server that answered had heard, where the store
-        /// counts that. A [`Snapshot`] of the same revision still holds: no key was written or removed since.
+        /// The store's global revision as known to the responding server, if the store has revisions. A [`Snapshot`] with the same revision
+        /// is still current.
         revision: Option<Version>,
     },
-    /// Gone, with every key that hung on it.
+    /// The lease and all its keys are gone.
     Lapsed,
 }
 
@@ -260,13 +243,13 @@ pub enum Renewal {
 pub enum WatchEvent {
     /// The key was set.
     Put(Entry),
-    /// The key was removed, or its lease lapsed.
+    /// The key was removed, or its lease expired.
     Delete {
         /// The absolute key.
         key: String,
     },
-    /// Every change below the prefix up to this revision of the store has been told; from a store that counts its
-    /// revisions. What was told since the last of these belongs together.
+    /// All changes below the prefix up to this revision have been reported. The events since the previous `Reached` must be applied
+    /// together. Only stores with revisions send this.
     Reached(Version),
     /// Something may have been missed: read again.
     Resync,
@@ -275,32 +258,29 @@ pub enum WatchEvent {
 /// Why a call has no definite answer, or a definite refusal that is not about its condition.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The request did not reach the store, or the store had no quorum to act: nothing was applied. Also
-    /// the answer to a read, a grant or a renewal that did not come: repeating those does no harm, and a
-    /// lease of which nobody knows lapses. (After a renewal without an answer, do not count on it.)
+    /// Nothing was applied: the request did not reach the store, or the store had no quorum.
+    ///
+    /// Also returned when a read, grant, or renewal gets no response. These are safe to repeat, and an orphaned lease expires. The caller
+    /// must not rely on such a renewal.
     #[error(
         "{store} does not answer: {reason}; check the section {store}, and that the store runs and can be reached"
     )]
     Unavailable {
-        /// The kind of store.
         store: &'static str,
-        /// What was tried, and what came of it.
+        /// The attempt and its result.
         reason: String,
     },
     /// The request was sent and its answer was lost: it may have been applied, now or later.
     #[error("the answer of {store} was lost, the request may have been carried out: {reason}")]
     Unknown {
-        /// The kind of store.
         store: &'static str,
-        /// What happened.
         reason: String,
     },
-    /// The store refused for good: credentials, permissions, a lease that does not exist.
+    /// The store refused permanently, for example because of credentials, permissions, or a missing lease.
     #[error("{store} refused the request: {reason}")]
     Refused {
-        /// The kind of store.
         store: &'static str,
-        /// Its words.
+        /// The store's error message.
         reason: String,
         /// The lease named in a put is gone: grant another one.
         lease_lapsed: bool,

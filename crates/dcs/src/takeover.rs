@@ -143,7 +143,7 @@ fn may_recreate(cluster: &Cluster, name: &MemberName, known_sync: Option<Version
     let is_empty = cluster.initialize == Initialize::Absent && cluster.config.is_none();
     match &cluster.sync.leader {
         Some(leader) => leader == name,
-        // Nobody can replace a leader in a store that has lost all keys.
+        // No standby can replace a leader in a store that has lost all keys.
         None => cluster.sync.version == known_sync || is_empty,
     }
 }

@@ -197,7 +197,7 @@ async fn the_leader_key_is_taken_kept_and_given_up() {
         Renewal::Lapsed
     );
 
-    // Deleted behind our back: created again, but not by who only found it. Put without our lease: moved to it.
+    // A renewal recreates a deleted key, but an adoption does not. A key without our lease is moved to it.
     let gone = cluster.release_leader(&me, soon()).await.unwrap();
     assert!(done(gone) && !done(cluster.release_leader(&me, soon()).await.unwrap()));
     let adopted = cluster.adopt_leader(&me, &lease, soon()).await.unwrap();
@@ -220,7 +220,7 @@ async fn the_leader_key_is_taken_kept_and_given_up() {
     let adopted = cluster.adopt_leader(&me, &lease, soon()).await.unwrap();
     assert_ne!(adopted, Renewal::Lapsed);
     assert_eq!(version().await.session.as_ref(), Some(&lease));
-    // Taken over: lost, though the lease lives.
+    // Another member has the key: leadership is lost, although the lease is valid.
     set(&store, "leader", "other").await;
     assert_eq!(
         cluster
@@ -232,7 +232,7 @@ async fn the_leader_key_is_taken_kept_and_given_up() {
     assert_eq!(text(&store, "leader").await.as_deref(), Some("other"));
     assert!(!done(cluster.release_leader(&me, soon()).await.unwrap()));
 
-    // Lapsed: nothing is created.
+    // The lease has expired: nothing is created.
     assert!(done(cluster.release_leader(&other, soon()).await.unwrap()));
     sleep(TTL).await;
     assert_eq!(
@@ -383,7 +383,7 @@ async fn writes_expect_what_they_say() {
         .await
         .unwrap();
     assert!(done(written));
-    // What took the place of the claim is not the claimant's to remove, nor does it go with the lease.
+    // The identifier that replaced the claim survives both the cancellation and the end of the lease.
     assert!(!done(
         cluster.cancel_initialize(first, soon()).await.unwrap()
     ));

@@ -232,7 +232,7 @@ fn put(key: &str, value: &str, condition: Condition) -> Write {
     }
 }
 
-/// etcd 3.4 does not offer the old API unless it is told to.
+/// etcd 3.4 does not offer the old API by default.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_api_is_switched_off() {
     let cluster = EtcdCluster::start(1).await.unwrap();

@@ -28,7 +28,7 @@ use tracing::{Event, Level, Metadata, Subscriber, span};
 struct Etcd {
     cluster: EtcdCluster,
     clients: [Arc<Etcd3>; 3],
-    /// Cuts the answers of the first client, if it is there at all.
+    /// Cuts the responses to the first client, if it uses a relay.
     cut: Option<Arc<AtomicBool>>,
 }
 
@@ -181,7 +181,7 @@ fn soon() -> Instant {
     Instant::now() + Duration::from_secs(10)
 }
 
-/// Nobody listens: that is definite, and told at once when the deadline is.
+/// A refused connection is a definite failure, reported by the deadline.
 #[tokio::test]
 async fn nobody_there() {
     let store = client(vec!["http://127.0.0.1:1".into()], false);
@@ -282,7 +282,7 @@ async fn a_watch_outlives_every_member() {
         etcd.cluster.kill_member(member).unwrap();
         for number in 0..10 {
             let key = format!("/w/{member}-{number}");
-            // What is unknown is written again, which the watch may see as well.
+            // Retry writes with an unknown outcome. The watch may report both attempts.
             while writer.write(put(&key), soon()).await.is_err() {}
             written.insert(key);
         }
@@ -376,7 +376,7 @@ async fn unreachable_advertised_urls() {
     }
 }
 
-/// What the watch tells, put together, is what a read shows, with leases and with what one lease takes with it.
+/// The mirror equals a read, including leases and the keys deleted with them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mirror_is_what_a_read_shows() {
     let etcd = Etcd::start().await;
@@ -422,7 +422,7 @@ async fn a_mirror_is_what_a_read_shows() {
     }
 }
 
-/// What came while the watch was cut off is compacted away: it has to say that it missed something.
+/// The watch must report `Resync` if changes were compacted while it was disconnected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_tells_of_what_it_has_missed() {
     let etcd = Etcd::start_with_relay().await;
@@ -478,7 +478,7 @@ async fn a_watch_tells_of_what_it_has_missed() {
     assert_eq!(next(&mut watch).await, WatchEvent::Resync);
 }
 
-/// A name server with these SRV records: name, and port on this machine. Of port 0, it refuses to tell.
+/// Starts a name server with these SRV records (name, local port). It refuses queries for records with port 0.
 async fn name_server(records: Vec<(String, u16)>) -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
@@ -535,7 +535,7 @@ async fn a_cluster_is_found_by_srv_records() {
     let briefly = || Instant::now() + Duration::from_secs(2);
     for (records, suffix, hosts) in [
         (vec![record("-client", serving)], None, vec![]),
-        // Those configured are for when there are no records.
+        // The configured endpoints are the fallback.
         (
             vec![record("", serving)],
             None,
@@ -547,7 +547,7 @@ async fn a_cluster_is_found_by_srv_records() {
             Some("b"),
             vec![],
         ),
-        // The first name that has any counts; what a name server refuses, has none.
+        // The first name with records wins. A refused query counts as no records.
         (
             vec![
                 record("-client-ssl", 0),

@@ -39,7 +39,7 @@ fn put(key: &str, value: &str) -> Write {
     }
 }
 
-/// Makes `<name>.pem` and `<name>-key.pem`; but for `ca`, signed by `ca`.
+/// Makes `<name>.pem` and `<name>-key.pem`; signed by `ca`, except for `ca` itself.
 ///
 /// Without a common name: with one, etcd refuses requests through its gateway once authentication is on.
 fn certificate(scratch: &Scratch, name: &str) {
@@ -162,7 +162,7 @@ impl Administrator {
         self.log_in().await;
     }
 
-    /// Its token lapses as everybody's does.
+    /// Logs in as root. The token expires like any other.
     async fn log_in(&mut self) {
         self.token = None;
         let login = json!({"name": "root", "password": "root secret"});
@@ -197,7 +197,7 @@ async fn certificates_and_passwords() {
         .await
         .unwrap();
 
-    // Without a certificate, or without trust, nothing comes about, and that is definite.
+    // Without a client certificate or a trusted CA, the failure is definite.
     let without = EtcdConfig {
         cert: None,
         key: None,
@@ -226,7 +226,7 @@ async fn certificates_and_passwords() {
         assert!(error.to_string().contains(says), "{error}");
     }
 
-    // A password that nobody asks for does no harm, and works once somebody does.
+    // Credentials are harmless while authentication is disabled, and work once it is enabled.
     let user = |name: &str, password: &str| {
         let credentials = Some(credentials(name, password));
         Etcd3::new(EtcdConfig {
@@ -292,7 +292,7 @@ async fn certificates_and_passwords() {
     agent.authenticate_as(Some(credentials("agent", "new secret")));
     agent.write(put("/service/a", "5"), soon()).await.unwrap();
 
-    // Tokens lapse after three seconds without use; the agent logs in again and nobody notices.
+    // Tokens expire after three idle seconds. The agent logs in again transparently.
     let mut watch = agent.watch("/service/");
     let event = timeout(PATIENCE, watch.recv()).await.unwrap();
     assert_eq!(event, Some(WatchEvent::Resync), "the watch is live");

@@ -1,4 +1,4 @@
-//! The store in memory keeps the contract, and its faults are what they say.
+//! The in-memory store meets the contract, and its faults behave as documented.
 
 use std::sync::Arc;
 

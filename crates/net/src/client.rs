@@ -1,4 +1,4 @@
-//! An HTTP/1.1 client that is honest about whether a request was sent.
+//! An HTTP/1.1 client whose errors state whether the request may have been sent.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -26,22 +26,22 @@ use crate::{KeepAlive, TlsClientOptions};
 /// Sent as `User-Agent`.
 const OUR_NAME: &str = concat!("primacy/", env!("CARGO_PKG_VERSION"));
 
-/// How long a connection is kept for the next request: a few HA passes, so that a pass opens none.
+/// Maximum idle time of a pooled connection. It spans several HA passes, so that a pass need not connect.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Connections kept to one endpoint: its requests come one after the other, or two at a time.
+/// Maximum idle connections per endpoint. An endpoint usually has one or two requests at a time.
 const MAX_IDLE: usize = 2;
 
 /// How an [`HttpClient`] behaves.
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
-    /// For name resolution, TCP and TLS together; a request's deadline may cut it shorter.
+    /// Maximum total time for name resolution, TCP, and TLS. A request's deadline may shorten it.
     pub connect_timeout: Duration,
     /// When to give up on silent connections.
     pub keep_alive: Option<KeepAlive>,
-    /// For `https` URLs. Each new connection is made with what the files hold then.
+    /// Options for `https` URLs. Each new connection uses the current contents of the files.
     pub tls: TlsClientOptions,
-    /// Sent with every request that does not set them itself; `User-Agent` is set unless it is here.
+    /// Default headers, which a request can override. `User-Agent` has a built-in default.
     pub headers: HeaderMap,
     /// The longest body that is accepted from a server.
     pub body_limit: usize,
@@ -81,7 +81,7 @@ pub struct HttpClient {
 struct Shared {
     options: ClientOptions,
     tls: CurrentTls,
-    /// By endpoint; the last used is the last.
+    /// Idle connections by endpoint, the most recently used last.
     idle: Mutex<HashMap<String, Vec<Idle>>>,
 }
 
@@ -92,17 +92,14 @@ struct Idle {
 
 type Sender = SendRequest<Full<Bytes>>;
 
-/// A new connection, and how it ends.
+/// A new connection and the task that drives it.
 type Opened = (Sender, JoinHandle<hyper::Result<()>>);
 
-/// A whole answer.
+/// A complete response.
 #[derive(Clone, Debug)]
 pub struct HttpAnswer {
-    /// Its status.
     pub status: StatusCode,
-    /// Its headers.
     pub headers: HeaderMap,
-    /// Its body.
     pub body: Bytes,
 }
 
@@ -116,11 +113,9 @@ impl HttpAnswer {
     }
 }
 
-/// An answer whose body comes piece by piece. Dropping it closes the connection.
+/// A response with a streamed body. Dropping it closes the connection.
 pub struct HttpStream {
-    /// Its status.
     pub status: StatusCode,
-    /// Its headers.
     pub headers: HeaderMap,
     body: Incoming,
     endpoint: String,
@@ -142,7 +137,7 @@ impl HttpStream {
 }
 
 impl HttpClient {
-    /// A client; reads no file and opens no connection yet.
+    /// Creates a client without reading files or connecting.
     pub fn new(options: ClientOptions) -> Self {
         let shared = Shared {
             tls: CurrentTls::new(options.tls.clone()),
@@ -186,7 +181,7 @@ impl HttpClient {
         })
     }
 
-    /// Sends a request and returns once the answer's head is there; the deadline covers only that.
+    /// Sends a request and returns once the response headers arrive; the deadline covers only that.
     ///
     /// # Errors
     /// As [`HttpClient::request`].
@@ -233,8 +228,7 @@ impl HttpClient {
         Ok(request)
     }
 
-    /// Sends over a kept connection or a new one. A kept one may turn out to be closed before anything was
-    /// written to it: only then another is tried.
+    /// Sends on a pooled or new connection. Retries only if a pooled connection was closed before anything was written.
     async fn send(
         &self,
         target: &Target,
@@ -257,7 +251,7 @@ impl HttpClient {
             request = match (error.take_message(), fresh) {
                 (Some(request), None) => request,
                 (Some(_), Some(connection)) => {
-                    // The connection has ended already, and knows better why.
+                    // The connection has already ended, and its task has the more specific error.
                     let ended = timeout_at(deadline, connection).await;
                     let error = match ended {
                         Ok(Ok(Err(cause))) => cause,
@@ -301,7 +295,7 @@ impl HttpClient {
 }
 
 impl Shared {
-    /// A kept connection that is still open, as far as one can know.
+    /// Takes a pooled connection that appears to be open.
     fn take(&self, endpoint: &str) -> Option<Sender> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let kept = idle.get_mut(endpoint)?;
@@ -338,7 +332,7 @@ where
     Ok((sender, tokio::spawn(connection)))
 }
 
-/// Where a request goes, and the parts of it that come from there.
+/// A parsed request URL.
 struct Target {
     tls: bool,
     host: String,
@@ -442,44 +436,35 @@ fn chain(error: &dyn Error) -> String {
 /// Why a request has no answer. `endpoint` is scheme, host and port: never a path, a query or credentials.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
-    /// The request makes no sense; nothing was sent.
+    /// The request is invalid; nothing was sent.
     #[error("cannot ask {url:?}: {reason}")]
     BadRequest {
         /// The URL, without credentials.
         url: String,
-        /// What is wrong.
         reason: String,
     },
-    /// No connection came about; nothing was sent.
+    /// Connecting failed; nothing was sent.
     #[error("cannot connect to {endpoint}: {reason}")]
     Connect {
-        /// Whom.
         endpoint: String,
-        /// Why not.
         reason: String,
     },
-    /// The two sides do not agree about TLS; nothing was sent that the server would act on.
+    /// TLS setup failed; the server has not acted on the request.
     #[error("no TLS connection to {endpoint}: {reason}")]
     Tls {
-        /// Whom.
         endpoint: String,
-        /// Why not.
         reason: String,
     },
-    /// The request was sent, or may have been, and no whole answer came: its outcome is not known.
+    /// The request may have been sent, and no complete response arrived. The outcome is unknown.
     #[error("no answer from {endpoint}: {reason}")]
     NoAnswer {
-        /// Whom.
         endpoint: String,
-        /// What happened.
         reason: String,
     },
     /// The answer was longer than allowed. The server has acted on the request.
     #[error("the answer of {endpoint} is longer than {limit} bytes")]
     TooLong {
-        /// Whom.
         endpoint: String,
-        /// The limit.
         limit: usize,
     },
 }

@@ -1,4 +1,4 @@
-//! Opening a TCP connection that notices when the other side has died.
+//! Opens TCP connections that detect a dead peer.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,12 +8,12 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
-/// When a connection whose peer went silent is given up.
+/// TCP keepalive settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeepAlive {
     /// Silence before the first probe.
     pub idle: Duration,
-    /// Between probes.
+    /// Time between probes.
     pub interval: Duration,
     /// Probes without an answer until the connection is dead.
     pub probes: u32,
@@ -22,8 +22,7 @@ pub struct KeepAlive {
 }
 
 impl KeepAlive {
-    /// The settings for a client whose lease lasts `ttl` and which has something to say every `idle`:
-    /// three probes, spread over what is left of the lease.
+    /// Returns settings for a client with a lease of `ttl` that sends every `idle`: three probes, spread over the rest of the lease.
     pub fn within(ttl: Duration, idle: Duration) -> Self {
         let interval = (ttl.saturating_sub(idle) / 3).max(Duration::from_secs(1));
         KeepAlive {
@@ -62,7 +61,7 @@ pub(crate) async fn connect(
     Err(failure)
 }
 
-/// Sends small messages at once, and notices a silent peer.
+/// Sets `TCP_NODELAY` and the keepalive options.
 pub(crate) fn set_options(stream: &TcpStream, keep_alive: Option<KeepAlive>) -> io::Result<()> {
     stream.set_nodelay(true)?;
     if let Some(keep_alive) = keep_alive {

@@ -1,8 +1,7 @@
-//! HTTP client and server plumbing, TLS, also that of sessions with PostgreSQL, deadlines.
+//! HTTP client and server, and TLS for HTTP and PostgreSQL connections.
 //!
-//! Every type of the TLS library stays inside this crate. What a caller needs of HTTP's vocabulary
-//! ([`Method`], [`StatusCode`], [`HeaderMap`], [`header`]) is re-exported, so that nobody else has to
-//! agree with this crate about versions.
+//! No type of the TLS library leaves this crate. The HTTP types that callers need ([`Method`], [`StatusCode`], [`HeaderMap`], [`header`])
+//! are re-exported, so that other crates need not match this crate's dependency versions.
 
 mod body;
 mod client;

@@ -1,5 +1,4 @@
-//! TLS of sessions with PostgreSQL, as libpq's keywords have it
-//! (<https://www.postgresql.org/docs/current/libpq-ssl.html>).
+//! TLS for PostgreSQL sessions, configured by libpq's keywords (<https://www.postgresql.org/docs/current/libpq-ssl.html>).
 
 use std::future::Future;
 use std::io;
@@ -16,46 +15,46 @@ use crate::{
     ClientCertificate, Duplex, Passphrase, Roots, TlsClient, TlsClientOptions, TlsError, Verify,
 };
 
-/// `SSLRequest`: its length, and the number that stands where others have the protocol's version.
+/// `SSLRequest`: the length, and a code in place of the protocol version.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
-/// `invalid_authorization_specification`: no line of `pg_hba.conf` is for such a connection.
+/// `invalid_authorization_specification`: no line of `pg_hba.conf` matches the connection.
 const NO_SUCH_LINE: &str = "28000";
 
-/// Whether a session is encrypted, and what with.
+/// The TLS settings of a PostgreSQL session.
 #[derive(Clone, Debug)]
 pub struct SessionTls {
-    /// In this order, as long as the server refuses.
+    /// The modes to try in order, until the server accepts one.
     ways: &'static [SslMode],
     options: TlsClientOptions,
 }
 
-/// A session, and what must be polled for it to go on.
+/// A client, and the connection that must be polled to drive it.
 pub type Session = (Client, Connection<Socket, Secured>);
 
-/// No session.
+/// Why a session cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
     /// A file cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// What the driver says.
     #[error(transparent)]
     Driver(#[from] tokio_postgres::Error),
 }
 
-/// One way to connect.
+/// One connection method: with or without TLS.
 #[derive(Clone)]
 pub struct SessionWay {
     mode: SslMode,
-    /// `None` where nothing is encrypted.
+    /// `None` for an unencrypted connection.
     tls: Option<TlsClient>,
 }
 
 impl SessionTls {
-    /// `keyword` gives what is set for one (`sslmode`, `sslrootcert`, `sslcert`, `sslkey`, `sslpassword`), `variable` what is in
-    /// the environment, which counts where nothing is set, as do the files in the home directory. A root certificate makes
-    /// `require` check who answers. With `sslrootcert=system` and without `sslmode`, the server's name is checked too: anyone
-    /// can get a certificate from a public authority.
+    /// Resolves the settings as libpq does. `keyword` looks up `sslmode`, `sslrootcert`, `sslcert`, `sslkey`, and `sslpassword`. Unset
+    /// keywords fall back to the environment (`variable`), and then to the files in the home directory.
+    ///
+    /// With a root certificate, `require` verifies the chain. With `sslrootcert=system` and no `sslmode`, the host name is verified too,
+    /// because anyone can get a certificate from a public CA.
     pub fn new(
         keyword: impl Fn(&str) -> Option<String>,
         variable: impl Fn(&str) -> Option<String>,
@@ -104,7 +103,7 @@ impl SessionTls {
                 certificate: certificate.map(|(cert, key)| ClientCertificate {
                     cert,
                     key,
-                    // It has no variable.
+                    // `sslpassword` has no environment variable.
                     passphrase: keyword("sslpassword").map(Passphrase::new),
                 }),
                 verify,
@@ -112,10 +111,10 @@ impl SessionTls {
         }
     }
 
-    /// Connects as the driver's settings have it, which say nothing of TLS.
+    /// Connects with `config`, whose TLS mode is ignored.
     ///
     /// # Errors
-    /// Those of the way that was tried last.
+    /// The error of the last connection method tried.
     pub async fn connect(&self, config: &Config) -> Result<Session, SessionError> {
         let host = match config.get_hosts().first() {
             Some(Host::Unix(directory)) => directory.to_string_lossy(),
@@ -134,11 +133,10 @@ impl SessionTls {
         }
     }
 
-    /// The ways to connect to a host, in the order in which they are tried. Nothing is encrypted through a socket in the
-    /// file system.
+    /// Returns the connection methods to try, in order. Unix sockets are never encrypted.
     ///
     /// # Errors
-    /// A file that cannot be used, where TLS is a must.
+    /// TLS is required, and a file cannot be used.
     pub async fn ways(&self, host: &str) -> Result<Vec<SessionWay>, TlsError> {
         let plain = SessionWay {
             mode: SslMode::Disable,
@@ -169,10 +167,10 @@ impl SessionTls {
 }
 
 impl SessionWay {
-    /// Agrees with the server on TLS, on a connection on which nothing was said yet.
+    /// Negotiates TLS on a connection on which nothing has been sent yet.
     ///
     /// # Errors
-    /// The connection broke, the handshake failed, or the server does not speak TLS where it must.
+    /// The connection broke, the handshake failed, or TLS is required and the server does not support it.
     pub async fn negotiate(
         &self,
         host: &str,
@@ -190,7 +188,7 @@ impl SessionWay {
     }
 }
 
-/// Whether a server that refused one way to connect may take another one. `code`: its SQLSTATE.
+/// Returns true if a server that refused a connection with this SQLSTATE may accept another connection method.
 pub fn may_take_another_way(code: &str) -> bool {
     code == NO_SUCH_LINE
 }
@@ -198,7 +196,7 @@ pub fn may_take_another_way(code: &str) -> bool {
 fn is_about_encryption(error: &tokio_postgres::Error) -> bool {
     match error.as_db_error() {
         Some(refusal) => may_take_another_way(refusal.code().code()),
-        // The driver has no other way to tell it.
+        // The driver exposes this error kind only in its message.
         None => error
             .to_string()
             .starts_with("error performing TLS handshake"),

@@ -23,13 +23,13 @@ use crate::body::{CollectError, collect};
 use crate::connect::set_options;
 use crate::{KeepAlive, TlsServer};
 
-/// A head longer than this is refused.
+/// Maximum size of the request line and headers.
 const MAX_HEAD_BYTES: usize = 64 * 1024;
 
-/// Between two attempts to accept when the first failed.
+/// Delay after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A client that does not take its answer is given up after half a minute.
+/// Disconnects a client that does not read its response for 30 seconds.
 const CLIENT_KEEP_ALIVE: KeepAlive = KeepAlive {
     idle: Duration::from_secs(30),
     interval: Duration::from_secs(10),
@@ -42,14 +42,14 @@ const CLIENT_KEEP_ALIVE: KeepAlive = KeepAlive {
 pub struct ServerLimits {
     /// Connections at the same time; more wait in the kernel's queue.
     pub connections: usize,
-    /// For the TLS handshake, and again for the head of a request, from the first byte or the end of the
-    /// request before: a client that says nothing for so long is hung up on.
+    /// Maximum time for the TLS handshake, and separately for each request's headers. The latter counts from the start of the connection or
+    /// the end of the previous request, so it also disconnects idle clients.
     pub header_timeout: Duration,
     /// The longest body that a handler gets.
     pub body_limit: usize,
-    /// For the body of a request.
+    /// Maximum time to read a request body.
     pub body_timeout: Duration,
-    /// For requests that are being answered when the server is told to stop.
+    /// Maximum time for requests in progress to finish at shutdown.
     pub drain_timeout: Duration,
 }
 
@@ -65,14 +65,14 @@ impl Default for ServerLimits {
     }
 }
 
-/// Who asks.
+/// The client of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Peer {
     /// Where the connection comes from.
     pub address: SocketAddr,
     /// The connection is encrypted.
     pub tls: bool,
-    /// The client has shown a certificate, and it was good.
+    /// The client presented a valid certificate.
     pub client_certificate: bool,
 }
 
@@ -84,7 +84,7 @@ pub struct RequestBody {
 }
 
 impl RequestBody {
-    /// Reads it whole.
+    /// Reads the whole body.
     ///
     /// # Errors
     /// When it is longer than the server's limit, takes too long, or breaks off.
@@ -103,7 +103,7 @@ impl RequestBody {
     }
 }
 
-/// A body that is there already, to call a handler without a connection.
+/// Wraps an in-memory body, to call a handler without a connection.
 impl From<Bytes> for RequestBody {
     fn from(body: Bytes) -> Self {
         let ServerLimits {
@@ -135,7 +135,7 @@ pub enum BodyError {
 
 /// Answers requests: any `async fn(Request<RequestBody>, Peer) -> Response<Full<Bytes>>` that can be shared.
 pub trait Handler: Clone + Send + Sync + 'static {
-    /// Answers one request. A connection that the client closes drops the future.
+    /// Handles one request. The future is dropped if the client disconnects.
     fn handle(
         &self,
         request: Request<RequestBody>,
@@ -157,9 +157,8 @@ where
     }
 }
 
-/// Serves until `shutdown`, then lets the requests that are being answered end, and returns when all
-/// connections are closed, at the latest after the drain timeout. A client that speaks HTTP/1.0 gets an
-/// answer that ends with the connection.
+/// Serves until `shutdown`, and then waits up to the drain timeout for requests in progress. Returns when all connections are closed.
+/// HTTP/1.0 connections are closed after one response.
 pub async fn serve<H: Handler>(
     listener: TcpListener,
     tls: Option<TlsServer>,
@@ -187,7 +186,7 @@ pub async fn serve<H: Handler>(
                 });
             }
             Err(error) => {
-                // Out of file descriptors, or the client is gone again. The first does not pass at once.
+                // The client has disconnected, or file descriptors are exhausted. The latter takes time to clear.
                 tracing::warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
@@ -232,7 +231,7 @@ async fn connection<H: Handler>(
                 tls: true,
                 client_certificate,
             };
-            // Whoever was let in by a certificate that is no longer trusted comes in anew.
+            // Force a new handshake after a reload, because the client's certificate may no longer be trusted.
             let is_current = || tls.is_current(&config);
             requests(stream, peer, limits, handler, shutdown, is_current).await;
         }
@@ -241,7 +240,7 @@ async fn connection<H: Handler>(
     }
 }
 
-/// In a response's extensions: close the connection without a byte of an answer.
+/// A response extension that closes the connection without sending a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the request is not answered")]
 pub struct HangUp;
@@ -269,7 +268,7 @@ async fn requests<H: Handler>(
                 return Err(HangUp);
             }
             if old {
-                // Else a client that asked for it is told `close, keep-alive`.
+                // Otherwise a client that requested keep-alive gets `close, keep-alive`.
                 *response.version_mut() = Version::HTTP_10;
             }
             if last {
@@ -283,7 +282,7 @@ async fn requests<H: Handler>(
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(limits.header_timeout)
-        // As most servers write them: scripts look for `Content-Type` in what curl prints.
+        // Use title case like most servers, because scripts search curl's output for `Content-Type`.
         .title_case_headers(true)
         .max_buf_size(MAX_HEAD_BYTES)
         .serve_connection(TokioIo::new(stream), service);

@@ -1,4 +1,4 @@
-//! SRV records: which hosts serve something in a domain (RFC 2782). Addresses of hosts are resolved by the system.
+//! Looks up SRV records (RFC 2782). The system resolves the resulting host names.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -9,46 +9,42 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout_at};
 
-/// What a name server of one's own network needs is milliseconds; then the next one is asked.
+/// Maximum time to wait for one name server before trying the next. A local one responds in milliseconds.
 const EACH: Duration = Duration::from_secs(2);
 
-/// Where the system's name servers stand.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
-/// Asks name servers.
 #[derive(Clone, Debug)]
 pub struct SrvResolver {
     servers: Vec<SocketAddr>,
-    /// Domains that a name may be meant in.
+    /// The search domains.
     search: Vec<String>,
-    /// A name with as many dots is asked for as it is before it is asked for in these domains.
+    /// `ndots`: a name with at least this many dots is tried as it is before the search domains.
     dots: usize,
 }
 
-/// Nobody could tell.
+/// Why a lookup failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SrvError {
     /// The system's name servers are not known.
     #[error("cannot read {RESOLV_CONF}, which names the name servers")]
     NoServers(#[source] std::io::Error),
-    /// Not a name.
     #[error("{0} is not a domain name")]
     NotAName(String),
     /// No name server answered, or all refused.
     #[error("no name server tells of {name}: {reason}")]
     NoAnswer {
-        /// What was asked for.
         name: String,
-        /// Why the last one that was asked did not.
+        /// The failure of the last name server tried.
         reason: String,
     },
 }
 
 impl SrvResolver {
-    /// The name servers of this machine, as they are now.
+    /// Creates a resolver from the system's current configuration.
     ///
     /// # Errors
-    /// The file that names them cannot be read.
+    /// `/etc/resolv.conf` cannot be read.
     pub async fn of_system() -> Result<Self, SrvError> {
         let text = tokio::fs::read(RESOLV_CONF)
             .await
@@ -56,7 +52,7 @@ impl SrvResolver {
         Ok(Self::of_config(&text))
     }
 
-    /// Those of a file like resolv.conf(5). What cannot be understood of it is left out, as the system's resolver does.
+    /// Parses resolv.conf(5). Invalid lines are skipped, as the system's resolver does.
     fn of_config(text: &[u8]) -> Self {
         let (config, _) = resolv_conf::Config::parse_with_errors(text);
         let servers = config.get_nameservers_or_local();
@@ -74,7 +70,7 @@ impl SrvResolver {
         }
     }
 
-    /// These name servers, for whole names.
+    /// Creates a resolver with these name servers and no search domains.
     pub fn new(servers: Vec<SocketAddr>) -> Self {
         SrvResolver {
             servers,
@@ -83,7 +79,7 @@ impl SrvResolver {
         }
     }
 
-    /// What a name may stand for, in the order in which it is asked for; one that ends with a dot stands for itself.
+    /// Returns the fully qualified names to query, in order. A name that ends with a dot is not expanded.
     fn meanings(&self, name: &str) -> Vec<String> {
         if name.ends_with('.') {
             return vec![name.to_owned()];
@@ -99,11 +95,11 @@ impl SrvResolver {
         meanings
     }
 
-    /// The hosts and ports of a name's records, none if it has none. Priorities and weights don't matter to a cluster
-    /// of equals.
+    /// Returns the hosts and ports in a name's records, if any. Priorities and weights are ignored, because a cluster's members are
+    /// equivalent.
     ///
     /// # Errors
-    /// No name server answered before the deadline.
+    /// No name server responded before the deadline.
     pub async fn lookup(
         &self,
         name: &str,
@@ -114,7 +110,7 @@ impl SrvResolver {
         }
         for meaning in self.meanings(name) {
             let id = rand::random();
-            // In a domain with a long name it may be too long.
+            // A long search domain can make the name too long.
             let Some(query) = query(&meaning, id) else {
                 continue;
             };
@@ -125,7 +121,7 @@ impl SrvResolver {
         Ok(Vec::new())
     }
 
-    /// None if there is no such name, which is something else than one without such records.
+    /// Returns `None` if the name does not exist, and an empty list if it has no SRV records.
     async fn ask_for(
         &self,
         name: &str,
@@ -171,14 +167,14 @@ fn query(name: &str, id: u16) -> Option<Vec<u8>> {
     packet.build_bytes_vec().ok()
 }
 
-/// By UDP, and by TCP what is too long for it.
+/// Queries over UDP, and again over TCP if the response is truncated.
 async fn ask(server: SocketAddr, query: &[u8], id: u16) -> std::io::Result<Vec<u8>> {
     let any: IpAddr = match server {
         SocketAddr::V4(_) => std::net::Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => std::net::Ipv6Addr::UNSPECIFIED.into(),
     };
     let socket = UdpSocket::bind((any, 0)).await?;
-    // From now on nobody else is heard.
+    // Connecting filters out datagrams from other senders.
     socket.connect(server).await?;
     socket.send(query).await?;
     let mut answer = vec![0; 4096];
@@ -204,13 +200,12 @@ async fn ask(server: SocketAddr, query: &[u8], id: u16) -> std::io::Result<Vec<u
     Ok(answer)
 }
 
-/// What came from a name server.
 enum Reply {
     Hosts(Vec<(String, u16)>),
     NoSuchName,
-    /// The same is to be asked by TCP.
+    /// The query must be repeated over TCP.
     Truncated,
-    /// The server cannot or does not want to.
+    /// The server reported an error, or its response is malformed.
     Refused,
     /// Not an answer to this question.
     Foreign,
@@ -222,7 +217,7 @@ fn read(bytes: &[u8], id: u16) -> Reply {
         .map(|[a, b, c, _]| (u16::from_be_bytes([*a, *b]), *c));
     match header {
         Some((of, flags)) if of == id && flags & 0x80 != 0 => {
-            // What is cut off may not be readable.
+            // Check before parsing, because a truncated packet may be unparsable.
             if flags & 0x02 != 0 {
                 return Reply::Truncated;
             }
@@ -242,7 +237,7 @@ fn read(bytes: &[u8], id: u16) -> Reply {
         .iter()
         .filter_map(|record| match &record.rdata {
             RData::SRV(srv) => {
-                // A single dot: the service is decidedly not offered.
+                // The target "." means that the service is not offered.
                 let host = srv.target.to_string().trim_end_matches('.').to_owned();
                 (!host.is_empty()).then_some((host, srv.port))
             }
@@ -281,7 +276,7 @@ mod tests {
         packet.build_bytes_vec().unwrap()
     }
 
-    /// A name server that answers by UDP what `reply` makes of a question, and by TCP always with two hosts.
+    /// A name server that answers UDP queries with `reply`, and TCP queries with two hosts.
     async fn name_server(reply: fn(&[u8]) -> Option<Vec<u8>>) -> SocketAddr {
         let (udp, tcp) = loop {
             let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -357,7 +352,7 @@ mod tests {
         );
     }
 
-    /// `resolv.conf(5)`, as dnspython reads it, by which Patroni asks.
+    /// Follows `resolv.conf(5)` like dnspython, which Patroni uses.
     #[test]
     fn a_name_is_looked_for_in_the_domains_of_the_system() {
         let meanings = |config: &str, name: &str| {

@@ -1,4 +1,4 @@
-//! The client against the server, and each against somebody who misbehaves.
+//! The client against the server, and each against a misbehaving peer.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -146,7 +146,7 @@ async fn what_is_no_request_is_told_without_credentials() {
     }
 }
 
-/// As load balancers ask: the answer ends with the connection, even if more is wanted.
+/// Load balancers use HTTP/1.0. The connection closes after the response, even if keep-alive is requested.
 #[tokio::test]
 async fn old_clients_are_answered_and_hung_up_on() {
     let server = start(ServerLimits::default()).await;
@@ -208,7 +208,7 @@ async fn a_request_in_progress_is_answered_before_the_end() {
         .write_all(b"POST / HTTP/1.1\r\nHost: h\r\nContent-Length: 2\r\n\r\na")
         .await
         .unwrap();
-    // The server has begun with it once it accepts others no more quickly than this one: ask and see.
+    // Once a later connection has been served, the server has also accepted the first one.
     let client = HttpClient::new(ClientOptions::default());
     get(&client, &format!("http://{}/", server.address), soon())
         .await
@@ -224,7 +224,7 @@ async fn a_request_in_progress_is_answered_before_the_end() {
     timeout(PATIENCE, server.serving).await.unwrap().unwrap();
 }
 
-/// Whatever happens after the request was sent, nobody knows what came of it, and it is not sent again.
+/// Any failure after sending has an unknown outcome, and the request is not repeated.
 #[tokio::test]
 async fn lost_answers_are_unknown() {
     let seen = Arc::new(AtomicUsize::new(0));
@@ -258,7 +258,7 @@ async fn lost_answers_are_unknown() {
     }
 }
 
-/// A kept connection that the server has closed is no reason to fail, nor to call anything unknown.
+/// The client replaces a pooled connection that the server has closed.
 #[tokio::test]
 async fn a_closed_connection_is_replaced() {
     let url = misbehaving(|_, mut stream| async move {
@@ -267,7 +267,7 @@ async fn a_closed_connection_is_replaced() {
             .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
             .await
             .unwrap();
-        // Closes, without having said so.
+        // Close without sending `Connection: close`.
     })
     .await;
     let client = HttpClient::new(ClientOptions::default());
@@ -296,7 +296,7 @@ async fn answers_are_bounded_and_connecting_takes_no_longer_than_allowed() {
     let error = get(&client, &url, soon()).await.unwrap_err();
     assert!(matches!(error, HttpError::TooLong { limit: 100_000, .. }) && error.was_sent());
 
-    // Nobody accepts from this queue, which holds one connection or two.
+    // This socket never accepts, and its backlog holds one or two connections.
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     socket
         .bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into())

@@ -1,4 +1,4 @@
-//! Who trusts whom.
+//! Certificate verification by clients and servers.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,6 @@ impl Authority {
         authority
     }
 
-    /// The file of that name.
     fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
@@ -61,8 +60,7 @@ impl Authority {
         self.openssl(&format!("{new} {files}"), more);
     }
 
-    /// Makes the same by way of a request, as most recipes do; without extensions that is X.509 version 1 before
-    /// OpenSSL 3.2.
+    /// Creates a certificate from a signing request. Without extensions, OpenSSL before 3.2 creates X.509 version 1.
     fn answer(&self, name: &str, issuer: &str, days: i32, extensions: &str) {
         let new = "req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
         let files = format!("-subj /CN={name} -keyout {name}-key.pem -out request");
@@ -81,7 +79,7 @@ impl Authority {
         self.openssl(&how, &more);
     }
 
-    /// In the directory; the first arguments are separated by blanks.
+    /// Runs `openssl` in the directory. `arguments` is split at spaces.
     fn openssl(&self, arguments: &str, more: &[&str]) {
         let made = Command::new("openssl")
             .args(arguments.split(' '))
@@ -259,7 +257,7 @@ async fn clients_are_checked_as_far_as_wanted() {
         .await;
         match (answer, expected) {
             (Ok(answer), Ok(known)) => assert_eq!(answer, format!("tls=true certificate={known}")),
-            // The refusal may be overtaken by the end of the connection; then nothing is known.
+            // The connection may close before the alert arrives, which leaves the outcome unknown.
             (Err(HttpError::Tls { .. } | HttpError::NoAnswer { .. }), Err(())) => {}
             (answer, _) => panic!("{client_verification:?}: {answer:?}"),
         }
@@ -303,7 +301,7 @@ async fn renewed_files_are_used_by_new_connections() {
     let (old_server, new_server) = (server(&old).await, server(&new).await);
     let files = tempfile::tempdir().unwrap();
     let file = |name: &str| files.path().join(name);
-    // As renewals do it: in place, or by a name that comes to mean another file.
+    // Renewals either overwrite a file or rename a new one over it.
     let copy = |authority: &Authority, name: &str| {
         std::fs::copy(authority.path(name), file(name)).unwrap();
     };
@@ -326,7 +324,7 @@ async fn renewed_files_are_used_by_new_connections() {
     ask_by(&client, old_server).await.unwrap();
     ask_by(&client, new_server).await.unwrap_err();
 
-    // Half of it: what there was before stays. The server is a new one, since connections are kept.
+    // After a partial renewal the previous certificates remain. Use a new server, because connections are pooled.
     exchange(&new, "client.pem");
     let another_old = server(&old).await;
     ask_by(&client, another_old).await.unwrap();
@@ -336,7 +334,7 @@ async fn renewed_files_are_used_by_new_connections() {
 
     exchange(&new, "client-key.pem");
     copy(&new, "ca.pem");
-    // A look at the files that takes long on a busy machine is for the connection after it.
+    // On a busy machine, a slow reload takes effect only for a later connection.
     let deadline = Instant::now() + Duration::from_secs(60);
     while let Err(error) = ask_by(&client, new_server).await {
         assert!(Instant::now() < deadline, "{error}");
@@ -382,7 +380,7 @@ fn usual_certificates() -> Authority {
     authority
 }
 
-/// What is shown, what is trusted, and what comes of it, or is in the reason why not: without names, and with them.
+/// The presented certificate, the trusted one, and the expected result without and with the host name check.
 type Usual = (
     &'static str,
     &'static str,
@@ -412,7 +410,7 @@ const USUAL: [Usual; 18] = [
     // Another authority of the same name.
     ("old", "other/ca", UNKNOWN, UNKNOWN),
     ("old-expired", "ca", EXPIRED, EXPIRED),
-    // Whoever may vouch for some names only has not seen any.
+    // Name constraints cannot be checked against a certificate without names.
     ("old-by-limited", "limited", UNKNOWN, UNKNOWN),
     ("old-self", "old-self", Ok(()), NO_NAME),
     ("old-self", "ca", UNKNOWN, UNKNOWN),
@@ -475,7 +473,7 @@ async fn clients_with_what_openssl_makes() {
         };
         match (ask(tls, server).await, chain) {
             (Ok(answer), Ok(())) => assert_eq!(answer, "tls=true certificate=true"),
-            // The refusal may be overtaken by the end of the connection; then nothing is known.
+            // The connection may close before the alert arrives, which leaves the outcome unknown.
             (Err(HttpError::Tls { .. } | HttpError::NoAnswer { .. }), Err(_)) => {}
             (answer, _) => panic!("{shown} to who trusts {trusted}: {answer:?}"),
         }

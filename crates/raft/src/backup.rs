@@ -1,8 +1,7 @@
-//! What can be restored after the loss of all members.
+//! Backup and restore of the store, for the loss of all members.
 //!
-//! A backup contains what running agents could not write again: the dynamic configuration of each cluster, its history, and its
-//! identity. Everything else is true only for a moment. An old `/sync`, for example, could have a standby promoted that lacks
-//! acknowledged transactions.
+//! A backup contains the keys that running agents could not write again: each cluster's dynamic configuration, history, and identity. All
+//! other keys go stale. An old `/sync`, for example, could cause the promotion of a standby that lacks acknowledged transactions.
 
 use std::collections::BTreeMap;
 
@@ -23,13 +22,11 @@ const KEPT: [&str; 3] = ["config", "history", "initialize"];
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
     primacy_store_backup: u32,
-    /// The group that it was made of.
+    /// The group from which the backup was taken.
     group: String,
-    /// The keys and their values.
     pub keys: BTreeMap<String, String>,
 }
 
-/// What a restore has done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
     /// The keys that were written.
@@ -44,7 +41,7 @@ impl Backup {
     /// Reads the text of a backup file.
     ///
     /// # Errors
-    /// The text is no backup, or a later release has written it.
+    /// The text is not a backup, or a later release has written it.
     pub fn parse(text: &str) -> Result<Backup, String> {
         let backup: Backup = serde_json::from_str(text)
             .map_err(|error| format!("this is no backup of a store: {error}"))?;
@@ -69,7 +66,7 @@ fn is_kept(entry: &Entry) -> bool {
 }
 
 impl RaftClient {
-    /// Reads what a backup contains.
+    /// Takes a backup.
     ///
     /// # Errors
     /// The store does not respond, or contains something that no agent writes.

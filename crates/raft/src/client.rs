@@ -1,4 +1,4 @@
-//! The store for those who are no members: operators' commands.
+//! Access to the store from outside the group, for operators' commands.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -27,10 +27,10 @@ use crate::tls::Tls;
 use crate::watch::event;
 use crate::{RaftConfig, RaftError};
 
-/// A watch that hears nothing for so long tries another member.
+/// Maximum time without a message before a watch tries another member.
 const DEAF: Duration = ALIVE.saturating_mul(3);
 
-/// Between two tries of a watch.
+/// Time between attempts to start a watch or change the group.
 const REDIAL: Duration = Duration::from_millis(500);
 
 /// Maximum time for one step of a change of the group.
@@ -39,7 +39,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Events of a watch that the receiver has not taken yet.
 const WATCH_QUEUE: usize = 64;
 
-/// The store as seen from outside the group: asks any member that answers.
+/// A client outside the group. It uses any member that responds.
 #[derive(Clone)]
 pub struct RaftClient {
     outside: Arc<Outside>,
@@ -48,9 +48,9 @@ pub struct RaftClient {
 struct Outside {
     peers: Peers,
     members: Vec<String>,
-    /// The member that answered last.
+    /// Index of the member that receives the next request.
     present: AtomicUsize,
-    /// What the members said that did not want us.
+    /// For each member, the reason why it rejected this client.
     denials: Mutex<Vec<Option<String>>>,
     #[cfg_attr(not(test), expect(dead_code, reason = "tests set them"))]
     faults: Arc<Faults>,
@@ -58,11 +58,10 @@ struct Outside {
 }
 
 impl RaftClient {
-    /// A client of the members that the configuration names, `self_addr` included. Connects when asked
-    /// something.
+    /// Creates a client for the configured members, including `self_addr`. It connects on the first request.
     ///
     /// # Errors
-    /// [`RaftError::Config`] if no member is named, or the certificates cannot be used.
+    /// [`RaftError::Config`] if no member is configured, or the certificates cannot be used.
     pub fn new(config: &RaftConfig) -> Result<RaftClient, RaftError> {
         let members = config.members();
         if members.is_empty() {
@@ -144,7 +143,7 @@ impl RaftClient {
         recovery::assess(&membership, &standings)
     }
 
-    /// Has the survivor found a new group with its data, without the lost members.
+    /// Requests that the survivor create a new group with its data, without the lost members.
     ///
     /// # Errors
     /// Why it refuses, or has not completed it before the deadline.
@@ -186,7 +185,6 @@ impl RaftClient {
             .ok_or_else(|| "no member of the store knows its group".into())
     }
 
-    /// The store.
     pub fn store(&self) -> Arc<dyn Store> {
         Arc::new(RaftStore::new(self.clone()))
     }
@@ -208,7 +206,7 @@ impl Outside {
             .store((after + 1) % self.members.len(), Ordering::Relaxed);
     }
 
-    /// All members' words once none of them wants us.
+    /// Records or clears a member's rejection. Returns all reasons once every member has rejected this client.
     fn denied(&self, which: usize, words: Option<String>) -> Option<String> {
         let mut denials = self.denials.lock().unwrap_or_else(PoisonError::into_inner);
         denials[which] = words;
@@ -228,7 +226,7 @@ impl Outside {
             .fold(reason, |all, denial| format!("{all}; {denial}"))
     }
 
-    /// Follows one member until it is lost. Whatever happened before it answered may have been missed.
+    /// Watches one member until the connection fails. Starts with `Resync`, because earlier changes may have been missed.
     async fn follow(
         &self,
         prefix: &str,
@@ -292,7 +290,7 @@ impl Outside {
     }
 }
 
-/// Derives what each member does from what it has promised: the leader is the node that the newest confirmed vote names.
+/// Derives each member's role. The leader is the node in the newest committed vote.
 fn states(standings: Vec<(String, Option<Standing>)>) -> Vec<StoreMember> {
     let votes = standings
         .iter()
@@ -313,8 +311,7 @@ fn states(standings: Vec<(String, Option<Standing>)>) -> Vec<StoreMember> {
 }
 
 impl Outside {
-    /// Asks the members of the group what they have and what they have promised. Also returns who the members are, if any of them
-    /// knows.
+    /// Requests the persistent state of each member. Also returns the newest membership that any of them knows.
     async fn standings(
         &self,
         deadline: Instant,
@@ -347,7 +344,7 @@ impl Outside {
                 if let Some(standing) = standing
                     && !votes(newest, member)
                 {
-                    // It has no vote before it has copied the data.
+                    // A learner cannot vote until it has copied the data.
                     standing.recovering = standing.recovering.or(*newest.log_id());
                 }
             }

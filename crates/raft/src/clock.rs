@@ -6,7 +6,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::command::Millis;
 
-/// Time since boot, suspension included; never set by anybody.
+/// Returns the boot-time clock, which cannot be set and also advances during suspension.
 pub(crate) fn boottime() -> Duration {
     let time = clock_gettime(ClockId::Boottime);
     Duration::new(
@@ -15,19 +15,19 @@ pub(crate) fn boottime() -> Duration {
     )
 }
 
-/// One leadership: the group's time goes on from `base` at the pace of this machine's clock.
+/// The period in which one member leads. Group time advances from `base` at the rate of this host's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Reign {
-    /// The log index of the entry that began it.
+    /// Log index of the entry that began the epoch.
     pub(crate) index: u64,
-    /// The group's time when it began.
+    /// Group time at the start of the epoch.
     pub(crate) base: Millis,
-    /// This machine's time since boot when it began.
+    /// This host's boot-time clock at the start of the epoch.
     pub(crate) anchor: Duration,
 }
 
 impl Reign {
-    /// The group's time at this moment of the machine, rounded down.
+    /// Converts a reading of the boot-time clock to group time, rounded down.
     pub(crate) fn at(&self, now: Duration) -> Millis {
         let elapsed = now.saturating_sub(self.anchor).as_millis();
         self.base
@@ -35,7 +35,7 @@ impl Reign {
     }
 }
 
-/// A time to live, rounded up.
+/// Converts a TTL to milliseconds, rounded up.
 pub(crate) fn millis(ttl: Duration) -> Millis {
     Millis::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(Millis::MAX)
 }

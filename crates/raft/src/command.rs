@@ -1,4 +1,4 @@
-//! What is written in the log, and what comes of it.
+//! Log entries and their results.
 //!
 //! These types are stored on disk and cross the wire between releases: fields are added with a default,
 //! never renamed.
@@ -11,17 +11,15 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::level::is_zero;
 
-/// A point of the group's own time, in milliseconds; see the head of the crate.
+/// Group time in milliseconds; see the crate documentation.
 pub(crate) type Millis = u64;
 
-/// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Command {
-    /// Under which reign it was proposed. A command of a reign that is over does nothing.
+    /// The leader epoch in which the command was proposed. The command has no effect in any other epoch.
     pub(crate) reign: u64,
-    /// The leader's clock when it proposed.
+    /// Group time at which the leader proposed the command.
     pub(crate) at: Millis,
-    /// What to do.
     pub(crate) action: Action,
     /// Every member understands this level: see [`crate::level`].
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -31,25 +29,25 @@ pub(crate) struct Command {
 /// What an entry does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Action {
-    /// A leader takes over: begins a reign. `group` names the group if it has no name yet.
+    /// Begins a leader epoch. `group` becomes the group's name if it has none yet.
     Lead { group: String },
-    /// Time has passed.
+    /// Advances group time, so that leases expire.
     Tick,
-    /// The only member that is left founds this group in the place of the former one ([`crate::recovery`]). Level 1.
+    /// The surviving member replaces the former group with this one ([`crate::recovery`]). Level 1.
     Replace { group: String },
-    /// Somebody's request.
+    /// A client's request.
     Serve { id: RequestId, op: Op },
 }
 
-/// Tells a request from its own repetition.
+/// Identifies a request across retries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RequestId {
     /// One per store handle, random.
     pub(crate) client: String,
     /// Counts the client's requests.
     pub(crate) seq: u64,
-    /// Every request of the client below this one has ended, whichever way: its answer may be forgotten,
-    /// and a straggling copy of it must not be applied any more.
+    /// The client has completed or abandoned all requests below this number. Their results may be discarded, and delayed copies of them
+    /// must not be applied.
     pub(crate) settled: u64,
 }
 
@@ -112,19 +110,19 @@ pub(crate) enum Condition {
     Holds { key: String, value: Blob },
 }
 
-/// What came of a command.
+/// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Answer {
-    /// Nothing to say.
+    /// Success without a value.
     Noted,
-    /// The reign has begun, at this time.
+    /// The leader epoch began at group time `now`.
     Led {
         reign: u64,
         now: Millis,
     },
-    /// Not applied: another reign has begun since it was proposed.
+    /// Not applied: another leader epoch has begun since the command was proposed.
     Superseded,
-    /// Not applied now: the client gave it up. It may have been applied before.
+    /// Not applied, because the client abandoned the request. An earlier copy may have been applied.
     Forgotten,
     Done {
         version: u64,
@@ -137,7 +135,7 @@ pub(crate) enum Answer {
     Lapsed,
     /// A put names a lease that is gone.
     NoSuchLease,
-    /// Refused for good.
+    /// Refused permanently.
     Refused {
         reason: String,
     },

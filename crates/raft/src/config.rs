@@ -1,4 +1,4 @@
-//! What a member or a client of the group is told.
+//! Configuration of a member or client.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -12,19 +12,17 @@ pub struct RaftConfig {
     /// This member's `host:port` as every other member spells it. `None`: not a member; see
     /// [`crate::RaftClient`].
     pub self_addr: Option<String>,
-    /// What to listen on; `self_addr` when absent.
+    /// The listen address. Defaults to `self_addr`.
     pub bind_addr: Option<String>,
     /// The other members, each `host:port`.
     pub partner_addrs: Vec<String>,
-    /// Where the member's file lives.
+    /// The directory of the member's file.
     pub data_dir: PathBuf,
-    /// What the members know of each other, and nobody else.
+    /// The shared secret that authenticates members and clients.
     pub password: Option<String>,
-    /// How patient the members are.
     pub timings: RaftTimings,
-    /// How connections are encrypted, if they are.
     pub tls: Option<RaftTls>,
-    /// What the member says that it understands: see [`crate::level`].
+    /// The feature level that the member reports; see [`crate::level`].
     #[cfg(test)]
     pub(crate) level: u32,
 }
@@ -75,12 +73,12 @@ impl fmt::Debug for RaftConfig {
     }
 }
 
-/// One spelling per address: without blanks around, host in lower case.
+/// Normalizes an address, so that spellings can be compared.
 pub(crate) fn canonical(addr: &str) -> String {
     addr.trim().to_lowercase()
 }
 
-/// A member's number in the group, the same on every machine and for ever: made of its address.
+/// Derives a member's node id from its address. The result must be the same on every host and in every release.
 pub fn node_id(addr: &str) -> u64 {
     let digest = Sha256::digest(canonical(addr).as_bytes());
     digest

@@ -1,4 +1,4 @@
-//! What a member does when it is asked something.
+//! A member's shared state and request handling.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,30 +30,29 @@ use crate::watch::event;
 /// Events that one watcher may leave unread before its backlog grows in the replica.
 const WATCH_QUEUE: usize = 64;
 
-/// A member's parts.
+/// State shared by the tasks of a member.
 pub(crate) struct Core {
-    /// Its own address.
     pub(crate) addr: String,
-    /// The members that the configuration lists, this one included. They found the group, and say who belongs to it later.
+    /// The configured members, including this one. They form the initial group, and later serve as contacts.
     pub(crate) configured: Vec<String>,
-    /// Other members that those have named.
+    /// Member addresses learned from other members.
     pub(crate) learned: Mutex<BTreeSet<String>>,
-    /// The members of the group if it is at work without this one, which then uses the store through them.
+    /// The members of the group, if it runs without this host. This host then forwards its requests to them.
     pub(crate) outside: Mutex<Option<Vec<String>>>,
     pub(crate) identity: Arc<Identity>,
     pub(crate) life: RwLock<Arc<Life>>,
     pub(crate) peers: Arc<Peers>,
-    /// Set while it leads and may serve.
+    /// Set while this member leads and may serve requests.
     pub(crate) reign: Mutex<Option<Reign>>,
-    /// Its file was lost or old, and it has not caught up.
+    /// The member's file was lost or old, and the member has not caught up.
     pub(crate) recovering: AtomicBool,
-    /// It has stopped to take part, usually because of its disk, and has not joined again.
+    /// The member stopped participating, usually because of its disk, and has not rejoined.
     pub(crate) has_failed: AtomicBool,
-    /// Why it does not take part.
+    /// Why the member does not participate.
     pub(crate) trouble: Mutex<Option<String>>,
-    /// The name of the new group that this member is to found alone: see [`crate::recovery`].
+    /// The name of the new group that this member must create alone; see [`crate::recovery`].
     pub(crate) successor: Mutex<Option<String>>,
-    /// Wakes the member when that is set.
+    /// Notified when `successor` is set.
     pub(crate) succession: Notify,
     /// The other members that have not reported the level of this release yet.
     pub(crate) behind: Mutex<Vec<String>>,
@@ -63,8 +62,8 @@ pub(crate) struct Core {
     pub(crate) reports: Reports,
 }
 
-/// What a member has from the opening of its file to the closing. The consensus library stops for good when the disk
-/// fails it; the member then begins another life from what is on the disk, as if its process had been started again.
+/// A member's state from opening its file to closing it. openraft stops permanently after a disk error. The member then starts a new
+/// incarnation from the file, as if its process had restarted.
 pub(crate) struct Life {
     pub(crate) disk: Arc<Disk>,
     pub(crate) replica: Replica,
@@ -86,7 +85,7 @@ impl Life {
 }
 
 impl Core {
-    /// The present life. Nothing of an earlier one may reach it: its replica and its file are its own.
+    /// Returns the current incarnation. It has its own replica and file handle, so that earlier incarnations cannot affect it.
     pub(crate) fn life(&self) -> Arc<Life> {
         self.life
             .read()
@@ -193,7 +192,7 @@ impl Core {
         Some(reason)
     }
 
-    /// What this member has and has promised.
+    /// Returns this member's vote, log position, and membership.
     pub(crate) fn standing(&self) -> Result<Standing, DiskError> {
         let life = self.life();
         Ok(Standing {
@@ -214,14 +213,14 @@ impl Core {
         all.into_iter().collect()
     }
 
-    /// Remembers the newest members that others know.
+    /// Records the addresses in the newest of these memberships.
     pub(crate) fn learn_contacts<'a>(&self, known: impl Iterator<Item = &'a Membership>) {
         if let Some(newest) = known.max_by_key(|membership| *membership.log_id()) {
             *lock(&self.learned) = everyone(newest).into_iter().collect();
         }
     }
 
-    /// States the members of the group in handshakes, once it is at work.
+    /// Announces the group's actual members in future handshakes, once the group is established.
     pub(crate) fn present_group(&self) {
         if let (Some(_), Some(membership)) = (self.life().replica.group(), self.membership()) {
             self.identity.set_group(everyone(&membership));
@@ -261,7 +260,7 @@ impl Core {
         .await
     }
 
-    /// Passes the request on to the first of these members that can do something about it.
+    /// Forwards the request to the first of these members that can handle it.
     async fn ask_first(&self, others: &[String], request: &Request, deadline: Instant) -> Reply {
         let mut last = self.no_leader();
         for other in others {
@@ -276,7 +275,7 @@ impl Core {
         last
     }
 
-    /// Operators would read "no leader" as a statement about the primary.
+    /// Avoids the words "no leader", which operators would read as a statement about the primary.
     fn no_leader(&self) -> Reply {
         unavailable(format!(
             "{} finds no majority of the embedded store",
@@ -389,7 +388,6 @@ impl Core {
         receiver
     }
 
-    /// The leader's address, when known.
     pub(crate) fn leader(&self) -> Option<String> {
         let metrics = self.metrics()?;
         let leader = metrics.current_leader?;
@@ -404,7 +402,7 @@ impl Core {
         Some(self.life().raft.get()?.metrics().borrow().clone())
     }
 
-    /// Why this member takes no part, if it does not.
+    /// Returns why this member does not participate, or `None` if it does.
     pub(crate) fn trouble(&self) -> Option<String> {
         if let Some(metrics) = self.metrics()
             && let Err(fatal) = metrics.running_state
@@ -444,7 +442,7 @@ pub(crate) async fn propose(
     propose_at_level(raft, reign, action, 0, deadline).await
 }
 
-/// The same, and records that every member understands this level.
+/// Like [`propose`], and also records that every member supports `level`.
 pub(crate) async fn propose_at_level(
     raft: &Raft,
     reign: Reign,
@@ -460,7 +458,7 @@ pub(crate) async fn propose_at_level(
     };
     match timeout_at(deadline, raft.client_write(command)).await {
         Ok(Ok(done)) => Ok(done.data),
-        // Either it was never in the log, or another leader's log has replaced it for good.
+        // The entry never reached the log, or another leader has permanently overwritten it.
         Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
             Err(unavailable("the leader has just changed"))
         }

@@ -1,4 +1,4 @@
-//! The member's one file: its vote, the log, the snapshot. Every write is on the disk when it returns.
+//! The member's file, which holds its vote, log, and snapshot. Every write is durable when it returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -28,14 +28,14 @@ const FORMAT: u64 = 2;
 const FIRST_FORMAT: u64 = 1;
 const MAGIC: &str = "primacy-raft";
 
-/// The store is some hundred kilobytes; the default cache of a gigabyte is not for us.
+/// The store holds a few hundred kilobytes, so redb's default cache of one gigabyte is too large.
 const CACHE_BYTES: usize = 2 << 20;
 
 /// Beyond this size the file is compacted when it is opened: ten times what a snapshot and a full log of
 /// ordinary entries take.
 const COMPACT_BYTES: u64 = 16 << 20;
 
-/// Is part of every encoded entry that says who belongs to the group.
+/// A substring of every encoded membership entry.
 const MEMBERSHIP: &[u8] = b"\"Membership\"";
 
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
@@ -50,18 +50,18 @@ pub(crate) struct Disk {
     path: PathBuf,
     /// The address of the member that the file belongs to.
     member: String,
-    /// Of this file: what is on the disk. Of the other members' files: the highest counts that are known. The next change of
-    /// this file stores them, or [`Disk::save_changes`].
+    /// The durable change count of this file, and the highest known counts of the other members' files. The next write or
+    /// [`Disk::save_changes`] saves the latter.
     changes: Mutex<Changes>,
     /// Held from the beginning of a transaction until its count is known: the next one must not write an older count.
     writing: Mutex<()>,
     /// The start of the write that is in progress.
     write_began: Mutex<Option<Instant>>,
-    /// `None` once closed: whoever still holds the disk after a shutdown gets errors, and the lock is free.
+    /// `None` after closing. Remaining users then get errors, and the file lock is released.
     db: RwLock<Option<Database>>,
 }
 
-/// What a failed access says; becomes an error of the consensus library or of the start.
+/// A failed file access. It becomes an openraft storage error or a startup error.
 #[derive(Debug, thiserror::Error)]
 #[error("{path}: {reason}")]
 pub(crate) struct DiskError {
@@ -69,23 +69,23 @@ pub(crate) struct DiskError {
     reason: String,
 }
 
-/// What a member has promised and what it has. Members of release 0.1.0 neither send nor read `group` and `changes`.
+/// A member's vote and log position. Members of release 0.1.0 neither send nor read `group` and `changes`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Standing {
     pub(crate) vote: Option<Vote>,
     pub(crate) last_log: Option<LogId>,
-    /// Set while a member whose file was lost or old has not caught up with what the group may have counted on it for.
-    /// Until it has applied this entry, it must not vote for a candidate without the entry.
+    /// The entry that a member must catch up to after its file was lost or old. Until it has applied this entry, it must not vote for a
+    /// candidate that lacks the entry.
     pub(crate) recovering: Option<LogId>,
     /// The group's name, if the member knows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) group: Option<String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) changes: Changes,
-    /// What the member understands: see [`crate::level`].
+    /// The member's feature level; see [`crate::level`].
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) level: u32,
-    /// The members according to the last entry that says so, committed or not.
+    /// The last membership in the log, committed or not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) membership: Option<Membership>,
     /// The last entry that was applied: it and those before it are committed.
@@ -97,12 +97,12 @@ pub(crate) struct Standing {
 }
 
 impl Standing {
-    /// Nothing was ever promised with this file.
+    /// Returns true if the file has neither a vote nor a log entry.
     pub(crate) fn is_fresh(&self) -> bool {
         self.vote.is_none() && self.last_log.is_none()
     }
 
-    /// It has seen the group at work: more than the first entry, which every member writes by itself.
+    /// Returns true if the log has more than the first entry, which every member writes by itself.
     pub(crate) fn is_founded(&self) -> bool {
         self.last_log.is_some_and(|log| log.index > 0)
     }
@@ -139,7 +139,7 @@ pub(crate) struct StoredSnapshot {
 }
 
 impl Disk {
-    /// Opens the file of this member, or makes it.
+    /// Opens or creates this member's file.
     pub(crate) fn open(dir: &Path, member: &str, members: &[String]) -> Result<Disk, RaftError> {
         let path = dir.join(file_name(member));
         make_file(dir, &path).map_err(|source| RaftError::DataDir {
@@ -204,7 +204,7 @@ impl Disk {
                     expected: FORMAT,
                 })
             }
-            // The member has promised nothing yet, or its group may have changed since: the log says who belongs to it.
+            // The configured members may differ if the file is fresh, or if the group is established and its log defines the membership.
             Some(header)
                 if header.member == member
                     && (header.members == members
@@ -231,12 +231,12 @@ impl Disk {
         Ok(self.group()?.is_some() || self.standing()?.is_fresh())
     }
 
-    /// The members according to the last entry that says so.
+    /// Returns the last membership in the log or snapshot.
     pub(crate) fn membership(&self) -> Result<Option<Membership>, DiskError> {
         let logged = self.read(|txn| {
             for row in txn.open_table(LOG)?.iter()?.rev() {
                 let (_, bytes) = row?;
-                // Other entries may be large, and are many.
+                // Avoid decoding the other entries, which are numerous and may be large.
                 let text = bytes.value();
                 if text
                     .windows(MEMBERSHIP.len())
@@ -285,8 +285,8 @@ impl Disk {
         Ok(self.get("changes")?.unwrap_or_default())
     }
 
-    /// Saves what was learned of the other members' files. This is no change of this file: the members would count it, learn of
-    /// it, and save that forever.
+    /// Saves the change counts of the other members' files. This write is not counted, or the members would exchange and save new counts
+    /// forever.
     pub(crate) fn save_changes(&self) -> Result<(), DiskError> {
         self.with_writer(|db| {
             let txn = db.begin_write()?;
@@ -295,8 +295,8 @@ impl Disk {
         })
     }
 
-    /// A member whose file was lost or old takes over what the others know to have been promised, in one transaction.
-    /// `changes` is the highest count of changes that any member remembers of its file.
+    /// Atomically adopts the vote and catch-up target learned from the other members, after the file was lost or old. `changes` is the
+    /// highest change count that any member remembers for this file.
     pub(crate) fn adopt(
         &self,
         vote: Option<Vote>,
@@ -311,7 +311,7 @@ impl Disk {
         })
     }
 
-    /// Makes this member the only one of a new group, which goes on with everything in this file ([`crate::recovery`]).
+    /// Makes this member the only one of a new group, which keeps everything in this file ([`crate::recovery`]).
     pub(crate) fn found_group(&self, group: &str) -> Result<(), DiskError> {
         let (vote, last) = (self.vote()?, self.last_log()?);
         let id = node_id(&self.member);
@@ -350,7 +350,7 @@ impl Disk {
         })
     }
 
-    /// It has caught up.
+    /// Records that the member has caught up.
     pub(crate) fn recovered(&self) -> Result<(), DiskError> {
         self.write(|txn| put(txn, "recovering", &None::<LogId>))
     }
@@ -363,8 +363,8 @@ impl Disk {
         self.write(|txn| put(txn, "vote", vote))
     }
 
-    /// The library would continue with the leadership of before the start. If the file is old, the other members already have
-    /// entries of that term which this one has forgotten, and would get others with the same positions.
+    /// Prevents openraft from resuming this member's leadership after a restart. If the file is old, other members have entries of that
+    /// term that this member has lost. They would receive different entries at the same positions.
     pub(crate) fn give_up_leadership(&self) -> Result<(), DiskError> {
         match self.vote()? {
             Some(vote) if vote.committed && vote.leader_id.node_id == node_id(&self.member) => {
@@ -405,7 +405,7 @@ impl Disk {
         })
     }
 
-    /// Appends encoded entries, of which one needs this level.
+    /// Appends encoded entries. `level` is the highest feature level that they require.
     pub(crate) fn append(&self, entries: &[(u64, Vec<u8>)], level: u32) -> Result<(), DiskError> {
         self.write(|txn| {
             raise_format(txn, level)?;
@@ -477,7 +477,7 @@ impl Disk {
         self.write_after(0, work)
     }
 
-    /// The same, counted as a later change than the given number.
+    /// Like [`Self::write`], and also raises the change count above `earlier`.
     fn write_after<T>(
         &self,
         earlier: u64,
@@ -548,7 +548,7 @@ fn disk_error(error: DiskError) -> RaftError {
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// The part of an entry that says which it is.
+/// The id of an entry, decoded without the payload.
 #[derive(Deserialize)]
 struct EntryHead {
     log_id: LogId,
@@ -598,7 +598,7 @@ fn file_name(member: &str) -> String {
     format!("{}.raft", member.chars().map(plain).collect::<String>())
 }
 
-/// Makes the file where it is missing, readable by nobody else, and its name durable.
+/// Creates the file with mode 0600 if it is missing, and syncs the directory.
 fn make_file(dir: &Path, path: &Path) -> std::io::Result<()> {
     fs::create_dir_all(dir)?;
     OpenOptions::new()

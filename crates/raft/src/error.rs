@@ -1,22 +1,18 @@
-//! Why a member does not start.
+//! Errors that prevent a member from starting.
 
 use std::path::PathBuf;
 
-/// Why a member does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftError {
     /// The configuration contradicts itself.
     #[error("raft configuration: {what}")]
     Config {
-        /// What to set right.
         what: String,
     },
     /// The directory cannot be made or written.
     #[error("raft data_dir {path} cannot be written: make it a directory of the agent's user")]
     DataDir {
-        /// The directory.
         path: PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
@@ -25,20 +21,16 @@ pub enum RaftError {
         "another process has {path} open: is a second agent or witness running with this data_dir?"
     )]
     InUse {
-        /// The file.
         path: PathBuf,
     },
-    /// The file was written by another release, or is none of ours.
+    /// The file was written by another release, or is not a store file.
     #[error(
         "{path} has format {found}, this release reads format {expected}: start the release that wrote it, or \
              move the file away to let the member join again with nothing"
     )]
     Format {
-        /// The file.
         path: PathBuf,
-        /// What it says.
         found: String,
-        /// What is read.
         expected: u64,
     },
     /// The file belongs to another member or another set of members.
@@ -47,11 +39,8 @@ pub enum RaftError {
          To change the members of the store, use `primacy store members`"
     )]
     Foreign {
-        /// The file.
         path: PathBuf,
-        /// Whose it is.
         found: String,
-        /// Whose it should be.
         expected: String,
     },
     /// The file is truncated or damaged.
@@ -60,32 +49,25 @@ pub enum RaftError {
              member copies their data. If this was the only member, restore the file from a copy"
     )]
     Damaged {
-        /// The file.
         path: PathBuf,
-        /// What the storage said.
         reason: String,
     },
     /// The file cannot be read or written.
     #[error("{path}: {reason}")]
     Disk {
-        /// The file.
         path: PathBuf,
-        /// What the storage said.
         reason: String,
     },
     /// The address cannot be listened on.
     #[error("cannot listen on {addr} for the raft group")]
     Bind {
-        /// The address.
         addr: String,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
     /// The consensus core did not start or has died.
     #[error("the raft core stopped: {reason}")]
     Core {
-        /// Its words.
         reason: String,
     },
 }

@@ -1,8 +1,8 @@
-//! A network that swallows things, for tests. Outside of tests nothing sets it.
+//! Injects message loss in tests.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// What is swallowed of one party's messages. Its connections stay as they are.
+/// The directions in which one member or client drops messages. Its connections stay open.
 #[derive(Default)]
 pub(crate) struct Faults {
     mute: AtomicBool,
@@ -10,12 +10,12 @@ pub(crate) struct Faults {
 }
 
 impl Faults {
-    /// Nothing leaves.
+    /// Returns true if outgoing messages are dropped.
     pub(crate) fn mute(&self) -> bool {
         self.mute.load(Ordering::Relaxed)
     }
 
-    /// Nothing arrives.
+    /// Returns true if incoming messages are dropped.
     pub(crate) fn deaf(&self) -> bool {
         self.deaf.load(Ordering::Relaxed)
     }

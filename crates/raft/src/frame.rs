@@ -13,13 +13,13 @@ use serde::de::DeserializeOwned;
 use sha2::Sha256;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Raised when an older member could not understand what is said.
+/// Incremented when older members could not understand the messages.
 pub(crate) const PROTOCOL: u8 = 1;
 
 /// The largest frame: a snapshot of [`crate::machine::MAX_TOTAL_BYTES`] as base64, with room for the rest.
 const MAX_FRAME_BYTES: usize = 40 << 20;
 
-/// The largest frame of somebody who has not proved anything yet.
+/// The largest frame accepted from an unauthenticated peer.
 const MAX_HANDSHAKE_BYTES: usize = 16 << 10;
 
 const PROOF_BYTES: usize = 32;
@@ -51,7 +51,7 @@ impl Key {
             .unwrap_or_else(|_| unreachable!("HMAC takes keys of every length")))
     }
 
-    /// The code of these parts; their lengths go into it, so that no two lists of parts look the same.
+    /// Returns the MAC of the parts. It covers their lengths, so that different lists never yield the same input.
     pub(crate) fn sign(&self, parts: &[&[u8]]) -> [u8; PROOF_BYTES] {
         self.mac(parts).finalize().into_bytes().into()
     }
@@ -85,12 +85,12 @@ impl Receiver {
         }
     }
 
-    /// From now on every frame must be proved.
+    /// Requires a valid MAC on all further frames.
     pub(crate) fn demand(&mut self, key: Key) {
         self.proof = Some((key, 0));
     }
 
-    /// The next frame. Not cancel safe: a receiver that was cancelled here is good for nothing.
+    /// Receives the next frame. Not cancel safe: the receiver is unusable after cancellation.
     pub(crate) async fn receive<T: DeserializeOwned>(&mut self) -> Result<T, FrameError> {
         Ok(serde_json::from_slice(&self.receive_bytes().await?)?)
     }
@@ -135,7 +135,7 @@ impl Sender {
         }
     }
 
-    /// From now on every frame is proved.
+    /// Adds a MAC to all further frames.
     pub(crate) fn prove(&mut self, key: Key) {
         self.proof = Some((key, 0));
     }
@@ -158,7 +158,7 @@ impl Sender {
             *number += 1;
         }
         self.half.write_all(&frame).await?;
-        // TLS keeps the end of it otherwise.
+        // Without a flush, TLS would buffer the end of the frame.
         Ok(self.half.flush().await?)
     }
 }

@@ -1,18 +1,16 @@
-//! How two ends of a connection come to know each other.
+//! Mutual authentication of a connection.
 //!
 //! ```text
-//! asker                                     answerer
-//!   Hello { nonce, who, whom, members }  ->
-//!                                        <- Challenge { nonce }
-//!   Proof { of the asker }               ->            a wrong one is refused here
-//!                                        <- Welcome { proof of the answerer } | Refused
-//!   a wrong one is refused here
+//! client                                    server
+//! Hello { nonce, who, whom, members }  ->
+//!                                      <-   Challenge { nonce }
+//! Proof { client's MAC }               ->   verifies the MAC
+//! verifies the MAC                     <-   Welcome { server's MAC } | Refused
 //! ```
 //!
-//! Both proofs are codes, under a key made of the password, over everything said before; the password
-//! itself is never sent. The asker, who calls only addresses it was told, proves itself first: whoever
-//! scans ports gets nothing to guess passwords with. From both nonces comes a key for each direction that
-//! proves every later frame. What is said is encrypted if [`crate::tls`] is configured.
+//! Both MACs cover `Hello` and `Challenge`, with a key derived from the password. The password is never sent. The client connects only to
+//! known addresses and authenticates first, so a port scanner gets no material for guessing the password. The nonces yield one key per
+//! direction, which authenticates every later frame. Frames are encrypted if [`crate::tls`] is configured.
 
 use std::io::ErrorKind;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -34,39 +32,39 @@ use crate::tls::{self, Tls};
 /// Slows down guessing the password from a recorded handshake.
 const KEY_ROUNDS: u32 = 4096;
 
-/// Who speaks: made of the configuration once.
+/// The local end's identity and credentials.
 pub(crate) struct Identity {
     /// The member's address; `None` for a client.
     pub(crate) addr: Option<String>,
-    /// The members that the configuration lists: they must be the same on all members that found a group.
+    /// The configured members. All initial members of a group must have the same list.
     configured: Vec<String>,
-    /// The members of the group, once it is at work.
+    /// The members of the group, once it is established.
     group: Mutex<Option<Vec<String>>>,
     key: Key,
     has_password: bool,
     patience: Duration,
-    /// What this end understands: see [`crate::level`].
+    /// This end's feature level; see [`crate::level`].
     pub(crate) level: u32,
     tls: Option<Arc<Tls>>,
 }
 
-/// A connection whose other end is known.
+/// An authenticated connection.
 pub(crate) struct Link {
     pub(crate) receiver: Receiver,
     pub(crate) sender: Sender,
     /// The other end, if it is a member.
     pub(crate) member: Option<String>,
-    /// What the other end understands: see [`crate::level`].
+    /// The peer's feature level; see [`crate::level`].
     pub(crate) level: u32,
 }
 
 /// Why there is no connection.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
-    /// Nobody there, or it went away.
+    /// The peer is unreachable or closed the connection.
     #[error("{0}")]
     Lost(String),
-    /// Either end does not want the other: trying again helps only when a configuration is corrected.
+    /// One end rejected the other. A retry succeeds only after the configuration is corrected.
     #[error("{0}")]
     Refused(String),
 }
@@ -80,7 +78,7 @@ struct Hello {
     has_password: bool,
     #[serde(default)]
     level: u32,
-    /// Whether the members are those of a group at work, and not only those that a configuration lists.
+    /// Whether `members` comes from an established group rather than from the configuration.
     #[serde(default)]
     is_at_work: bool,
 }
@@ -121,17 +119,16 @@ impl Identity {
         }
     }
 
-    /// Encrypts its connections.
     pub(crate) fn with_tls(self, tls: Option<Arc<Tls>>) -> Identity {
         Identity { tls, ..self }
     }
 
-    /// From now on the group is at work, with these members.
+    /// Records the members of the established group.
     pub(crate) fn set_group(&self, members: Vec<String>) {
         *self.group.lock().unwrap_or_else(PoisonError::into_inner) = Some(members);
     }
 
-    /// The members, and whether they are those of a group at work.
+    /// Returns the members, and whether they come from an established group.
     fn members(&self) -> (Vec<String>, bool) {
         let group = self.group.lock().unwrap_or_else(PoisonError::into_inner);
         match &*group {
@@ -152,7 +149,7 @@ impl Identity {
             })
     }
 
-    /// Connects, without an introduction yet.
+    /// Opens a connection, without the handshake.
     async fn open(&self, addr: &str) -> Result<(Receiver, Sender), HandshakeError> {
         let stream = connect(addr).await?;
         let Some(tls) = &self.tls else {
@@ -165,7 +162,7 @@ impl Identity {
         }
     }
 
-    /// Secures a connection that was accepted, if the other end wants that. Also returns whether it did.
+    /// Starts TLS on an accepted connection if the peer requests it. Also returns whether TLS is in use.
     async fn secure(
         &self,
         stream: TcpStream,
@@ -226,7 +223,7 @@ impl Identity {
         })
     }
 
-    /// Answers whoever connected.
+    /// Performs the server side of the handshake.
     pub(crate) async fn welcome(&self, stream: TcpStream) -> Result<Link, HandshakeError> {
         timeout(self.patience, self.welcome_patiently(stream))
             .await
@@ -285,7 +282,7 @@ impl Identity {
         })
     }
 
-    /// Why the asker is not welcome: in words for this end's log, and for the asker.
+    /// Returns why the peer is rejected: one message for the local log, and one for the peer.
     fn objection(&self, hello: &Hello, proved: bool) -> Option<(String, String)> {
         let same = |reason: String| Some((reason.clone(), reason));
         if !proved {
@@ -308,8 +305,7 @@ impl Identity {
         let who = hello.who.as_ref()?;
         let (own_members, is_at_work) = self.members();
         let members = own_members.join(", ");
-        // The members of a group at work may change, and a configuration need not list them. Members of release 0.1.0 cannot
-        // take part in that.
+        // The membership of an established group may change and differ from the configuration. Release 0.1.0 does not support that.
         if hello.level > 0 && (is_at_work || hello.is_at_work) {
             return self.wrong_address(who, hello);
         }
@@ -354,7 +350,7 @@ async fn connect(addr: &str) -> Result<TcpStream, HandshakeError> {
     Ok(stream)
 }
 
-/// A connection that breaks says nothing about the certificates.
+/// Distinguishes a TLS rejection from a broken connection, which says nothing about the certificates.
 fn tls_error(error: &std::io::Error) -> HandshakeError {
     match error.kind() {
         ErrorKind::InvalidData | ErrorKind::InvalidInput | ErrorKind::Other => {
@@ -378,7 +374,7 @@ fn nonce() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
-/// The key of a password, in the manner of PBKDF2.
+/// Derives a key from the password, in the manner of PBKDF2.
 fn stretch(password: &str) -> Key {
     let key = Key::new(password.as_bytes());
     let mut round = key.sign(&[b"primacy-raft"]);

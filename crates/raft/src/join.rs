@@ -1,57 +1,51 @@
-//! A member's way into the group, and the danger of one that forgot.
+//! Joins the group safely, even if the member's file is lost or old.
 //!
-//! A member promises things: not to vote twice in a term, and to keep what it acknowledged. Its file is its
-//! memory. If the file is lost and the member comes back as if nothing had been,
+//! Raft requires that a member never votes twice in a term and keeps the entries that it acknowledged. If a member lost its file and simply
+//! rejoined, this could happen:
 //!
-//! 1. a write is acknowledged by members A and B of three, and so it counts as committed;
-//! 2. B's disk dies, B is set up anew, with nothing;
-//! 3. A goes away; C, which never saw the write, asks B for its vote, and B, knowing nothing better, grants it;
-//! 4. C leads with B's vote: the acknowledged write is gone, and nobody noticed.
+//! 1. Members A and B of three acknowledge a write, which commits it.
+//! 2. B's disk fails, and B restarts without data.
+//! 3. A fails. C, which never received the write, requests B's vote, and B grants it.
+//! 4. C becomes the leader, and the committed write is silently lost.
 //!
-//! The same goes for promises: B may have voted for A in term 5, forget it, and then acknowledge entries of
-//! a leader of term 4, which a majority has already left.
+//! Votes are affected too: B may forget its vote for A in term 5, and then acknowledge entries from the deposed leader of term 4.
 //!
-//! So a member whose file is new asks all others what they have promised and what they have ([`Standing`]):
+//! A member with a new file therefore requests the votes and log positions of all others ([`Standing`]):
 //!
-//! - If no other has seen the group at work, and a majority is in reach, the group is founded. Every member
-//!   does so by itself with the same first entry.
-//! - If the group is at work, it waits until *every* other member has answered. Then it takes over the
-//!   highest vote among the answers as its own promise: whatever it has forgotten was promised together
-//!   with one of them. Until it has applied the highest entry among the answers, it does not stand for election,
-//!   and votes only for candidates that have this entry: whatever it acknowledged is in front of that entry, since
-//!   it was acknowledged together with one of them.
-//! - If so many members have lost their files that they were a majority, nobody can say what was
-//!   acknowledged. They wait, and say so; a person must decide to begin anew, by moving away the
-//!   other files too.
+//! - If no member knows an established group and a majority is reachable, the members create the group. Each writes the same first entry.
+//! - If the group is established, the member waits until *every* other member has responded. It adopts the highest reported vote, because
+//!   it shared any forgotten vote with one of them. Until it has applied the highest reported entry, it does not stand for election, and
+//!   votes only for candidates that have this entry. That covers all entries it acknowledged, because another member acknowledged them too.
+//! - If a majority has lost its files, the committed entries cannot be determined. The members wait and log the reason. An operator must
+//!   decide to start with an empty store, by moving away the remaining files.
 //!
-//! The price: a new or wiped member joins only while all others are up. The group itself goes on meanwhile.
+//! As a result, a new or wiped member can join only while all others are up. The group keeps working meanwhile.
 //!
 //! # Old files
 //!
-//! A file is old if the member has already written later versions of it: it was restored from a backup or a snapshot, or
-//! the disk lost synced writes. The member has forgotten what it promised since then, so it must do the same as a member
-//! that lost its file. An old leader is even worse: it would give the same log positions to other entries.
+//! A file is old if the member has already written later versions of it: it was restored from a backup or snapshot, or the disk lost synced
+//! writes. The member has lost its later votes and entries, so it must act as if it had lost the file. A leader with an old file would also
+//! assign used log positions to different entries.
 //!
-//! A file does not show that it is old, and being behind the others proves nothing: the member may have been down. So every
-//! member counts the changes of its file, in the file. Once a second the members exchange the counts that they know
-//! ([`wait_until_file_is_old`]), and each stores them within another second. A member that starts asks the others until a majority is in reach,
-//! which it needs for every decision anyway. Its file is old if
+//! A file does not show that it is old, and lag proves nothing, because the member may have been down. Every file therefore contains a
+//! count of its changes. Once a second the members exchange the counts that they know ([`wait_until_file_is_old`]), and save them within
+//! another second. A starting member probes the others until a majority is reachable, which every decision needs anyway. Its file is old if
+//! another member
 //!
-//! - any of them remembers more changes than the file has had, or
-//! - any of them has a log entry or a vote that this member itself must have made, and that the file does not contain.
+//! - remembers a higher change count than the file contains, or
+//! - has a log entry or vote that this member must have created, and that the file lacks.
 //!
-//! What follows from this:
+//! Consequences:
 //!
-//! - A whole group that restarts, or two of three members, work as soon as a majority is up, if no file is old.
-//! - If one of two restarted members has an old file, they wait for the third: only that one may have what the old file
-//!   has lost.
-//! - If several files are old, for example because all hosts were reset to snapshots, the group continues with the newest
-//!   log that any member has. Its owner has nothing to catch up with, and the others may vote for it.
-//! - A single member has nobody to ask: it uses the file as it is.
-//! - The others may miss the changes of the last two seconds before they lost contact. If no member is in reach that knows them,
-//!   a file that lacks only these changes counts as current.
-//! - A leader that starts again gives up its term, and has to be elected for a new one, so that no log position gets two different
-//!   entries. That cannot be guaranteed if the file lacks the term itself and no member in reach knows it.
+//! - If no file is old, a restarted group works as soon as a majority is up.
+//! - If one of two restarted members has an old file, both wait for the third, which may have the only copy of the lost data.
+//! - If several files are old, for example because all hosts were reset to snapshots, the group continues with the newest log. Its owner
+//!   need not catch up, and the others may vote for it.
+//! - The only member of a group uses its file unchecked.
+//! - The others may miss the changes of the last two seconds before they lost contact. If no reachable member knows these changes, a file
+//!   that lacks only them counts as current.
+//! - A restarted leader gives up its term and must win a new election, so that no log position gets two different entries. This is not
+//!   guaranteed if the file lacks that term and no reachable member knows it.
 //! - Members of release 0.1.0 neither count nor exchange changes, but they report their log and vote.
 
 use std::collections::BTreeSet;
@@ -74,38 +68,38 @@ use crate::message::{Reply, Request};
 use crate::peers::Lane;
 use crate::types::{LogId, Raft, Vote};
 
-/// Between two rounds of questions.
+/// Time between rounds of probes while the member waits to join.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// How long the others may think about one.
+/// Maximum time to wait for the response to a probe.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Time between two exchanges of the counts of changes. It limits what the others may not know of a lost disk.
+/// Time between exchanges of change counts. It bounds the lost writes that can go undetected.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What to do with the file.
+/// Whether and how the member may join.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    /// The group begins, or the file is current.
+    /// The group is being created, or the file is current.
     TakePart,
-    /// The file is new or old, and the group is at work.
+    /// The file is new or old, and the group is established.
     Recover {
-        /// The highest promise that this member may have made.
+        /// The highest vote that this member may have cast.
         vote: Option<Vote>,
         /// The entry to catch up with; `None` if this member has everything that any other has.
         target: Option<LogId>,
     },
-    /// This member was just added: it receives the log, and has promised nothing yet.
+    /// This member was just added as a learner, and has no vote or entries yet.
     Learn,
-    /// The group is at work, and this member does not belong to it. These do.
+    /// The group consists of these members, and does not include this one.
     Outside(Vec<String>),
     /// An operator has replaced the group of this member by one with these members ([`crate::recovery`]).
     Replaced(Vec<String>),
-    /// Not yet, for this reason.
+    /// The member cannot join yet, for this reason.
     Wait(String),
 }
 
-/// Judges the file of `member`, which contains `own`, by the answers of the other members; `None` did not answer.
+/// Decides how `member` may join, from its state `own` and the states of the others. `None` means no response.
 fn judge(member: &str, own: &Standing, others: &[(String, Option<Standing>)]) -> Verdict {
     if let Some(successor) = successor(own, others.iter().filter_map(|it| it.1.as_ref())) {
         let group = successor.membership.iter().flat_map(members::everyone);
@@ -123,13 +117,13 @@ fn judge(member: &str, own: &Standing, others: &[(String, Option<Standing>)]) ->
     };
     let memberships = standings().filter_map(|standing| standing.membership.as_ref());
     let Some(newest) = memberships.max_by_key(|membership| *membership.log_id()) else {
-        // Members of release 0.1.0 do not report it, and their group never changes.
+        // Members of release 0.1.0 do not report a membership, and their group never changes.
         return judge_in_group(member, own, &others);
     };
     if newest.membership().get_node(&node_id(member)).is_none() {
         return Verdict::Outside(members::everyone(newest));
     }
-    // Whoever else was asked has no part in the decisions, and whoever was not asked has not answered.
+    // Only voters count. A voter that was not probed is treated as unresponsive.
     let answer = |address: String| {
         let asked = others.iter().find(|(other, _)| *other == address);
         let answer = asked.and_then(|(_, answer)| answer.clone());
@@ -173,9 +167,8 @@ pub(crate) fn without_replaced(
         .collect()
 }
 
-/// Drops the answers of members whose files belong to another group: what they have promised says nothing about this one.
-///
-/// Errors: the group of this member is not known, and the others belong to several.
+/// Drops the responses of members of another group, whose votes and logs are irrelevant to this one. Fails if this member's group is
+/// unknown and the others belong to several groups.
 fn of_one_group(
     own: &Standing,
     others: &[(String, Option<Standing>)],
@@ -248,7 +241,7 @@ fn judge_in_group(member: &str, own: &Standing, others: &[(String, Option<Standi
     let vote = votes
         .map(|vote| (vote.leader_id.term, vote.leader_id.node_id))
         .max();
-    // Never as a granted one: it might be this member's own from before, and it must not lead.
+    // Adopt the vote as uncommitted: it may be this member's own earlier vote, and the member must not resume leading.
     let vote = vote.map(|(term, node)| Vote::new(term, node));
     let newest = answers().filter_map(|standing| standing.last_log).max();
     if !own.is_fresh() && own.last_log >= newest {
@@ -271,14 +264,14 @@ fn judge_in_group(member: &str, own: &Standing, others: &[(String, Option<Standi
 
 /// Whether the answer of another member of this group proves that the file of `member` is old.
 fn proves_old(answer: &Standing, member: &str, own: &Standing) -> bool {
-    // A member that is catching up knows that it lacks its own work.
+    // A recovering member is already known to lack its own earlier entries and votes.
     let lacks_own_work = own.recovering.is_none() && answer.has_later_work_of(member, own);
     answer.counts_more_changes(member, own) || lacks_own_work
 }
 
 /// Waits until this member may take part, and sets `core.recovering` if it must catch up.
 ///
-/// Returns whether this member may found the group if its file is new.
+/// Returns whether this member may create the group if its file is new.
 pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
     let disk = core.life().disk.clone();
     let disk_error = |error: crate::disk::DiskError| RaftError::Disk {
@@ -350,13 +343,13 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
     Ok(may_found)
 }
 
-/// Has this member use the store through its members for a while.
+/// Forwards this host's requests to the members of `group`, and waits before the next attempt to join.
 async fn stay_outside(core: &Core, reason: String, group: Vec<String>) {
     core.reports.trouble("own", format!("raft: {reason}"));
     core.set_trouble(Some(reason));
     core.set_outside(Some(group));
     sleep(EXCHANGE_INTERVAL).await;
-    // Whoever watches must read the store of the others.
+    // This host receives no log entries, so its watchers must read the store again.
     core.life().replica.announce_replacement();
 }
 
@@ -386,7 +379,7 @@ fn replaced_reason(core: &Core, file: &Path, group: &[String]) -> String {
     )
 }
 
-/// Asks all members that this one knows, and remembers those that they know.
+/// Probes all known members, and records the member addresses that they report.
 async fn ask_all(core: &Core) -> Vec<(String, Option<Standing>)> {
     core.present_group();
     let answers = ask(core, core.contacts()).await;
@@ -395,7 +388,7 @@ async fn ask_all(core: &Core) -> Vec<(String, Option<Standing>)> {
     answers
 }
 
-/// Asks these members what they have and what they have promised.
+/// Requests the persistent state of these members.
 pub(crate) async fn ask(core: &Core, members: Vec<String>) -> Vec<(String, Option<Standing>)> {
     let others = members.into_iter().filter(|member| *member != core.addr);
     join_all(others.map(async |member| {
@@ -427,7 +420,7 @@ pub(crate) async fn wait_until_file_is_old(core: &Core) -> String {
         let answers = ask_all(core).await;
         level::raise(core, &answers).await;
         core.compare_configuration();
-        // After the answers: others cannot remember more changes than a current file has had by now.
+        // Read the local count after the responses arrive. Only then is a higher remote count proof of an old file.
         let Ok(own) = disk.standing() else {
             continue;
         };
@@ -454,7 +447,7 @@ pub(crate) async fn wait_until_file_is_old(core: &Core) -> String {
     }
 }
 
-/// Whether the newest members that were committed, as far as this member and the others know, lack this one.
+/// Returns true if the newest known committed membership excludes this member.
 fn is_removed(core: &Core, others: &[&Standing]) -> bool {
     let Ok(own) = core.standing() else {
         return false;
@@ -559,7 +552,7 @@ mod tests {
             })
         };
         let (current, former) = (of("new", at(1, 5)), of("old", at(12, 900)));
-        // Nobody knows which group the lost file belonged to.
+        // The group of the lost file is unknown.
         let lost = judged(&Standing::default(), &[current.clone(), former.clone()]);
         assert!(waits(&lost, "different groups"), "{lost:?}");
         let own = current.clone().unwrap();
@@ -616,7 +609,7 @@ mod tests {
         let own = counting(at(3, 7), 20);
         assert_eq!(judged(&own, &[]), Verdict::TakePart);
         assert!(waits(&judged(&own, &[None, None]), "2 of 3 members"));
-        // Being behind is no proof, nor is what members of a release say that does not count.
+        // Neither lag nor a response without change counts proves that the file is old.
         for other in [at(3, 7), at(9, 99), counting(at(9, 99), 20)] {
             assert_eq!(judged(&own, &[Some(other), None]), Verdict::TakePart);
         }
@@ -670,7 +663,7 @@ mod tests {
             judged(&catching_up, &[Some(before), None]),
             Verdict::TakePart
         );
-        // Nobody has more: there is nothing to catch up with, however many files are old.
+        // No member has a newer log, so there is no catch-up target, however many files are old.
         let newest = judged(&own, &[Some(counting(at(2, 9), 21)), recovering()]);
         let expected = Verdict::Recover {
             vote: Some(Vote::new(3, 1)),

@@ -1,4 +1,4 @@
-//! What a member can understand. A rolling upgrade has members of two releases in one group, and an old one must never receive
+//! Feature levels. A rolling upgrade has members of two releases in one group, and an old one must never receive
 //! what it cannot apply.
 //!
 //! 1. Each end of a connection states its level in the handshake. A request that needs a higher one is not sent.

@@ -1,44 +1,38 @@
 //! The embedded store: a Raft group inside the agents.
 //!
-//! Every member keeps the whole store, a map of some hundred keys, in memory (`machine`), and on its disk
-//! the log and a snapshot it can be made from (`disk`). Requests go to the member that leads; a write is
-//! answered when a majority has it on disk and the leader has applied it; a read when a majority has
-//! confirmed that the leader still leads. Whoever is no member asks one ([`RaftClient`]).
+//! Every member keeps the whole store, a few hundred keys, in memory (`machine`), and the log and a snapshot on disk (`disk`). The leader
+//! serves all requests. A write completes when a majority has it on disk and the leader has applied it. A read completes when a majority
+//! has confirmed the leadership. Programs outside the group use [`RaftClient`].
 //!
-//! # Time, and the hazards in it
+//! # Time
 //!
-//! A lease must never lapse before its time to live has passed since its last renewal began, and must lapse
-//! soon after. The members' clocks differ, jump and stop, and the state must come out the same on all of
-//! them. What can go wrong, and what is done:
+//! A lease must not expire until its TTL has passed since the start of its last renewal, and must expire soon after that. Clocks differ,
+//! jump, and stop, yet all members must reach the same state. These hazards are handled:
 //!
-//! 1. *A member applies an entry later than another, looks at its own clock, and finds a lease lapsed that
-//!    is alive elsewhere.* Applying never looks at a clock. Every command carries the time `at` which the
-//!    leader proposes; the group's time is the latest `at` applied, and what lies before it has lapsed.
-//! 2. *Somebody sets the wall clock.* The leader counts with the clock since boot, which nobody sets and
-//!    which goes on while the machine is suspended. Only differences on one machine count (`clock`).
-//! 3. *The leader changes, and the clock of the next one shows something else.* A leader's first entry
-//!    (`Lead`) begins a *reign*: the group's time stands still where it was, goes on from there at the new
-//!    leader's pace, and every lease gets its full time to live again, since nobody knows how much of it
-//!    passed between two leaders. A lease may so live longer than its time, never shorter.
-//! 4. *An old leader wakes up and proposes a time counted from its own reign, ahead of the present one:
-//!    leases would lapse early.* Every command names the reign it was proposed under (the log index of its
-//!    `Lead`), and does nothing in another.
-//! 5. *The leader sleeps; a renewal waits in its socket while the lease lapses.* That renewal was not
-//!    answered. Its owner counts from before it asked, and has stopped relying on the lease by then.
-//! 6. *Rounding.* Times are whole milliseconds, rounded down, times to live rounded up, and a lease lapses
-//!    strictly after its deadline.
+//! 1. *Members apply an entry at different times, and could disagree on whether a lease has expired.* Applying never reads a clock. Every
+//!    command carries the time `at` which the leader proposed it. Leases expire by *group time*, which is the latest `at` applied.
+//! 2. *The wall clock is set.* The leader uses the boot-time clock, which cannot be set and also advances during suspension. Only
+//!    differences on one host are used (`clock`).
+//! 3. *A new leader has a different clock.* Its first entry (`Lead`) begins a *leader epoch*. Group time resumes from its last value at the
+//!    new leader's rate. Every lease gets its full TTL again, because the time between the leaders is unknown. A lease may thus outlast its
+//!    TTL, but never expires early.
+//! 4. *A former leader resumes and proposes a time from its own epoch, which could expire leases early.* Every command names its epoch (the
+//!    log index of `Lead`), and has no effect in another one.
+//! 5. *A lease expires while its renewal waits in the socket of a stalled leader.* The owner got no response. It measures the TTL from
+//!    before each request, so it has stopped relying on the lease by then.
+//! 6. *Rounding.* Times are rounded down to milliseconds, TTLs are rounded up, and a lease expires strictly after its deadline.
 //!
-//! # Repetition
+//! # Retries
 //!
-//! 1. A leader dies before it answers. Has the write been applied?
-//! 2. The request is sent again, to the next leader, under the same id. The state remembers the answers of
-//!    requests that are still open, so it is applied once, and the second time answered as the first.
-//! 3. When the deadline comes first, the outcome is unknown. Every later request of the same client says
-//!    from where on its requests are open: a straggling copy of one that was given up does nothing.
+//! If a leader fails before it responds, the client sends the request to the next leader with the same id. The state keeps the results of
+//! open requests, so the request is applied once, and the retry gets the original result.
 //!
-//! # Forgetting
+//! If the deadline passes first, the outcome is unknown. Every later request names the client's oldest open request. From then on, a
+//! delayed copy of an abandoned request has no effect.
 //!
-//! `join` describes what a member does that comes back without its file, or with an old one.
+//! # Lost files
+//!
+//! `join` describes how a member rejoins without its file, or with an old one.
 
 mod backup;
 mod client;

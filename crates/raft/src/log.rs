@@ -10,8 +10,7 @@ use openraft::{AnyError, Entry, EntryPayload, StorageIOError};
 use crate::disk::{Disk, DiskError};
 use crate::types::{Group, LogId, StorageError, Vote};
 
-/// The log of this member. Reads are short and mostly cached; writes wait for the disk, so they run where
-/// waiting disturbs nobody.
+/// This member's log. Reads are short and mostly cached. Writes wait for the disk, so they run on a blocking thread.
 #[derive(Clone)]
 pub(crate) struct Log {
     disk: Arc<Disk>,
@@ -23,7 +22,7 @@ impl Log {
     }
 }
 
-/// Runs a waiting disk access outside the event loop.
+/// Runs a blocking disk access outside the event loop.
 pub(crate) async fn blocking<T: Send + 'static>(
     disk: &Arc<Disk>,
     work: impl FnOnce(&Disk) -> Result<T, DiskError> + Send + 'static,

@@ -10,32 +10,31 @@ use serde::{Deserialize, Serialize};
 use crate::command::{Action, Answer, Blob, Change, Command, Condition, Millis, Op, RequestId};
 use crate::level::is_zero;
 
-/// What one key and its value may take. Frames are bounded by it.
+/// Maximum size of one key with its value. It bounds the size of frames.
 pub(crate) const MAX_ITEM_BYTES: usize = 1 << 20;
 
-/// What all keys and values may take together: a snapshot travels in one frame.
+/// Maximum size of all keys and values, because a snapshot must fit in one frame.
 pub(crate) const MAX_TOTAL_BYTES: usize = 16 << 20;
 
 /// How many answers are kept for one client that leaves requests open.
 const MAX_OPEN_ANSWERS: usize = 1024;
 
-/// How long a silent client is remembered, in group time. Much longer than any request lives, so that none
-/// of its copies can come after it was forgotten.
+/// Maximum group time for which an idle client is remembered. It far exceeds the lifetime of a request, so no duplicate can arrive later.
 const CLIENT_MEMORY: Millis = 3_600_000;
 
 /// Everything that the members agree on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct State {
-    /// The group's name: made once, by its first leader.
+    /// The group's name, chosen by its first leader.
     pub(crate) group: Option<String>,
-    /// The log index of the entry that began the present reign.
+    /// Log index of the entry that began the current leader epoch.
     pub(crate) reign: u64,
     /// The latest time that a leader proposed.
     pub(crate) now: Millis,
     pub(crate) keys: BTreeMap<String, Item>,
     pub(crate) leases: BTreeMap<String, Lease>,
     clients: BTreeMap<String, Client>,
-    /// What every member understands: see [`crate::level`].
+    /// The feature level that all members support; see [`crate::level`].
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) level: u32,
     /// The former groups that this one has replaced: see [`crate::recovery`].
@@ -52,14 +51,14 @@ pub(crate) struct Item {
     pub(crate) lease: Option<String>,
 }
 
-/// A lease; it is gone once the group's time is past its deadline.
+/// A lease, which expires when group time passes its deadline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lease {
     pub(crate) ttl: Millis,
     pub(crate) deadline: Millis,
 }
 
-/// What is remembered of a client, so that no request of it is applied twice.
+/// Per-client state that prevents a request from being applied twice.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Client {
     settled: u64,
@@ -75,7 +74,7 @@ pub(crate) enum Event {
 }
 
 impl State {
-    /// Applies the command at this index of the log, and tells what changed.
+    /// Applies the command at this log index, and appends the changes to `events`.
     pub(crate) fn apply(
         &mut self,
         index: u64,
@@ -102,13 +101,12 @@ impl State {
         }
     }
 
-    /// The next moment at which a lease lapses unless it is renewed.
+    /// Returns the earliest lease deadline.
     pub(crate) fn next_deadline(&self) -> Option<Millis> {
         self.leases.values().map(|lease| lease.deadline).min()
     }
 
-    /// Time stands still between two reigns, and every lease starts anew: whoever renewed it lately cannot
-    /// be known to the new leader's clock.
+    /// Restarts every lease, because a new leader cannot know how much of it has elapsed. Group time does not advance between epochs.
     fn begin_reign(&mut self, index: u64, group: String) -> Answer {
         self.group.get_or_insert(group);
         self.reign = index;
@@ -121,8 +119,8 @@ impl State {
         }
     }
 
-    /// Moves the time on, and removes what has lapsed. Strictly later: times are rounded down, so a lease
-    /// whose deadline is *now* may have up to a millisecond left.
+    /// Advances group time and removes expired leases. The comparison is strict: times are rounded down, so a lease whose deadline equals
+    /// `now` may have up to a millisecond left.
     fn pass_time(&mut self, at: Millis, events: &mut Vec<Event>) {
         self.now = self.now.max(at);
         let now = self.now;
@@ -313,7 +311,7 @@ impl State {
         }
     }
 
-    /// Why the store does not take these keys and values, which one entry of the log sets.
+    /// Returns a reason if the puts of one log entry exceed a size limit.
     fn too_big(&self, puts: &[(&str, &Blob)]) -> Option<String> {
         let size: usize = puts
             .iter()

@@ -1,17 +1,16 @@
-//! Who belongs to the group, and how that changes.
+//! Membership changes.
 //!
-//! The configuration names the members that found the group. From then on the log says who belongs to it, and the configuration
-//! only says where to look for the others. An operator changes one member at a time, while the group works:
+//! The configuration lists the initial members. After that the log defines the membership, and the configuration only provides contacts. An
+//! operator changes one member at a time, while the group keeps working:
 //!
-//! 1. The new member runs, finds the group at work, and waits outside ([`crate::join`]).
-//! 2. The leader checks the change, and adds the member without a vote: it receives the log, and counts for nothing.
-//! 3. Once it has caught up, it gets a vote. The library does this in two entries: until the second one is committed, every
-//!    decision needs a majority of the former group and a majority of the new one. A removal begins here.
+//! 1. The new member starts, finds an established group, and waits outside it ([`crate::join`]).
+//! 2. The leader checks the change and adds the member as a learner, which receives the log but does not vote.
+//! 3. Once the learner has caught up, it becomes a voter. openraft uses two entries (joint consensus): until the second is committed, every
+//!    decision needs majorities of both the old and the new group. A removal starts at this step.
 //!
-//! A leader that fails in between leaves one of these states, and each of them is safe. The next leader completes the third
-//! step ([`complete`]), and the operator's command repeats its request until the group is as requested. A member that was
-//! removed finds out from the others, and no longer takes part. It cannot disturb them: its log lacks the removal, so nobody
-//! votes for it.
+//! Each intermediate state is safe if the leader fails. The next leader completes step 3 ([`complete`]), and the operator's command retries
+//! until the change is done. A removed member learns of its removal from the others and stops participating. It cannot win an election,
+//! because its log lacks the removal.
 
 use std::time::Duration;
 
@@ -48,7 +47,7 @@ pub(crate) type Membership = StoredMembership<u64, BasicNode>;
 pub enum MemberChange {
     /// Adds the member with this address.
     Add(String),
-    /// Removes it.
+    /// Removes the member with this address.
     Remove(String),
 }
 
@@ -73,7 +72,7 @@ pub(crate) fn votes(membership: &Membership, address: &str) -> bool {
 }
 
 impl Core {
-    /// Returns the members according to the last entry that says so, committed or not. `None`: no group is known.
+    /// Returns the last membership in the log, committed or not, or `None` if no group is known.
     pub(crate) fn membership(&self) -> Option<Membership> {
         let known = match self.metrics() {
             Some(metrics) => Some(metrics.membership_config.as_ref().clone()),
@@ -115,7 +114,7 @@ impl Core {
     }
 }
 
-/// Makes the next step of a change. This member leads. `Noted` means that the group is as requested.
+/// Performs the next step of a change on the leader. `Noted` means that the change is complete.
 pub(crate) async fn change(core: &Core, raft: &Raft, change: &MemberChange) -> Reply {
     if core.life().replica.read(|state| state.level) < LEVEL
         && !removes_last_old(core, change).await
@@ -133,7 +132,7 @@ pub(crate) async fn change(core: &Core, raft: &Raft, change: &MemberChange) -> R
         MemberChange::Remove(address) => remove(core, raft, &membership, &canonical(address)).await,
     };
     if core.stop.is_cancelled() {
-        // It can no longer reach other members, so its objections mean nothing.
+        // A stopping member cannot reach the others, so its refusal would be unfounded.
         return unavailable(format!("{} is stopping", core.addr));
     }
     reply
@@ -248,7 +247,7 @@ fn unfit(address: &str, standing: Option<&Standing>, group: Option<&str>) -> Opt
     })
 }
 
-/// Returns why the members `after` a change could not decide anything, if so.
+/// Returns a reason if the members `after` a change would have no working majority.
 fn lacks_quorum(
     core: &Core,
     after: &[String],

@@ -1,4 +1,4 @@
-//! What members and clients say to each other, once they know each other.
+//! Messages that members and clients exchange after the handshake.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,28 +10,25 @@ use crate::types::{
     AppendRequest, AppendResponse, SnapshotMeta, SnapshotResponse, Vote, VoteRequest, VoteResponse,
 };
 
-/// One question.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Question<R> {
-    /// Names it among those under way on its connection.
+    /// Unique among the requests in flight on the connection.
     pub(crate) id: u64,
-    /// How long the asker will wait.
+    /// How long the sender waits for the response.
     pub(crate) budget_ms: u64,
     pub(crate) request: R,
 }
 
-/// One reply.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Response {
-    /// The question's.
+    /// The id of the request.
     pub(crate) id: u64,
     pub(crate) reply: Reply,
 }
 
-/// What can be asked.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// `group`: the name of the group that the asker belongs to, if it knows.
+    /// `group` is the name of the sender's group, if known.
     Append {
         group: Option<String>,
         rpc: AppendRequest,
@@ -45,7 +42,7 @@ pub(crate) enum Request {
         meta: SnapshotMeta,
         state: Box<State>,
     },
-    /// What have you promised, what do you have?
+    /// Requests the member's persistent state.
     Probe,
     Call(Call),
     /// Changes the group by one step. Level 1.
@@ -54,7 +51,7 @@ pub(crate) enum Request {
         /// As in [`Call`].
         forwarded: bool,
     },
-    /// Founds a new group with the data of this member, without the members that are lost. Level 1.
+    /// Creates a new group with the data of this member, without the members that are lost. Level 1.
     Recover {
         /// The name of the former group.
         group: String,
@@ -69,9 +66,9 @@ pub(crate) enum Request {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Call {
     pub(crate) body: Body,
-    /// A member passed it on already: whoever gets it must be the leader.
+    /// A member has already forwarded the request, so only the leader may serve it.
     pub(crate) forwarded: bool,
-    /// The group of the member that passed it on.
+    /// The group of the forwarding member.
     pub(crate) group: Option<String>,
 }
 
@@ -81,28 +78,27 @@ pub(crate) enum Body {
     Change { id: RequestId, op: Op },
 }
 
-/// What can be replied.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Reply {
     Appended(AppendResponse),
     Voted(VoteResponse),
     Installed(SnapshotResponse),
     Standing(Standing),
-    /// What a read found.
+    /// The result of a read.
     Items(Vec<(String, Item)>),
     Answer(Answer),
     /// Nothing was done: no leader, no quorum, not a member.
     Unavailable {
         reason: String,
     },
-    /// It may have been done.
+    /// The outcome is unknown.
     Lost {
         reason: String,
     },
-    /// To a watch: a change.
+    /// Watch: a key changed.
     Changed(Event),
-    /// To a watch: something may be missing.
+    /// Watch: changes may have been missed.
     Resync,
-    /// To a watch: nothing happened, the connection lives.
+    /// Watch: a keepalive.
     Alive,
 }

@@ -1,4 +1,4 @@
-//! The other members, for the consensus library.
+//! The network implementation for openraft.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,16 +18,16 @@ use crate::types::{
     VoteResponse,
 };
 
-/// A member that comes back must hear of the leader before it thinks of an election.
+/// Time between attempts to reach a member. A returning member must receive a heartbeat before its election timeout.
 const BACKOFF: Duration = Duration::from_millis(100);
 
-/// Makes the ways to the other members.
+/// Creates a client for each of the other members.
 pub(crate) struct Network {
     pub(crate) peers: Arc<Peers>,
     pub(crate) replica: Replica,
 }
 
-/// The way to one of them.
+/// Sends Raft requests to one member.
 pub(crate) struct Way {
     addr: String,
     peers: Arc<Peers>,

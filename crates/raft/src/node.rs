@@ -33,47 +33,44 @@ use crate::tls::Tls;
 use crate::types::Raft;
 use crate::{RaftConfig, RaftError};
 
-/// A snapshot is made after so many entries: an hour or so of an idle cluster's loops, a megabyte or two.
+/// Entries between snapshots: about an hour of an idle cluster, or one to two megabytes.
 const SNAPSHOT_AFTER: u64 = 1000;
 
-/// Entries kept behind the snapshot, for members that were away shortly.
+/// Entries kept after a snapshot covers them, for members that were briefly offline.
 const KEEP_ENTRIES: u64 = 100;
 
-/// Entries in one message: with the largest values it still fits in a frame.
+/// Maximum entries per message. They fit in a frame even with the largest values.
 const ENTRIES_AT_ONCE: u64 = 16;
 
-/// Between two tries to go on after the disk failed: space may be freed at any time, and a try reads the whole file.
+/// Time between attempts to reopen the file after a failure. Space may be freed at any time, but each attempt reads the whole file.
 const AGAIN: Duration = Duration::from_secs(1);
 
 /// Time between two readings of the certificates, which are renewed long before they expire.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long leaving may take.
+/// Maximum time to wait for the member to stop.
 const LEAVE: Duration = Duration::from_secs(5);
 
-/// A member: an agent's, or a witness without PostgreSQL.
+/// A member of the group, in an agent or in a witness without PostgreSQL.
 ///
-/// Dropped without [`RaftNode::shutdown`], it leaves in the background.
+/// If it is dropped without [`RaftNode::shutdown`], it stops in the background.
 pub struct RaftNode {
     core: Arc<Core>,
 }
 
-/// What a member knows of its group.
+/// A member's view of its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// Its own address.
     pub addr: String,
-    /// All members' addresses.
     pub members: Vec<String>,
     /// The leader's address, when known.
     pub leader: Option<String>,
-    /// The term.
     pub term: u64,
     /// The last log index applied here.
     pub applied: u64,
     /// `joining`, `recovering`, `learner`, `follower`, `candidate`, `leader`, `stopped`.
     pub state: &'static str,
-    /// Why it does not take part, when it does not.
+    /// Why the member does not participate.
     pub trouble: Option<String>,
 }
 
@@ -81,7 +78,7 @@ impl RaftNode {
     /// Opens the file, listens, and joins the group in the background. Does not wait for a leader.
     ///
     /// # Errors
-    /// Whatever a person must set right: the configuration, the directory, the address.
+    /// The configuration, the data directory, or the listen address cannot be used.
     pub async fn start(config: RaftConfig) -> Result<RaftNode, RaftError> {
         let Some(addr) = config.self_addr.as_deref().map(canonical) else {
             return Err(RaftError::Config {
@@ -141,7 +138,6 @@ impl RaftNode {
         Arc::new(RaftStore::new(self.core.clone()))
     }
 
-    /// What the member knows now.
     pub fn status(&self) -> NodeStatus {
         let core = &self.core;
         let metrics = core.metrics();
@@ -172,7 +168,7 @@ impl RaftNode {
         }
     }
 
-    /// Leaves: no more part in the group's talk, the file and the port are free when it returns.
+    /// Stops the member, and waits until the file and the port are released.
     pub async fn shutdown(self) {
         self.core.stop.cancel();
         if timeout(LEAVE, self.core.tasks.wait()).await.is_err() {
@@ -192,7 +188,7 @@ impl Drop for RaftNode {
     }
 }
 
-/// Reads the files of the certificates again and again.
+/// Reloads the certificates periodically.
 async fn renew_certificates(core: Arc<Core>, tls: Arc<Tls>) {
     let renewing = async {
         loop {
@@ -213,7 +209,7 @@ async fn renew_certificates(core: Arc<Core>, tls: Arc<Tls>) {
     core.stop.run_until_cancelled(renewing).await;
 }
 
-/// One life after the other, until the member is stopped.
+/// Runs one incarnation after another until the member is stopped.
 async fn live(core: Arc<Core>, config: RaftConfig) {
     let lives = async {
         loop {
@@ -240,7 +236,7 @@ async fn live(core: Arc<Core>, config: RaftConfig) {
     core.tasks.close();
 }
 
-/// Joins and takes part as long as the library and the disk allow. Returns why they do not.
+/// Joins the group and participates until a failure, which it returns.
 async fn take_part(core: &Arc<Core>, timings: RaftTimings) -> RaftError {
     let raft = match join(core.clone(), timings).await {
         Ok(raft) => raft,
@@ -274,7 +270,7 @@ async fn take_part(core: &Arc<Core>, timings: RaftTimings) -> RaftError {
     RaftError::Core { reason }
 }
 
-/// Ends what is left of a life: no more part in the group's talk, and the file is free.
+/// Stops openraft and closes the file.
 async fn end_life(core: &Core) {
     let life = core.life();
     if let Some(raft) = life.raft.get()
@@ -288,7 +284,7 @@ async fn end_life(core: &Core) {
     life.disk.close();
 }
 
-/// Opens the file again, as often as it takes.
+/// Reopens the file, and retries until it succeeds.
 async fn begin_again(core: &Core, config: &RaftConfig) {
     loop {
         sleep(AGAIN).await;
@@ -359,7 +355,7 @@ async fn join(core: Arc<Core>, timings: RaftTimings) -> Result<Raft, RaftError> 
             .configured
             .iter()
             .map(|addr| (node_id(addr), BasicNode::new(addr)));
-        // Refused when a partner was quicker and has made this member a follower meanwhile: just as well.
+        // This fails harmlessly if a faster member has already made this one a follower.
         if let Err(error) = raft
             .initialize(members.collect::<std::collections::BTreeMap<_, _>>())
             .await
@@ -370,9 +366,8 @@ async fn join(core: Arc<Core>, timings: RaftTimings) -> Result<Raft, RaftError> 
     Ok(raft)
 }
 
-/// The library waits for a lease of `election_timeout_max` and then for a random election timeout before a
-/// member stands for election: halves of ours make the whole silence `min_timeout`..`max_timeout`, never
-/// less than the mean of both.
+/// Before an election, openraft waits for a lease of `election_timeout_max` plus a random election timeout. Halving the configured values
+/// puts the total between their mean and `max_timeout`.
 pub(crate) fn library_config(
     timings: RaftTimings,
     enable_elect: bool,

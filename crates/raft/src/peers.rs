@@ -1,7 +1,7 @@
-//! Asking other members, over connections that are kept and shared.
+//! Sends requests to other members over shared, persistent connections.
 //!
-//! Each partner is reached over a connection per [`Lane`], so that a heartbeat never waits behind a
-//! snapshot or behind somebody's read. On a connection many questions are under way at once.
+//! There is one connection per member and [`Lane`], so that a heartbeat never waits behind a snapshot or a read. Each connection
+//! multiplexes many requests.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -19,20 +19,19 @@ use crate::handshake::{HandshakeError, Identity, Link};
 use crate::message::{Question, Reply, Request, Response};
 use crate::reports::Reports;
 
-/// Questions waiting to be written. Full means that the other end does not read: better to know.
+/// Maximum requests waiting to be written. A full queue reveals a peer that does not read.
 const QUEUE: usize = 64;
 
-/// A connection on which nothing came for so long, though something was asked, is given up and made anew:
-/// after a silent loss TCP alone would go on waiting for minutes.
+/// Maximum silence after a request before the connection is replaced. TCP alone takes minutes to detect a silent failure.
 const STALL: Duration = Duration::from_secs(3);
 
-/// How long a partner that cannot be reached is left alone before the next try.
+/// Delay before reconnecting to an unreachable member.
 const REDIAL: Duration = Duration::from_millis(100);
 
-/// The same for one that does not want us: a person must act first.
+/// Delay before reconnecting after a rejection, which an operator must resolve.
 const REDIAL_REFUSED: Duration = Duration::from_secs(1);
 
-/// What shares a connection.
+/// A class of traffic with its own connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Lane {
     /// Votes, heartbeats and entries.
@@ -46,13 +45,13 @@ pub(crate) enum Lane {
 /// Why there is no reply.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum AskError {
-    /// The question never left.
+    /// The request was not sent.
     #[error("{0}")]
     NotSent(String),
-    /// The question never left, since the other end does not want us.
+    /// The request was not sent, because the handshake was rejected or the peer's release is too old.
     #[error("{0}")]
     Denied(String),
-    /// The question left, and nothing came back.
+    /// The request was sent, and its outcome is unknown.
     #[error("{0}")]
     Lost(String),
 }
@@ -84,7 +83,7 @@ impl Peers {
         }
     }
 
-    /// Asks the member at this address. Cancel safe; the question may have left then.
+    /// Sends a request and waits for the reply. Cancel safe, but a cancelled request may have been sent.
     pub(crate) async fn ask(
         &self,
         addr: &str,
@@ -103,7 +102,7 @@ impl Peers {
         connection.ask(addr, request, deadline).await
     }
 
-    /// A connection of its own, for a watch.
+    /// Opens a dedicated connection for a watch.
     pub(crate) async fn dial(&self, addr: &str) -> Result<Link, AskError> {
         self.identity
             .dial(addr)
@@ -111,8 +110,7 @@ impl Peers {
             .map_err(|error| ask_error(addr, error))
     }
 
-    /// The connection of this lane. Dialling goes on when the caller gives up, so that a short deadline
-    /// does not keep a connection from ever being made.
+    /// Returns the lane's connection. Connecting continues if the caller gives up, so that short deadlines cannot prevent it forever.
     async fn connection(&self, addr: &str, lane: Lane) -> Result<Arc<Connection>, AskError> {
         let mut slot = self.slot(addr, lane);
         let dialled = slot
@@ -183,21 +181,21 @@ fn ask_error(addr: &str, error: HandshakeError) -> AskError {
     }
 }
 
-/// One connection and the questions under way on it.
+/// A connection and its requests in flight.
 struct Connection {
     queue: mpsc::Sender<Vec<u8>>,
     pending: Arc<Mutex<Pending>>,
     next_id: AtomicU64,
     over: CancellationToken,
     faults: Arc<Faults>,
-    /// What the other end understands: see [`crate::level`].
+    /// The peer's feature level; see [`crate::level`].
     level: u32,
 }
 
 #[derive(Default)]
 struct Pending {
     replies: HashMap<u64, oneshot::Sender<Reply>>,
-    /// The first question since something came last.
+    /// The time of the first request since the last response.
     silent_since: Option<Instant>,
     over: bool,
 }
@@ -281,7 +279,7 @@ impl Connection {
     }
 }
 
-/// Takes the question off the list, however it ended.
+/// Removes a pending request when dropped.
 struct Forget<'a> {
     id: u64,
     pending: &'a Mutex<Pending>,
@@ -306,7 +304,7 @@ async fn write(mut sender: Sender, mut outgoing: mpsc::Receiver<Vec<u8>>) {
     }
 }
 
-/// Hands out replies until the other end is gone or silent.
+/// Dispatches replies until the connection closes or stalls.
 async fn read(mut receiver: Receiver, pending: &Mutex<Pending>, faults: &Faults) {
     loop {
         let mut frame = pin!(receiver.receive::<Response>());
@@ -329,7 +327,7 @@ async fn read(mut receiver: Receiver, pending: &Mutex<Pending>, faults: &Faults)
         let mut pending = lock(pending);
         pending.silent_since = None;
         if let Some(asker) = pending.replies.remove(&id) {
-            // The asker may have given up meanwhile.
+            // The caller may have given up meanwhile.
             let _ = asker.send(reply);
         }
     }

@@ -1,14 +1,13 @@
-//! A new group after the permanent loss of a majority.
+//! Creates a new group after the permanent loss of a majority.
 //!
-//! Without a majority, nobody can say which of the last changes were acknowledged, and the group never decides anything again. An
-//! operator can give up the missing members: one of the others then founds a new group, alone, with everything in its file.
+//! Without a majority, the group cannot determine which recent changes were committed, and makes no progress. An operator can give up the
+//! missing members. One survivor then creates a new group, alone, with all data in its file.
 //!
-//! 1. Its log goes on with two entries of a new term: the new name of the group ([`Action::Replace`]), and itself as the only
-//!    member. The entries before them stay, also those of which it does not know whether they were committed: they may have been
-//!    acknowledged.
-//! 2. Members of the former group may come back, and may even be a majority. The state of the new group names the groups that it
-//!    has replaced. A member that learns this about its own group no longer takes part ([`crate::join`]). It finds out when it
-//!    starts and once a second, provided that it reaches a member of the new group.
+//! 1. It appends two entries in a new term: the new group name ([`Action::Replace`]), and itself as the only member. It keeps all earlier
+//!    entries, even those not known to be committed, because they may have been acknowledged.
+//! 2. Members of the former group may return, even as a majority. The new group's state lists the groups that it has replaced. A member
+//!    that finds its own group there stops participating ([`crate::join`]). It checks at startup and once a second, but must reach a member
+//!    of the new group to find out.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +28,6 @@ pub struct Remains {
     pub others: Vec<String>,
     /// Members that do not respond, or have lost their files.
     pub lost: Vec<String>,
-    /// The name of the group.
     pub(crate) group: String,
 }
 
@@ -92,7 +90,7 @@ pub(crate) fn assess(
     })
 }
 
-/// Founds a new group with the data of this member, without the members `lost` of the former `group`. Refuses if the situation has
+/// Creates a new group with the data of this member, without the members `lost` of the former `group`. Refuses if the situation has
 /// changed since the operator decided. The command repeats its request until the new group works.
 pub(crate) async fn recover(core: &Core, group: &str, lost: &[String]) -> Reply {
     let own = match core.standing() {

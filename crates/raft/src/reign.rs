@@ -1,4 +1,4 @@
-//! Leading: taking over the group's clock, and letting leases lapse.
+//! The leader's tasks: advancing group time and expiring leases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +13,14 @@ use crate::members;
 use crate::message::Reply;
 use crate::types::{Raft, Vote};
 
-/// How often the next deadline is looked for at least. A lease with a longer time to live lapses on the
-/// millisecond; and a machine that was suspended, where timers stand still, notices within this time.
+/// Maximum time between checks for the next lease deadline. A lease with a longer TTL expires on the millisecond. Timers stop during
+/// suspension, so this also bounds the delay after the host resumes.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// How long a proposal of the leader's own may take before it is made again.
+/// Maximum time to wait for the leader's own proposal before it is repeated.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Leads whenever this member is the leader, until it stops.
+/// Runs the leader's tasks whenever this member leads, until the member stops.
 pub(crate) async fn lead(core: Arc<Core>, raft: Raft) {
     let mut metrics = raft.server_metrics();
     loop {
@@ -56,7 +56,7 @@ async fn take_over(raft: &Raft) -> Option<Reign> {
     };
     let written = tokio::time::timeout(PATIENCE, raft.client_write(command)).await;
     match written.ok()?.ok()?.data {
-        // The clock starts after the entry was applied: what it counts is never too much.
+        // Start the clock after the entry was applied, so that it never overestimates elapsed time.
         Answer::Led { reign, now } => Some(Reign {
             index: reign,
             base: now,
@@ -66,7 +66,7 @@ async fn take_over(raft: &Raft) -> Option<Reign> {
     }
 }
 
-/// Lets leases lapse in time, as long as the reign lasts.
+/// Expires leases on time until the leader epoch ends.
 async fn keep(core: &Core, raft: &Raft, reign: Reign, vote: Vote) {
     let mut metrics = raft.server_metrics();
     let replica = core.life().replica.clone();

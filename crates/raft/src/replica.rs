@@ -1,7 +1,6 @@
-//! This member's copy of the state, for the consensus library and for readers.
+//! This member's in-memory copy of the state machine.
 //!
-//! It lives in memory. On the disk are the last snapshot and the log behind it, from which it is made again
-//! at the next start; the log is purged only up to a snapshot that is on the disk.
+//! At startup it is rebuilt from the last snapshot and the later log entries. The log is purged only up to a durable snapshot.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
@@ -15,10 +14,10 @@ use crate::log::blocking;
 use crate::machine::{Event, State};
 use crate::types::{Group, LogId, Snapshot, SnapshotMeta, StorageError};
 
-/// How many changes a watcher may lag behind before it is told to read again: some loops of a large cluster.
+/// Maximum changes by which a watcher may lag before it must read the store again. This covers several passes of a large cluster.
 const WATCH_BACKLOG: usize = 1024;
 
-/// What watchers are told.
+/// A notification for watchers.
 #[derive(Clone, Debug)]
 pub(crate) enum Notice {
     Changed(Arc<Event>),
@@ -43,13 +42,13 @@ struct Copy {
 }
 
 impl Replica {
-    /// The state of the last snapshot on the disk; the log behind it is applied by the library.
+    /// Loads the last snapshot. openraft applies the later log entries.
     pub(crate) fn load(disk: Arc<Disk>) -> Result<Replica, DiskError> {
         let (notices, _) = broadcast::channel(WATCH_BACKLOG);
         Self::load_for(disk, notices)
     }
 
-    /// The same in another life of the member: whoever watches the former copy watches this one.
+    /// Like [`Self::load`], for a new incarnation. Existing watchers carry over.
     pub(crate) fn load_again(&self, disk: Arc<Disk>) -> Result<Replica, DiskError> {
         let replica = Self::load_for(disk, self.notices.clone())?;
         replica.announce_replacement();
@@ -71,7 +70,7 @@ impl Replica {
         })
     }
 
-    /// Looks at the state as applied so far.
+    /// Reads the state as applied so far.
     pub(crate) fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         look(&self.lock().state)
     }
@@ -89,7 +88,7 @@ impl Replica {
         self.notices.subscribe()
     }
 
-    /// The group's name, once this member knows it; it knows it from then on, restarts included.
+    /// Returns the group's name. Once known, it persists across restarts.
     pub(crate) fn group(&self) -> Option<String> {
         self.group.get().cloned()
     }
@@ -115,7 +114,7 @@ impl Replica {
 
     fn notify(&self, events: Vec<Event>) {
         for event in events {
-            // Nobody listening is no error.
+            // There may be no watchers.
             let _ = self.notices.send(Notice::Changed(Arc::new(event)));
         }
     }
@@ -204,7 +203,7 @@ impl RaftStateMachine<Group> for Replica {
     }
 }
 
-/// Saves the copy as it was when this was made.
+/// Saves the state as it was when the builder was created.
 pub(crate) struct Builder {
     disk: Arc<Disk>,
     copy: Copy,

@@ -1,19 +1,19 @@
-//! Trouble with others, told once and again when it changes.
+//! Logs a problem once, and again only when it changes.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// How many others are kept in mind; strangers may knock from many addresses.
+/// Bounds memory use, because unknown peers may connect from many addresses.
 const MOST: usize = 256;
 
-/// What was told about whom last.
+/// The last message logged for each subject.
 #[derive(Default)]
 pub(crate) struct Reports {
     told: Mutex<HashMap<String, String>>,
 }
 
 impl Reports {
-    /// Warns unless just this was said of them last.
+    /// Logs a warning unless it repeats the last one for this subject.
     pub(crate) fn trouble(&self, whom: &str, what: String) {
         let mut told = self.lock();
         if told.get(whom) == Some(&what) {
@@ -26,7 +26,7 @@ impl Reports {
         told.insert(whom.to_owned(), what);
     }
 
-    /// Says so if there was trouble.
+    /// Logs the message if a problem was reported for this subject, and clears the problem.
     pub(crate) fn well(&self, whom: &str, what: impl FnOnce() -> String) {
         if self.lock().remove(whom).is_some() {
             tracing::info!("{}", what());

@@ -1,4 +1,4 @@
-//! Listening to members and clients.
+//! Serves connections from members and clients.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,22 +18,22 @@ use crate::reports::Reports;
 /// Connections at a time: three lanes for each of a handful of members, and many clients.
 const MAX_CONNECTIONS: usize = 512;
 
-/// Questions of one connection that are worked on at a time.
+/// Maximum concurrent requests per connection.
 const MAX_UNDER_WAY: usize = 256;
 
 /// Replies of one connection that wait to be written.
 const QUEUE: usize = 64;
 
-/// A connection on which nothing is asked for so long is closed; its owner makes a new one when needed.
+/// Maximum time without a request before a connection is closed. The peer reconnects when needed.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// How long writing one frame may take: the largest one over a slow line.
+/// Maximum time to write a frame. It allows for the largest frame on a slow link.
 const WRITE: Duration = Duration::from_secs(10);
 
-/// How often a watch is told that it is alive.
+/// Time between keepalives on a watch.
 pub(crate) const ALIVE: Duration = Duration::from_secs(2);
 
-/// No question is worked on for longer, whatever its asker says.
+/// Maximum time for a request, regardless of the sender's budget.
 const MAX_BUDGET: Duration = Duration::from_secs(300);
 
 /// Serves until the member stops.
@@ -93,7 +93,7 @@ async fn meet(identity: &Identity, stream: TcpStream) -> Result<Link, HandshakeE
     identity.welcome(stream).await
 }
 
-/// Answers what is asked on one connection.
+/// Serves the requests of one connection.
 async fn converse(core: Arc<Core>, link: Link) {
     let Link {
         mut receiver,
@@ -145,7 +145,7 @@ async fn converse(core: Arc<Core>, link: Link) {
         core.tasks.clone().spawn(async move {
             let budget = Duration::from_millis(budget_ms).min(MAX_BUDGET);
             let answering = core.answer(member.as_deref(), request, Instant::now() + budget);
-            // Whoever waits for longer has gone.
+            // After this time the sender has stopped waiting.
             let answered = core
                 .stop
                 .run_until_cancelled(timeout(budget + ALIVE, answering))
@@ -153,7 +153,7 @@ async fn converse(core: Arc<Core>, link: Link) {
             if let Some(Ok(reply)) = answered
                 && !faults.mute()
             {
-                // The asker may have gone.
+                // The sender may have disconnected.
                 let _ = replies.send(Response { id, reply }).await;
             }
             drop(place);
@@ -169,7 +169,7 @@ async fn write(mut sender: Sender, mut outgoing: mpsc::Receiver<Response>) {
     }
 }
 
-/// Tells a client of changes until it hangs up.
+/// Sends changes to a client until it disconnects.
 async fn feed(
     core: Arc<Core>,
     id: u64,

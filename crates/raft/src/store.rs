@@ -1,4 +1,4 @@
-//! The store's contract, over any way to the leader.
+//! Implements [`Store`] over any route to the leader.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,14 +24,14 @@ use crate::watch::entry;
 
 const KIND: &str = "raft";
 
-/// Between two attempts: an election takes some of these.
+/// Time between attempts. An election spans several of them.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How long one attempt waits for its answer before the request is sent again: longer than an election, so
-/// that what comes next is another leader.
+/// Maximum time to wait for a response before the request is sent again. It is longer than an election, so the next attempt reaches the new
+/// leader.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// A way to the leader.
+/// A route to the leader: through the local member, or from outside the group.
 #[async_trait]
 pub(crate) trait Route: Send + Sync + 'static {
     /// Sends the request once.
@@ -56,10 +56,9 @@ impl Route for Arc<Core> {
     }
 }
 
-/// The store.
 pub(crate) struct RaftStore<R> {
     route: R,
-    /// Marks this handle's requests, so that a repetition is known as one.
+    /// Identifies this handle's requests, so that the leader recognizes retries.
     client: String,
     requests: Mutex<Requests>,
 }
@@ -70,7 +69,6 @@ struct Requests {
     open: BTreeSet<u64>,
 }
 
-/// What came of a request.
 enum Settled {
     Items(Vec<(String, Item)>),
     Answer(Answer),
@@ -86,7 +84,7 @@ impl<R: Route> RaftStore<R> {
         }
     }
 
-    /// Sends the request until it is settled or the deadline has come.
+    /// Retries the request until it has a definite result or the deadline passes.
     async fn settle(&self, body: Body, deadline: Instant) -> Result<Settled, StoreError> {
         let mut lost = None;
         let mut refused = "the deadline of the request had passed".to_owned();
@@ -159,8 +157,7 @@ impl<R: Route> RaftStore<R> {
     }
 }
 
-/// A request that has not ended. Dropped, it has: a copy of it that is still under way will do nothing
-/// once any later request has been applied.
+/// An open request. Dropping it ends the request: once a later request has reported that, delayed copies have no effect.
 struct Open<'a> {
     id: RequestId,
     requests: &'a Mutex<Requests>,
@@ -197,7 +194,7 @@ impl Drop for Open<'_> {
     }
 }
 
-/// The answer does not fit the request: members of different releases, perhaps. It was carried out.
+/// Returns the error for a result of the wrong type, perhaps from another release. The request was applied.
 fn misfit() -> StoreError {
     StoreError::Unknown {
         store: KIND,

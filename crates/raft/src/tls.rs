@@ -1,8 +1,7 @@
 //! TLS between members, and between members and commands.
 //!
-//! Both ends show a certificate of the configured authority, and the one that connects also checks the other's name. The proofs of
-//! the password follow inside ([`crate::handshake`]). While TLS is introduced, members with `allow_unencrypted` also talk with those
-//! that do not use it yet.
+//! Both ends present a certificate from the configured CA, and the client also verifies the server's name. Password authentication follows
+//! inside TLS ([`crate::handshake`]). During a rollout, members with `allow_unencrypted` also communicate with peers without TLS.
 
 use std::io;
 use std::sync::{PoisonError, RwLock};
@@ -39,7 +38,7 @@ impl Tls {
         })
     }
 
-    /// Reads the files again, since certificates are renewed. Blocks. If they cannot be used, the former ones stay.
+    /// Reloads the certificates, or keeps the previous ones on failure. Blocks.
     pub(crate) fn reload(&self) -> Result<(), TlsError> {
         let client = TlsClient::new(&client_options(&self.settings))?;
         self.server.replace(&server_options(&self.settings))?;

@@ -1,4 +1,4 @@
-//! The group, in the terms of the consensus library.
+//! Type definitions for openraft.
 
 use openraft::{BasicNode, Entry, TokioRuntime};
 

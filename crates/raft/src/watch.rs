@@ -1,4 +1,4 @@
-//! Changes, as the store's contract has them.
+//! Converts keys and changes to the types of the `Store` trait.
 
 use primacy_dcs::{Entry, WatchEvent};
 use primacy_model::{Session, Version};
@@ -13,7 +13,6 @@ impl Event {
     }
 }
 
-/// What a watcher is told of a change.
 pub(crate) fn event(change: &Event) -> WatchEvent {
     match change {
         Event::Put(key, item) => WatchEvent::Put(entry(key.clone(), item.clone())),
@@ -21,7 +20,6 @@ pub(crate) fn event(change: &Event) -> WatchEvent {
     }
 }
 
-/// A key, as the contract has it.
 pub(crate) fn entry(key: String, item: Item) -> Entry {
     Entry {
         key,

@@ -1,4 +1,4 @@
-//! What a store does when things go wrong: it tells the truth, and in time.
+//! Under faults, a store reports accurate outcomes within the deadline.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,14 +17,14 @@ const SHORT: Duration = Duration::from_secs(3);
 /// Time between two renewals.
 const POLL: Duration = Duration::from_millis(250);
 
-/// A write whose answer is lost is of unknown outcome, is applied at most once, and a read tells.
+/// A write whose response is lost has an unknown outcome and is applied at most once. A read reveals the outcome.
 ///
 /// Needs [`Fixture::lose_answers`].
 pub async fn lost_answers(fixture: &dyn Fixture) {
     let (deaf, other, base) = (fixture.client(0), fixture.client(1), scratch("lost"));
     let prefix = format!("{base}/");
     let mut watch = established(&*other, &*other, &prefix).await;
-    // Once before, so that nothing is left to negotiate when it matters.
+    // Warm up the connection, so that the fault hits the write and not a handshake.
     read(&*deaf, &base).await;
 
     let key = format!("{prefix}key");
@@ -56,7 +56,7 @@ pub async fn lost_answers(fixture: &dyn Fixture) {
         versions.push(version);
         condition = Condition::Version(version);
     }
-    // Always: here a second application would not be stopped by the condition.
+    // With `Always`, no condition would prevent a second application.
     fixture.lose_answers(0, true).await;
     let attempt = put(&key, "once", Condition::Always);
     let error = within(SHORT, "a write", |deadline| deaf.write(attempt, deadline)).await;
@@ -84,7 +84,7 @@ pub async fn lost_answers(fixture: &dyn Fixture) {
     assert_eq!(seen, versions, "every write is applied once");
 }
 
-/// One silent member of three does not stop anybody: calls find another within their deadline.
+/// One silent member of three does not stop any client: calls find another within their deadline.
 ///
 /// Needs [`Fixture::freeze_member`] and [`Fixture::thaw_member`] for members `0..3`.
 pub async fn frozen_member(fixture: &dyn Fixture) {
@@ -178,8 +178,8 @@ pub async fn hanging_leader(fixture: &dyn Fixture) {
     until_writable(fixture, &*fixture.client(0), &scratch("hanging")).await;
 }
 
-/// The store's own leader dies while clients write and watch: nothing that was answered is lost, nothing
-/// that was refused appears, the watch misses nothing, leases live on.
+/// The store's leader fails while clients write and watch. Acknowledged writes and leases survive, refused writes do not appear, and the
+/// watch misses nothing.
 ///
 /// Needs [`Fixture::kill_leader`] and [`Fixture::restore`].
 pub async fn leader_loss(fixture: &dyn Fixture) {
@@ -219,7 +219,7 @@ pub async fn leader_loss(fixture: &dyn Fixture) {
     until_writable(fixture, &*watcher, &format!("{prefix}~end")).await;
     told_the_truth(fixture, &prefix, &answers).await;
 
-    // What the watch saw up to the mark; after a resync one has to read, so that is fine too.
+    // Collect the events up to the marker. A resync is acceptable too, because it forces a read.
     let mut seen = Vec::new();
     let mut resync = false;
     loop {
@@ -262,8 +262,8 @@ async fn renew(fixture: &dyn Fixture, lease: &primacy_model::Session) -> Renewal
         .expect("a renewal is answered")
 }
 
-/// Without a quorum every call fails within its deadline, and no read shows what may be old; with it back,
-/// all works again, and nothing that was refused has happened.
+/// Without a quorum, every call fails within its deadline, and no read returns stale data. When the quorum returns, the store works again,
+/// and no refused write has been applied.
 ///
 /// Needs [`Fixture::lose_quorum`] and [`Fixture::restore`].
 pub async fn quorum_loss(fixture: &dyn Fixture) {
@@ -334,7 +334,7 @@ pub async fn quorum_loss(fixture: &dyn Fixture) {
     told_the_truth(fixture, &prefix, &answers).await;
 }
 
-/// What was done is there, what was refused is not, and what is unknown may be either.
+/// Checks that successful writes are present and refused writes are absent. Writes with unknown outcome may be either.
 async fn told_the_truth(
     fixture: &dyn Fixture,
     prefix: &str,

@@ -1,4 +1,4 @@
-//! Leases: what hangs on one lives as long as it, neither shorter nor longer.
+//! A leased key exists exactly as long as its lease.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::{Condition, Renewal, Store, Write};
 
 const POLL: Duration = Duration::from_millis(50);
 
-/// Keys vanish with their lease and not before; renewing keeps them; a lapsed lease stays lapsed.
+/// Keys vanish with their lease and not before; renewing keeps them; an expired lease stays expired.
 pub async fn leases(fixture: &dyn Fixture) {
     lapse(fixture).await;
     renewal(fixture).await;
@@ -25,7 +25,7 @@ async fn grant(fixture: &dyn Fixture, store: &dyn Store) -> Session {
         .expect("a lease can be had")
 }
 
-/// One that no slow machine makes lapse.
+/// Grants a lease that does not expire even on a slow machine.
 pub(super) async fn grant_lasting(fixture: &dyn Fixture, store: &dyn Store) -> Session {
     store
         .grant_lease(fixture.ttl() + fixture.patience(), soon())
@@ -40,7 +40,7 @@ async fn renew(store: &dyn Store, lease: &Session) -> Renewal {
         .expect("a renewal is answered")
 }
 
-/// The owner falls silent: its key goes, not early, and the owner learns of it.
+/// Without renewals the key is deleted, but not early, and the owner learns of the expiry.
 async fn lapse(fixture: &dyn Fixture) {
     let (owner, other, key) = (fixture.client(0), fixture.client(1), scratch("lapse"));
     let lease = grant(fixture, &*owner).await;
@@ -130,7 +130,7 @@ async fn revocation(fixture: &dyn Fixture) {
         .expect("a lease can be revoked");
 }
 
-/// A put says on what the key hangs from now on: another lease, or none.
+/// A put moves a key to another lease, or removes its lease.
 async fn other_lease(fixture: &dyn Fixture) {
     let (store, base) = (fixture.client(0), scratch("other"));
     let (moved, freed) = (format!("{base}/moved"), format!("{base}/freed"));

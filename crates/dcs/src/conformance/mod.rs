@@ -26,10 +26,10 @@ pub use leases::leases;
 pub use watches::watches;
 pub use writes::{reads, transactions, writes};
 
-/// One store with several clients, and what can be done to it.
+/// A store with several clients and fault injection.
 ///
-/// The hooks have no effect on the clients themselves, only on what answers them. Each returns once its
-/// effect is there. Members are numbered as the fixture likes.
+/// The hooks affect the servers or the network, never the clients. Each returns once it has taken effect. The fixture chooses the member
+/// numbers.
 #[async_trait]
 pub trait Fixture: Send + Sync {
     /// The store as seen by one of three clients, `0..3`: always the same client for the same number.
@@ -45,7 +45,7 @@ pub trait Fixture: Send + Sync {
         Duration::from_secs(20)
     }
 
-    /// Whether a client sees that a key that another client wrote hangs on this lease.
+    /// Whether a client sees that a key that another client wrote is attached to this lease.
     fn shows(&self, entry: &Entry, lease: &Session) -> bool {
         entry.lease.as_ref() == Some(lease)
     }
@@ -55,12 +55,12 @@ pub trait Fixture: Send + Sync {
         true
     }
 
-    /// From now on requests of this client arrive and their answers do not, or all is well again.
+    /// Starts or stops dropping the responses to this client. Its requests still arrive.
     async fn lose_answers(&self, _client: usize, _lose: bool) {
         panic!("this fixture cannot lose answers")
     }
 
-    /// Stops a member without ending it: it holds its connections and says nothing.
+    /// Freezes a member: it keeps its connections and does not respond.
     async fn freeze_member(&self, _member: usize) {
         panic!("this fixture cannot freeze a member")
     }
@@ -75,13 +75,12 @@ pub trait Fixture: Send + Sync {
         panic!("this fixture cannot let a disk hang")
     }
 
-    /// Ends the member that leads the store, without warning. The others can go on.
+    /// Kills the store's leader. The others keep a quorum.
     async fn kill_leader(&self) {
         panic!("this fixture cannot kill the leader")
     }
 
-    /// Takes so many members away that the rest cannot decide anything. At least one stays, and every
-    /// client may ask it.
+    /// Stops enough members to lose the quorum. At least one remains, and every client can reach it.
     async fn lose_quorum(&self) {
         panic!("this fixture cannot lose its quorum")
     }
@@ -93,7 +92,7 @@ pub trait Fixture: Send + Sync {
     }
 }
 
-/// A call must end within its deadline, but for what it takes to be scheduled on a busy machine.
+/// Time by which a call may exceed its deadline, for scheduling on a busy machine.
 const SCHEDULING: Duration = Duration::from_secs(5);
 
 /// The deadline of a call that is expected to succeed.
@@ -103,7 +102,7 @@ fn soon() -> Instant {
     Instant::now() + AMPLE
 }
 
-/// A prefix that nobody else uses.
+/// Returns a unique prefix.
 fn scratch(suite: &str) -> String {
     format!("/conformance/{suite}-{:08x}", rand::random::<u32>())
 }
@@ -149,7 +148,7 @@ async fn write(store: &dyn Store, write: Write) -> Outcome {
         .unwrap_or_else(|error| panic!("{what}: {error}"))
 }
 
-/// Writes, and must be done.
+/// Writes, and panics unless the write is applied.
 async fn done(store: &dyn Store, what: Write) -> Version {
     let text = format!("{what:?}");
     match write(store, what).await {
@@ -172,7 +171,7 @@ async fn value(store: &dyn Store, key: &str) -> Option<String> {
     Some(String::from_utf8(entry.value).expect("the suite writes text"))
 }
 
-/// Makes a call with a deadline, and sees that the deadline is kept.
+/// Makes a call with a deadline, and asserts that the deadline is kept.
 async fn within<T, F: Future<Output = Result<T, StoreError>>>(
     time: Duration,
     what: &str,

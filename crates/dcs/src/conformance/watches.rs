@@ -8,7 +8,7 @@ use tokio::time::{Instant, timeout};
 use crate::conformance::{Fixture, delete, done, put, put_leased, scratch, soon};
 use crate::{Condition, Store, WatchEvent};
 
-/// A watch sees what is put, deleted and lapses below its prefix, in order, and nothing else.
+/// A watch reports exactly the puts, deletions, and expirations below its prefix, in order.
 pub async fn watches(fixture: &dyn Fixture) {
     let (store, base) = (fixture.client(0), scratch("watch"));
     let (prefix, beside) = (format!("{base}/t/"), format!("{base}/t2"));
@@ -59,7 +59,7 @@ pub async fn watches(fixture: &dyn Fixture) {
         }
     }
 
-    // A store that counts its revisions says that this was all.
+    // A store with revisions reports `Reached`.
     let last = done(&*store, put(&key, "3", Condition::Always)).await;
     let now = store.read(&prefix, soon()).await;
     if now.is_ok_and(|now| now.revision.is_some()) {
@@ -105,7 +105,7 @@ pub(super) async fn established(
     watch
 }
 
-/// The next change, or that something may have been missed.
+/// Returns the next change or `Resync`.
 pub(super) async fn next(watch: &mut Receiver<WatchEvent>, patience: Duration) -> WatchEvent {
     loop {
         match timeout(patience, watch.recv()).await {

@@ -194,7 +194,7 @@ async fn held_by(fixture: &dyn Fixture) {
     assert_eq!(value(&*store, &status).await.as_deref(), Some("1"));
 }
 
-/// The one write needs a condition, the other one is made all the same, unless its lease is gone.
+/// `write_both` applies the second write even if the first one's condition fails, unless its lease is gone.
 async fn both(fixture: &dyn Fixture) {
     let (store, base) = (fixture.client(0), scratch("both"));
     let [leader, status, member] =

@@ -1,4 +1,4 @@
-//! Requests to one address of Consul: whether they may be repeated, and what is known if they fail.
+//! Sends requests to one Consul address, retries them where that is safe, and classifies failures.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -55,20 +55,20 @@ pub(super) struct Api {
 /// Whether a request may be sent again if its outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Repeat {
-    /// It does no harm.
+    /// A retry is harmless.
     Freely,
-    /// It could be applied twice.
+    /// A retry could apply the request twice.
     Never,
 }
 
-/// A response that answers the request. Its status is 200, 404, or 409.
+/// A definite response, with status 200, 404, or 409.
 pub(super) struct Response {
     pub(super) status: StatusCode,
     headers: HeaderMap,
     body: Bytes,
 }
 
-/// Why there is no such response.
+/// Why there is no definite response.
 enum Failure {
     NotDone(String),
     MaybeDone(String),
@@ -137,11 +137,11 @@ impl Api {
             let (_, each) = share(left, 1);
             let (until, limit) = match repeat {
                 Repeat::Freely => (now + each, deadline),
-                // Nothing else can be done after it, so it gets more time.
+                // This attempt cannot be retried after a timeout, so it gets more time.
                 Repeat::Never => (deadline, deadline.min(now + each.max(left / 2))),
             };
             attempts.add(self.ask(method.clone(), path, body, limit));
-            // A slow attempt goes on beside the next one.
+            // A slow attempt continues alongside the next one.
             let mut next_round = Some(until).filter(|until| *until < deadline);
             let mut wait_until = next_round.unwrap_or(deadline + LAST_RESULTS_TIMEOUT);
             while let Some(result) = attempts.next(wait_until).await {

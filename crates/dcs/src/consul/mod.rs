@@ -1,12 +1,12 @@
 //! Consul's key-value store and sessions, through its HTTP API.
 //!
-//! Four hazards are guarded against here:
-//! 1. A session outlives the owner's belief in it, or the other way round. Consul ends a session twice its time to live
-//!    after the last renewal, and only the leader of Consul knows when that was. See [`Store::renew_lease`] below.
-//! 2. A key keeps the session that it had, and a write of the same value is none. So each put deletes the key first, in
-//!    the same transaction.
-//! 3. To a token without permission, the store looks empty. See [`Store::read`] below.
-//! 4. A read may be old unless it is consistent, so all reads are, whatever `consistency` says.
+//! Hazards:
+//! 1. Consul and a session's owner may disagree on whether it has expired. Consul expires a session twice its TTL after the last renewal,
+//!    whose time only Consul's leader knows. See [`Store::renew_lease`] below.
+//! 2. A put keeps the key's previous session, and a put of the same value has no effect. Each put therefore deletes the key first, in the
+//!    same transaction.
+//! 3. The store looks empty to a token without permission. See [`Store::read`] below.
+//! 4. Only consistent reads are never stale, so all reads are consistent, regardless of the `consistency` setting.
 
 mod api;
 mod section;
@@ -42,14 +42,14 @@ const KIND: &str = "consul";
 /// Minimum time to live that Consul accepts for sessions, unless it is configured otherwise.
 const DEFAULT_MINIMUM: Duration = Duration::from_secs(10);
 
-/// States of an agent, as the others see it. One that has left stays listed for days.
+/// Gossip states of a Consul agent. An agent that has left stays listed for days.
 const ALIVE: u64 = 1;
 const LEFT: u64 = 3;
 
 /// Maximum time for the check of the agent's configuration.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Events that wait for their receiver before the watch itself does.
+/// Maximum unread events before the watch blocks.
 const WATCH_BACKLOG: usize = 64;
 
 /// How to reach Consul.
@@ -61,11 +61,11 @@ pub struct ConsulConfig {
     pub token: Option<String>,
     /// The datacenter; that of the agent if absent.
     pub datacenter: Option<String>,
-    /// PEM: the authority of Consul's certificate; the system's authorities if absent.
+    /// PEM file of the CA for Consul's certificate. Defaults to the system's CAs.
     pub cacert: Option<PathBuf>,
     /// PEM: the client certificate.
     pub cert: Option<PathBuf>,
-    /// PEM: its key; in the file of `cert` if absent.
+    /// PEM: the client's private key. Defaults to the file `cert`.
     pub key: Option<PathBuf>,
     /// Accept any certificate.
     pub insecure: bool,
@@ -88,15 +88,14 @@ pub struct Consul {
     api: Arc<Api>,
     checks: Vec<String>,
     session_name: String,
-    /// Values that conditions have required, by key, with the version that had them. A version is a condition that
-    /// Consul can check, a value is not.
+    /// The last matching value and version of each key used in a value condition. Consul can compare only versions, not values.
     seen: Mutex<HashMap<String, (Vec<u8>, Version)>>,
     warned_of_ttl: AtomicBool,
     checked_agent: AtomicBool,
 }
 
 impl Consul {
-    /// A store; opens no connection yet.
+    /// Creates the store without connecting.
     pub fn new(config: ConsulConfig) -> Self {
         let (checks, session_name) = (config.checks.clone(), config.session_name.clone());
         Consul {
@@ -244,7 +243,7 @@ impl Store for Consul {
             .await?;
         let entries = transaction::entries(&answer.json());
         if entries.is_empty() {
-            // Consul hides what the token may not read. A transaction says so.
+            // A read hides keys that the token may not read, but a transaction reports the missing permission.
             let probe = Transaction::guarded(&Guard::Absent(prefix.to_owned()));
             self.api.transact(&probe, deadline).await?;
         }
@@ -315,9 +314,8 @@ impl Store for Consul {
         }
     }
 
-    /// Only the leader of Consul knows when a session was renewed last. One that was deposed while its process stood still
-    /// can confirm a renewal that its successor never sees. Therefore a consistent read comes first: it shows that
-    /// requests reach the current leader, and the renewal follows at once.
+    /// Only Consul's leader tracks renewals. A leader that was deposed while frozen can confirm a renewal that its successor never sees. A
+    /// consistent read therefore immediately precedes the renewal, to show that requests reach the current leader.
     async fn renew_lease(&self, lease: &Session, deadline: Instant) -> Result<Renewal, StoreError> {
         let id = percent_encode(&lease.0);
         let (info, renew) = (
@@ -326,7 +324,7 @@ impl Store for Consul {
         );
         let mut backoff = Backoff::new();
         loop {
-            // Its content says nothing: Consul hides sessions that the token may not read.
+            // The content is ignored: Consul hides sessions that the token may not read.
             self.api
                 .call(Method::GET, &info, &Value::Null, Repeat::Freely, deadline)
                 .await?;

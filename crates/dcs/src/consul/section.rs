@@ -1,4 +1,4 @@
-//! What the configuration says of Consul.
+//! Converts the `consul` section of the configuration.
 
 use primacy_config::local::ConsulSection;
 

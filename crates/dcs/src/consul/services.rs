@@ -24,7 +24,6 @@ pub struct Service {
     pub name: String,
     /// Host name or address for clients.
     pub address: String,
-    /// Port for clients.
     pub port: u16,
     /// Each makes `TAG.NAME.service.consul` a name of the instance.
     pub tags: Vec<String>,
@@ -65,13 +64,13 @@ impl Services {
         Services { api }
     }
 
-    /// Registers the instance, in the place of one with the same id.
+    /// Registers the instance, and replaces any with the same id.
     pub async fn register(&self, service: &Service, deadline: Instant) -> Result<(), StoreError> {
         let path = "/agent/service/register?replace-existing-checks=true";
         self.put(path, &service.body(), deadline).await
     }
 
-    /// Removes an instance. One that is not registered is removed already.
+    /// Removes an instance. Succeeds if it is not registered.
     pub async fn deregister(&self, id: &str, deadline: Instant) -> Result<(), StoreError> {
         let path = format!("/agent/service/deregister/{}", percent_encode(id));
         match self.put(&path, &Value::Null, deadline).await {

@@ -1,4 +1,4 @@
-//! Transactions of `/v1/txn`, and what comes of them. All operations of one are applied at the same index, or none is.
+//! Transactions of `/v1/txn` and their results. All operations of a transaction are applied at the same index, or none is.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -29,7 +29,7 @@ pub(super) struct Transaction {
 pub(super) enum Refusal {
     /// The session is gone.
     NoSession(String),
-    /// The session that held the key before keeps it locked for a while.
+    /// The lock delay of the key's previous session has not passed.
     Locked(String),
     Other(String),
 }
@@ -64,10 +64,9 @@ impl Transaction {
         }
     }
 
-    /// Adds the change of a key.
     pub(super) fn add(&mut self, key: &str, change: &Change) {
         let key = relative(key);
-        // A key that is there would keep its session, and the same value its index.
+        // An existing key would keep its session, and an unchanged value would keep its index.
         self.operations
             .push(json!({"KV": {"Verb": "delete", "Key": key}}));
         let Change::Put { value, lease } = change else {
@@ -100,7 +99,7 @@ impl Transaction {
         };
         let text = error["What"].as_str().unwrap_or("no reason given");
         let reason = text.to_owned();
-        // Other texts contain the key, which may contain anything.
+        // Match only the start: other messages contain the key, which may contain any text.
         if text.starts_with("Permission denied") || text.starts_with("ACL ") {
             return Err(Refusal::Other(format!("{reason}; {CHECK_TOKEN}")));
         }

@@ -1,5 +1,5 @@
-//! A watch made of blocking queries. Each returns all keys below the prefix, and what differs from the last one is reported.
-//! A key that changed twice in between is reported once.
+//! A watch based on blocking queries. Each query returns all keys below the prefix, and the watch reports the differences. A key that
+//! changed twice between queries is reported once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::{Entry, WatchEvent};
 /// Maximum time that one query waits for a change. A query that goes unanswered is noticed after it.
 const WAIT: Duration = Duration::from_secs(30);
 
-/// Consul waits for up to a sixteenth longer, so that not all clients return at once. The rest is for the way.
+/// Maximum time for a query. Consul adds up to a sixteenth of the wait time as jitter, and the rest covers network delay.
 const TIMEOUT: Duration = Duration::from_secs(37);
 
 /// Delay after a failed query, and minimum time between two queries that show no change.

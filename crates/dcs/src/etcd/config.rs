@@ -15,7 +15,7 @@ use crate::Credentials;
 /// Maximum time for a connection. The rest of an attempt is for the answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Calls have deadlines of their own; this is for watches, on which nothing may come for hours.
+/// Detects dead connections of watches, which may be idle for hours. Other calls have deadlines.
 const KEEP_ALIVE: KeepAlive = KeepAlive {
     idle: Duration::from_secs(10),
     interval: Duration::from_secs(3),
@@ -32,13 +32,13 @@ pub struct EtcdConfig {
     pub discovery: Option<Discovery>,
     /// For etcd's own authentication.
     pub credentials: Option<Credentials>,
-    /// PEM: the authority of etcd's certificates; the system's authorities if absent.
+    /// PEM file of the CA for etcd's certificates. Defaults to the system's CAs.
     pub cacert: Option<PathBuf>,
     /// PEM: the client certificate.
     pub cert: Option<PathBuf>,
-    /// PEM: its key; in the file of `cert` if absent.
+    /// PEM: the client's private key. Defaults to the file `cert`.
     pub key: Option<PathBuf>,
-    /// The endpoints are all there is: don't ask etcd for its members.
+    /// Use only the configured endpoints, not those that etcd's members advertise.
     pub use_proxies: bool,
 }
 
@@ -55,7 +55,6 @@ impl fmt::Debug for EtcdConfig {
 #[error("etcd: {0}")]
 pub struct EtcdError(String);
 
-/// What the configuration leads to.
 pub(crate) struct Connections {
     pub(crate) http: HttpClient,
     pub(crate) endpoints: Endpoints,

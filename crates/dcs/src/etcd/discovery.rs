@@ -8,8 +8,7 @@ use tokio::time::Instant;
 
 use super::members::client_urls;
 
-/// The names under which etcd may be found, in the order in which they are tried. The last two are of its peers, who are
-/// asked for the addresses that serve clients.
+/// The SRV service names, in lookup order. The last two yield peer URLs, from which the client URLs are requested.
 const SERVICES: [&str; 6] = [
     "-client-ssl",
     "-client",
@@ -22,19 +21,15 @@ const SERVICES: [&str; 6] = [
 /// Where the SRV records of etcd are.
 #[derive(Clone, Debug, Default)]
 pub struct Discovery {
-    /// The domain.
     pub domain: String,
-    /// Tells one cluster of a domain from the others.
+    /// Distinguishes several clusters in one domain.
     pub suffix: Option<String>,
-    /// Whom to ask; those of the system when empty.
+    /// If empty, the system's name servers are used.
     pub name_servers: Vec<SocketAddr>,
 }
 
 impl Discovery {
-    /// The endpoints by the first name that has any.
-    ///
-    /// # Errors
-    /// Why there are none.
+    /// Returns the endpoints of the first service name that has any, or the reason why there are none.
     pub(super) async fn endpoints(
         &self,
         http: &HttpClient,
@@ -55,7 +50,7 @@ impl Discovery {
             let name = format!("_etcd{service}{suffix}._tcp.{}", self.domain);
             let hosts = match resolver.lookup(&name, deadline).await {
                 Ok(hosts) => hosts,
-                // Some name servers refuse what they know nothing of.
+                // Some name servers refuse queries for unknown names.
                 Err(error) => {
                     why = told(error);
                     continue;
@@ -86,7 +81,7 @@ impl Discovery {
     }
 }
 
-/// What a peer tells of the members; none if it tells nothing.
+/// Returns the client URLs that a peer lists, or none on failure.
 async fn of_peer(http: &HttpClient, peer: &str, deadline: Instant) -> Vec<String> {
     let url = format!("{peer}/members");
     let asked = http.request(Method::GET, &url, HeaderMap::new(), Bytes::new(), deadline);

@@ -19,18 +19,18 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
 pub(crate) struct Endpoints {
     configured: Vec<String>,
-    /// Where to look for endpoints; those configured are for when there are none.
+    /// Where to discover endpoints. The configured ones are the fallback.
     pub(crate) discovery: Option<Discovery>,
-    /// The configured endpoints are all there is.
+    /// Whether to ignore the URLs that members advertise.
     fixed: bool,
     state: Mutex<State>,
-    /// Whom to ask first; watches follow it.
+    /// The preferred endpoint. Watches subscribe to it.
     current: watch::Sender<String>,
 }
 
 struct State {
-    /// The configured or discovered endpoints at first, then one of each member that responds, followed by those of the
-    /// members that do not. Empty until they have been discovered.
+    /// Initially the configured or discovered endpoints; empty before discovery. After a check, one endpoint per responsive member,
+    /// followed by the URLs of the other members.
     known: Vec<String>,
     /// The time of the next check; `None` during a check.
     check_due: Option<Instant>,
@@ -57,7 +57,7 @@ pub(crate) struct Checked {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) cluster: u64,
-    /// 0 if the API does not count them.
+    /// 0 if the API does not count revisions.
     pub(crate) revision: u64,
     /// 0 if the API proves in another way that answers are current.
     pub(crate) term: u64,
@@ -78,7 +78,7 @@ impl Endpoints {
             Some(_) => Vec::new(),
             None => configured.clone(),
         };
-        // So that not every agent asks the same member.
+        // Spread the agents over the members.
         known.shuffle(&mut rand::rng());
         let (current, _) = watch::channel(known.first().cloned().unwrap_or_default());
         let state = State {
@@ -109,7 +109,7 @@ impl Endpoints {
         order
     }
 
-    /// All that were ever heard of: for when nobody of the list answers.
+    /// Returns the known and the configured endpoints, for use when no known endpoint responds.
     pub(crate) fn all(&self) -> Vec<String> {
         let mut seen = HashSet::new();
         let all = self
@@ -120,12 +120,12 @@ impl Endpoints {
             .collect()
     }
 
-    /// Told whenever another endpoint is the one to ask.
+    /// Subscribes to changes of the preferred endpoint.
     pub(crate) fn current(&self) -> watch::Receiver<String> {
         self.current.subscribe()
     }
 
-    /// It answers: ask it first.
+    /// Makes this the preferred endpoint.
     pub(crate) fn prefer(&self, endpoint: &str) {
         self.current.send_if_modified(|current| {
             let change = current != endpoint;
@@ -136,7 +136,7 @@ impl Endpoints {
         });
     }
 
-    /// It does not answer as it should: ask the next one first, from now on.
+    /// Prefers the next endpoint if this one, which failed, is the preferred one.
     pub(crate) fn avoid(&self, endpoint: &str) {
         if *self.current.borrow() != endpoint {
             return;
@@ -168,7 +168,7 @@ impl Endpoints {
         urls
     }
 
-    /// Takes the result of a check. The members' advertised URLs replace other endpoints only if they respond.
+    /// Records the result of a check. The members' advertised URLs replace other endpoints only if they respond.
     pub(crate) fn checked(&self, members: &Value, mut checked: Vec<Checked>) {
         checked.sort_by_key(|it| !self.configured.contains(&it.endpoint));
         let mut responsive = Vec::new();
@@ -218,7 +218,7 @@ impl Endpoints {
         all.into_iter().map(release).collect()
     }
 
-    /// These were discovered, or nothing was: then the configured ones are left. Returns whether there are any.
+    /// Records the discovered endpoints, or the configured ones if none were found. Returns whether there are any.
     pub(crate) fn discovered(&self, mut found: Vec<String>) -> bool {
         if found.is_empty() {
             found.clone_from(&self.configured);
@@ -254,8 +254,8 @@ impl Endpoints {
         if answers.iter().any(|(_, header)| is_known(header)) {
             return false;
         }
-        // Only the operator can name another cluster, and one stray member is none: it may be all that is left of a
-        // partition.
+        // Only the operator's endpoints can introduce another cluster, and most of them must agree. During a partition, a stray member may
+        // be the only one that responds.
         let named = match self.discovery {
             Some(_) => &state.known,
             None => &self.configured,

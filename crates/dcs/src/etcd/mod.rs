@@ -1,4 +1,4 @@
-//! What both stores in etcd have in common: the settings, the endpoints, and how a request finds one that answers.
+//! Code shared by both etcd APIs: settings, endpoints, and failover between endpoints.
 
 mod config;
 mod discovery;

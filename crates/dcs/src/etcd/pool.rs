@@ -1,4 +1,4 @@
-//! One request to a cluster: to which endpoint it goes, whether it may be sent again, and what is known when it fails.
+//! Sends requests to an etcd cluster: selects the endpoint, retries where that is safe, and classifies failures.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ const NEXT_ENDPOINT_DELAY: Duration = Duration::from_millis(300);
 /// One of etcd's APIs.
 #[async_trait]
 pub(crate) trait Api: Send + Sync + Sized + 'static {
-    /// How the store is called in messages.
+    /// The store's name in messages.
     const KIND: &'static str;
     type Request: Send + Sync;
     type Answer: Send;
@@ -54,7 +54,7 @@ pub(crate) trait Api: Send + Sync + Sized + 'static {
     ) -> Result<Identity, Failure>;
 }
 
-/// What an endpoint says about its cluster.
+/// What an endpoint reports about its cluster.
 pub(crate) struct Identity {
     pub(crate) header: Header,
     /// The id of the member behind the endpoint.
@@ -73,9 +73,9 @@ pub(crate) struct Pool<A> {
 /// Whether a request may be sent again when its first outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Repeat {
-    /// It does no harm.
+    /// A retry is harmless.
     Freely,
-    /// It could be applied twice.
+    /// A retry could apply the request twice.
     Never,
 }
 
@@ -84,16 +84,16 @@ pub(crate) enum Repeat {
 pub(crate) enum Failure {
     /// Nothing was done, and another endpoint may do better.
     NotDone(String),
-    /// It may have been done.
+    /// The outcome is unknown.
     MaybeDone(String),
     /// Nothing was done: the token is missing or no longer valid.
     NotAuthenticated(String),
-    /// Nothing was done: the user may not do this, unless a new token says otherwise.
+    /// Nothing was done: permission was denied. A new token may change that.
     NotPermitted(String),
     /// The answer came from another store than before: a member that has missed an election, another cluster, or one
     /// that was restored.
     OtherStore(String),
-    /// Nothing was done, and it won't be elsewhere.
+    /// Nothing was done, and other endpoints would refuse too.
     Refused { reason: String, lease_lapsed: bool },
 }
 
@@ -111,7 +111,7 @@ impl Failure {
 }
 
 impl<A: Api> Pool<A> {
-    /// Asks one member after the other until one answers or the deadline is there.
+    /// Tries the endpoints in turn until one responds or the deadline passes.
     pub(crate) async fn send(
         self: &Arc<Self>,
         request: &A::Request,
@@ -144,7 +144,7 @@ impl<A: Api> Pool<A> {
                 }
                 let (until, limit) = match repeat {
                     Repeat::Freely => (now + each.min(NEXT_ENDPOINT_DELAY), deadline),
-                    // Nothing else can be done after it, so it gets more time.
+                    // This attempt cannot be retried after a timeout, so it gets more time.
                     Repeat::Never => (
                         deadline + LAST_RESULTS_TIMEOUT,
                         deadline.min(now + each.max(left / 2)),
@@ -213,7 +213,7 @@ impl<A: Api> Pool<A> {
                 lease_lapsed,
             }) => return refused(reason, lease_lapsed),
             Err(Failure::NotPermitted(reason)) => return refused(reason, false),
-            // With JWT tokens, each change of a user or role ends all tokens: also the one that was just issued.
+            // Retry authentication failures too: any change of a user or role invalidates all JWT tokens, even a new one.
             Err(failure) => failure,
         };
         self.endpoints.avoid(endpoint);
@@ -242,8 +242,7 @@ impl<A: Api> Pool<A> {
         let answer = self.api.exchange(endpoint, request, limit).await?;
         match self.endpoints.check_freshness(A::header(&answer)) {
             Freshness::Fresh => Ok(answer),
-            // A concurrent request may have been answered after an election: what this one has written is written all
-            // the same.
+            // The newer term may come from a concurrent request answered after an election. This write was still applied.
             Freshness::OlderTerm if repeat == Repeat::Never => {
                 self.endpoints.avoid(endpoint);
                 Ok(answer)
@@ -266,7 +265,7 @@ impl<A: Api> Pool<A> {
         let pool = Arc::clone(self);
         tokio::spawn(async move {
             if nobody_answers {
-                // They may have moved.
+                // The endpoints may have moved.
                 let _ = pool.discover(Instant::now() + CHECK_TIMEOUT).await;
             }
             let limit = || Instant::now() + CHECK_TIMEOUT;
@@ -348,7 +347,7 @@ impl<A: Api> Pool<A> {
     /// created again, or moved. Returns whether it did.
     async fn adopt_other_store(self: &Arc<Self>, deadline: Instant) -> bool {
         let now = Instant::now();
-        // What is left is for the request itself.
+        // Leave half of the time for the request itself.
         let limit = now + CHECK_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
         let mut checks = JoinSet::new();
         for endpoint in self.endpoints.all() {
@@ -373,10 +372,7 @@ impl<A: Api> Pool<A> {
         self.endpoints.adopt_store(&others)
     }
 
-    /// Has the endpoints looked up, where they are to be looked up.
-    ///
-    /// # Errors
-    /// Why there are none.
+    /// Discovers the endpoints, if discovery is configured. Fails with the reason if there are none.
     async fn discover(&self, deadline: Instant) -> Result<(), String> {
         let Some(discovery) = &self.endpoints.discovery else {
             return Ok(());
@@ -392,7 +388,7 @@ impl<A: Api> Pool<A> {
     }
 }
 
-/// Asks an endpoint which releases of etcd the member and its cluster are.
+/// Requests the etcd versions of a member and its cluster.
 pub(crate) async fn versions(
     http: &HttpClient,
     endpoint: &str,

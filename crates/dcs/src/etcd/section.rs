@@ -1,4 +1,4 @@
-//! What the configuration says of etcd.
+//! Converts the `etcd` and `etcd3` sections of the configuration.
 
 use primacy_config::local::EtcdSection;
 
@@ -27,7 +27,7 @@ impl From<&EtcdSection> for EtcdConfig {
 }
 
 impl Credentials {
-    /// Whom etcd knows its clients as, where it asks.
+    /// Returns the configured etcd user, if any.
     pub fn of(section: &EtcdSection) -> Option<Credentials> {
         let password = section.password.as_ref();
         section.username.as_ref().map(|username| Credentials {

@@ -1,4 +1,4 @@
-//! Requests to etcd's old API at one endpoint, and what its answers mean.
+//! Requests to etcd's v2 API at one endpoint.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -50,7 +50,7 @@ impl Request {
         }
     }
 
-    /// Reads a key, or a directory with everything below it. Only a majority answers it.
+    /// Reads a key, or a directory recursively, with a quorum read.
     pub(super) fn read(key: &str) -> Self {
         Self::new(Method::GET, key)
             .with("recursive", "true")
@@ -71,7 +71,7 @@ impl Request {
         request
     }
 
-    /// Prolongs the life of a key that has this index. Watches do not report it.
+    /// Refreshes the TTL of a key that has this index. Watches do not report it.
     pub(super) fn refresh(key: &str, index: u64, seconds: u64) -> Self {
         Self::new(Method::PUT, key)
             .with("refresh", "true")
@@ -83,7 +83,7 @@ impl Request {
         Self::new(Method::DELETE, key)
     }
 
-    /// Adds a parameter. An empty `prevValue` and a `prevIndex` of 0 would be no conditions for etcd.
+    /// Adds a parameter. etcd treats an empty `prevValue` and a `prevIndex` of 0 as no condition.
     pub(super) fn with(mut self, name: &str, value: &str) -> Self {
         let value = utf8_percent_encode(value, NON_ALPHANUMERIC);
         self.path.push_str(&format!("{name}={value}&"));
@@ -137,7 +137,7 @@ impl KeysApi {
         }
     }
 
-    /// Sends a request, and returns once the head of the answer is there.
+    /// Sends a request, and returns once the response headers arrive.
     pub(super) async fn stream(
         &self,
         endpoint: &str,
@@ -151,7 +151,7 @@ impl KeysApi {
         opened.await.map_err(|error| error.to_string())
     }
 
-    /// Asks an endpoint for the member behind it and the one that leads, by their ids.
+    /// Returns the ids of the endpoint's member and of the leader.
     pub(super) async fn leader(
         &self,
         endpoint: &str,
@@ -297,7 +297,8 @@ fn read_answer(endpoint: &str, answer: &HttpAnswer) -> Result<Answer, Failure> {
     })
 }
 
-/// Reads an error in etcd's words. Those that say nothing about a key are definite or not.
+/// Parses an etcd error. An error that is not about the key yields `Err(true)` if it is definite, and `Err(false)` if the outcome is
+/// unknown.
 pub(super) fn read_error(body: &Value) -> Option<(Result<Unmet, bool>, String)> {
     let code = body["errorCode"].as_u64()?;
     let text = |name: &str| body[name].as_str().unwrap_or_default().to_owned();
@@ -306,14 +307,14 @@ pub(super) fn read_error(body: &Value) -> Option<(Result<Unmet, bool>, String)> 
         100 | 104 => Ok(Unmet::NotFound),
         101 | 105 => Ok(Unmet::Differs),
         401 => Ok(Unmet::IndexCleared),
-        // Raft errors: the proposal may be on its way.
+        // Raft errors: the proposal may still be applied.
         300..=399 => Err(false),
         _ => Err(true),
     };
     Some((meaning, format!("{} ({})", text("message"), text("cause"))))
 }
 
-/// The index of the store when the head of an answer was written.
+/// Returns the store's index at the time when the response headers were written.
 pub(super) fn index(headers: &HeaderMap) -> u64 {
     let text = headers.get(INDEX).and_then(|value| value.to_str().ok());
     text.and_then(|text| text.parse().ok()).unwrap_or(0)

@@ -1,5 +1,4 @@
-//! The leases that this process has granted, and the keys that hang on each. etcd's old API knows no leases, only times to
-//! live of single keys.
+//! Leases emulated by this process, and their keys. etcd's v2 API has no leases, only a TTL for each key.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,7 +8,6 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::node::Node;
 
-/// The leases by their names.
 #[derive(Default)]
 pub(super) struct Leases(HashMap<Session, Lease>);
 
@@ -17,7 +15,6 @@ pub(super) struct Lease {
     pub(super) ttl: Duration,
     /// When the lease expires unless it is renewed, as time since boot.
     pub(super) ends: Duration,
-    /// The keys that hang on it.
     pub(super) keys: HashMap<String, Held>,
 }
 
@@ -29,12 +26,12 @@ pub(super) struct Held {
     pub(super) place: Option<Place>,
 }
 
-/// Where a key was found.
+/// The etcd indexes of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Place {
     /// The index of the write, which callers know as the version of the key.
     pub(super) version: u64,
-    /// The index that it has now. Each renewal changes it.
+    /// The key's current index. Each renewal changes it.
     pub(super) index: u64,
     created: u64,
 }
@@ -51,10 +48,9 @@ impl Held {
         }
     }
 
-    /// Returns the same key with the index that it was found with. `None`: it is another one, or none.
+    /// Returns this key with the current index of `node`, or `None` if the key was replaced or deleted.
     ///
-    /// A renewal keeps the value and the index of the creation, and changes the other index. If its response was lost, that
-    /// is how its key is recognized.
+    /// A renewal changes only the modification index. If its response was lost, the value and the creation index identify the key.
     pub(super) fn found(&self, node: Option<&Node>) -> Option<Self> {
         let node = node.filter(|node| node.value == self.value)?;
         match self.place {
@@ -96,7 +92,7 @@ impl Leases {
         self.0.remove(session)
     }
 
-    /// The key hangs on this lease from now on, and on no other one.
+    /// Attaches the key to this lease, and detaches it from any other.
     pub(super) fn attach(&mut self, session: &Session, key: &str, held: Held) {
         self.detach(key);
         if let Some(lease) = self.0.get_mut(session) {
@@ -104,21 +100,21 @@ impl Leases {
         }
     }
 
-    /// The key no longer has a lease.
+    /// Detaches the key from its lease.
     pub(super) fn detach(&mut self, key: &str) {
         for lease in self.0.values_mut() {
             lease.keys.remove(key);
         }
     }
 
-    /// The same of all keys with this prefix.
+    /// Detaches all keys with this prefix.
     pub(super) fn detach_all(&mut self, prefix: &str) {
         for lease in self.0.values_mut() {
             lease.keys.retain(|key, _| !key.starts_with(prefix));
         }
     }
 
-    /// Takes the result of a renewal of one key, unless the key was written again meanwhile.
+    /// Records the result of a renewal of one key, unless the key was written again meanwhile.
     pub(super) fn renewed(
         &mut self,
         session: &Session,
@@ -137,7 +133,7 @@ impl Leases {
         }
     }
 
-    /// All keys hang on the lease for this time.
+    /// Extends the lease to `ends`, after all its keys were refreshed.
     pub(super) fn prolong(&mut self, session: &Session, ends: Duration) {
         if let Some(lease) = self.0.get_mut(session) {
             lease.ends = lease.ends.max(ends);
@@ -152,7 +148,7 @@ impl Leases {
         })
     }
 
-    /// Returns a key that hangs on a lease and has this version.
+    /// Returns the leased key with this version.
     pub(super) fn held(&self, key: &str, version: Version) -> Option<Held> {
         let mut held = self.0.values().filter_map(|lease| lease.keys.get(key));
         held.find(|held| held.place.is_some_and(|it| it.version == version.0))

@@ -1,13 +1,12 @@
-//! Version 2 of etcd's API, with the requests that Patroni makes of it.
+//! Version 2 of etcd's API, with the same requests that Patroni uses.
 //!
-//! Five hazards are guarded against here:
-//! 1. There are no leases. Each key has its own time to live, and [`Store::renew_lease`] prolongs the lives of all keys that
-//!    were written with a lease. It names the index of each, so it never prolongs the life of a key that another member has
-//!    taken, and a request that arrives late never shortens one.
-//! 2. etcd deletes keys by the clocks of its hosts, which may differ. Each key lives [`CLOCK_MARGIN`] longer than its lease.
-//! 3. An empty value and the index 0 are no conditions for etcd, so they are never sent as one.
+//! Hazards:
+//! 1. There are no leases. Each key has its own TTL, and [`Store::renew_lease`] refreshes all keys that were written with a lease. Each
+//!    refresh is conditional on the key's index, so it never extends another member's key, and a delayed request never shortens a TTL.
+//! 2. etcd expires keys by the clocks of its hosts, which may differ. Each key outlives its lease by [`CLOCK_MARGIN`].
+//! 3. etcd treats an empty value and the index 0 as no condition, so they are never sent as conditions.
 //! 4. There are no transactions. See [`Condition::Holds`] in [`Etcd2::translate`].
-//! 5. A read may be old unless a majority answers it, so all reads ask for that.
+//! 5. Only quorum reads are never stale, so all reads are quorum reads.
 
 mod api;
 mod leases;
@@ -38,10 +37,10 @@ const KIND: &str = "etcd";
 /// was computed by the clock of the member that received the request.
 const CLOCK_MARGIN: Duration = Duration::from_secs(1);
 
-/// Maximum time for one member to say which one leads.
+/// Maximum time for one member to report the leader.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Events that wait for their receiver before the watch itself does.
+/// Maximum unread events before the watch blocks.
 const WATCH_BACKLOG: usize = 64;
 
 /// A store in an etcd cluster, through version 2 of its API.
@@ -60,7 +59,7 @@ enum Guard {
 }
 
 impl Etcd2 {
-    /// A store; opens no connection yet. Needs a tokio runtime.
+    /// Creates the store without connecting. Needs a tokio runtime.
     ///
     /// # Errors
     /// No endpoint, or one that is not a URL.
@@ -81,7 +80,7 @@ impl Etcd2 {
         })
     }
 
-    /// Returns the keys in a directory. It ends with a slash.
+    /// Returns the keys in `directory`, which must end with a slash.
     async fn list(&self, directory: &str, deadline: Instant) -> Result<Vec<Node>, StoreError> {
         let request = Request::read(directory);
         let answer = self.pool.send(&request, Repeat::Freely, deadline).await?;
@@ -172,7 +171,7 @@ impl Etcd2 {
             ends?.checked_sub(boottime()).filter(|left| !left.is_zero())
         };
         if left(self).is_none() {
-            // Its keys may live on, if etcd had no leader to delete them.
+            // The lease's keys may still exist if etcd had no leader to delete them.
             self.renew_lease(lease, deadline).await?;
         }
         left(self).map(seconds).ok_or_else(|| StoreError::Refused {
@@ -182,7 +181,7 @@ impl Etcd2 {
         })
     }
 
-    /// Prolongs the life of a key. `None`: it is gone, or another one.
+    /// Refreshes the TTL of a key. Returns `None` if the key was deleted or replaced.
     async fn refresh(
         &self,
         key: &str,
@@ -207,7 +206,7 @@ impl Etcd2 {
         }
     }
 
-    /// Deletes a key that hangs on a lease, if it still does.
+    /// Deletes a leased key, unless it was replaced.
     async fn remove(&self, key: &str, mut held: Held, deadline: Instant) -> Result<(), StoreError> {
         loop {
             if let Some(place) = held.place {
@@ -287,7 +286,7 @@ impl Store for Etcd2 {
             };
             let request = match (&guard, &write.change) {
                 (Guard::Nothing, _) => request,
-                // etcd cannot check it, and there is nothing to do.
+                // etcd cannot check this condition on a delete, and there is nothing to delete if it holds.
                 (Guard::Absent, Change::Delete) => {
                     return Ok(match self.find(key, deadline).await? {
                         Some(_) => Outcome::ConditionFailed,
@@ -347,8 +346,8 @@ impl Store for Etcd2 {
         Ok(self.leases().grant(ttl, now))
     }
 
-    /// A key that is gone has expired with its lease if that is over, and otherwise somebody has deleted it. If all of them
-    /// are gone, etcd has lost them or its clock was changed: then the lease is over as well.
+    /// A missing key counts as expired if the lease's time has passed, and otherwise as deleted by a client. If all keys are missing, etcd
+    /// has lost them or its clock was changed, and the lease also counts as expired.
     async fn renew_lease(&self, lease: &Session, deadline: Instant) -> Result<Renewal, StoreError> {
         let now = boottime();
         let Some((ttl, ends, keys)) = self
@@ -372,7 +371,7 @@ impl Store for Etcd2 {
                 Ok(after) => {
                     match after {
                         Some(_) => kept += 1,
-                        // It may never have been there.
+                        // The key may never have been written.
                         None if before.place.is_none() => {}
                         None => lost += 1,
                     }
@@ -386,7 +385,7 @@ impl Store for Etcd2 {
         }
         let is_over = boottime() >= ends && (lost > 0 || kept == 0);
         if is_over || (lost > 0 && kept == 0) {
-            // What cannot be deleted now expires by itself.
+            // Keys that cannot be deleted now expire by themselves.
             let _ = self.revoke_lease(lease, deadline).await;
             return Ok(Renewal::Lapsed);
         }
@@ -449,7 +448,7 @@ impl Store for Etcd2 {
     }
 }
 
-/// Returns the time to live of a key for this time of its lease.
+/// Converts the remaining time of a lease to a key's TTL, with the clock margin.
 fn seconds(time: Duration) -> u64 {
     let seconds = (time + CLOCK_MARGIN).as_millis().div_ceil(1000);
     u64::try_from(seconds).unwrap_or(u64::MAX)

@@ -2,16 +2,15 @@
 
 use serde_json::Value;
 
-/// A key with its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Node {
     pub(super) key: String,
     pub(super) value: Vec<u8>,
     /// The index of the request that created the key, or replaced it without a condition.
     pub(super) created: u64,
-    /// The index of the last change. Prolonging the life of the key is one.
+    /// The index of the last change, including TTL refreshes.
     pub(super) modified: u64,
-    /// It is deleted at a certain time.
+    /// Whether the key has a TTL.
     pub(super) expires: bool,
 }
 
@@ -42,8 +41,8 @@ impl Node {
     }
 }
 
-/// Returns the directory that has all keys with a prefix in it. It ends with a slash, since the permissions that Patroni
-/// needs are for what is below it.
+/// Returns the directory that contains all keys with the prefix. It ends with a slash, because the permissions that Patroni needs cover
+/// only paths below it.
 pub(super) fn directory(prefix: &str) -> &str {
     let end = prefix.rfind('/').map_or(0, |slash| slash + 1);
     &prefix[..end]

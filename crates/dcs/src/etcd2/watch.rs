@@ -18,7 +18,7 @@ use crate::{Entry, WatchEvent};
 /// Maximum time that one request waits for a change. Then another member is asked, since this one may hang.
 const WAIT: Duration = Duration::from_secs(30);
 
-/// Maximum time for the head of an answer, and for a read.
+/// Maximum time for response headers, and for a read.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay after a failed request.
@@ -62,7 +62,7 @@ struct Watch {
     prefix: String,
     /// The index of the first change that was not reported. `None`: some were missed.
     next: Option<u64>,
-    /// The store that this index belongs to.
+    /// The count of store replacements when `next` was set.
     replacements: u64,
     /// Chooses the endpoint.
     turn: usize,

@@ -1,4 +1,4 @@
-//! Calls of the JSON gateway of one endpoint: where it lives, and who is logged in.
+//! Calls to etcd's JSON gateway at one endpoint, including path detection and authentication.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -41,7 +41,7 @@ impl Call {
     }
 }
 
-/// What has been found out about the cluster, good for all its members.
+/// Cached state that applies to all members of the cluster.
 #[derive(Clone, Default)]
 struct Session {
     /// `/v3`, `/v3beta` or `/v3alpha`.
@@ -64,7 +64,7 @@ impl Gateway {
         }
     }
 
-    /// Requests from now on are made as this user, whom they log in first.
+    /// Sets the user for later requests. If the user has changed, the next request logs in.
     pub(super) fn authenticate_as(&self, credentials: Option<Credentials>) {
         let mut session = self.session();
         if session.credentials != credentials {
@@ -156,7 +156,7 @@ impl Gateway {
         }
     }
 
-    /// Where the gateway lives in this release.
+    /// Returns the gateway's path prefix, which depends on the etcd release.
     async fn prefix(&self, endpoint: &str, limit: Instant) -> Result<&'static str, Failure> {
         if let Some(prefix) = self.session().prefix {
             return Ok(prefix);
@@ -179,7 +179,7 @@ impl Gateway {
         Ok(prefix)
     }
 
-    /// Logs in unless that has been done, or is not wanted.
+    /// Returns the token, and logs in if necessary. `None`: authentication is not used.
     async fn token(
         &self,
         endpoint: &str,
@@ -199,7 +199,7 @@ impl Gateway {
         let asked = self
             .http
             .request(Method::POST, &url, headers(None), body, limit);
-        // To log in changes nothing that matters here: whatever fails, nothing was done.
+        // The actual request has not been sent yet, so no login failure has an unknown outcome.
         let answer = asked
             .await
             .map_err(|error| Failure::NotDone(error.to_string()))?;
@@ -226,7 +226,7 @@ impl Gateway {
         };
         token.set_sensitive(true);
         let mut session = self.session();
-        // Of somebody else, if the credentials changed meanwhile.
+        // If the credentials changed meanwhile, the token belongs to the previous user.
         if session.credentials.as_ref() == Some(&credentials) {
             session.token = Some(token.clone());
         }
@@ -257,14 +257,14 @@ impl Gateway {
         Ok(stream)
     }
 
-    /// What was found out about logging in may be too old: the token, or that none is needed.
+    /// Discards the cached token, and the cached finding that none is needed.
     pub(super) fn forget_login(&self) {
         let mut session = self.session();
         session.token = None;
         session.no_authentication = false;
     }
 
-    /// How leases are revoked was moved in etcd 3.4.
+    /// Returns the path that revokes leases, which changed in etcd 3.4.
     pub(super) fn revoke_path(&self) -> &'static str {
         match self.session().prefix {
             Some("/v3alpha" | "/v3beta") => "/kv/lease/revoke",
@@ -280,7 +280,7 @@ impl Gateway {
         }
     }
 
-    /// The same of a prefix that was not read yet.
+    /// Assumes that this user may read the prefix, if no readable prefix is known yet.
     pub(super) fn expect_readable(&self, prefix: &str) {
         let mut session = self.session();
         session.readable.get_or_insert_with(|| prefix.to_owned());
@@ -297,7 +297,7 @@ impl Api for Gateway {
     type Request = Call;
     type Answer = Value;
 
-    /// Sends it once more after a new login if the token is no longer valid.
+    /// Logs in and retries once if the token is no longer valid.
     async fn exchange(
         &self,
         endpoint: &str,
@@ -336,7 +336,7 @@ impl Api for Gateway {
     ) -> Result<Identity, Failure> {
         let body = match needs_leader {
             true => json!({}),
-            // Releases before 3.5 do not know the field, and always answer from what they have.
+            // Releases before 3.5 do not know the field, and always answer from local state.
             false => json!({"linearizable": false}),
         };
         let call = Call {

@@ -1,4 +1,4 @@
-//! What etcd answers, spoiled; `make fuzz`.
+//! Fuzzes the parsing of etcd's responses; run with `make fuzz`.
 
 use serde_json::Value;
 

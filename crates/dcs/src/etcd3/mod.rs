@@ -1,4 +1,4 @@
-//! etcd's third API through its JSON gateway.
+//! etcd's v3 API through its JSON gateway.
 
 mod call;
 #[cfg(test)]
@@ -26,7 +26,7 @@ use crate::{
 
 const KIND: &str = "etcd3";
 
-/// Events that wait for their receiver before the stream itself does.
+/// Maximum unread events before the watch blocks.
 const WATCH_BACKLOG: usize = 64;
 
 /// A store in an etcd cluster.
@@ -37,7 +37,7 @@ pub struct Etcd3 {
 }
 
 impl Etcd3 {
-    /// A store; opens no connection yet. Needs a tokio runtime.
+    /// Creates the store without connecting. Needs a tokio runtime.
     ///
     /// # Errors
     /// No endpoint, or one that is not a URL.
@@ -137,7 +137,7 @@ impl Store for Etcd3 {
     }
 
     async fn grant_lease(&self, ttl: Duration, deadline: Instant) -> Result<Session, StoreError> {
-        // A lease of which nobody knows does no harm, it lapses.
+        // Retrying is safe: an orphaned lease just expires.
         let seconds = ttl.as_millis().div_ceil(1000).max(1);
         let body = json!({"TTL": seconds.to_string()});
         let answer = self
@@ -163,7 +163,7 @@ impl Store for Etcd3 {
             let renewal = self.call("/lease/keepalive", &body, Repeat::Freely, deadline);
             let (answer, revision) = if self.renews_safely() {
                 let answer = renewal.await?;
-                // etcd fills the header before it renews: it may know of more by now, never of less.
+                // etcd fills the header before it renews, so this revision is a lower bound.
                 let revision = wire::header(&answer).revision;
                 (answer, revision)
             } else {

@@ -1,4 +1,4 @@
-//! A watch that lives on through lost connections and lost members.
+//! A watch that survives the loss of connections and etcd members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,19 +13,19 @@ use super::wire::{self, ServerError};
 use crate::WatchEvent;
 use crate::etcd::{Api, Failure, Freshness, Pool, Repeat};
 
-/// For opening the stream at one endpoint.
+/// Maximum time to open the stream or to probe an endpoint.
 const OPENING: Duration = Duration::from_secs(5);
 
-/// Between two attempts.
+/// Delay after a failed attempt.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Maximum time without an event before the member is checked.
 const SILENCE: Duration = Duration::from_secs(30);
 
-/// More than this in one message is not a cluster's state any more.
+/// A message larger than this cannot be a cluster's state.
 const LONGEST_MESSAGE: usize = 16 * 1024 * 1024;
 
-/// Reports until nobody listens. A slow listener slows the stream down and loses nothing.
+/// Reports until the receiver is dropped. A slow receiver slows the stream and loses no events.
 pub(super) async fn run(
     pool: Arc<Pool<Gateway>>,
     prefix: String,
@@ -56,7 +56,7 @@ struct Watch {
     pool: Arc<Pool<Gateway>>,
     prefix: String,
     events: mpsc::Sender<WatchEvent>,
-    /// How many times it was interrupted.
+    /// How many times the watch was interrupted.
     failures: usize,
 }
 
@@ -66,8 +66,8 @@ impl Watch {
         let endpoints = &self.pool.endpoints;
         let mut current = endpoints.current();
         current.borrow_and_update();
-        // A member that hangs shows no changes. Requests go to the first endpoint, so the watch prefers another one:
-        // then the revisions in the answers show what the watch misses, and the other way round.
+        // A hung member reports no changes. Requests go to the first endpoint, so the watch prefers another one. Comparing the revisions
+        // from both then reveals if either falls behind.
         let order = endpoints.in_order();
         let Some(endpoint) = order.get((self.failures + 1) % order.len().max(1)).cloned() else {
             return Err("no endpoint is known yet".into());
@@ -165,14 +165,14 @@ impl Watch {
             self.report(event).await;
         }
         if let Some(last) = last {
-            // A message has all changes of each revision in it, since it was not asked for in fragments.
+            // A message contains whole revisions, because the watch did not request fragments.
             self.report(WatchEvent::Reached(Version(last))).await;
         }
         Ok(())
     }
 
     async fn report(&self, event: WatchEvent) {
-        // An error means that nobody listens any more, which ends the watch elsewhere.
+        // An error means that the receiver is gone, which ends the watch elsewhere.
         let _ = self.events.send(event).await;
     }
 
@@ -186,7 +186,7 @@ impl Watch {
     }
 }
 
-/// Takes the whole messages from the front. They need not align with the pieces they come in.
+/// Removes and returns the complete messages in the buffer. Messages need not align with HTTP chunks.
 pub(super) fn take_messages(received: &mut Vec<u8>) -> Result<Vec<Value>, String> {
     let mut stream = Deserializer::from_slice(received).into_iter::<Value>();
     let mut messages = Vec::new();

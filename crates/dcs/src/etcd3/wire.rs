@@ -1,5 +1,4 @@
-//! The gateway's JSON: keys and values are base64, 64-bit numbers are texts, and what is false, zero or
-//! empty is left out.
+//! The gateway's JSON: keys and values are base64, 64-bit numbers are strings, and false, zero, or empty fields are omitted.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -21,7 +20,7 @@ fn decode(value: &Value) -> Vec<u8> {
         .unwrap_or_default()
 }
 
-/// A 64-bit number as text, without going through a number.
+/// Returns a 64-bit number as a string, or `None` if it is zero or absent.
 pub(super) fn text_number(value: &Value) -> Option<String> {
     match value {
         Value::String(text) if text != "0" => Some(text.clone()),
@@ -30,7 +29,6 @@ pub(super) fn text_number(value: &Value) -> Option<String> {
     }
 }
 
-/// What every answer begins with.
 pub(super) fn header(answer: &Value) -> Header {
     let header = &answer["header"];
     Header {
@@ -144,7 +142,7 @@ fn request(key: &str, change: &Change) -> Value {
     }
 }
 
-/// An error in etcd's words.
+/// An error reported by etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ServerError {
     /// The gRPC code.
@@ -176,7 +174,7 @@ impl ServerError {
         })
     }
 
-    /// What it means for the request that met it.
+    /// Classifies the error.
     pub(super) fn meaning(&self) -> Meaning {
         let says = |text: &str| self.message.contains(text);
         match self.code {
@@ -190,7 +188,7 @@ impl ServerError {
                 Meaning::NotAuthenticated
             }
             _ if says("permission denied") => Meaning::NotPermitted,
-            // Said before anything was proposed.
+            // etcd reports these before it proposes anything.
             _ if says("no leader")
                 || says("raft proposal dropped")
                 || says("too many requests")
@@ -199,25 +197,25 @@ impl ServerError {
                 Meaning::NotDone
             }
             9 => Meaning::NotDone,
-            // Canceled, Unknown, DeadlineExceeded, Aborted, Internal, Unavailable: the proposal may be on its way.
+            // Canceled, Unknown, DeadlineExceeded, Aborted, Internal, Unavailable: the proposal may still be applied.
             1 | 2 | 4 | 10 | 13 | 14 => Meaning::MaybeDone,
             _ => Meaning::Refused,
         }
     }
 }
 
-/// What an error means for the request that met it.
+/// The consequence of an error for the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Meaning {
     /// Nothing was done; another member, or the same one later, may do it.
     NotDone,
-    /// It may have been done.
+    /// The outcome is unknown.
     MaybeDone,
     /// Nothing was done: the token is missing or no longer valid. A new login gives another one.
     NotAuthenticated,
     /// Nothing was done: the user may not do this, or (in older releases) the token is no longer valid.
     NotPermitted,
-    /// Nothing was done; there is nothing to log in to.
+    /// Nothing was done: authentication is disabled.
     NoAuthentication,
     /// Nothing was done; the lease is gone.
     NoLease,

@@ -1,4 +1,4 @@
-//! How to reach the API server, and as whom: with the service account of the pod, or with a kubeconfig file.
+//! The API server's address and credentials, from the pod's service account or a kubeconfig file.
 
 use std::fs::File;
 use std::io::Write;
@@ -22,7 +22,7 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Time between two readings of a token file. The kubelet renews a token long before it expires.
 const TOKEN_MAX_AGE: Duration = Duration::from_secs(60);
 
-/// Where the access to the API server comes from.
+/// The source of the API server's address and credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Access {
     /// The service account of the pod.
@@ -34,14 +34,13 @@ pub enum Access {
     },
     /// A file as `kubectl` uses it.
     Kubeconfig {
-        /// The file.
         path: PathBuf,
         /// The context to use; the file's current one if absent.
         context: Option<String>,
     },
 }
 
-/// The access with its files read.
+/// The address and credentials loaded from an [`Access`].
 pub(super) struct Login {
     pub(super) server: String,
     pub(super) tls: TlsClientOptions,
@@ -85,7 +84,7 @@ impl Access {
         Access::Kubeconfig { path, context }
     }
 
-    /// Reads the files. `cacert` is used in the place of the service account's authority.
+    /// Reads the files. `cacert` overrides the service account's CA.
     pub(super) fn log_in(&self, cacert: Option<&Path>) -> Result<Login, KubernetesError> {
         match self {
             Access::ServiceAccount { server, directory } => {
@@ -187,7 +186,7 @@ fn from_kubeconfig(path: &Path, text: &str, context: Option<&str>) -> Result<Log
     })
 }
 
-/// Returns a file that is on no disk, and closed to other users.
+/// Returns an in-memory file that other users cannot open.
 fn in_memory(content: &[u8]) -> std::io::Result<File> {
     let file = rustix::fs::memfd_create("kubeconfig", rustix::fs::MemfdFlags::CLOEXEC)?;
     let mut file = File::from(file);

@@ -1,8 +1,7 @@
-//! Requests to the API server: which server, whether a request is repeated, and what is known if it fails.
+//! Sends requests to the API server: selects the server, retries, and classifies failures.
 //!
-//! Every change names the version of the object that it changes, or only creates it. So a request may be repeated freely: it
-//! is applied once at most. If an earlier attempt had no response, a conflict may be with that attempt itself, which
-//! [`Answer::is_repeated`] tells.
+//! Every change either names the object's version or creates the object, so a retry is applied at most once. If an earlier attempt got no
+//! response, that attempt itself may cause a conflict; see [`Answer::is_repeated`].
 
 use std::time::Duration;
 
@@ -33,7 +32,7 @@ pub(super) struct Api {
     retriable: Vec<u16>,
 }
 
-/// What a request does, in the words of a Role.
+/// A request's RBAC verb.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verb {
     Get,
@@ -44,19 +43,18 @@ pub(super) enum Verb {
     DeleteCollection,
 }
 
-/// One request.
 #[derive(Clone, Debug)]
 pub(super) struct Request<'a> {
     pub(super) verb: Verb,
     /// `pods`, `endpoints`, `configmaps`, or `services`.
     pub(super) resource: &'static str,
-    /// Of an object that exists.
+    /// The name of an existing object.
     pub(super) name: Option<&'a str>,
     pub(super) query: &'a [(&'a str, &'a str)],
     pub(super) body: Value,
 }
 
-/// A response that answers the request: 2xx, 404, 409, or 410.
+/// A definite response: 2xx, 404, 409, or 410.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) status: StatusCode,
@@ -178,7 +176,7 @@ impl Api {
                         has_new_token = true;
                         (reason, Some(Instant::now()))
                     }
-                    // The refusal is of this attempt only.
+                    // The refusal applies only to this attempt; another may have been applied.
                     Err(Failure::Refused(reason) | Failure::Unauthorized(reason)) => {
                         return Err(match is_repeated && request.is_change() {
                             true => unknown(reason),
@@ -218,7 +216,6 @@ impl Api {
         }
     }
 
-    /// Starts a watch.
     pub(super) async fn watch(
         &self,
         request: &Request<'_>,
@@ -278,7 +275,7 @@ impl Api {
             StatusCode::NOT_FOUND | StatusCode::CONFLICT | StatusCode::GONE
         );
         if status.is_success() || is_final {
-            // Another program would not call its objects so.
+            // The field `kind` distinguishes Kubernetes from other programs.
             if body["kind"].is_string() {
                 return Ok((status, body));
             }
@@ -298,7 +295,7 @@ impl Api {
                 delay: Duration::from_secs(seconds),
                 may_be_done: status.is_server_error(),
             },
-            // Also what a proxy answers that has lost the API server.
+            // A proxy that has lost the API server also responds this way.
             _ if status.is_server_error() || self.retriable.contains(&status.as_u16()) => {
                 Failure::MaybeDone(reason)
             }
@@ -316,7 +313,7 @@ impl Api {
         })
     }
 
-    /// Returns the error for a response that cannot be one to this request.
+    /// Returns the error for a status that is invalid for this request.
     pub(super) fn unexpected(&self, request: &Request<'_>, status: StatusCode) -> StoreError {
         let (verb, resource) = (request.verb.name(), request.resource);
         refused(format!(

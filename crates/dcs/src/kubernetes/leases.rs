@@ -1,11 +1,11 @@
-//! Leases, which Kubernetes does not have. The holder of a key renews a record beside it. Other clients take the key for expired if
-//! they have not seen the record change for its time to live.
+//! Emulated leases, because Kubernetes expires nothing. The holder of a key renews a record stored with it. Other clients treat the key as
+//! expired if they have seen no change of the record for its TTL.
 //!
 //! Two agents never both believe that they hold a lease:
-//! 1. The holder counts from before it sent a renewal, the others from when they saw it, which is later.
-//! 2. The record never promises less than the holder believes. So a shorter time to live is written only once a renewal has been
-//!    confirmed to a holder that counts with it.
-//! 3. A successor replaces the very version of the object that it took for expired.
+//! 1. The holder measures the TTL from before it sent a renewal. The others measure from when they saw it, which is later.
+//! 2. The recorded TTL is never shorter than the one that the holder relies on. A shorter TTL is therefore written only after a renewal has
+//!    been confirmed to a holder that already uses it.
+//! 3. A successor replaces exactly the object version that it considered expired.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::objects::{Place, Slot};
 
-/// Time to live of a record that does not say.
+/// TTL of a record that specifies none.
 const DEFAULT_TTL: Duration = Duration::from_secs(30);
 
 /// Time to live of a leader key without a lease: ten years. Members that run Patroni respect it, too.
@@ -30,9 +30,9 @@ const CLAIM: &str = "claim";
 /// What the holder of a key writes at each renewal.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Record {
-    /// The value of the key. `None`: nobody holds it.
+    /// The value of the key. `None`: the key has no holder.
     pub(super) value: Option<String>,
-    /// Of a claim, its lease.
+    /// When the leader acquired the key. For a claim, the lease id.
     acquire_time: Option<String>,
     ttl: Option<String>,
     /// Different in each record.
@@ -106,7 +106,7 @@ impl Record {
         self.successor(Slot::Leader, value, &no_lease, PERMANENT_TTL)
     }
 
-    /// Whether somebody has to renew the record.
+    /// Whether the record expires unless it is renewed.
     pub(super) fn is_leased(&self) -> bool {
         self.value.is_some() && self.ttl() < PERMANENT_TTL
     }
@@ -151,12 +151,12 @@ impl Record {
     }
 }
 
-/// The annotation that a permanent value of a key removes.
+/// Returns the annotation patch that removes the claim when `initialize` is written without a lease.
 pub(super) fn without_claim(slot: Slot) -> Option<(String, Value)> {
     (slot == Slot::INITIALIZE).then(|| (CLAIM.to_owned(), Value::Null))
 }
 
-/// The leases that this process was granted, and what it saw of the others'.
+/// This process's leases, and the observed records of other holders.
 #[derive(Default)]
 pub(super) struct Leases {
     state: Mutex<State>,
@@ -177,7 +177,7 @@ struct Grant {
     held: Vec<Held>,
 }
 
-/// A key that hangs on a lease, as far as the holder knows.
+/// A key that is attached to a lease, as far as the holder knows.
 #[derive(Clone, Debug)]
 pub(super) struct Held {
     pub(super) place: Place,
@@ -234,7 +234,7 @@ impl Leases {
         })
     }
 
-    /// Returns the keys that hang on the lease.
+    /// Returns the keys attached to the lease.
     pub(super) fn held(&self, session: &Session) -> Vec<Held> {
         let state = self.state();
         state
@@ -255,14 +255,14 @@ impl Leases {
         held.cloned()
     }
 
-    /// The key was deleted, or hangs on no lease any longer.
+    /// Records that the key was deleted or no longer has a lease.
     pub(super) fn released(&self, place: &Place) {
         for grant in self.state().granted.values_mut() {
             grant.held.retain(|held| held.place != *place);
         }
     }
 
-    /// Takes note of a record before it is sent: from now on it may be there.
+    /// Remembers a record before it is sent, because it may be stored even if no response arrives.
     pub(super) fn sending(&self, session: &Session, place: &Place, record: &Record) {
         let mut state = self.state();
         let Some(grant) = state.granted.get_mut(session) else {
@@ -279,7 +279,7 @@ impl Leases {
         }
     }
 
-    /// Takes note of a record that is there. The key hangs on no other lease any longer.
+    /// Marks a record as stored, and detaches the key from all other leases.
     pub(super) fn confirm(
         &self,
         session: &Session,
@@ -299,7 +299,7 @@ impl Leases {
         }
     }
 
-    /// Takes note of an object that was read or written, so that the next change can name its version.
+    /// Caches an object that was read or written, so that the next change can name its version.
     pub(super) fn update(&self, object: &Value) {
         let mut state = self.state();
         let held = state.granted.values_mut().flat_map(|grant| &mut grant.held);
@@ -332,7 +332,7 @@ impl Leases {
             .is_some_and(Grant::is_alive)
     }
 
-    /// Takes note of a renewal of everything that hangs on the lease.
+    /// Records that all keys of the lease were renewed.
     pub(super) fn renewed(&self, session: &Session, begun: Instant) {
         if let Some(grant) = self.state().granted.get_mut(session) {
             grant.renewed = begun;
@@ -343,7 +343,7 @@ impl Leases {
         self.state().granted.remove(session);
     }
 
-    /// Returns when a record expires for this observer. `None`: nobody holds the key, or the record has expired.
+    /// Returns when a record expires for this observer. `None`: the key has no holder, or the record has expired.
     pub(super) fn observe(&self, key: &str, record: &Record) -> Option<Instant> {
         let now = Instant::now();
         let mut state = self.state();
@@ -363,7 +363,7 @@ impl Leases {
         Some(*since + record.ttl())
     }
 
-    /// Returns the lease that a record belongs to: one of this process, or a name for another one's.
+    /// Returns the lease of a record. For a record of another process, the id is derived from the record.
     pub(super) fn session_of(&self, place: &Place, record: &Record) -> Session {
         let since = record.acquire_time.as_deref().unwrap_or_default();
         if place.slot != Slot::Leader {
@@ -445,7 +445,7 @@ mod tests {
         assert_eq!(read(&annotations).value, None, "this claim has no lease");
     }
 
-    /// While a renewal with a shorter time to live may be lost, its holder still counts with the longer one.
+    /// While a renewal with a shorter time to live may be lost, its holder still relies on the longer one.
     #[tokio::test(start_paused = true)]
     async fn a_shorter_ttl_waits_for_a_confirmed_renewal() {
         let leases = Leases::default();

@@ -1,16 +1,16 @@
-//! A store in the objects of Kubernetes, as Patroni keeps it: ConfigMaps or Endpoints with annotations, and one pod for each member.
+//! A store in Kubernetes objects, with Patroni's layout: annotations on ConfigMaps or Endpoints, and one pod per member.
 //!
-//! Three hazards are guarded against here:
-//! 1. The API server ends no lease. See [`leases`].
-//! 2. Several keys are in one object. Every write names the version of the object that its condition was checked against, and is
-//!    tried again if only another key has changed.
-//! 3. The control plane removes Endpoints without a Service. So those that hold state get one.
+//! Hazards:
+//! 1. The API server does not expire leases. See [`leases`].
+//! 2. Several keys share an object. Every write names the object version against which its condition was checked, and is retried if only
+//!    another key has changed.
+//! 3. The control plane removes Endpoints that have no Service, so Endpoints that hold state get one.
 //!
-//! Only the leader key and the claim of a bootstrap hang on leases. A member key is there as long as its pod, which takes the place of
-//! the lease. A read shows one instant of all keys but those of the members.
+//! Only the leader key and the bootstrap claim have leases. A member key exists as long as its pod. A read is a consistent snapshot of all
+//! keys except the member keys.
 //!
-//! There are no transactions, so `write_all` refuses. The leader key, `/sync`, and `/config` are in three objects. If the client fails
-//! between two writes, the first one stays, and other clients see it before the second one is made.
+//! There are no transactions, so `write_all` fails. The leader key, `/sync`, and `/config` are in three objects. Other clients can see the
+//! first of two writes alone, and it remains if the writer fails in between.
 
 mod access;
 mod api;
@@ -46,10 +46,10 @@ use crate::{
 
 const KIND: &str = "kubernetes";
 
-/// Events that wait for their receiver before the watch itself does.
+/// Maximum unread events before the watch blocks.
 const WATCH_BACKLOG: usize = 64;
 
-/// An annotation that differs with each write that changes no other one. Without it, Kubernetes would keep the version.
+/// An annotation set to a random value when a write changes nothing else. Otherwise Kubernetes would keep the object's version.
 const REWRITTEN: &str = "rewritten";
 
 /// The annotation of the leader's object with the name and the member key of a leader that has no pod. It stands for the primary while
@@ -59,7 +59,7 @@ const SUBSTITUTE: &str = "substitute";
 /// Maximum time for the creation of a Service, which is not vital.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why there is no store.
+/// Why the store cannot be created.
 #[derive(Debug, thiserror::Error)]
 pub enum KubernetesError {
     /// There is neither a service account nor a kubeconfig file.
@@ -75,15 +75,14 @@ pub enum KubernetesError {
 /// How to reach Kubernetes, and what the objects of the cluster are called.
 #[derive(Clone, Debug)]
 pub struct KubernetesConfig {
-    /// Where the access comes from.
     pub access: Access,
-    /// PEM: the authority of the API server's certificate, in the place of the service account's.
+    /// PEM file of the CA for the API server's certificate. Overrides the service account's CA.
     pub cacert: Option<PathBuf>,
     /// The namespace of the objects.
     pub namespace: String,
-    /// The path below which the clusters are.
+    /// The key prefix of all clusters.
     pub root: String,
-    /// The name of this member and its pod. `None`: a client that is no member.
+    /// The name of this member and its pod. `None`: a client that is not a member.
     pub member: Option<String>,
     /// The labels of all objects and pods of a cluster.
     pub labels: BTreeMap<String, String>,
@@ -134,7 +133,6 @@ impl Default for KubernetesConfig {
     }
 }
 
-/// A store in Kubernetes.
 pub struct Kubernetes {
     shared: Arc<Shared>,
 }
@@ -146,19 +144,19 @@ struct Shared {
     pod: OwnPod,
 }
 
-/// What came of a change of one object.
+/// The result of changing one object.
 enum Commit {
     /// The object as it is now.
     Done(Value),
     /// The object has another version, or exists already.
     Conflict {
-        /// Possibly because of an earlier attempt.
+        /// Whether an earlier attempt may have caused the conflict.
         is_repeated: bool,
     },
 }
 
 impl Kubernetes {
-    /// A store; opens no connection yet.
+    /// Creates the store without connecting.
     ///
     /// # Errors
     /// There is no access to an API server.
@@ -390,7 +388,7 @@ impl Shared {
         (holder.object == place.object).then_some(held.current)
     }
 
-    /// Changes the annotations of one key, which hangs on no lease afterwards.
+    /// Changes the annotations of one key, which has no lease afterwards.
     async fn write(
         &self,
         write: &Write,
@@ -676,7 +674,7 @@ impl Shared {
                 .await?
             {
                 Commit::Done(object) => return Ok(Outcome::Done(version(&object))),
-                // The same value again does no harm.
+                // Writing the same value again is harmless.
                 Commit::Conflict { .. } => {}
             }
         }
@@ -740,7 +738,7 @@ impl Shared {
         })
     }
 
-    /// Corrects the labels of this member's pod after a change of the leader, or if somebody else has changed them.
+    /// Corrects the labels of this member's pod after a change of the leader, or if another client has changed them.
     fn check_labels(self: &Arc<Self>, pod: &Value, deadline: Instant) {
         self.pod.update(pod);
         let place = self.layout.member(pod);

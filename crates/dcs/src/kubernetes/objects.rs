@@ -1,4 +1,4 @@
-//! Where each key of a cluster is: the annotation of an object, with the names and types that Patroni uses.
+//! Maps each key of a cluster to annotations of an object, with the names and types that Patroni uses.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,10 @@ const GROUP_LABEL: &str = "citus-group";
 
 /// The names of the objects of clusters.
 pub(super) struct Layout {
-    /// The path below which the clusters are, with a slash at its end.
+    /// The key prefix of all clusters, with a trailing slash.
     pub(super) root: String,
     pub(super) use_endpoints: bool,
-    /// Of all objects and pods.
+    /// The labels of all objects and pods.
     pub(super) labels: BTreeMap<String, String>,
     /// The label that holds the name of the cluster.
     pub(super) scope_label: String,
@@ -79,8 +79,8 @@ impl Slot {
         }
     }
 
-    /// Whether the control plane may remove Endpoints with such keys. Those of the leader are of a Service that clients use, and a
-    /// request for a failover is soon done.
+    /// Whether Endpoints with this key need a Service to protect them from removal. The leader's Endpoints already have the Service that
+    /// clients use, and a failover request is short-lived.
     pub(super) fn needs_service(self) -> bool {
         matches!(self, Slot::Text(_)) || self == SYNC
     }
@@ -164,7 +164,7 @@ impl Slot {
 }
 
 impl Owner {
-    /// Returns what the names of its objects begin with.
+    /// Returns the name prefix of the owner's objects.
     fn prefix(&self) -> String {
         match self.group {
             Some(group) => format!("{}-{group}", self.scope),
@@ -241,7 +241,7 @@ impl Layout {
         labels
     }
 
-    /// Returns the selector of all objects and pods of the cluster, or of the group, that a key is of.
+    /// Returns the selector of all objects and pods of the cluster, or of the group, that a key belongs to.
     pub(super) fn selector(&self, key: &str) -> Option<String> {
         let (owner, _) = self.owner(key)?;
         let labels = self.labels(&owner);
@@ -314,7 +314,6 @@ pub(super) fn resource_version(object: &Value) -> Option<&str> {
     object["metadata"]["resourceVersion"].as_str()
 }
 
-/// Returns the version of an object.
 pub(super) fn version(object: &Value) -> Version {
     let version = resource_version(object).and_then(|text| text.parse().ok());
     Version(version.unwrap_or_default())
@@ -377,7 +376,7 @@ mod tests {
         );
     }
 
-    /// All annotations are text, and what is empty is removed.
+    /// All annotations are strings, and empty ones are removed.
     #[test]
     fn values_have_the_types_that_patroni_gives_them() {
         for (key, value, annotations) in [

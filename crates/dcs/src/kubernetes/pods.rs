@@ -13,8 +13,7 @@ const BOOTSTRAP_STATES: [&str; 4] = [
     "creating replica",
 ];
 
-/// What the copy of a member key from another store begins with. The member's agent has not published it here, and replaces it when it
-/// does.
+/// The prefix of a member key that was copied from another store. The member's agent replaces the copy when it first publishes here.
 const COPY_MARK: &str = r#"{"copied":true"#;
 
 /// The labels that pods get.
@@ -22,11 +21,11 @@ const COPY_MARK: &str = r#"{"copied":true"#;
 pub struct PodLabels {
     /// The label that holds the role.
     pub role: String,
-    /// Its value for the leader.
+    /// The role label's value for the leader.
     pub leader: String,
-    /// Its value for replicas.
+    /// The role label's value for replicas.
     pub follower: String,
-    /// Its value for the leader of a standby cluster.
+    /// The role label's value for the leader of a standby cluster.
     pub standby_leader: String,
     /// Another label that holds the role, with values that cannot be configured.
     pub temporary_role: Option<String>,
@@ -37,9 +36,8 @@ pub struct PodLabels {
 /// One port in the leader's Endpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EndpointPort {
-    /// The port.
     pub port: u16,
-    /// Needed if there are several.
+    /// Required if there are several ports.
     pub name: Option<String>,
     /// `TCP` if absent.
     pub protocol: Option<String>,
@@ -81,7 +79,6 @@ impl OwnPod {
         self.name.as_deref() == Some(name)
     }
 
-    /// Takes note of the pod.
     pub(super) fn update(&self, pod: &Value) {
         let (metadata, spec) = (&pod["metadata"], &pod["spec"]);
         self.state().pod = json!({
@@ -123,12 +120,11 @@ impl OwnPod {
         labels
     }
 
-    /// Takes note of what was published.
     pub(super) fn published(&self, data: Value) {
         self.state().published = data;
     }
 
-    /// Returns the labels that a listed pod should have and has not.
+    /// Returns the desired labels if the pod's labels differ from them.
     pub(super) fn missing_labels(&self, pod: &Value, leads: bool) -> Option<Map<String, Value>> {
         let published = self.state().published.clone();
         if published.is_null() {
@@ -144,7 +140,7 @@ impl OwnPod {
     pub(super) fn subsets(&self, current: &Value, namespace: &str) -> Option<Value> {
         let pod = self.state().pod.clone();
         let Some(ip) = self.ip.as_deref().or(pod["ip"].as_str()) else {
-            // Clients must not reach the previous leader at least.
+            // Without an address, at least keep clients from reaching the previous leader.
             return current[0].is_object().then(|| json!([]));
         };
         if self.is_current(current, ip) {
@@ -213,7 +209,7 @@ pub(super) fn as_copy(member: &str) -> String {
     }
 }
 
-/// Returns the member key that was copied. `None`: it is no copy.
+/// Returns the member key that was copied. `None`: it is not a copy.
 pub(super) fn without_mark(member: &str) -> Option<String> {
     let fields = member.strip_prefix(COPY_MARK)?;
     Some(format!("{{{}", fields.strip_prefix(',').unwrap_or(fields)))

@@ -1,11 +1,11 @@
-//! What the configuration says of Kubernetes.
+//! Converts the `kubernetes` section of the configuration.
 
 use primacy_config::local::{KubernetesSection, dcs_path};
 
 use super::{Access, EndpointPort, KubernetesConfig, PodLabels};
 
 impl KubernetesConfig {
-    /// For a client that is no member. `root` is the namespace of the cluster's keys, which Kubernetes does not see.
+    /// For a client that is not a member. `root` is the namespace of the cluster's keys, which Kubernetes does not see.
     pub fn new(section: &KubernetesSection, root: &str) -> Self {
         let port = |port: &primacy_config::local::KubernetesPort| EndpointPort {
             port: port.port,

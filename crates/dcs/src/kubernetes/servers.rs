@@ -20,7 +20,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Servers {
     /// The address of the service, or that of the kubeconfig file.
     service: String,
-    /// A client that does not compare addresses with the names in certificates: they need not contain them.
+    /// A client that skips host name verification, because the servers' certificates need not contain their addresses.
     direct: HttpClient,
     state: Mutex<State>,
 }

@@ -1,7 +1,7 @@
-//! The watch: a list of objects, and then their changes as the API server reports them. A leader whose record has expired is
-//! reported as a deleted key, which no server does.
+//! Watches by listing the objects and then following their changes. The watch itself reports an expired leader record as a deleted key,
+//! because the API server does not.
 //!
-//! Keys that share an object have one version. So a key is reported if its value or its lease has changed, not its version.
+//! Keys in one object share a version, so a key is reported when its value or lease changes, not its version.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::api::{Request, Verb};
 use super::objects::{name, resource_version};
 use crate::{Entry, WatchEvent};
 
-/// Maximum time for the head of a response, and for a list.
+/// Maximum time for response headers, and for a list.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time after which the API server ends a watch, in seconds. The next one goes on from there.
@@ -40,7 +40,7 @@ pub(super) async fn run(shared: Arc<Shared>, prefix: String, events: mpsc::Sende
         version: String::new(),
     };
     let (mut objects, mut pods) = (follow(shared.resource()), follow("pods"));
-    // Otherwise the receiver might be told to read again after it has seen the first changes. If this fails, `run` repeats it.
+    // List the pods first, so that their `Resync` precedes the first changes. If this fails, `run` retries it.
     tokio::select! {
         () = events.closed() => return,
         _ = pods.list() => {}
@@ -60,7 +60,7 @@ struct Watch<'a> {
     events: &'a mpsc::Sender<WatchEvent>,
     /// By the name of their object.
     entries: BTreeMap<String, Vec<Entry>>,
-    /// Up to where changes were reported. Empty: list the objects first.
+    /// The resource version up to which changes were reported. If empty, the objects must be listed first.
     version: String,
 }
 

@@ -16,8 +16,7 @@ use super::wire::{self, Acl, Operation, error, operation};
 use crate::StoreError;
 use crate::budget::Backoff;
 
-/// Time to live of sessions that nothing depends on. A third of it is the time between two pings, two thirds the time
-/// after which a silent server is left.
+/// TTL of sessions without keys. Pings are sent after a third of it, and a silent server is abandoned after two thirds.
 const SESSION_TTL: Duration = Duration::from_secs(10);
 
 /// Why an attempt did not succeed.
@@ -32,7 +31,7 @@ pub(super) enum Failure {
 }
 
 impl Failure {
-    /// Returns what an error code means that a server has answered to a request about `subject`.
+    /// Classifies a server's error code for a request about `subject`.
     pub(super) fn of_code(code: i32, server: &HostPort, subject: &str) -> Self {
         let name = error::name(code);
         match code {
@@ -62,7 +61,7 @@ impl Failure {
     }
 }
 
-/// A request that changes nothing.
+/// Only for requests that change nothing.
 impl From<Lost> for Failure {
     fn from(lost: Lost) -> Self {
         Failure::NotDone(lost.reason)
@@ -76,13 +75,12 @@ pub(super) struct Attempts {
     /// Attempts that may follow the last one without a delay, each at another server.
     immediate: usize,
     backoff: Backoff,
-    /// Why the first attempt failed. The deadline cuts the last one short, which says less.
+    /// Why the first attempt failed. The last failure is less informative, because the deadline cuts that attempt short.
     first_reason: Option<String>,
 }
 
 impl Attempts {
-    /// Returns how long the next attempt may take. A silent server is left after half of the time, one that is only slow
-    /// gets all of it.
+    /// Returns the limits of the next attempt. A silent server is abandoned after half of the remaining time; a slow one gets all of it.
     pub(super) fn limit(&self) -> Limit {
         Limit {
             deadline: self.deadline,
@@ -134,9 +132,9 @@ impl Attempts {
     }
 }
 
-/// What became of a multi.
+/// The result of a multi, which is ZooKeeper's transaction.
 pub(super) enum Written {
-    /// The transaction, if it has written a value.
+    /// The transaction id (zxid), if the multi wrote a value.
     Done(Option<i64>),
     /// A node was not as expected. Nothing was changed.
     Mismatch,
@@ -146,9 +144,9 @@ pub(super) struct Client {
     pub(super) connector: Connector,
     acls: Vec<Acl>,
     exhibitor: Option<Exhibitor>,
-    /// The first one is asked. One that fails goes to the end.
+    /// Requests go to the first server. A server that fails moves to the end.
     servers: Mutex<Vec<HostPort>>,
-    /// For everything that needs no lease.
+    /// The connection for requests without a lease.
     shared: tokio::sync::Mutex<Option<Arc<Connection>>>,
 }
 
@@ -260,7 +258,7 @@ impl Client {
         first.ok_or_else(|| Failure::NotDone("no server is known".into()))
     }
 
-    /// Returns all servers, after a look whether Exhibitor knows others.
+    /// Returns all servers, after refreshing the list from Exhibitor if that is due.
     pub(super) async fn known_servers(&self, limit: Limit) -> Result<Vec<HostPort>, Failure> {
         if let Some(exhibitor) = &self.exhibitor {
             let found = exhibitor.changed_servers(limit.response()).await;
@@ -279,7 +277,7 @@ impl Client {
         }
     }
 
-    /// Returns the result of a request on the shared connection, which is given up if it was lost.
+    /// Passes on the result of a request, and drops the shared connection if it failed.
     pub(super) async fn finish<T>(
         &self,
         connection: &Arc<Connection>,
@@ -342,8 +340,8 @@ impl Client {
     }
 }
 
-/// Makes a quorum agree on a transaction that changes nothing, and returns its number. Afterwards the server has applied
-/// everything that was written before the call. (`sync` would not do: a deposed leader answers it alone.)
+/// Commits an empty transaction through a quorum, and returns its id. Afterwards the server has applied all writes from before the call.
+/// `sync` is not sufficient, because a deposed leader answers it alone.
 pub(super) async fn confirm(connection: &Connection, limit: Limit) -> Result<i64, Failure> {
     let (operation, body) = confirmation(connection);
     let response = connection.call(operation, body, limit).await?;
@@ -369,7 +367,7 @@ pub(super) fn confirmed(connection: &Connection, response: &Response) -> Result<
         code => Err(code),
     };
     match result {
-        // A refusal is agreed on, too.
+        // A refusal also passes through the quorum.
         Ok(_) | Err(error::NO_AUTH) => Ok(response.transaction),
         Err(code) => Err(Failure::of_code(code, &connection.address, "/")),
     }

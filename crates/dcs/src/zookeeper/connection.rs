@@ -14,7 +14,7 @@ use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 use super::wire::{Decoder, Encoder, operation};
 
-/// Numbers of messages that answer no request, or none with a number of its own.
+/// Reserved request numbers (xids).
 const EVENT: i32 = -1;
 const PING: i32 = -2;
 const AUTHENTICATION: i32 = -4;
@@ -27,7 +27,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Stream = Framed<Box<dyn Duplex>, LengthDelimitedCodec>;
 
-/// Identifies a session, and proves that it is ours.
+/// A session's id and password.
 #[derive(Clone, Default)]
 pub(super) struct SessionKey {
     pub(super) id: i64,
@@ -39,7 +39,7 @@ pub(super) struct SessionKey {
 pub(super) enum Purpose {
     /// Reads and writes. The session is kept alive, and ends with the connection.
     Requests,
-    /// Keys hang on the session. It gets no pings, and outlives the connection.
+    /// The session owns keys. It gets no pings, and outlives the connection.
     Lease,
 }
 
@@ -48,7 +48,7 @@ pub(super) enum Purpose {
 pub(super) struct Limit {
     /// When to give up the attempt.
     pub(super) deadline: Instant,
-    /// Maximum time to wait for each response. A server that takes longer is left.
+    /// Maximum time to wait for each response. A server that takes longer is abandoned.
     pub(super) silence: Duration,
 }
 
@@ -95,7 +95,7 @@ struct Request {
 
 pub(super) struct Connection {
     pub(super) address: HostPort,
-    /// The node that holds all keys, or nothing.
+    /// The chroot path, or empty.
     pub(super) root: String,
     pub(super) session: SessionKey,
     /// The time to live that the server grants.
@@ -106,7 +106,7 @@ pub(super) struct Connection {
 /// How to connect and log in.
 pub(super) struct Connector {
     pub(super) tls: Option<TlsClientOptions>,
-    /// The node that holds all keys, or nothing.
+    /// The chroot path, or empty.
     pub(super) root: String,
     /// Scheme and credential.
     pub(super) auth: Vec<(String, String)>,
@@ -178,7 +178,7 @@ async fn greet(
     let SessionKey { id, password } = session.unwrap_or(&new);
     let greeting = Encoder::default()
         .int(0)
-        // The last transaction seen: a server that lags behind is as good, for reads wait for it.
+        // The last zxid seen. A lagging server is acceptable, because reads wait for it to catch up.
         .long(0)
         .int(i32::try_from(ttl.as_millis()).unwrap_or(i32::MAX))
         .long(*id)

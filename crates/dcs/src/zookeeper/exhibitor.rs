@@ -52,7 +52,7 @@ impl Exhibitor {
                 return Ok(None);
             }
             if !known.servers.is_empty() {
-                // Other calls go on with what is known.
+                // Concurrent calls use the known servers meanwhile.
                 known.next_poll = Some(Instant::now() + RESPONSE_TIMEOUT);
             }
             // Exhibitor runs beside each server.
@@ -108,7 +108,7 @@ impl Exhibitor {
     }
 }
 
-/// Reads `{"servers": [HOST, …], "port": PORT}`. An empty list is no answer.
+/// Reads `{"servers": [HOST, …], "port": PORT}`. An empty list is invalid.
 fn servers(list: &Value) -> Option<Vec<HostPort>> {
     let port = u16::try_from(list["port"].as_u64()?).ok()?;
     let hosts = list["servers"].as_array()?.iter();

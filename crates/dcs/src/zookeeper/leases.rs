@@ -1,14 +1,12 @@
-//! Leases: each is a session of its own, without pings.
+//! Leases, each implemented as a separate session without pings.
 //!
-//! ZooKeeper's leader ends a session when it has not heard of it for the session's timeout. Other servers answer pings
-//! themselves, and report them to the leader only later, or never if they are cut off. A renewal therefore does two things
-//! at one server:
-//! 1. It continues the session on a new connection. For that, the server asks the leader, which restarts the timeout.
-//! 2. On a connection that is older than the renewal, it makes a quorum agree on a transaction. So the leader of that
-//!    server had not been deposed when the renewal began. A leader that is elected later restarts the timeouts of all
-//!    sessions.
+//! ZooKeeper's leader expires a session that has been silent for its timeout. Other servers answer pings themselves and report them to the
+//! leader later, or never if they are partitioned. A renewal therefore does two things at one server:
+//! 1. It resumes the session on a new connection. The server validates the session with the leader, which restarts the timeout.
+//! 2. It commits a transaction through a quorum, on a connection that is older than the renewal. This proves that the server's leader had
+//!    not been deposed when the renewal began. A leader elected later restarts the timeouts of all sessions.
 //!
-//! So the session lives for its whole timeout after the renewal began, whatever happens to the server that answered.
+//! The session thus lasts for its full timeout after the renewal began, whatever happens to the responding server.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +25,7 @@ use crate::{Renewal, StoreError};
 struct Lease {
     session: SessionKey,
     ttl: Duration,
-    /// For writes. `None`: the session has to be continued first.
+    /// The connection for writes. `None`: the session must be resumed first.
     connection: Arc<tokio::sync::Mutex<Option<Connection>>>,
 }
 
@@ -130,8 +128,8 @@ impl Leases {
         self.client.finish(&shared, confirmed).await?;
         match opened {
             Err(Failure::Lapsed) => {
-                // A leader that was deposed in the meantime may say so of a session that lives. The shared connection is
-                // older than the answer, so if a quorum agrees on it now, the answer came from the current leader.
+                // A leader that was deposed meanwhile may report a live session as expired. The shared connection is older than that
+                // response, so if it reaches a quorum now, the response came from the current leader.
                 let confirmed = confirm(&shared, limit).await;
                 self.client.finish(&shared, confirmed).await?;
                 Err(Failure::Lapsed)

@@ -1,10 +1,10 @@
 //! ZooKeeper, with the nodes that Patroni uses.
 //!
-//! Four hazards are guarded against here:
-//! 1. A lease must expire if nobody renews it, even if this process lives. See [`leases`].
-//! 2. A lease must not expire early, although servers confirm what ZooKeeper's leader does not know yet. See [`leases`].
-//! 3. ZooKeeper compares versions that are used again after a deletion. See [`transaction`].
-//! 4. Servers answer reads from what they have, and node by node. See [`client::confirm`] and [`tree::read`].
+//! Hazards:
+//! 1. A lease must expire unless it is renewed, even while this process runs. See [`leases`].
+//! 2. A lease must not expire early, although servers acknowledge pings before ZooKeeper's leader knows of them. See [`leases`].
+//! 3. ZooKeeper compares versions that are reused after a deletion. See [`transaction`].
+//! 4. Servers answer reads from local state, one node at a time. See [`client::confirm`] and [`tree::read`].
 
 mod client;
 mod connection;
@@ -41,34 +41,31 @@ use crate::{
     Write,
 };
 
-/// Events that wait for their receiver before the watch itself does.
+/// Maximum unread events before the watch blocks.
 const WATCH_BACKLOG: usize = 64;
 
 /// How to reach ZooKeeper.
 #[derive(Clone, Default)]
 pub struct ZooKeeperConfig {
-    /// Where the servers are.
     pub servers: Servers,
-    /// The node that holds all keys, or nothing.
+    /// The chroot path, or empty.
     pub root: String,
     /// Use TLS.
     pub tls: Option<TlsClientOptions>,
     /// Credentials by scheme.
     pub auth: Vec<(String, String)>,
-    /// Who may do what with the nodes that this store creates; everybody everything if empty.
+    /// The ACLs of created nodes. If empty, access is unrestricted.
     pub acls: Vec<Acl>,
 }
 
 /// Where ZooKeeper's servers are.
 #[derive(Clone, Debug)]
 pub enum Servers {
-    /// At these addresses.
     Fixed(Vec<HostPort>),
-    /// Where Exhibitor says.
+    /// Discovered through Exhibitor.
     Exhibitor {
         /// Hosts that run Exhibitor.
         hosts: Vec<String>,
-        /// Its port.
         port: u16,
         /// Time between two requests for the list.
         poll_interval: Duration,
@@ -96,7 +93,7 @@ pub struct ZooKeeper {
 }
 
 impl ZooKeeper {
-    /// A store; opens no connection yet.
+    /// Creates the store without connecting.
     pub fn new(config: ZooKeeperConfig) -> Self {
         let connector = Connector {
             root: config.root,
@@ -200,7 +197,7 @@ impl ZooKeeper {
         transaction: &Transaction<'_>,
         limit: Limit,
     ) -> Result<Outcome, Failure> {
-        // What a server shows may be old until a transaction has passed through it.
+        // A server's data may be stale until a transaction has passed through it.
         let mut is_current = false;
         while !limit.is_over() {
             let paths = transaction.paths().into_iter().collect();

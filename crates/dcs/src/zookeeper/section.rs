@@ -1,4 +1,4 @@
-//! What the configuration says of ZooKeeper and Exhibitor.
+//! Converts the `zookeeper` and `exhibitor` sections of the configuration.
 
 use primacy_config::local::{ZookeeperSection, ZookeeperServers};
 use primacy_net::{ClientCertificate, Passphrase, Roots, TlsClientOptions, Verify};
@@ -21,7 +21,7 @@ impl From<&ZookeeperSection> for ZooKeeperConfig {
                 .as_ref()
                 .map_or(Roots::System, |it| Roots::File(it.into())),
             certificate,
-            // Patroni does not compare the name, either: many certificates of ZooKeeper have none that fits.
+            // Like Patroni, skip the host name check: many ZooKeeper certificates have no matching name.
             verify: match section.verify {
                 true => Verify::Chain,
                 false => Verify::None,

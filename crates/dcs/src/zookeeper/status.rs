@@ -1,4 +1,4 @@
-//! What the servers say of themselves.
+//! Queries the role of each ZooKeeper server.
 
 use futures_util::future::join_all;
 use primacy_config::HostPort;
@@ -9,7 +9,7 @@ use super::client::{Client, Failure};
 use super::connection::{Connector, Limit};
 use crate::{StoreMember, StoreMemberState};
 
-/// Returns the servers that vote. Empty if a server is configured not to answer the question.
+/// Returns the voting servers, or none if a server does not permit the `srvr` command.
 pub(super) async fn members(client: &Client, limit: Limit) -> Result<Vec<StoreMember>, Failure> {
     let mut servers = client.known_servers(limit).await?;
     servers.sort_by_key(ToString::to_string);
@@ -28,7 +28,7 @@ pub(super) async fn members(client: &Client, limit: Limit) -> Result<Vec<StoreMe
             Some("leader" | "standalone") => StoreMemberState::Leader,
             Some("observer") => return None,
             Some(_) => StoreMemberState::Follower,
-            // It is not there, or has no quorum.
+            // The server is down or has no quorum.
             None => StoreMemberState::Silent,
         };
         let address = server.to_string();

@@ -1,14 +1,13 @@
 //! Conditional writes as multis.
 //!
-//! The contract wants versions that are never used again. A node's `version` begins at 0 whenever the node is created, so
-//! the version of a key is the transaction that wrote its value. Servers cannot compare that. Therefore a write reads the
-//! nodes first, compares their transactions itself, and makes the multi depend on the `version` of each node. Between the
-//! two, a node could be deleted and created again with the same `version`. To notice that, each creation also writes the
-//! parent node, and each write depends on the parent's `version`.
+//! The `Store` contract requires versions that are never reused. A node's `version` restarts at 0 when the node is created, so a key's
+//! version is the id of the transaction that wrote its value. Servers cannot compare that id. A write therefore reads the nodes, compares
+//! the ids itself, and makes the multi conditional on each node's `version`. In between, a node could be deleted and recreated with the
+//! same `version`. To detect that, each creation also writes the parent node, and each write is conditional on the parent's `version`.
 //!
-//! Patroni's members do not write the parent when they create a node. What remains is a key that such a member deletes and
-//! creates within the milliseconds between the read and the multi. `/sync`, `/config`, and `/failover` are safe from that:
-//! Patroni writes `{}` instead of deleting them.
+//! Patroni does not write the parent when it creates a node. A race remains if a Patroni member deletes and recreates a key in the
+//! milliseconds between the read and the multi. `/sync`, `/config`, and `/failover` are safe, because Patroni writes `{}` instead of
+//! deleting them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,7 +71,7 @@ pub(super) struct Transaction<'a> {
 pub(super) type Nodes = BTreeMap<String, Option<Node>>;
 
 impl Transaction<'_> {
-    /// Returns all nodes that have to be read for it: keys, and the nodes above them.
+    /// Returns the nodes to read first: the keys and their ancestors.
     pub(super) fn paths(&self) -> BTreeSet<String> {
         let mut paths = BTreeSet::new();
         for key in self.keys() {
@@ -107,7 +106,7 @@ impl Transaction<'_> {
                     path: key.to_owned(),
                     version: node.stat.version,
                 }),
-                // There is no check for this.
+                // ZooKeeper has no check for absence, but the creation fails if the node exists.
                 None => writes.extend([create(key, b"", false), delete(key, 0)]),
             }
         }
@@ -166,8 +165,8 @@ fn change_of(key: &str, node: Option<&Node>, change: &Change, session: i64) -> V
         operations.push(delete(key, node.stat.version));
     }
     operations.push(create(key, value, lease.is_some()));
-    // Patroni takes version 0 for "any version", and would overwrite the key without a comparison. Also, ZooKeeper reports
-    // the transaction of this write, and not that of the creation.
+    // Raise the version above 0, which Patroni treats as "any version" and would overwrite unconditionally. Also, ZooKeeper reports the
+    // transaction id for this write, but not for the creation.
     operations.push(Operation::Set {
         path: key.to_owned(),
         value: value.clone(),

@@ -1,4 +1,4 @@
-//! Reads of several nodes that show one instant.
+//! Consistent reads of several nodes.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// Nodes that were only made to have children are no keys.
+    /// Nodes that exist only as parents are not keys.
     fn is_directory(&self) -> bool {
         self.value.is_empty() && self.stat.children_version != 0
     }
@@ -38,7 +38,7 @@ pub(super) struct Tree {
 }
 
 impl Tree {
-    /// Returns what the contract calls keys.
+    /// Returns the nodes that are keys.
     pub(super) fn entries(self) -> Vec<Entry> {
         let keys = self.nodes.into_iter().filter(|(_, it)| !it.is_directory());
         let entry = |(key, node): (String, Node)| Entry {
@@ -64,9 +64,8 @@ pub(super) fn split(prefix: &str) -> (&str, &str) {
     }
 }
 
-/// Reads until one read shows one instant: that of the transaction `since`, which the server has applied, or a later one.
-/// Without `since`, the instant is after the beginning of the call. With `watch`, the connection reports the next change of
-/// what was read.
+/// Reads until it gets a consistent snapshot, at transaction `since` or later. The server must have applied `since`. Without `since`, the
+/// snapshot is no older than the call. With `watch`, the connection reports the next change of these nodes.
 pub(super) async fn read(
     connection: &Connection,
     prefix: &str,
@@ -89,12 +88,11 @@ pub(super) async fn read(
 
 struct Children {
     names: Vec<String>,
-    /// The last transaction that created or deleted one.
+    /// The last transaction that created or deleted a child.
     modified: i64,
 }
 
-/// Returns whether nothing that was read is newer than `since`. Then all of it was so when `since` was the last
-/// transaction.
+/// Reads the nodes, and returns whether none is newer than `since`. If so, they are a consistent snapshot at `since`.
 async fn read_once(
     connection: &Connection,
     prefix: &str,
@@ -103,7 +101,7 @@ async fn read_once(
     limit: Limit,
 ) -> Result<(Tree, bool), Failure> {
     let (directory, name) = split(prefix);
-    // A slow server is asked for as much as possible at once: the prefix may be a key.
+    // The prefix may be a key. Request it in the same batch, to save a round trip to a slow server.
     let mut requests = vec![get_children(connection, directory, watch)];
     if !name.is_empty() {
         requests.extend([
@@ -158,7 +156,7 @@ async fn read_once(
             tree.transaction = listed.transaction;
             let node = node(connection, data, &path)?;
             let Some((node, children)) = node.zip(children(connection, listed, &path)?) else {
-                // It has vanished since its parent was read.
+                // The node was deleted after its parent was read.
                 is_consistent = false;
                 continue;
             };
@@ -172,7 +170,7 @@ async fn read_once(
     Ok((tree, is_consistent))
 }
 
-/// Waits for the creation of a node. Returns true if it exists by now.
+/// Sets a watch for the creation of a node. Returns true if it exists by now.
 async fn watch_absent(connection: &Connection, path: &str, limit: Limit) -> Result<bool, Failure> {
     let absolute = absolute(&connection.root, path);
     let body = Encoder::default().text(&absolute).bool(true).0;

@@ -1,5 +1,5 @@
-//! A watch made of reads: ZooKeeper reports that a node has changed, once, and not how. What differs from the last read is
-//! reported. A key that changed twice in between is reported once.
+//! A watch based on reads. ZooKeeper's watches fire once and carry no data, so the watch reads again and reports the differences. A key
+//! that changed twice between reads is reported once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -49,14 +49,14 @@ pub(super) mod error {
     }
 }
 
-/// What may be done with a node, and by whom.
+/// An access control entry of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acl {
     /// Sum of 1 (read), 2 (write), 4 (create), 8 (delete), and 16 (admin).
     pub permissions: i32,
-    /// How the client proves who it is: `x509`, `digest`, `world`.
+    /// The authentication scheme, such as `x509`, `digest`, or `world`.
     pub scheme: String,
-    /// Who, in the scheme's notation.
+    /// The identity, in the scheme's notation.
     pub id: String,
 }
 
@@ -176,7 +176,7 @@ pub(super) struct Stat {
     pub(super) version: i32,
     /// Creations and deletions of children.
     pub(super) children_version: i32,
-    /// The session that an ephemeral node hangs on, else 0.
+    /// The session that owns an ephemeral node, otherwise 0.
     pub(super) owner: i64,
     /// The last transaction that created or deleted a child, or the node itself.
     pub(super) children_modified: i64,

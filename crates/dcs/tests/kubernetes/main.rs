@@ -386,7 +386,7 @@ async fn lost_answers() {
         sleep(after).await;
         cut.store(false, Ordering::SeqCst);
     };
-    // The first attempt is applied, and the second one meets it.
+    // The first attempt is applied, and the second one conflicts with it.
     cut.store(true, Ordering::SeqCst);
     let acquired = deaf.acquire_leader(&pg1, &lease, soon());
     let (outcome, ()) = tokio::join!(acquired, restore(Duration::from_secs(1)));
@@ -399,7 +399,7 @@ async fn lost_answers() {
         "{renewal:?}"
     );
 
-    // No response at all: nothing is known, and the next renewal goes on from whatever is there.
+    // Without any response the outcome is unknown, and the next renewal continues from the stored record.
     cut.store(true, Ordering::SeqCst);
     let renewal = deaf
         .renew_leader(&pg1, &lease, None, |_| false, brief())
@@ -532,7 +532,7 @@ async fn migration_there_and_back() {
     done(written.await);
     let lease = publish(kubernetes).await;
     done(kubernetes.acquire_leader(&name, &lease, soon()).await);
-    // Both have another text in Kubernetes than in other stores.
+    // Kubernetes serializes both values differently from other stores.
     let status = Status {
         optime: Lsn(500),
         ..Status::default()

@@ -1,4 +1,4 @@
-//! Which cipher suites a server offers, in OpenSSL's words.
+//! Selects a server's cipher suites from an OpenSSL cipher list.
 
 use rustls::SupportedCipherSuite;
 use rustls::crypto::aws_lc_rs::cipher_suite;
@@ -12,7 +12,7 @@ pub struct Ciphers {
     unknown: Vec<String>,
 }
 
-/// What there is besides is weak or has no forward secrecy, and is not in the TLS library.
+/// The TLS 1.3 suites. The TLS library omits suites that are weak or lack forward secrecy.
 const TLS13: [(&str, SupportedCipherSuite); 3] = [
     (
         "TLS_AES_256_GCM_SHA384",
@@ -28,7 +28,7 @@ const TLS13: [(&str, SupportedCipherSuite); 3] = [
     ),
 ];
 
-/// The suites of TLS 1.2: OpenSSL's name, the standard's one, and the words that mean it among others.
+/// The TLS 1.2 suites: OpenSSL name, standard name, and the OpenSSL classes that include the suite.
 const TLS12: [(&str, &str, &[&str], SupportedCipherSuite); 6] = [
     (
         "ECDHE-ECDSA-AES256-GCM-SHA384",
@@ -68,18 +68,18 @@ const TLS12: [(&str, &str, &[&str], SupportedCipherSuite); 6] = [
     ),
 ];
 
-/// Words that mean every suite of TLS 1.2 that there is here.
+/// The OpenSSL classes that include every supported TLS 1.2 suite.
 const ALL: [&str; 9] = [
     "ALL", "DEFAULT", "HIGH", "TLSv1.2", "ECDHE", "kECDHE", "EECDH", "kEECDH", "ECDH",
 ];
 
 impl Ciphers {
-    /// Reads OpenSSL's cipher list: names and classes between `:`, `,` or blanks, the words of a class joined by `+`;
-    /// after `!` or `-` they are taken away, for good or for now, after `+` moved to the end. Of TLS 1.3 all suites are
-    /// offered unless some are named, since OpenSSL's lists do not speak of them.
+    /// Parses an OpenSSL cipher list: names and classes separated by `:`, `,`, `;`, or spaces. `+` between classes intersects them. The
+    /// prefix `!` removes suites permanently, `-` removes them until they are added again, and `+` moves them to the end. OpenSSL's lists
+    /// do not cover TLS 1.3, so all its suites are offered unless some are named.
     ///
     /// # Errors
-    /// [`TlsError::Settings`]: nothing in it is a suite that can be offered.
+    /// [`TlsError::Settings`] if the list selects no supported suite.
     pub fn parse(list: &str) -> Result<Self, TlsError> {
         let mut tls13 = Vec::new();
         let mut tls12 = Vec::new();
@@ -131,7 +131,7 @@ impl Ciphers {
         })
     }
 
-    /// What is on the list and offered by nobody here.
+    /// Returns the list's entries that match no supported suite.
     pub fn unknown(&self) -> &[String] {
         &self.unknown
     }
@@ -141,7 +141,7 @@ impl Ciphers {
     }
 }
 
-/// Does to a list what an operator says.
+/// Applies a cipher list prefix (none, `!`, `-`, or `+`) to `list`.
 fn change(
     list: &mut Vec<SupportedCipherSuite>,
     banned: &mut Vec<SupportedCipherSuite>,
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
     use rustls::CipherSuite;
 
-    /// The suites in their order, `-` for what is left of TLS 1.3 where none is named.
+    /// Returns the suites in order. `-` stands for the default TLS 1.3 suites.
     fn chosen(list: &str) -> String {
         let Ok(ciphers) = Ciphers::parse(list) else {
             return "none".into();
@@ -254,7 +254,7 @@ mod tests {
     }
 }
 
-/// What operators write, spoiled; `make fuzz`.
+/// Fuzzes cipher lists; run with `make fuzz`.
 #[cfg(test)]
 mod fuzz {
     use super::*;

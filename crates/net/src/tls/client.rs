@@ -1,4 +1,4 @@
-//! The client's end: whom it trusts, and what it shows.
+//! The TLS client: server verification and client certificates.
 
 use std::error::Error;
 use std::io;
@@ -22,24 +22,22 @@ use super::verify::{
 };
 use super::{TlsError, pem, provider};
 
-/// How a client proves itself and what it trusts. Nothing is read until the first `https` connection.
+/// A client's certificate and trusted CAs. Nothing is read until the first `https` connection.
 #[derive(Clone, Debug, Default)]
 pub struct TlsClientOptions {
-    /// Who may vouch for the server.
     pub roots: Roots,
-    /// What the client shows when asked for a certificate.
+    /// The certificate to present if the server requests one.
     pub certificate: Option<ClientCertificate>,
-    /// How much of the server's certificate is checked.
     pub verify: Verify,
 }
 
-/// Who may vouch for a server.
+/// The CAs that are trusted to sign server certificates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Roots {
     /// The certificate authorities of the operating system.
     #[default]
     System,
-    /// Those in a PEM file, or in the PEM files of a directory.
+    /// The CAs in a PEM file, or in the PEM files of a directory.
     File(PathBuf),
 }
 
@@ -48,20 +46,19 @@ pub enum Roots {
 pub struct ClientCertificate {
     /// The chain, own certificate first.
     pub cert: PathBuf,
-    /// The private key.
     pub key: PathBuf,
-    /// Of the key, where that is encrypted.
+    /// The key's passphrase, if it is encrypted.
     pub passphrase: Option<Passphrase>,
 }
 
 /// How much of a server's certificate is checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Verify {
-    /// Nothing: any certificate will do. Encrypts, but does not tell who answers.
+    /// Accept any certificate. The connection is encrypted, but the server is not authenticated.
     None,
-    /// That one of the roots vouches for it, not its name.
+    /// Verify the chain, but not the host name.
     Chain,
-    /// The chain and the name.
+    /// Verify the chain and the host name.
     #[default]
     Full,
 }
@@ -80,7 +77,7 @@ impl TlsClientOptions {
     }
 }
 
-/// The options with their files read.
+/// A TLS client with its certificates loaded.
 #[derive(Clone)]
 pub struct TlsClient {
     config: Arc<ClientConfig>,
@@ -127,10 +124,10 @@ impl TlsClient {
         })
     }
 
-    /// Speaks TLS on a stream whose protocol begins without.
+    /// Starts TLS on a stream that began unencrypted.
     ///
     /// # Errors
-    /// The handshake failed: what one side showed is not what the other wants to see.
+    /// The handshake failed.
     pub async fn upgrade(
         &self,
         host: &str,
@@ -139,7 +136,7 @@ impl TlsClient {
         Ok(Box::new(self.connect(host, stream).await?))
     }
 
-    /// Makes a connection a TLS one.
+    /// Performs the TLS handshake.
     pub(crate) async fn connect<S: Duplex>(
         &self,
         host: &str,
@@ -172,7 +169,7 @@ fn roots(roots: &Roots) -> Result<Trusted, TlsError> {
     }
 }
 
-/// Has the reason for a refusal told in our words, where there are such.
+/// Replaces the library's certificate error with a more helpful message, if there is one.
 fn in_words(error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
     match inner.and_then(refused) {
@@ -184,8 +181,8 @@ fn in_words(error: io::Error) -> io::Error {
     }
 }
 
-/// Whether an error is the server's refusal of our certificate. In TLS 1.3 it arrives only after our
-/// first bytes were sent, but the server has not looked at them.
+/// Returns a reason if the server rejected the client certificate. In TLS 1.3 the alert arrives after the client has sent data, but the
+/// server has not processed that data.
 pub(crate) fn refused_by_peer(error: &(dyn Error + 'static)) -> Option<String> {
     let mut next = Some(error);
     while let Some(error) = next {
@@ -257,7 +254,7 @@ impl ServerCertVerifier for ServerChecks {
             now,
         );
         match verified {
-            // The name is what is checked last.
+            // The library checks the name last, so the chain is valid.
             Err(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) if !self.with_name => {}
@@ -296,7 +293,7 @@ impl ServerCertVerifier for ServerChecks {
     }
 }
 
-/// Takes any certificate whose key the server has.
+/// Accepts any certificate whose key the server has.
 #[derive(Debug)]
 struct AnyCertificate {
     algorithms: WebPkiSupportedAlgorithms,

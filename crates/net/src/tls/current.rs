@@ -1,4 +1,4 @@
-//! A client's certificates as the files hold them now: they are renewed while the process lives.
+//! Reloads a client's certificates when their files change.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
@@ -11,11 +11,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{TlsClient, TlsClientOptions, TlsError};
 
-/// How long a connection waits for a look at the files when there is a client from before. A disk that hangs must not
-/// cost a leader its lease, which is renewed over such connections.
+/// Maximum time that a connection waits for a reload if previous certificates exist. The leader renews its lease over such connections, and
+/// must not lose it because of a hung disk.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The options with their files read, and read again when they have changed.
+/// A TLS client that is reloaded when its files change.
 pub(crate) struct CurrentTls {
     options: TlsClientOptions,
     state: Mutex<State>,
@@ -24,9 +24,9 @@ pub(crate) struct CurrentTls {
 #[derive(Default)]
 struct State {
     good: Option<Loaded>,
-    /// One at a time: whatever a disk that hangs holds up is one thread.
+    /// The reload in progress. There is at most one, so that a hung disk blocks only one thread.
     look: Option<(Instant, JoinHandle<Result<Loaded, TlsError>>)>,
-    /// What is wrong with the files, as far as it was told.
+    /// The last problem that was logged.
     problem: Option<String>,
 }
 
@@ -45,12 +45,11 @@ impl CurrentTls {
         }
     }
 
-    /// The client for a new connection. What cannot be used, such as a certificate that does not belong to the key
-    /// since a renewal is half done, leaves the last good client in place, with a warning; the next call looks again.
-    /// Cancel safe.
+    /// Returns the client for a new connection. If the files are unusable, for example halfway through a renewal, logs a warning and
+    /// returns the last good client. The next call checks again. Cancel safe.
     ///
     /// # Errors
-    /// There is no client from before, and the files do not make one.
+    /// The files are unusable, and there is no previous client.
     pub(crate) async fn get(&self) -> Result<TlsClient, TlsError> {
         let mut state = self.state.lock().await;
         let State {
@@ -93,9 +92,9 @@ impl CurrentTls {
     }
 }
 
-/// Reads the files where they are not the known ones. Blocks.
+/// Loads the files if they have changed. Blocks.
 fn look_at(options: &TlsClientOptions, known: Option<Loaded>) -> Result<Loaded, TlsError> {
-    // First the identity: what changes while it is read is read again the next time.
+    // Read the metadata first, so that a change during loading triggers another reload.
     let files: Vec<_> = options.files().into_iter().flat_map(identities).collect();
     match known {
         Some(known) if known.files == files => Ok(known),
@@ -103,8 +102,7 @@ fn look_at(options: &TlsClientOptions, known: Option<Loaded>) -> Result<Loaded, 
     }
 }
 
-/// What tells one state of a file from another: its device and inode, size, and the times of its last change of
-/// content and of anything at all, which a copied modification time does not hide.
+/// Identifies a version of a file by device, inode, size, mtime, and ctime. The ctime reveals changes that preserve the mtime.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Identity([i128; 7]);
 
@@ -122,7 +120,7 @@ impl From<Metadata> for Identity {
     }
 }
 
-/// Of a file, or of a directory and all that is in it; `None` for what is not there.
+/// Returns the identity of a file, or of a directory and its entries. Missing files yield `None`.
 fn identities(path: &Path) -> Vec<Option<Identity>> {
     let of = |path: &Path| std::fs::metadata(path).ok().map(Identity::from);
     let mut entries: Vec<_> = std::fs::read_dir(path)

@@ -19,8 +19,8 @@ pub(crate) use current::CurrentTls;
 pub use pem::Passphrase;
 pub use server::{ClientVerification, TlsServer, TlsServerOptions};
 
-/// Chooses the cryptography for the whole process: libraries that set TLS up themselves need that. Call
-/// it first thing in `main`; more calls do nothing. This crate's own TLS does not depend on it.
+/// Installs the process-wide crypto provider, for libraries that set up TLS themselves. Call it at the start of `main`; further calls have
+/// no effect. This crate's own TLS does not depend on it.
 pub fn install_crypto_provider() {
     // An error means that it has been done already.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
@@ -36,21 +36,17 @@ pub enum TlsError {
     /// A file cannot be read.
     #[error("cannot read {what} from {}: {reason}", path.display())]
     Read {
-        /// What it should hold.
+        /// The expected content.
         what: &'static str,
-        /// The file.
         path: PathBuf,
-        /// Why not.
         reason: std::io::Error,
     },
-    /// A file holds something else.
+    /// A file has invalid content.
     #[error("{} has no usable {what}: {reason}", path.display())]
     Unusable {
-        /// What it should hold.
+        /// The expected content.
         what: &'static str,
-        /// The file.
         path: PathBuf,
-        /// What is wrong with it.
         reason: String,
     },
     /// The settings do not go together, or the system lacks something.

@@ -29,12 +29,11 @@ pub(super) fn certificates(
     }
 }
 
-/// What a private key is encrypted with. Shows itself to nobody.
+/// The passphrase of a private key. `Debug` hides it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Passphrase(String);
 
 impl Passphrase {
-    /// Takes the text.
     pub fn new(text: impl Into<String>) -> Self {
         Passphrase(text.into())
     }
@@ -46,8 +45,7 @@ impl std::fmt::Debug for Passphrase {
     }
 }
 
-/// The private key of a file, decrypted where it is encrypted. A passphrase that no key needs is overlooked, as
-/// OpenSSL does.
+/// Reads a private key, and decrypts it if necessary. Like OpenSSL, ignores a passphrase that is not needed.
 pub(super) fn private_key(
     path: &Path,
     passphrase: Option<&Passphrase>,
@@ -146,7 +144,7 @@ fn read(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
     })
 }
 
-/// What operators have in their files, spoiled; `make fuzz`.
+/// Fuzzes PEM files; run with `make fuzz`.
 #[cfg(test)]
 mod fuzz {
     use super::*;
@@ -174,10 +172,10 @@ mod fuzz {
             assert!(certificates.is_ok() || !authorities);
             let key = private_key(&path, None);
             if let Ok(key) = &key {
-                // What is no key of its kind is refused, where it is used.
+                // A malformed key is rejected only when it is loaded.
                 let _ = provider.key_provider.load_private_key(key.clone_key());
             }
-            // It is not decrypted: how long that takes is up to the file.
+            // Skip decryption, because the input controls how long it takes.
             let encrypted = encrypted_key(input);
             let encrypted = encrypted
                 .as_deref()

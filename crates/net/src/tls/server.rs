@@ -1,4 +1,4 @@
-//! The server's end, whose certificates can be exchanged while it serves.
+//! The TLS server, whose certificates can be replaced while it runs.
 
 use std::fmt;
 use std::io;
@@ -14,32 +14,30 @@ use super::pem::{self, Passphrase};
 use super::verify::{ClientChecks, own_certificate};
 use super::{Ciphers, Duplex, TlsError, provider};
 
-/// What a server shows and what it asks of its clients.
+/// A server's certificate and its requirements for clients.
 #[derive(Clone, Debug)]
 pub struct TlsServerOptions {
     /// PEM: the chain, own certificate first.
     pub cert: PathBuf,
     /// PEM: the private key; `None` when it is in the same file.
     pub key: Option<PathBuf>,
-    /// What the key is encrypted with, if it is.
+    /// The key's passphrase, if it is encrypted.
     pub passphrase: Option<Passphrase>,
-    /// PEM: who may vouch for clients. Needed unless the verification is `None`.
+    /// PEM: the CAs for client certificates. Needed unless the verification is `None`.
     pub client_ca: Option<PathBuf>,
-    /// Whether clients must show a certificate.
     pub client_verification: ClientVerification,
-    /// What is offered, the preferred one first; `None`: all that there is, and the client chooses.
+    /// The cipher suites in order of preference. `None`: all supported suites, in the client's order.
     pub ciphers: Option<Ciphers>,
 }
 
 /// Whether clients must show a certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientVerification {
-    /// They are not asked.
+    /// No certificate is requested.
     #[default]
     None,
-    /// They may; one that is shown must be good.
+    /// A certificate is optional, but must be valid if presented.
     Optional,
-    /// They must.
     Required,
 }
 
@@ -53,7 +51,7 @@ impl TlsServer {
     /// Reads the files. Blocks.
     ///
     /// # Errors
-    /// When a file cannot be read, or holds something else than it should.
+    /// When a file cannot be read, or has invalid content.
     pub fn new(options: &TlsServerOptions) -> Result<Self, TlsError> {
         let config = server_config(options)?;
         Ok(TlsServer {
@@ -61,8 +59,8 @@ impl TlsServer {
         })
     }
 
-    /// Reads the files and uses them for all connections from now on; one that is open carries at most one more
-    /// request. On error the old certificates stay. Blocks.
+    /// Reloads the files for new connections. An open HTTP connection serves at most one more request. On error the previous certificates
+    /// remain. Blocks.
     ///
     /// # Errors
     /// As [`TlsServer::new`].
@@ -72,15 +70,15 @@ impl TlsServer {
         Ok(())
     }
 
-    /// Speaks TLS on a connection of another protocol than HTTP.
+    /// Starts TLS on a connection for a protocol other than HTTP.
     ///
     /// # Errors
-    /// The handshake failed: what one side showed is not what the other wants to see.
+    /// The handshake failed.
     pub async fn upgrade(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
         Ok(Box::new(self.accept(stream).await?.0))
     }
 
-    /// Makes a TCP connection a TLS one. Also returns what it was made with, for [`TlsServer::is_current`].
+    /// Performs the TLS handshake. Also returns the configuration used, for [`TlsServer::is_current`].
     pub(crate) async fn accept(
         &self,
         stream: TcpStream,
@@ -92,7 +90,7 @@ impl TlsServer {
         Ok((stream, config))
     }
 
-    /// Whether nothing was exchanged since a connection was made.
+    /// Returns true if this configuration has not been replaced.
     pub(crate) fn is_current(&self, config: &Arc<ServerConfig>) -> bool {
         Arc::ptr_eq(&self.config(), config)
     }

@@ -1,5 +1,5 @@
-//! Certificates that OpenSSL takes and the TLS library by itself does not: those that `openssl` makes unless it is told
-//! otherwise. The library judges first; what it refuses for its form alone is looked at again here.
+//! Accepts certificates that `openssl` creates by default and that rustls rejects: X.509 version 1, and CA certificates used as end
+//! entities. rustls verifies first. This module rechecks only certificates that were rejected for their form.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,16 +23,16 @@ use rustls::{
 };
 use webpki::RawPublicKeyEntity;
 
-/// Whom one trusts.
+/// The trusted certificates.
 #[derive(Clone, Debug)]
 pub(super) struct Trusted {
-    /// As issuers.
+    /// The certificates as trust anchors.
     pub(super) anchors: Arc<RootCertStore>,
-    /// The same, byte by byte.
+    /// The same certificates in DER, for exact comparison.
     pub(super) certificates: Vec<CertificateDer<'static>>,
 }
 
-/// Why a certificate is not taken, where the library's words do not help.
+/// Reasons for rejection for which the library's message is unhelpful.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refused {
     #[error(
@@ -53,7 +53,7 @@ impl From<Refused> for rustls::Error {
     }
 }
 
-/// What [`Refused`] says of an error, if it is one.
+/// Extracts a [`Refused`] from the error.
 pub(super) fn refused(error: &rustls::Error) -> Option<Refused> {
     other(error)
 }
@@ -72,7 +72,7 @@ fn is_version_1(error: &rustls::Error) -> bool {
 }
 
 impl Trusted {
-    /// Those that can be read; `None` if that is none.
+    /// Trusts the parsable certificates. Returns `None` if there are none.
     pub(super) fn parsable(certificates: Vec<CertificateDer<'static>>) -> Option<Self> {
         let mut anchors = RootCertStore::empty();
         let (added, _) = anchors.add_parsable_certificates(certificates.iter().cloned());
@@ -82,7 +82,7 @@ impl Trusted {
         })
     }
 
-    /// Looks again at a certificate that the library has refused. Not at its name.
+    /// Rechecks a certificate that the library rejected. Does not check the host name.
     pub(super) fn reconsider(
         &self,
         error: rustls::Error,
@@ -91,7 +91,7 @@ impl Trusted {
         algorithms: &WebPkiSupportedAlgorithms,
     ) -> Result<(), rustls::Error> {
         if other(&error) == Some(webpki::Error::CaUsedAsEndEntity) {
-            // The library looks at the time first. The issuer is who is trusted.
+            // The library has already checked the validity period. Accept only if this exact certificate is trusted.
             return match self.certificates.contains(certificate) {
                 true => Ok(()),
                 false => Err(Refused::Authority.into()),
@@ -116,7 +116,7 @@ impl Trusted {
     }
 }
 
-/// Checks whether a certificate that was found good is the host's.
+/// Checks the host name of a certificate that is otherwise valid.
 pub(super) fn verify_name(
     certificate: &CertificateDer<'_>,
     name: &ServerName<'_>,
@@ -128,7 +128,7 @@ pub(super) fn verify_name(
     }
 }
 
-/// Whether who showed a certificate has its key.
+/// Verifies that the peer has the certificate's private key.
 pub(super) fn tls12_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
@@ -172,7 +172,7 @@ pub(super) fn tls13_signature(
     }
 }
 
-/// What one shows oneself.
+/// Builds the local certificate, and checks that the key matches it.
 pub(super) fn own_certificate(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -274,15 +274,14 @@ impl ClientCertVerifier for ClientChecks {
     }
 }
 
-/// A certificate of X.509 version 1, which `openssl x509 -req` without extensions makes: no names besides the subject,
-/// and nothing about what it is for.
+/// An X.509 version 1 certificate, as `openssl x509 -req` creates without extensions. It has no alternative names and no key usage.
 struct Version1<'a> {
     /// What the issuer has signed.
     signed: &'a [u8],
-    /// How, without the outer tag; likewise the issuer.
+    /// The signature algorithm. Like `issuer`, it excludes the outer DER tag.
     algorithm: &'a [u8],
     issuer: &'a [u8],
-    /// Since 1970, both included.
+    /// The validity period in Unix time, with inclusive bounds.
     not_before: Duration,
     not_after: Duration,
     key: SubjectPublicKeyInfoDer<'a>,
@@ -294,7 +293,7 @@ impl<'a> Version1<'a> {
         read_version_1(certificate).map_err(|_| CertificateError::BadEncoding)
     }
 
-    /// Whether an anchor is the issuer. One that limits whom it vouches for has no say here, since that is by names.
+    /// Returns true if the anchor issued this certificate. Anchors with name constraints never match, because there are no names to check.
     fn is_signed_by(
         &self,
         anchor: &TrustAnchor<'_>,
@@ -325,7 +324,7 @@ fn tagged(content: &[u8]) -> der::Result<Vec<u8>> {
     der::asn1::Any::new(Tag::Sequence, content)?.to_der()
 }
 
-/// RFC 5280 section 4.1, without what has come after version 1: trailing fields are an error.
+/// Parses the version 1 fields of RFC 5280 section 4.1. Trailing fields are an error.
 fn read_version_1(certificate: &[u8]) -> der::Result<Version1<'_>> {
     let mut reader = SliceReader::new(certificate)?;
     let (signed, algorithm, signature) = reader.sequence(|certificate| -> der::Result<_> {
@@ -398,7 +397,7 @@ mod tests {
         assert!(made.status.success(), "{arguments}: {said}");
     }
 
-    /// A certificate is no secret: who shows it must have its key.
+    /// A certificate is public, so the peer must prove that it has the key.
     #[tokio::test]
     async fn a_trusted_certificate_without_its_key_is_refused() {
         install_crypto_provider();
@@ -457,7 +456,7 @@ mod tests {
     }
 }
 
-/// What whoever connects shows as a certificate, spoiled; `make fuzz`.
+/// Fuzzes peer certificates; run with `make fuzz`.
 #[cfg(test)]
 mod fuzz {
     use std::process::Command;

@@ -23,7 +23,7 @@ struct Three {
 }
 
 impl Three {
-    /// Everybody asks the member next door.
+    /// Each client uses its own member.
     async fn inside() -> Three {
         let group = TestGroup::started(3).await;
         let stores = (0..3).map(|number| group.store(number)).collect();
@@ -34,7 +34,7 @@ impl Three {
         }
     }
 
-    /// Everybody asks whichever member answers.
+    /// Each client uses any member that responds.
     async fn outside() -> Three {
         let group = TestGroup::started(3).await;
         let clients: Vec<_> = (0..3).map(|_| group.client()).collect();

@@ -1,4 +1,4 @@
-//! Members that are killed, as processes: what was acknowledged is there afterwards.
+//! Acknowledged writes survive when member processes are killed.
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use crate::{RaftConfig, RaftNode};
 
 const MEMBER: &str = "PRIMACY_RAFT_TEST_MEMBER";
 
-/// No test: what the processes of the test below run. Counts up, and prints what was acknowledged.
+/// Not a test: the child process of the test below. Increments a counter and prints each acknowledged value.
 #[tokio::test(flavor = "multi_thread")]
 async fn member_process() {
     let Ok(given) = std::env::var(MEMBER) else {
@@ -94,7 +94,7 @@ async fn nothing_acknowledged_is_lost_when_all_are_killed() {
         for child in &mut children {
             child.wait().unwrap();
         }
-        // What was said before the end counts, too.
+        // Include the output from just before the kill.
         for (addr, number) in told.iter() {
             last.insert(addr, number);
         }
@@ -107,7 +107,7 @@ async fn nothing_acknowledged_is_lost_when_all_are_killed() {
         let kept = get(&*group.store(0), &format!("/count/{addr}"))
             .await
             .unwrap();
-        // More may be there: what was written and could not be acknowledged any more.
+        // The value may be higher if a write was applied but not acknowledged.
         assert!(kept >= number, "{addr}: {kept} after {number}");
     }
 }

@@ -132,7 +132,7 @@ async fn new_features_wait_for_the_last_old_member() {
     );
 }
 
-/// It would prevent every change forever.
+/// Otherwise the lost host would block all membership changes forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_that_was_lost_before_the_upgrade_can_be_removed() {
     let mut group = TestGroup::new(3);
@@ -146,7 +146,7 @@ async fn a_host_that_was_lost_before_the_upgrade_can_be_removed() {
     group.wait_until_behind(&old).await;
     let remove = MemberChange::Remove(old.clone());
     let refused = group.client().change_members(&remove, soon()).await;
-    // The old member may lead, and refuses it in other words.
+    // The old member may lead, and refuses with a different message.
     let reason = refused.unwrap_err();
     assert!(reason.contains(&old), "{reason}");
     group.stop(2).await;

@@ -1,4 +1,4 @@
-//! What comes over the wire and from the disk, spoiled; `make fuzz`.
+//! Fuzzes messages and stored data; run with `make fuzz`.
 
 use openraft::Entry;
 use serde::Serialize;
@@ -14,7 +14,7 @@ use crate::machine::State;
 use crate::message::{Question, Request, Response};
 use crate::types::Group;
 
-/// Whether it is such a message. One that is reads the same when it is written again.
+/// Returns whether the input parses as `T`. If so, checks that it survives a round trip.
 fn reads<T: DeserializeOwned + Serialize>(input: &[u8]) -> bool {
     let Ok(message) = serde_json::from_slice::<T>(input) else {
         return false;
@@ -70,7 +70,7 @@ fn messages_and_records() {
     });
 }
 
-/// A log of commands, a line each, on whatever state: members that apply the same have the same.
+/// Applying the same commands, one per line, always yields the same state.
 #[test]
 #[ignore = "long: make fuzz"]
 fn logs() {
@@ -103,7 +103,7 @@ fn logs() {
     });
 }
 
-/// Bytes of a connection, before the other end has proved itself and after.
+/// Fuzzes frames before and after authentication.
 #[test]
 #[ignore = "long: make fuzz"]
 fn frames() {

@@ -153,7 +153,7 @@ async fn a_leader_that_is_cut_off_serves_nothing() {
     set(&*group.store(other), "/k", "new").await;
     group.cut(old, false);
     assert_eq!(get(&*group.store(old), "/k").await.as_deref(), Some("new"));
-    // The write that was given up does not come back.
+    // The abandoned write is not applied later.
     sleep(Duration::from_millis(500)).await;
     assert_eq!(get(&*group.store(old), "/k").await.as_deref(), Some("new"));
 }
@@ -219,7 +219,7 @@ async fn a_member_that_lost_its_file_asks_everybody_before_it_votes() {
     group.stop(other).await;
     wipe(&group, wiped);
     group.start(wiped).await;
-    // With one other member up it could be half of a majority that forgets.
+    // If the wiped member voted now, it could form a majority that lacks committed entries.
     let core = group.node(wiped).core();
     let words = eventually("a reason", || {
         core.trouble().filter(|words| words.contains("file is new"))
@@ -395,7 +395,7 @@ async fn a_group_whose_files_are_all_old_goes_on_with_the_newest() {
             life.replica.read(read)
         };
         eventually("the write", || (0..3).all(holds).then_some(())).await;
-        // What the members know of each other is as different as their files.
+        // The saved files differ in their change counts, too.
         for other in 0..3 {
             wait_until_remembered(&group, other, (other + 1) % 3).await;
         }
@@ -500,13 +500,13 @@ async fn a_member_whose_disk_failed_says_why_and_begins_again() {
     let refused = group.store(0).read("/k", short()).await;
     assert!(is_unavailable(&refused), "{refused:?}");
 
-    // The disk is well again.
+    // The disk works again.
     fs::rename(&aside, &path).unwrap();
     group.wait_until_whole().await;
     set(&*group.store(0), "/k", "3").await;
     assert_eq!(get(&*group.store(0), "/k").await.as_deref(), Some("3"));
     assert_eq!(core.trouble(), None);
-    // Whoever watched before is told to read again.
+    // Existing watchers receive `Resync`.
     let resync =
         async { while watch.recv().await.expect("the watch goes on") != WatchEvent::Resync {} };
     tokio::time::timeout(Duration::from_secs(60), resync)

@@ -16,7 +16,7 @@ fn blob() -> impl Strategy<Value = Blob> {
     prop::sample::select(vec!["", "x", "y"]).prop_map(|text| Blob(text.into()))
 }
 
-/// Leases are named after the entry that made them: small indexes hit.
+/// Lease ids are log indexes, so small values often match a lease.
 fn lease() -> impl Strategy<Value = String> {
     (1..40_u64).prop_map(|index| format!("{index:016x}"))
 }
@@ -79,7 +79,7 @@ fn action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// Commands of the present reign, now and then of one that is over, with a clock that mostly moves on.
+/// Generates commands, mostly of the current leader epoch, with a clock that mostly advances.
 fn commands() -> impl Strategy<Value = Vec<(bool, Millis, Action)>> {
     prop::collection::vec((prop::bool::weighted(0.9), 0..30_u64, action()), 0..60)
 }
@@ -118,7 +118,7 @@ proptest! {
     fn two_replicas_that_apply_the_same_log_are_equal(steps in commands(), cut in 0..60_usize) {
         let mut one = State::default();
         run(&mut one, steps.clone(), |_, _, _| {});
-        // The other one stops on the way, and goes on from its snapshot.
+        // The second replica stops midway and resumes from its snapshot.
         let mut other = State::default();
         let mut kept = None;
         let mut index = 0;
@@ -164,7 +164,7 @@ proptest! {
             }
             let _ = events;
         });
-        // Who is renewed at every step within its time never goes.
+        // A lease that is always renewed in time never expires.
         let mut state = State::default();
         let grant = serve(0, Op::GrantLease { ttl: 100 });
         let answer = state.apply(1, Command { reign: 0, at: 0, action: grant, level: 0 }, &mut Vec::new());
@@ -237,7 +237,7 @@ fn a_new_leader_gives_every_lease_its_full_time_and_ends_the_old_clock() {
         }
     );
     assert_eq!(state.next_deadline(), Some(1090));
-    // What the old leader still had to say came too late.
+    // A late command of the old leader has no effect.
     let stale = Command {
         reign: 0,
         at: 9999,

@@ -115,7 +115,7 @@ async fn three_become_five_and_four_and_lose_nothing() {
     let writer = Writer::start(&group.config(0));
     for _ in 0..2 {
         let new = group.start_new().await;
-        // It uses the store through the others.
+        // The new host uses the store through the others.
         set(&*group.store(new), "/outside", &new.to_string()).await;
         group.add(new).await;
         assert_eq!(
@@ -138,7 +138,7 @@ async fn three_become_five_and_four_and_lose_nothing() {
     let client = RaftClient::new(&group.config(second)).unwrap();
     let change = MemberChange::Remove(group.addrs[removed].clone());
     client.change_members(&change, soon()).await.unwrap();
-    // It comes back, finds out, and uses the store from outside.
+    // The removed member returns, detects its removal, and uses the store from outside.
     group.start(removed).await;
     let core = group.node(removed).core();
     eventually("the reason", || {
@@ -379,7 +379,6 @@ async fn random_changes_lose_nothing() {
 }
 
 mod long {
-    /// Many steps.
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "takes minutes: part of `make test-stores`"]
     async fn random_changes_lose_nothing() {

@@ -1,4 +1,4 @@
-//! Groups of members in one process, and what is done to them.
+//! Test helpers that run a group in one process.
 
 mod conformance;
 mod crash;
@@ -113,8 +113,7 @@ impl TestGroup {
             .position(|node| node.as_ref().is_some_and(serves))
     }
 
-    /// All members vote. A group that loses its leader before waits for it: whoever has not joined yet asks
-    /// everybody first.
+    /// Waits until all members vote. Losing the leader earlier would block the group, because a joining member needs all others to respond.
     async fn wait_until_whole(&self) {
         let votes = |node: &Option<RaftNode>| {
             node.as_ref()
@@ -126,7 +125,7 @@ impl TestGroup {
         .await;
     }
 
-    /// Every member runs this release, and the group has recorded that.
+    /// Waits until the group has recorded this release's feature level.
     async fn wait_for_level(&self) {
         let level = |node: &RaftNode| node.core().life().replica.read(|state| state.level);
         eventually("an agreement on the release", || {
@@ -136,7 +135,7 @@ impl TestGroup {
         .await;
     }
 
-    /// All members that run know that this one has not reported this release.
+    /// Waits until all running members know that this one has not reported this release.
     async fn wait_until_behind(&self, old: &str) {
         let knows = |node: &RaftNode| {
             let core = node.core();

@@ -1,4 +1,4 @@
-//! A majority is lost for good.
+//! Recovery from the permanent loss of a majority.
 
 use super::group::{restore, save, wipe};
 use super::{TestGroup, eventually, get, is_unavailable, set, short, soon};
@@ -128,7 +128,7 @@ async fn the_newest_data_survives() {
     assert!(!is_unavailable(&refused), "{refused:?}");
 }
 
-/// All files are lost but one, whose member is away. The others begin anew with a backup.
+/// All files are lost except that of an offline member. The others create a new group from a backup.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_group_gets_a_backup() {
     let mut group = TestGroup::started(3).await;

@@ -1,4 +1,4 @@
-//! Who may take part, and who may not.
+//! Authentication of members and clients.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::message::Body;
 use crate::store::Route;
 use crate::{RaftClient, RaftError, RaftNode};
 
-/// What both ends of a connection say.
+/// Runs a handshake, and returns the error of each end.
 async fn meet(
     asker: &Identity,
     answerer: &Identity,
@@ -141,7 +141,7 @@ async fn a_client_watches_and_follows_to_another_member() {
     set(&*store, "/k", "0").await;
     let mut watch = store.watch("/k");
     for number in 0..3 {
-        // Wherever the watch hangs, it comes back and says so.
+        // Whichever member the watch uses, it reconnects and reports `Resync`.
         group.stop(number).await;
         group.start(number).await;
     }
@@ -187,7 +187,7 @@ async fn noise_is_no_harm() {
     assert_eq!(get(&*group.store(0), "/k").await.as_deref(), Some("1"));
 }
 
-/// Everything goes through a man who changes one byte, somewhere behind the handshake.
+/// A proxy changes one byte after the handshake.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_frame_that_was_tampered_with_ends_the_connection() {
     let group = TestGroup::started(1).await;

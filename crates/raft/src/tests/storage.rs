@@ -24,7 +24,7 @@ impl StoreBuilder<Group, Log, Replica, TempDir> for Fresh {
 
 #[test]
 fn the_librarys_suite() {
-    // It brings its own runtime when there is none, and spawn_blocking wants one: give it ours.
+    // `spawn_blocking` needs a runtime, so enter one for the suite.
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _inside = runtime.enter();
     Suite::test_all(Fresh).unwrap();
@@ -58,7 +58,7 @@ fn a_file_is_opened_once() {
 fn a_file_belongs_to_one_member_of_one_group() {
     let dir = tempfile::tempdir().unwrap();
     open(&dir, "a:1", &["a:1", "b:1"]).unwrap().close();
-    // It has promised nothing yet.
+    // The file has no vote yet.
     let disk = open(&dir, "a:1", &["a:1", "b:1", "c:1"]).unwrap();
     disk.save_vote(&Vote::new(1, 1)).unwrap();
     disk.close();

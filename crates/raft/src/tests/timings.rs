@@ -1,4 +1,4 @@
-//! What the configuration says of the members' patience is what they have.
+//! The configured timings take effect.
 
 use std::time::Duration;
 

@@ -25,7 +25,7 @@ impl TestGroup {
     }
 }
 
-/// One member after the other begins to allow it, and then to require it.
+/// A rolling change first allows TLS, and then requires it.
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_is_introduced_while_the_group_works() {
     let scratch = Scratch::new().unwrap();
