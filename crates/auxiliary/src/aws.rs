@@ -1,4 +1,4 @@
-//! `patroni_aws`: a callback that tells by tags which role a member has, on its EC2 instance and on the volumes of it.
+//! `patroni_aws`: a callback that tags the EC2 instance and its volumes with the member's role.
 
 mod ec2;
 mod metadata;
@@ -13,11 +13,11 @@ use crate::log::Log;
 use ec2::{Ec2, Ec2Error};
 use metadata::{Metadata, MetadataError};
 
-/// Each set of tags is tried for so long, as Patroni's program does: limits on the rate of requests are lifted by then.
+/// Maximum time to retry each set of tags, as in Patroni. It outlasts EC2's request throttling.
 const PERSIST: Duration = Duration::from_secs(300);
-/// Between attempts: first, and at most.
+/// Initial and maximum time between attempts.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
-/// Is added to each pause, at most, so that members that were refused at once don't come again at once.
+/// Maximum random delay added to each retry, so that members do not retry at the same time.
 const JITTER: Duration = Duration::from_millis(800);
 
 pub(crate) fn command() -> Command {
@@ -44,7 +44,7 @@ pub(crate) fn command() -> Command {
         )
 }
 
-/// A failure is told in the log, not by the exit code: nobody waits for callbacks.
+/// Sets the tags. Logs failures and always returns 0, because the agent does not wait for callbacks.
 pub(crate) async fn run(matches: &ArgMatches) -> u8 {
     let mut log = Log::on_stderr();
     let text = |name| matches.get_one::<String>(name).map_or("", String::as_str);
@@ -61,10 +61,9 @@ pub(crate) async fn run(matches: &ArgMatches) -> u8 {
     0
 }
 
-/// Why something is not tagged.
 enum TagError {
     Metadata(MetadataError),
-    /// The log says why.
+    /// All attempts for this instance failed. The reasons have been logged.
     GivenUp(String),
 }
 
@@ -89,7 +88,7 @@ async fn tag(role: &str, cluster: &str, log: &mut Log) -> Result<(), TagError> {
     let volumes = persist(log, || async {
         let credentials = metadata.credentials(&variable).await?;
         let volumes = ec2.volumes(&credentials, &instance.id).await?;
-        // EC2 refuses to tag nothing. An instance may have only disks of its own.
+        // EC2 rejects an empty resource list, and an instance may have no EBS volumes.
         if !volumes.is_empty() {
             ec2.tag(&credentials, &volumes, &tags).await?;
         }
@@ -109,7 +108,6 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// What stands in the way of one attempt.
 #[derive(Debug, thiserror::Error)]
 enum AttemptError {
     #[error("no credentials: {0}")]
@@ -118,7 +116,7 @@ enum AttemptError {
     Ec2(#[from] Ec2Error),
 }
 
-/// Tries until it is done, or time is up: none, then.
+/// Retries until an attempt succeeds. Returns `None` when the time is up.
 async fn persist<T, E: Display>(
     log: &mut Log,
     mut attempt: impl AsyncFnMut() -> Result<T, E>,

@@ -1,4 +1,4 @@
-//! `patroni_barman`: what a Barman host does for a member, through its HTTP API (`pg-backup-api`).
+//! `patroni_barman`: runs operations on a Barman host through its HTTP API, `pg-backup-api`.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -14,14 +14,14 @@ use tokio::time::{Instant, sleep};
 
 use crate::log::Log;
 
-/// No command was given: -1.
+/// Exit code if no command was given (-1 in Patroni).
 const NO_COMMAND: u8 = 255;
-/// The API is away, or says that it is not in order: -2.
+/// Exit code if the API is unreachable or reports a problem (-2 in Patroni).
 const API_NOT_OK: u8 = 254;
 
-/// For one answer of the API, which only writes down what it is asked for.
+/// Maximum time for a response. The API only registers an operation and does not wait for it.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
-/// Between looks at a switch of the configuration, which takes seconds.
+/// Time between status checks of a configuration switch, which takes seconds.
 const SWITCH_LOOK: Duration = Duration::from_secs(5);
 
 pub(crate) fn command() -> Command {
@@ -139,13 +139,12 @@ fn server() -> Arg {
     option("barman-server", "The server's name in Barman").required(true)
 }
 
-/// Words that nobody knows are passed over.
+/// Accepts and ignores extra positional arguments.
 fn rest() -> Arg {
     Arg::new("rest").num_args(0..).hide(true)
 }
 
-/// The arguments without the options that are not ours: the agent hands over its own ones, which every method of
-/// making a replica gets.
+/// Removes unknown options, such as those that the agent passes to every replica creation method.
 pub(crate) fn known(arguments: Vec<OsString>) -> Vec<OsString> {
     let mut current = command();
     let mut known = Vec::new();
@@ -153,7 +152,7 @@ pub(crate) fn known(arguments: Vec<OsString>) -> Vec<OsString> {
         let text = argument.to_string_lossy().into_owned();
         if let Some(option) = text.strip_prefix("--") {
             let name = option.split('=').next().unwrap_or_default();
-            // Their beginnings count, and help.
+            // Options may be abbreviated, including `--help`.
             let is_known = "help".starts_with(name)
                 || current.get_arguments().any(|argument| {
                     let names = argument
@@ -200,7 +199,7 @@ pub(crate) async fn run(matches: &ArgMatches) -> u8 {
     }
 }
 
-/// How an operation on the Barman host stands.
+/// The status of an operation on the Barman host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Status {
     InProgress,
@@ -217,7 +216,7 @@ enum ApiError {
 }
 
 impl ApiError {
-    /// Whether to ask again: not when the API may have begun what it did not answer to.
+    /// Returns whether to retry. A POST that was sent but got no response may have started an operation, so it is not retried.
     fn may_be_repeated(&self, method: &Method) -> bool {
         match self {
             ApiError::Http(error) => *method == Method::GET || !error.was_sent(),
@@ -331,7 +330,7 @@ impl<'a> Api<'a> {
         }
     }
 
-    /// Has the Barman host do something and waits for its end; `None` when the API failed.
+    /// Starts an operation on the Barman host and waits until it ends. Returns `None` if the API fails.
     async fn carry_out(
         &mut self,
         what: &str,
@@ -366,7 +365,7 @@ impl<'a> Api<'a> {
         }
     }
 
-    /// Asks until the answer is understood, as often as the operator allows.
+    /// Sends a request until the response is valid, at most `max_retries` times.
     async fn persist<T>(
         &mut self,
         method: Method,
@@ -429,7 +428,6 @@ fn understood<T>(answer: &[u8], read: impl Fn(&Value) -> Option<T>) -> Option<T>
     read(&serde_json::from_slice(answer).ok()?)
 }
 
-/// What an operation that was created is called.
 fn operation_id(answer: &Value) -> Option<String> {
     Some(answer.get("operation_id")?.as_str()?.to_owned())
 }
@@ -443,7 +441,7 @@ fn status(answer: &Value) -> Option<Status> {
     }
 }
 
-/// What paths are appended to: the URL up to the last slash of its path.
+/// Returns the base URL: everything up to the last slash of the path.
 fn base(url: &str) -> String {
     let authority = url.find("://").map_or(0, |scheme| scheme + 3);
     match url[authority..].rfind('/') {
@@ -502,7 +500,7 @@ mod tests {
     }
 }
 
-/// What Barman's API answers, and what agents hand over, spoiled; `make fuzz`.
+/// Fuzzes the parsers for API responses and arguments. Run with `make fuzz`.
 #[cfg(test)]
 mod fuzz {
     use super::*;
@@ -518,7 +516,7 @@ mod fuzz {
         primacy_fuzz::bytes(&samples, |input| {
             let id = understood(input, operation_id);
             let is_status = understood(input, status).is_some();
-            // Whatever it calls an operation, the question for that goes to the same server.
+            // No operation ID may redirect the status request to another server.
             let url = id
                 .as_ref()
                 .map(|id| format!("{}{id}", base("http://h:7480/")));

@@ -1,5 +1,5 @@
-//! The programs that Patroni brings beside its agent, under their names and with their command lines and exit
-//! codes: configurations name them as hooks, callbacks and replica methods.
+//! Replacements for Patroni's auxiliary programs. They keep the names, arguments, and exit codes, because existing configurations use them
+//! as hooks, callbacks, and replica creation methods.
 
 mod aws;
 mod barman;
@@ -10,22 +10,20 @@ use std::ffi::OsString;
 
 use clap::Command;
 
-/// One of the programs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Program {
     /// Restores from Barman, and switches its configuration, through `pg-backup-api`.
     Barman,
-    /// Makes a replica from a backup of WAL-E's.
+    /// Creates a replica from a WAL-E backup.
     WaleRestore,
     /// Tags an EC2 instance and its volumes.
     Aws,
 }
 
 impl Program {
-    /// All of them.
     pub const ALL: [Program; 3] = [Program::Barman, Program::WaleRestore, Program::Aws];
 
-    /// The name by which it is called.
+    /// Returns the name of the executable.
     pub fn name(self) -> &'static str {
         match self {
             Program::Barman => "patroni_barman",
@@ -34,14 +32,12 @@ impl Program {
         }
     }
 
-    /// The program of that name.
     pub fn of(name: &str) -> Option<Self> {
         Program::ALL
             .into_iter()
             .find(|program| program.name() == name)
     }
 
-    /// Its command line.
     pub fn command(self) -> Command {
         let command = match self {
             Program::Barman => barman::command(),
@@ -51,7 +47,7 @@ impl Program {
         command.name(self.name()).args_override_self(true)
     }
 
-    /// Runs it; the arguments are without the program's own name. Gives the exit code.
+    /// Runs the program and returns its exit code. `arguments` excludes the program name.
     pub async fn run(self, arguments: Vec<OsString>) -> u8 {
         let arguments = match self {
             Program::Barman => barman::known(arguments),

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use jiff::Zoned;
 
-/// Lines as the agent writes them: time, level, text.
+/// A logger with the agent's line format: time, level, text.
 pub(crate) struct Log(Box<dyn Write + Send>);
 
 impl Log {
-    /// On the error stream, which the agent that runs the program has in its own log.
+    /// Logs to standard error, which appears in the log of the calling agent.
     pub(crate) fn on_stderr() -> Self {
         Log(Box::new(io::stderr()))
     }
@@ -34,7 +34,7 @@ impl Log {
 
     fn write(&mut self, level: &str, text: &str) {
         let now = Zoned::now().strftime("%Y-%m-%d %H:%M:%S,%3f").to_string();
-        // Nobody is left to tell when even this cannot be written.
+        // A failure to write the log cannot be reported anywhere.
         let _ = writeln!(self.0, "{now} {level}: {text}");
     }
 }

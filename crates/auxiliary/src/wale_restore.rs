@@ -1,5 +1,4 @@
-//! `patroni_wale_restore`: makes a replica from the newest backup that WAL-E has, where that is faster than a copy of
-//! the leader.
+//! `patroni_wale_restore`: creates a replica from the latest WAL-E backup, if that is faster than copying the leader.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,9 +10,9 @@ use tokio::time::sleep;
 
 use crate::log::Log;
 
-/// It may be tried again.
+/// Exit code if a retry may succeed.
 const RETRY_LATER: u8 = 1;
-/// Another method is needed.
+/// Exit code if another method is needed.
 const FAIL: u8 = 2;
 
 const RETRY_SLEEP: Duration = Duration::from_secs(1);
@@ -98,7 +97,7 @@ struct Restore {
 #[derive(Debug, PartialEq, Eq)]
 struct Backup {
     size: u64,
-    /// Where its WAL begins, as PostgreSQL writes it.
+    /// The start LSN in PostgreSQL's format.
     start: String,
 }
 
@@ -178,8 +177,8 @@ impl Restore {
         }
     }
 
-    /// Bytes of WAL from the backup's start to the leader's end. `None`: the leader does not answer, and nobody
-    /// allowed to go on without it.
+    /// Returns the bytes of WAL between the start of the backup and the leader's position. Returns `None` if the leader does not respond
+    /// and `no_leader` is not set.
     async fn distance(&mut self, backup: &Backup) -> Option<u64> {
         if self.leader.is_empty() {
             return Some(0);
@@ -210,7 +209,7 @@ impl Restore {
         None
     }
 
-    /// Through psql, which takes the connection string and the password file that the agent hands over.
+    /// Queries the leader with psql, which understands the connection string and the password file that the agent passes.
     async fn ask_leader(&self, sql: &str) -> Result<u64, String> {
         let mut psql = tokio::process::Command::new("psql");
         psql.args(["-X", "-A", "-t", "-q", "-w", "-d", &self.leader, "-c", sql])
@@ -231,7 +230,7 @@ impl Restore {
             .trim()
             .parse()
             .map_err(|_| format!("psql prints {:?}", text.trim()))?;
-        // A backup that is ahead of a leader is not far behind it.
+        // The distance is zero if the backup is ahead of the leader.
         Ok(u64::try_from(bytes).unwrap_or(0))
     }
 
@@ -254,7 +253,7 @@ impl Restore {
         is_worth_it
     }
 
-    /// WAL-E's own exit code.
+    /// Fetches the latest backup and returns the exit code, which is WAL-E's if WAL-E fails.
     async fn fetch(&mut self) -> u8 {
         let data_dir = self.data_dir.display().to_string();
         let mut fetch = self.wal_e(&["backup-fetch", &data_dir, "LATEST"]);
@@ -297,7 +296,7 @@ impl Restore {
     }
 }
 
-/// What a program said last.
+/// Returns the last line of a program's standard error, with its exit status.
 fn complaint(output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stderr);
     let last = text.lines().rfind(|line| !line.trim().is_empty());
@@ -308,7 +307,7 @@ fn complaint(output: &Output) -> String {
     )
 }
 
-/// A backup may hold a link to where WAL was on another machine.
+/// Creates a missing directory. Replaces a dangling link, such as one to the WAL directory of the backup's original host.
 fn ensure_directory(path: &Path) -> io::Result<()> {
     if path.exists() {
         return Ok(());
@@ -377,7 +376,7 @@ mod tests {
     }
 }
 
-/// What WAL-E prints, spoiled; `make fuzz`.
+/// Fuzzes the parser for WAL-E's output. Run with `make fuzz`.
 #[cfg(test)]
 mod fuzz {
     use super::*;
@@ -392,7 +391,7 @@ mod fuzz {
             let Some(backup) = parse(header, row) else {
                 return false;
             };
-            // It becomes a part of SQL.
+            // The value is interpolated into SQL.
             let mark = |mark: char| mark == '/' || mark.is_ascii_hexdigit();
             assert!(backup.start.chars().all(mark), "{}", backup.start);
             true

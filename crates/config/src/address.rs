@@ -7,7 +7,6 @@ use crate::ConfigError;
 pub struct HostPort {
     /// Name or address; may be a comma-separated list where the key allows one.
     pub host: String,
-    /// Port.
     pub port: u16,
 }
 
@@ -64,7 +63,7 @@ impl Listen {
         self.hosts.join(",")
     }
 
-    /// Where this host reaches its own server over TCP.
+    /// Returns the host for local TCP connections.
     pub fn local_host(&self) -> &str {
         let any = |names: &[&str]| self.hosts.iter().any(|host| names.contains(&host.as_str()));
         if any(&["*", "localhost", "0.0.0.0", "127.0.0.1"]) {
@@ -118,7 +117,7 @@ mod tests {
                 None,
                 Some(("127.0.0.1,::1,fe80::1", 5432)),
             ),
-            // Without brackets and port there is no telling.
+            // An IPv6 address without brackets is ambiguous.
             ("::1", Some(5432), Some((":", 1))),
             ("127.0.0.1:", Some(5432), None),
             ("127.0.0.1:x", Some(5432), None),

@@ -12,10 +12,10 @@ use crate::{
     ConfigError, GlobalConfig, GucMap, Map, TimingLimits, Warning, invisible, pitfalls, timing,
 };
 
-/// Local and dynamic configuration laid together, and the typed views of it.
+/// The merged local and dynamic configuration, with its typed views.
 #[derive(Clone, PartialEq)]
 pub struct Effective {
-    /// The typed settings of this member. Its `postgresql` section holds what both layers gave.
+    /// The typed settings of this member. The `postgresql` section includes values from both layers.
     pub local: LocalConfig,
     /// The cluster-wide settings.
     pub global: GlobalConfig,
@@ -25,15 +25,15 @@ pub struct Effective {
     pub local_tree: Value,
     /// The dynamic layer, its timings clamped; this is what `patroni.dynamic.json` keeps.
     pub dynamic: Map,
-    /// What was set aside or adjusted.
+    /// Warnings about ignored or adjusted values.
     pub warnings: Vec<Warning>,
 }
 
 impl Effective {
-    /// Builds the effective configuration. `limits` are those of the store; [`TimingLimits::of`] tells.
+    /// Builds the effective configuration. Get `limits` from [`TimingLimits::of`].
     ///
     /// # Errors
-    /// A required key is missing or a value cannot be used; the text names the key.
+    /// A required key is missing or a value is invalid. The error names the key.
     pub fn build(
         local: &Value,
         dynamic: &Map,
@@ -77,7 +77,7 @@ impl Effective {
             Some(hint) => ConfigError::Hint(Box::new(error), hint),
             None => error,
         })?;
-        // The timings are within the limits already, so what is told here is told once.
+        // The timings are already clamped, so this produces no duplicate warnings.
         let (global, global_warnings) = GlobalConfig::from_dynamic(&dynamic, limits);
         warnings.extend(global_warnings);
         check_fencing_margin(&local_config.fencing, &global, warnings);
@@ -93,8 +93,8 @@ impl Effective {
 }
 
 impl Effective {
-    /// Keeps the settings that need a restart of the agent as the `running` agent has them, and warns about each that was
-    /// changed. Of the store, credentials and the registration as a service change at once.
+    /// Keeps the `running` values of settings that need an agent restart, and warns about each changed one. The store's credentials and
+    /// service registration change immediately.
     pub fn keep_until_restart(&mut self, running: &Effective) {
         let mut waiting = Vec::new();
         let kept = settings::all().filter(|entry| {
@@ -107,7 +107,7 @@ impl Effective {
                 continue;
             }
             settings::put(&mut self.tree, &entry.key, old.cloned());
-            // Both trees were valid. If their mixture is not, the agent keeps all that it has.
+            // Both trees were valid. If their combination is not, keep all running settings.
             let local = LocalConfig::parse(&self.tree, &mut Vec::new())
                 .unwrap_or_else(|_| running.local.clone());
             // Another spelling of the same value is no change.
@@ -145,7 +145,7 @@ impl Effective {
     }
 }
 
-/// The defaults and what the dynamic configuration says over them.
+/// Returns the defaults, overridden by the dynamic configuration.
 fn from_dynamic(dynamic: &Map, warnings: &mut Vec<Warning>) -> Map {
     let mut parameters = GucMap::new();
     for enforced in ENFORCED.iter().filter(|e| !e.name.starts_with("wal_keep_")) {
@@ -206,7 +206,7 @@ fn from_dynamic(dynamic: &Map, warnings: &mut Vec<Warning>) -> Map {
     tree
 }
 
-/// This member's own configuration over it.
+/// Applies the member's local configuration to `tree`.
 fn overlay_local(tree: &mut Map, local: &Map) -> Result<(), ConfigError> {
     for (key, value) in local {
         match (key.as_str(), value) {
@@ -260,7 +260,7 @@ fn overlay_postgresql(tree: &mut Map, own: &Map) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Keys of old releases in the places of today.
+/// Moves legacy keys to their current locations.
 fn translate_legacy_keys(tree: &mut Map) {
     if let Some(Value::Object(zookeeper)) = tree.get_mut("zookeeper")
         && let Some(exhibitor) = zookeeper.shift_remove("exhibitor")
@@ -318,21 +318,19 @@ impl fmt::Debug for Effective {
     }
 }
 
-/// What an operator's command needs of the configuration: how to reach the store and the members. Nothing
-/// about PostgreSQL is required here.
+/// The configuration that commands need to reach the store and the members. No PostgreSQL settings are required.
 #[derive(Clone, PartialEq)]
 pub struct ClientConfig {
     /// Cluster name, unless given on the command line.
     pub scope: Option<String>,
     /// First component of the store's paths, as configured (`service` when it is not).
     pub namespace: String,
-    /// The store.
     pub dcs: DcsSection,
-    /// Credentials and certificates for the members' REST API; what `ctl` leaves out is taken from `restapi`.
+    /// Credentials and certificates for the members' REST API. Values missing in `ctl` come from `restapi`.
     pub ctl: Ctl,
     /// The `restapi` section, if there is a usable one.
     pub restapi: Option<RestApi>,
-    /// The group of a Citus cluster that the configuration is of.
+    /// The configured Citus group.
     pub citus: Option<local::Citus>,
     /// The local layer as given.
     pub tree: Value,

@@ -7,16 +7,16 @@ use crate::scalar::{parse_bool, parse_int, parse_real};
 use crate::settings::{self, Entry, Kind, Setting, Variable};
 use crate::{Map, Warning, yaml};
 
-/// What the `PATRONI_*` variables say.
+/// The configuration from `PATRONI_*` environment variables.
 #[derive(Clone, PartialEq, Default)]
 pub struct Environment {
-    /// The configuration tree that they amount to.
+    /// The variables as a configuration tree.
     pub tree: Map,
     /// The text of `PATRONI_CONFIGURATION`.
     pub configuration: Option<String>,
-    /// Names that were understood; they are kept out of the environment of children.
+    /// Names of the recognized variables. Child processes do not inherit them.
     pub consumed: BTreeSet<String>,
-    /// Values that could not be read. The values themselves are not told, for they may be secret.
+    /// Warnings about invalid values. They omit the values, which may be secret.
     pub warnings: Vec<Warning>,
 }
 
@@ -55,7 +55,7 @@ pub fn from_environment(variables: impl IntoIterator<Item = (String, String)>) -
 
 const PREFIX: &str = "PATRONI_";
 
-/// How the text of a variable is understood.
+/// The format of a variable's value.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shape {
     Text,
@@ -105,7 +105,7 @@ const RENAMED: [(&str, &str); 3] = [
     ("LOG_DATEFMT", "LOG_DATEFORMAT"),
 ];
 
-/// Names that documentation has and nothing reads, and what to do instead.
+/// Documented variable names that have no effect, each with its remedy.
 const MISNAMED: [(&str, &str); 3] = [
     (
         "POSTGRESQL_BIN_IS_READY",
@@ -119,7 +119,7 @@ const MISNAMED: [(&str, &str); 3] = [
 ];
 
 impl Environment {
-    /// Takes a variable out, and keeps its name.
+    /// Removes a variable and records it as consumed.
     fn take(&mut self, variables: &mut BTreeMap<String, String>, name: &str) -> Option<String> {
         let value = variables.remove(name)?;
         self.consumed.insert(format!("{PREFIX}{name}"));
@@ -155,7 +155,7 @@ impl Environment {
                 settings::put(&mut self.tree, &key, Some(value));
             }
         }
-        // Those that count only beside others.
+        // These variables apply only if another variable of their section is set.
         let configured: Vec<String> = self.tree.keys().cloned().collect();
         for entry in settings::all().filter(|it| it.setting.variable == Variable::EnvBesideOthers) {
             let Some(name) = &entry.variable else {

@@ -7,10 +7,9 @@ use crate::yaml::YamlError;
 /// Why a configuration cannot be used. Each text names the file or the key and says what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// Neither file nor environment gave anything.
+    /// Neither a file nor the environment provides any setting.
     #[error("Config is empty. Give a configuration file, or set PATRONI_* environment variables")]
     Empty,
-    /// The reserved member name.
     #[error("Node 'name' can't be set to '{0}'")]
     ReservedName(&'static str),
     /// A required key is absent.
@@ -18,20 +17,20 @@ pub enum ConfigError {
     Missing {
         /// Dotted path.
         key: String,
-        /// What to write there.
+        /// Advice on the value to set.
         hint: String,
     },
-    /// A key holds something that cannot be used.
+    /// A key has an invalid value.
     #[error("{key} is {found}: expected {expected}")]
     Invalid {
         /// Dotted path.
         key: String,
-        /// The value, in short, or its type where it may be secret.
+        /// The value, or only its type if it may be secret.
         found: String,
-        /// What it should be.
+        /// A description of valid values.
         expected: String,
     },
-    /// No section of any store.
+    /// No store is configured.
     #[error(
         "Can not find suitable configuration of distributed configuration store\nAvailable implementations: etcd3, raft"
     )]
@@ -39,9 +38,7 @@ pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read configuration {}: check that it exists and is readable", path.display())]
     Read {
-        /// File or directory.
         path: PathBuf,
-        /// Cause.
         #[source]
         source: io::Error,
     },

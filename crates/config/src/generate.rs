@@ -1,5 +1,4 @@
-//! A configuration to begin with, with or without a running server to make it from. What only a person knows
-//! is marked.
+//! Generates an initial configuration, optionally from a running server. Values that the operator must supply are marked.
 
 use serde_json::{Value, json};
 
@@ -8,7 +7,7 @@ use crate::local::STORES;
 use crate::scalar::patch;
 use crate::{Map, settings, timing, yaml};
 
-/// Stands where a person has to fill something in.
+/// The placeholder for a value that the operator must supply.
 pub const FIXME: &str = "#FIXME";
 
 /// The machine that the configuration is for.
@@ -30,14 +29,14 @@ impl Default for Host {
     }
 }
 
-/// What a running server tells.
+/// The settings read from a running server.
 #[derive(Clone, Debug, Default)]
 pub struct RunningServer {
     /// Parameters, as `current_setting` gives them.
     pub parameters: Vec<(String, String)>,
-    /// How it was connected to: keys of `authentication.superuser`.
+    /// The credentials used to connect, as keys of `authentication.superuser`.
     pub superuser: Map,
-    /// Port of that connection; the server's when it is unknown.
+    /// The port used to connect. With `None`, the server's `port` applies.
     pub port: Option<String>,
     /// Directory of its executables.
     pub bin_dir: String,
@@ -45,7 +44,7 @@ pub struct RunningServer {
     pub replication_slots: Vec<String>,
 }
 
-/// Commands, and files of the server's own: not for all members, so not dynamic.
+/// Commands and paths that may differ between members, and so stay out of the dynamic configuration.
 const LOCAL_PARAMETERS: [&str; 8] = [
     "archive_command",
     "restore_command",
@@ -57,7 +56,7 @@ const LOCAL_PARAMETERS: [&str; 8] = [
     "config_file",
 ];
 
-/// Parameters that are always asked for, whatever set them.
+/// Returns the parameters to read from the server regardless of their source.
 pub fn required_parameters() -> impl Iterator<Item = &'static str> {
     let files = ["hba_file", "ident_file", "config_file", "data_directory"];
     let enforced = ENFORCED.iter().map(|enforced| enforced.name);
@@ -69,9 +68,9 @@ fn default(key: &str) -> Value {
     settings::default_of(key).cloned().unwrap_or_default()
 }
 
-/// What both kinds begin with: defaults, and what the environment says over them.
+/// Returns the base of every generated configuration: the defaults, overridden by the environment.
 ///
-/// Patroni's has the tag `nosync` as well, which its own `--validate-config` refuses beside `sync_priority`.
+/// Patroni's template also has the tag `nosync`, which its own `--validate-config` refuses together with `sync_priority`.
 fn template(environment: &Map, host: &Host) -> Map {
     let Host { name, address } = host;
     let template = json!({
@@ -123,7 +122,7 @@ fn template(environment: &Map, host: &Host) -> Map {
     tree
 }
 
-/// A configuration of a new cluster, for a PostgreSQL of this version (150000 form).
+/// Returns a sample configuration for a new cluster. `server_version` has the format of `server_version_num`.
 pub fn sample(environment: &Map, host: &Host, server_version: u32) -> Map {
     let mut tree = template(environment, host);
     let method = if server_version >= 100_000 {
@@ -238,7 +237,7 @@ pub fn from_server(environment: &Map, host: &Host, server: &RunningServer) -> Ma
     tree
 }
 
-/// Whether a member of a cluster may have this value, with which the server ran alone.
+/// Returns whether a standalone server's value is also suitable for a cluster member.
 fn suits_a_cluster(name: &str, value: &str) -> bool {
     // Without it, pg_rewind needs data checksums, and a former primary must be replaced with a new copy.
     let prevents_rewind = name == "wal_log_hints" && value == "off";
@@ -246,7 +245,7 @@ fn suits_a_cluster(name: &str, value: &str) -> bool {
     !prevents_rewind && enforced.is_none_or(|it| it.check(&value.into()).is_some())
 }
 
-/// The lines of the server's `pg_hba.conf` that mean something, for a server of this version (150000 form).
+/// Returns the rules and include directives of `pg_hba.conf`. `server_version` has the format of `server_version_num`.
 pub fn hba_lines(text: &str, server_version: u32) -> Vec<String> {
     const RECORDS: [&str; 6] = [
         "local",
@@ -265,7 +264,7 @@ pub fn hba_lines(text: &str, server_version: u32) -> Vec<String> {
     lines.map(str::to_owned).collect()
 }
 
-/// The lines of the server's `pg_ident.conf` that mean something.
+/// Returns the lines of `pg_ident.conf`, without comments and empty lines.
 pub fn ident_lines(text: &str) -> Vec<String> {
     let lines = text.lines().map(str::trim);
     lines
@@ -274,7 +273,7 @@ pub fn ident_lines(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// The mapping at a key, made where there is none.
+/// Returns the mapping at `key`, creating it if necessary.
 fn section<'m>(map: &'m mut Map, key: &str) -> &'m mut Map {
     let value = map.entry(key).or_insert(Value::Null);
     if !value.is_object() {
@@ -286,7 +285,7 @@ fn section<'m>(map: &'m mut Map, key: &str) -> &'m mut Map {
     }
 }
 
-/// Sections in the order of the file; the stores and `bootstrap` stand between.
+/// Sections in file order. The stores and `bootstrap` go between `BEFORE` and `AFTER`.
 const BEFORE: [&str; 7] = [
     "scope",
     "namespace",
@@ -301,7 +300,7 @@ const AFTER: [&str; 3] = ["postgresql", "watchdog", "tags"];
 const NAME_COMMENT: &str =
     "# Each member needs a name of its own. Cloned hosts often have the same host name.";
 
-/// Stands where the environment names no store. Without one, no agent starts.
+/// Inserted if the environment configures no store, because the agent cannot start without one.
 const STORE_COMMENT: [&str; 9] = [
     "",
     "# The store in which the members elect their leader. Complete one of these sections:",

@@ -23,23 +23,23 @@ pub struct GlobalConfig {
     pub loop_wait: Duration,
     /// Budget for the retries of one operation on the store or on PostgreSQL.
     pub retry_timeout: Duration,
-    /// Bytes; a replica further behind the last known leader position is no candidate.
+    /// Maximum lag of a candidate behind the leader's last known position, in bytes.
     pub maximum_lag_on_failover: u64,
-    /// Bytes; a synchronous standby further behind is exchanged. `None`: never.
+    /// Lag in bytes above which a synchronous standby is replaced. `None` means no limit.
     pub maximum_lag_on_syncnode: Option<u64>,
     /// How many of the newest timelines `/history` keeps. 0: all.
     pub max_timelines_history: usize,
-    /// How long a failed primary may take to come back before another takes over.
+    /// Maximum time for a failed primary to recover before a failover.
     pub primary_start_timeout: Duration,
-    /// How long a primary may take to stop in synchronous mode before it is killed. `None`: for ever.
+    /// Maximum time for a primary to stop in synchronous mode before it is killed. `None` means no limit.
     pub primary_stop_timeout: Option<Duration>,
-    /// How long a primary may go without an answer to one of the probes before it hands over; ours. Zero: for ever.
+    /// Maximum time for which a primary may leave a probe unanswered before it steps down. Zero means no limit. Primacy only.
     pub primary_hang_timeout: Duration,
     /// Maximum time for which commits wait for a synchronous standby that has gone silent. Zero: until it loses its member key.
     pub standby_silence_timeout: Duration,
     /// Maximum silence of the primary's host before synchronous standbys replace it. Zero: they wait for its lease.
     pub primary_silence_timeout: Duration,
-    /// How long the race is put off while WAL still arrives. Zero: not at all.
+    /// Time by which the leader race is delayed while WAL still arrives. Zero disables the delay.
     pub primary_race_backoff: Duration,
     /// Off in a standby cluster, whatever is configured.
     pub synchronous_mode: SynchronousMode,
@@ -47,7 +47,7 @@ pub struct GlobalConfig {
     pub synchronous_mode_strict: bool,
     /// How many synchronous standbys are wanted.
     pub synchronous_node_count: u32,
-    /// Keep the primary while the store is away and every member answers.
+    /// Keep the primary running while the store is unreachable, if every member responds.
     pub failsafe_mode: bool,
     /// `failsafe_mode` is not set: the members bridge a short outage of the store.
     pub bridges_outages: bool,
@@ -59,7 +59,6 @@ pub struct GlobalConfig {
     pub member_slots_ttl: Option<Duration>,
     /// Set when this whole cluster follows another one.
     pub standby_cluster: Option<StandbyCluster>,
-    /// Use replication slots.
     pub use_slots: bool,
     /// Slots to keep through failovers, by name.
     pub permanent_slots: IndexMap<String, PermanentSlot>,
@@ -70,12 +69,12 @@ pub struct GlobalConfig {
 /// How commits wait for standbys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum SynchronousMode {
-    /// They do not.
+    /// Commits do not wait.
     #[default]
     Off,
-    /// Named standbys.
+    /// Commits wait for all named standbys.
     On,
-    /// Any so many of the named standbys.
+    /// Commits wait for a quorum of the named standbys.
     Quorum,
 }
 
@@ -95,7 +94,7 @@ pub struct StandbyCluster {
     pub restore_command: Option<String>,
     /// Overrides `recovery_conf` on all members.
     pub archive_cleanup_command: Option<String>,
-    /// On the member that follows the remote.
+    /// Applies only to the member that follows the remote primary.
     pub recovery_min_apply_delay: Option<String>,
 }
 
@@ -104,23 +103,22 @@ pub struct StandbyCluster {
 pub struct PermanentSlot {
     /// Physical, or logical with database and plugin.
     pub kind: SlotKind,
-    /// Where it is wanted; `None`: in both.
+    /// The type of cluster that the slot is meant for. `None` means both.
     pub cluster_type: Option<ClusterType>,
 }
 
 /// Value of `cluster_type` of a permanent slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterType {
-    /// A cluster of its own.
+    /// A cluster with its own primary.
     Primary,
     /// A standby cluster.
     Standby,
 }
 
-/// Matches slots that nobody may touch. An absent field matches anything.
+/// Matches slots that the agent must ignore. An absent field matches anything.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct SlotMatcher {
-    /// Slot name.
     pub name: Option<String>,
     /// `physical` or `logical`.
     pub kind: Option<String>,
@@ -131,15 +129,14 @@ pub struct SlotMatcher {
 }
 
 impl GlobalConfig {
-    /// The longest `fencing.safety_margin`: with a longer one the fence would end a leader whose next renewal, `loop_wait`
-    /// after the last one, may still succeed within `retry_timeout`.
+    /// Returns the maximum `fencing.safety_margin`. With a larger one, the fence could kill a leader whose renewal may still succeed: a
+    /// renewal starts `loop_wait` after the previous one and may take `retry_timeout`.
     pub fn longest_fencing_margin(&self) -> Duration {
         self.ttl.saturating_sub(self.loop_wait + self.retry_timeout)
     }
 
-    /// Reads a later version of the dynamic configuration. With a timing that is no number it is refused as the configuration of
-    /// this member ([`crate::Effective::build`] tells why), so all three timings stay as they are; the other keys are what the
-    /// store says whether or not it is refused.
+    /// Parses an updated dynamic configuration. If a timing is not a number, all three timings keep their current values, and
+    /// [`crate::Effective::build`] reports the error. The other keys are applied in any case.
     pub fn followed_by(&self, dynamic: &Map, limits: TimingLimits) -> (GlobalConfig, Vec<Warning>) {
         if timing::check(dynamic).is_ok() {
             return GlobalConfig::from_dynamic(dynamic, limits);
@@ -169,7 +166,7 @@ impl GlobalConfig {
         Ok(warnings)
     }
 
-    /// Reads the dynamic configuration; what cannot be understood takes its default, and is told.
+    /// Parses the dynamic configuration. An invalid value yields its default and a warning.
     pub fn from_dynamic(dynamic: &Map, limits: TimingLimits) -> (GlobalConfig, Vec<Warning>) {
         let mut warnings = Vec::new();
         let mut dynamic = dynamic.clone();
@@ -240,7 +237,7 @@ fn positive(number: i64) -> Option<u64> {
     u64::try_from(number).ok().filter(|number| *number > 0)
 }
 
-/// Reads single keys, and tells which could not be understood.
+/// Parses individual keys and collects warnings about invalid values.
 struct Reader<'a> {
     dynamic: &'a Map,
     warnings: Vec<Warning>,
@@ -330,7 +327,7 @@ impl Reader<'_> {
     }
 }
 
-/// The first of the three spellings that is not empty.
+/// Parses the permanent slots from the first non-empty key among the three aliases.
 fn permanent_slots(dynamic: &Map, warnings: &mut Vec<Warning>) -> IndexMap<String, PermanentSlot> {
     let mut slots = IndexMap::new();
     let given = ["permanent_replication_slots", "permanent_slots", "slots"]
@@ -363,8 +360,7 @@ fn permanent_slots(dynamic: &Map, warnings: &mut Vec<Warning>) -> IndexMap<Strin
     slots
 }
 
-/// What is no matcher matches every slot: a slot that somebody meant to keep is not dropped because it is unclear
-/// which.
+/// Parses `ignore_slots`. An invalid entry matches every slot, so that the agent never drops a slot that the operator meant to keep.
 fn ignore_slots(dynamic: &Map, warnings: &mut Vec<Warning>) -> Vec<SlotMatcher> {
     let mut unclear = |value: &Value| {
         warnings.push(Warning(format!(
@@ -448,7 +444,7 @@ impl StandbyCluster {
             }
             valid
         });
-        // What PostgreSQL does not take keeps it from reading its configuration, and from starting.
+        // An invalid value would prevent PostgreSQL from reloading and from starting.
         let name = "recovery_min_apply_delay";
         let delay = section
             .get(name)

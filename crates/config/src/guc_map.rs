@@ -7,7 +7,6 @@ use serde_json::Value;
 pub struct GucMap(IndexMap<String, (String, Value)>);
 
 impl GucMap {
-    /// No parameters.
     pub fn new() -> Self {
         GucMap::default()
     }
@@ -20,14 +19,12 @@ impl GucMap {
             .collect()
     }
 
-    /// The value of a parameter.
     pub fn get(&self, name: &str) -> Option<&Value> {
         self.0
             .get(&name.to_ascii_lowercase())
             .map(|(_, value)| value)
     }
 
-    /// Whether it is set.
     pub fn contains(&self, name: &str) -> bool {
         self.0.contains_key(&name.to_ascii_lowercase())
     }
@@ -39,7 +36,6 @@ impl GucMap {
             .insert(name.to_ascii_lowercase(), (name, value.into()));
     }
 
-    /// Takes a parameter out.
     pub fn remove(&mut self, name: &str) -> Option<Value> {
         self.0
             .shift_remove(&name.to_ascii_lowercase())
@@ -51,17 +47,14 @@ impl GucMap {
         self.0.values().map(|(name, value)| (name.as_str(), value))
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// As a JSON object.
     pub fn to_object(&self) -> crate::Map {
         self.iter()
             .map(|(name, value)| (name.to_owned(), value.clone()))

@@ -1,5 +1,4 @@
-//! Characters that look like a space or like nothing. Copied from a web page or a chat into a configuration, they change a
-//! key or a value in a way that nobody sees.
+//! Detects invisible characters. When pasted from a web page or a chat, they silently change a key or a value.
 
 use serde_json::Value;
 
@@ -23,7 +22,7 @@ const INVISIBLE: [(char, &str); 15] = [
     ('\u{feff}', "byte order mark"),
 ];
 
-/// Returns how an error calls this character if it is an invisible one.
+/// Returns the name of an invisible character for error messages.
 pub(crate) fn name(character: char) -> Option<String> {
     let (_, name) = INVISIBLE.iter().find(|(known, _)| *known == character)?;
     Some(format!("U+{:04X} ({name})", u32::from(character)))

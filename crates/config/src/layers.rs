@@ -1,4 +1,4 @@
-//! The local layer: a file or a directory of files, and the environment over it.
+//! Loads the local layer: a file or a directory of files, overridden by the environment.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -33,8 +33,7 @@ pub fn load(path: Option<&Path>, environment: &Environment) -> Result<Value, Con
     Ok(Value::Object(environment.tree.clone()))
 }
 
-/// Reads a file, or the `.yml` and `.yaml` files directly inside a directory in the order of their names,
-/// each laid over the ones before.
+/// Reads a file, or merges the `.yml` and `.yaml` files directly inside a directory in name order. Later files take precedence.
 fn read(path: &Path) -> Result<Map, ConfigError> {
     let failed = |source| ConfigError::Read {
         path: path.to_owned(),
@@ -64,7 +63,7 @@ fn read(path: &Path) -> Result<Map, ConfigError> {
         })?;
         let name = file.display().to_string();
         match yaml::parse_bytes(&name, &bytes).map_err(ConfigError::Yaml)? {
-            // Also into an empty tree: so null keys at the top vanish.
+            // Patch even an empty tree, which removes top-level null keys.
             Value::Object(content) => patch(&mut tree, &content),
             _ => return Err(ConfigError::NotAMapping(file)),
         };

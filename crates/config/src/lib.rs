@@ -1,13 +1,10 @@
-//! Configuration: YAML 1.1, the layers (environment, files, dynamic configuration, built-in defaults), the
-//! typed view of them, the parameters handed to PostgreSQL, and validation.
+//! Loads, merges, and validates the configuration. Its layers are the environment, YAML 1.1 files, the dynamic configuration, and defaults.
 //!
-//! Everything is pure except [`layers::load`], which reads the files that it is told to. Values keep the
-//! type they were written with until a typed section is built, since comparisons, file contents and
-//! messages show values as they were written.
+//! Only loading and validation perform I/O. Values keep their original type until a typed section is built, because comparisons, generated
+//! files, and messages use them as they were written.
 //!
-//! The way through: [`layers::load`] gives the local tree, [`Effective::build`] lays the dynamic
-//! configuration under it and gives the typed [`LocalConfig`] and [`GlobalConfig`],
-//! [`parameters::server_parameters`] what goes to PostgreSQL.
+//! [`layers::load`] returns the local tree. [`Effective::build`] merges it with the dynamic configuration into [`LocalConfig`] and
+//! [`GlobalConfig`]. [`parameters::server_parameters`] computes the parameters for PostgreSQL.
 
 mod address;
 mod command_line;

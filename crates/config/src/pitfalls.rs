@@ -1,5 +1,4 @@
-//! What a configuration says to no effect, or to another one than it seems. Files that came from Patroni work
-//! as they did there; that something in them does nothing is told here.
+//! Warns about settings that have no effect, or a surprising one. The settings still behave as they do in Patroni.
 
 use serde_json::Value;
 
@@ -11,13 +10,13 @@ use crate::settings::{self, Kind, Layer, TakesEffect};
 use crate::tree::object;
 use crate::{Map, Warning, invisible};
 
-/// Returns the keys below a section that count only in this layer.
+/// Returns the keys of a section that apply only in this layer.
 fn only_in(layer: Layer, section: &str) -> impl Iterator<Item = &'static str> {
     let keys = settings::keys_of(section).into_iter();
     keys.filter(move |(_, it)| *it == layer).map(|(key, _)| key)
 }
 
-/// Returns the keys that mean something in the section `postgresql` alone.
+/// Returns the keys that are valid only in the `postgresql` section.
 fn of_postgresql() -> Vec<&'static str> {
     let elsewhere: Vec<&str> = ["", "restapi", "citus"]
         .into_iter()
@@ -29,14 +28,14 @@ fn of_postgresql() -> Vec<&'static str> {
     keys.filter(|key| !elsewhere.contains(key)).collect()
 }
 
-/// Spellings of one setting: the first one with a value counts.
+/// Groups of aliases. The first alias with a value takes precedence.
 const SPELLINGS: [&[&str]; 3] = [
     &["primary_start_timeout", "master_start_timeout"],
     &["primary_stop_timeout", "master_stop_timeout"],
     &["permanent_replication_slots", "permanent_slots", "slots"],
 ];
 
-/// Tells about this member's own configuration.
+/// Checks the member's local configuration.
 pub(crate) fn of_member(tree: &Map, warnings: &mut Vec<Warning>) {
     let mut tell = Teller(warnings);
     for key in only_in(Layer::Cluster, "").filter(|key| given(tree, key)) {
@@ -70,7 +69,7 @@ pub(crate) fn of_member(tree: &Map, warnings: &mut Vec<Warning>) {
     tell.flags(tree);
 }
 
-/// Tells about the dynamic configuration.
+/// Checks the dynamic configuration.
 pub(crate) fn of_cluster(tree: &Map, warnings: &mut Vec<Warning>) {
     warnings.extend(invisible::warnings(tree));
     let mut tell = Teller(warnings);
@@ -132,7 +131,7 @@ pub(crate) fn of_cluster(tree: &Map, warnings: &mut Vec<Warning>) {
     tell.flags(tree);
 }
 
-/// Tells about what is lost where both come together: `effective` is the tree of both layers.
+/// Checks for settings that lose their effect when the layers are merged. `effective` is the merged tree.
 pub(crate) fn of_both(effective: &Map, dynamic: &Map, warnings: &mut Vec<Warning>) {
     let methods = object(effective, "postgresql").get("create_replica_methods");
     let own = object(dynamic, "standby_cluster").get("create_replica_methods");
@@ -183,7 +182,8 @@ impl Teller<'_> {
         }
     }
 
-    /// Without a slot the remote primary keeps no WAL for this cluster, and of several hosts any will do.
+    /// Warns if a standby cluster has no slot or archive: the remote primary keeps no WAL for it, and any listed host may become its
+    /// upstream.
     fn of_remote(&mut self, standby_cluster: &Map) {
         let filled = |key: &str| standby_cluster.get(key).is_some_and(truthy);
         if !filled("host") || filled("primary_slot_name") || filled("restore_command") {
@@ -200,7 +200,7 @@ impl Teller<'_> {
         )));
     }
 
-    /// Permanent slots that are made where they seem not to be.
+    /// Warns about permanent slots that are created in spite of their `cluster_type`.
     fn of_slots(&mut self, tree: &Map) {
         if follows(tree) {
             return;
@@ -219,7 +219,7 @@ impl Teller<'_> {
         }
     }
 
-    /// Values that nobody knows, in Patroni's words: they count as if they were not there.
+    /// Warns, in Patroni's wording, about unknown values. They are treated as unset.
     fn of_restapi(&mut self, restapi: &Map) {
         let unknown = |key: &str, known: &[&str]| {
             let text = restapi.get(key).and_then(Value::as_str)?;

@@ -5,12 +5,11 @@ use std::fmt;
 pub struct Secret(String);
 
 impl Secret {
-    /// Takes the text as it is.
     pub fn new(text: impl Into<String>) -> Self {
         Secret(text.into())
     }
 
-    /// The text itself, for handing to the party that it is meant for.
+    /// Returns the plain text.
     pub fn expose(&self) -> &str {
         &self.0
     }

@@ -7,8 +7,7 @@ use crate::scalar::{parse_bool, parse_int, parse_real, python_str, truthy};
 use crate::tree::empty;
 use crate::{ConfigError, GucMap, Map, Secret, settings};
 
-/// A mapping of the configuration tree that knows where it stands, so that errors name the key. Null values
-/// count as absent.
+/// A mapping in the configuration tree together with its path, so that errors can name the key. Null values count as absent.
 #[derive(Clone, Copy)]
 pub(crate) struct Section<'a> {
     path: &'a str,
@@ -21,7 +20,7 @@ impl<'a> Section<'a> {
         Section { path, map }
     }
 
-    /// The mapping at `key`, if there is one; an empty or null one counts as absent where a section is.
+    /// Returns the mapping at `key`. A missing key, or another value that Python treats as false, yields `None`.
     pub(crate) fn of(
         path: &'a str,
         parent: &'a Map,
@@ -74,11 +73,11 @@ impl<'a> Section<'a> {
         self.map.get(key).filter(|value| !value.is_null())
     }
 
-    /// Text; numbers and booleans are taken as they print. Empty text counts as absent.
+    /// Reads a string, converting numbers and booleans. An empty string counts as absent.
     pub(crate) fn text(&self, key: &str) -> Result<Option<String>, ConfigError> {
         match self.get(key) {
             None => Ok(None),
-            // What is left of an empty value at the top.
+            // Merging the layers turns an empty top-level value into an empty mapping.
             Some(Value::Object(map)) if map.is_empty() => Ok(None),
             Some(value @ (Value::Array(_) | Value::Object(_))) => {
                 Err(self.invalid(key, value, "text"))
@@ -179,7 +178,7 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// A mapping whose values are taken as they print.
+    /// Reads a mapping and converts its values to strings.
     pub(crate) fn table(&self, key: &str) -> Result<IndexMap<String, String>, ConfigError> {
         Ok(self
             .object(key)?
@@ -215,7 +214,7 @@ impl<'a> Section<'a> {
     }
 }
 
-/// A scalar as it prints; the kind of a collection, whose content may be secret.
+/// Describes a value for an error message. For a collection, which may contain secrets, returns only its type.
 fn describe(value: &Value) -> String {
     match value {
         Value::String(text) => format!("{text:?}"),

@@ -13,14 +13,13 @@ pub struct TimingLimits {
 }
 
 impl TimingLimits {
-    /// Patroni's, for every store that Patroni members may share.
+    /// Patroni's limits, for every store that Patroni members may share.
     pub const PATRONI: TimingLimits = TimingLimits {
         ttl: 20,
         loop_wait: 1,
         retry_timeout: 3,
     };
-    /// For the embedded store, where every member is one of ours: its leases need no slack for a slow
-    /// external service.
+    /// Limits for the embedded store. All its members run Primacy, and leases need no margin for a slow external service.
     pub const EMBEDDED: TimingLimits = TimingLimits {
         ttl: 4,
         loop_wait: 1,
@@ -39,7 +38,7 @@ impl TimingLimits {
 /// The timings, in the order in which they are checked.
 pub(crate) const KEYS: [&str; 3] = ["ttl", "loop_wait", "retry_timeout"];
 
-/// Whether each timing that is there is a number.
+/// Fails if a configured timing is not a number.
 pub(crate) fn check(dynamic: &Map) -> Result<(), ConfigError> {
     let mut given = KEYS
         .into_iter()
@@ -54,8 +53,8 @@ pub(crate) fn check(dynamic: &Map) -> Result<(), ConfigError> {
     }
 }
 
-/// Raises timings below the limits, and keeps `loop_wait + 2*retry_timeout <= ttl`, so that a leader that
-/// cannot reach the store gives up before its lock runs out. What is not a number is left alone.
+/// Raises timings to their minimums and enforces `loop_wait + 2*retry_timeout <= ttl`, so that a leader that cannot reach the store steps
+/// down before its lease expires. Non-numeric values count as the default.
 pub(crate) fn clamp(dynamic: &mut Map, limits: TimingLimits, warnings: &mut Vec<Warning>) {
     let least = [
         ("loop_wait", limits.loop_wait),
@@ -95,7 +94,7 @@ pub(crate) fn clamp(dynamic: &mut Map, limits: TimingLimits, warnings: &mut Vec<
     }
 }
 
-/// Returns a timing in seconds. What is not a number counts as the default.
+/// Returns a timing in seconds, or its default if the value is not a number.
 pub(crate) fn get(dynamic: &Map, key: &str) -> i64 {
     let given = dynamic.get(key).and_then(parse_int);
     given.unwrap_or_else(|| settings::default_of(key).and_then(parse_int).unwrap_or(0))

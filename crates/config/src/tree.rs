@@ -12,7 +12,7 @@ pub(crate) fn empty() -> &'static Map {
     &EMPTY
 }
 
-/// The mapping at a key; what is none counts as an empty one.
+/// Returns the mapping at `key`, or an empty one if the value is missing or has another type.
 pub(crate) fn object<'m>(map: &'m Map, key: &str) -> &'m Map {
     map.get(key).and_then(Value::as_object).unwrap_or(empty())
 }

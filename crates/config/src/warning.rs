@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// Something in the configuration that was set aside or adjusted; to be logged once.
+/// A message about an ignored or adjusted setting, to be logged once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Warning(pub String);
 

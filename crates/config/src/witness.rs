@@ -5,15 +5,14 @@ use serde_json::Value;
 use crate::local::{Log, RaftSection};
 use crate::{ConfigError, Map, Warning};
 
-/// What a member of the embedded store without PostgreSQL needs of the configuration: one section, and the log. An
-/// agent's file serves as well; what else it has is left unread.
+/// The configuration of a witness, a member of the embedded store without PostgreSQL. Only `raft` and `log` are read, so an agent's file
+/// also works.
 #[derive(Clone, PartialEq)]
 pub struct WitnessConfig {
     /// The store. `self_addr` is set.
     pub raft: RaftSection,
-    /// Logging.
     pub log: Log,
-    /// What was set aside or adjusted.
+    /// Warnings about ignored or adjusted values.
     pub warnings: Vec<Warning>,
     /// The local layer as given.
     pub tree: Value,

@@ -19,7 +19,7 @@ fn howto() -> Value {
     layers::load(Some(&path), &primacy_config::from_environment([])).unwrap()
 }
 
-/// The smallest local configuration that will do, with `changes` laid over it.
+/// Returns a minimal local configuration with `changes` applied.
 fn local(changes: Value) -> Value {
     let mut tree = map(json!({
         "scope": "demo",
@@ -156,7 +156,7 @@ fn each_layer_has_its_say() {
     assert!(effective.local.postgresql.use_pg_rewind);
     assert!(effective.global.use_slots);
     assert_eq!(effective.global.ttl, Duration::from_secs(40));
-    // Those without an effect are told of too, see pitfalls.rs.
+    // Skip warnings about settings without effect, which pitfalls.rs tests.
     let warnings = effective.warnings.iter().map(ToString::to_string);
     assert_eq!(
         warnings
@@ -493,7 +493,7 @@ fn a_citus_cluster_begins_in_quorum_mode() {
             json!({"dcs": {"synchronous_mode": true}}),
             Some(json!(true)),
         ),
-        // A section that cannot be used is none.
+        // An invalid section is ignored.
         (
             &json!({"group": "0", "database": "citus"}),
             json!({"dcs": {}}),
@@ -509,7 +509,7 @@ fn a_citus_cluster_begins_in_quorum_mode() {
     }
 }
 
-/// What is refused is told, and the default holds.
+/// A rejected value yields a warning and the default.
 #[test]
 fn values_of_the_command_line_that_the_dynamic_configuration_may_have() {
     for (name, default, accepted, refused) in [
@@ -610,7 +610,7 @@ fn values_of_the_command_line_that_the_dynamic_configuration_may_have() {
     }
 }
 
-/// The agent goes on as what it was started as.
+/// Settings that need an agent restart keep their running values.
 #[test]
 fn what_needs_a_new_agent_waits_for_it() {
     let secured = |changes: Value| {
@@ -665,7 +665,7 @@ fn what_needs_a_new_agent_waits_for_it() {
     ] {
         let mut changed = secured(changes.clone());
         changed.keep_until_restart(&running);
-        // What a new cluster would begin with follows from `citus`.
+        // The bootstrap settings depend on `citus`.
         changed.local.bootstrap.clone_from(&running.local.bootstrap);
         assert_eq!(changed.local, running.local, "{changes}");
         let told: Vec<String> = changed.warnings.iter().map(ToString::to_string).collect();
@@ -676,7 +676,7 @@ fn what_needs_a_new_agent_waits_for_it() {
         assert!(told_of(key), "{changes}: {told:?}");
     }
 
-    // Who the agent is to etcd changes while it runs, and so does all the rest.
+    // The etcd credentials and the remaining settings change without a restart.
     let mut changed = secured(json!({
         "etcd3": {"hosts": "10.0.0.1:2379", "username": "agent", "password": "new"},
         "tags": {"nosync": true},

@@ -1,4 +1,4 @@
-//! Every variable there is, and where its value goes.
+//! The mapping from environment variables to configuration keys.
 
 use primacy_config::{Environment, from_environment};
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ fn read(variables: &[(&str, &str)]) -> Environment {
     from_environment(owned)
 }
 
-/// `{"a": {"b": value}}` of `a.b`.
+/// Builds `{"a": {"b": value}}` from `a.b`.
 fn tree(path: &str, value: Value) -> Value {
     path.rsplit('.')
         .fold(value, |inner, key| json!({ key: inner }))
@@ -19,7 +19,7 @@ fn tree(path: &str, value: Value) -> Value {
 
 const LIBPQ: &str = "USERNAME PASSWORD SSLMODE SSLCERT SSLKEY SSLPASSWORD SSLROOTCERT SSLCRL SSLCRLDIR GSSENCMODE CHANNEL_BINDING SSLNEGOTIATION";
 
-/// Shape, section, beginning of the names, and their ends, which are the keys.
+/// Value format, section, variable prefix, and variable suffixes, which are also the keys.
 const VARIABLES: &[(&str, &str, &str, &str)] = &[
     (
         "text",
@@ -180,7 +180,7 @@ const VARIABLES: &[(&str, &str, &str, &str)] = &[
     ),
 ];
 
-/// Of each shape: a text, what it becomes, and one that is dropped.
+/// Returns a valid text of this format, its parsed value, and an invalid text.
 fn shape(name: &str) -> (&'static str, Value, Option<&'static str>) {
     match name {
         "int" => ("0644", json!(420), Some("1x")),

@@ -1,4 +1,4 @@
-//! Parsers of what people write, given what nobody would; `make fuzz`.
+//! Fuzzes the configuration parsers. Run with `make fuzz`.
 
 use std::path::PathBuf;
 
@@ -26,7 +26,7 @@ const DYNAMIC: &str = "ttl: 20\nloop_wait: 5\nretry_timeout: 5\nmaximum_lag_on_f
     ignore_slots: [{name: x, type: physical}]\nstandby_cluster: {host: 'a,b', port: 5432, primary_slot_name: x}\n\
     postgresql: {use_slots: 'off', parameters: {max_connections: 0x20, wal_keep_size: 0.5GB, hot_standby: 1}}\n";
 
-/// The grammar of YAML, and that what was read is written so that it reads the same.
+/// Writing and parsing a document again must not change it.
 #[test]
 #[ignore = "long: make fuzz"]
 fn yaml() {
@@ -37,7 +37,7 @@ fn yaml() {
         let Ok(value) = yaml::parse_bytes("x", input) else {
             return false;
         };
-        // An infinity has no place in a tree of JSON's kind, and nothing else is lost.
+        // JSON cannot represent infinity; all other values are preserved.
         for written in [
             yaml::to_block(&value, yaml::KeyOrder::Kept),
             yaml::to_file(&value),
@@ -49,7 +49,7 @@ fn yaml() {
     });
 }
 
-/// A configuration of both layers, from reading to what PostgreSQL is given.
+/// Covers both layers, from parsing to the parameters for PostgreSQL.
 #[test]
 #[ignore = "long: make fuzz"]
 fn configuration() {
@@ -68,7 +68,7 @@ fn configuration() {
         let Ok(effective) = Effective::build(&local, &dynamic, TimingLimits::PATRONI) else {
             return false;
         };
-        // A configuration that is built again from what it says of itself is the same one.
+        // Rebuilding from the adjusted dynamic layer gives the same configuration.
         let again = Effective::build(&local, &effective.dynamic, TimingLimits::PATRONI);
         assert!(again.is_ok_and(|again| again.tree == effective.tree));
         let global = &effective.global;
@@ -98,7 +98,7 @@ fn configuration() {
     });
 }
 
-/// `--generate-config` from a server that says anything at all.
+/// `--generate-config` with arbitrary server settings.
 #[test]
 #[ignore = "long: make fuzz"]
 fn generated_configurations() {
@@ -125,7 +125,7 @@ fn generated_configurations() {
             section.insert("pg_hba".into(), json!(lines));
         }
         let read = yaml::parse("x", &generate::to_text(&tree));
-        // Nothing that it was told gets lost on the way through the file.
+        // The generated file preserves every value.
         assert_eq!(
             read.as_ref().map(|read| &read["postgresql"]),
             Ok(&tree["postgresql"])
@@ -161,7 +161,7 @@ fn scalars() {
         for unit in ["B", "kB", "8kB", "MB", "16MB", "ms", "s", "min", input] {
             if let Some(number) = parse_int_in(&value, Some(unit)) {
                 read = true;
-                // What is printed means the same, as far as a printed number is exact.
+                // Formatting preserves the value if it is small enough to be exact.
                 if number.unsigned_abs() < 1 << 40 {
                     let printed = Value::from(format_integer(number, unit));
                     assert_eq!(
@@ -179,7 +179,7 @@ fn scalars() {
     });
 }
 
-/// Variables: a line each.
+/// The input has one variable per line.
 #[test]
 #[ignore = "long: make fuzz"]
 fn environment() {

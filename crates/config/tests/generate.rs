@@ -134,7 +134,7 @@ fn configuration_of_a_running_server() {
     assert_eq!(*ignored, json!([{"name": "backup"}]));
 }
 
-/// What a lone server may have and a member may not, or what the agent sets, is not taken over.
+/// Values that suit only a standalone server, or that the agent sets, are not copied.
 #[test]
 fn a_generated_configuration_suits_a_cluster() {
     let parameters = [

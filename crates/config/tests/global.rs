@@ -22,7 +22,7 @@ fn nothing_is_the_defaults() {
     assert_eq!(quietly(json!({})), GlobalConfig::default());
 }
 
-/// What is read of a key, that without the key, a value, and that with it. Nothing of it is worth a warning.
+/// Each row has a key, an accessor, the default result, a value, and the result with that value. No row causes a warning.
 #[test]
 fn every_cluster_wide_setting() {
     type Row = (
@@ -392,7 +392,7 @@ fn standby_clusters() {
             "{delay}"
         );
     }
-    // What PostgreSQL would not start with.
+    // Values that would prevent PostgreSQL from starting.
     for (key, value, expected, warning) in [
         (
             "port",
@@ -492,7 +492,7 @@ fn ignored_slots() {
         assert_eq!(names, expected, "{value}");
         assert!(warnings.is_empty(), "{value}: {warnings:?}");
     }
-    // Nobody knows which slots are meant: none is dropped.
+    // An invalid matcher protects all slots.
     for value in [
         json!(["phys"]),
         json!([{"name": "phys"}, "log"]),

@@ -1,4 +1,4 @@
-//! What is handed to PostgreSQL.
+//! The parameters passed to PostgreSQL.
 
 use primacy_config::local::Citus;
 use primacy_config::parameters::{

@@ -1,4 +1,4 @@
-//! What a configuration says to no effect is told, and what has its effect is not.
+//! Settings without effect cause a warning, and effective settings do not.
 
 use primacy_config::{Effective, TimingLimits, scalar};
 use serde_json::{Value, json};

@@ -63,7 +63,7 @@ impl Site {
         })
     }
 
-    /// The lines about the valid tree with `changes` laid over it.
+    /// Returns the validation errors after `changes` are applied to a valid configuration.
     fn lines(&self, changes: Value) -> Vec<String> {
         let mut tree = self.tree();
         let (target, overlay) = (tree.as_object_mut().unwrap(), changes.as_object().unwrap());
@@ -108,7 +108,7 @@ fn validation_errors_have_the_known_words() {
     );
     for (changes, expected) in [
         (json!({"name": 5}), vec!["name 5 is not a string"]),
-        // What Patroni 4.1.5 has no rules for is left alone, in both places.
+        // Keys that Patroni 4.1.5 does not validate are accepted in both layers.
         (
             json!({"bootstrap": {"dcs": {"postgresql": {"rewind": 5, "basebackup": "x"}}}}),
             vec![],
@@ -121,7 +121,7 @@ fn validation_errors_have_the_known_words() {
             json!({"thread_stack_size": 131_070}),
             vec!["thread_stack_size 131070 didn't pass validation: Wrong value"],
         ),
-        // As Patroni 4.1.5 has it: a word of another type, and a boolean for a number, are wrong values.
+        // As in Patroni 4.1.5, these type mismatches are reported as wrong values.
         (
             json!({"log": {"level": 5, "mode": true}, "restapi": {"verify_client": 5}}),
             vec![
@@ -142,7 +142,7 @@ fn validation_errors_have_the_known_words() {
                  set it to verify-full",
             ],
         ),
-        // In the order of Patroni's rules, whatever that of the file is.
+        // Errors follow the order of Patroni's rules, not that of the file.
         (
             json!({
                 "bootstrap": {"dcs": {
@@ -288,7 +288,7 @@ fn validation_errors_have_the_known_words() {
     assert!(!fs::exists(data).unwrap());
 }
 
-/// Every key with a value of every kind, against what Patroni says of it.
+/// Compares the result for every key and value type with Patroni's.
 #[test]
 fn every_key_with_a_value_of_every_kind() {
     let site = Site::new();
@@ -320,7 +320,7 @@ fn every_key_with_a_value_of_every_kind() {
                 continue;
             }
             if value.is_null() && !path.contains('.') {
-                // Beside the sections, a key without a value is none.
+                // A top-level key without a value counts as absent.
                 tree.as_object_mut().expect("a mapping").remove(path);
             } else if !of_an_element && !missing {
                 put(&mut tree, path, value.clone());
@@ -351,7 +351,7 @@ fn put(tree: &mut Value, path: &str, value: Value) {
     *place = value;
 }
 
-/// What the letters of the table stand for.
+/// Returns the message for a letter in the golden table.
 fn told(code: char) -> &'static str {
     match code {
         's' => "is not a string",
@@ -456,7 +456,7 @@ fn a_port_in_use_may_be_ignored() {
     );
 }
 
-/// Where `PATH` has no `pg_ctl`, which is where it would be missed.
+/// This test can fail only if `pg_ctl` is not in `PATH`.
 #[test]
 fn a_bin_dir_without_a_value_is_not_looked_into() {
     let site = Site::new();

@@ -9,7 +9,7 @@ fn golden(text: &str) -> Vec<Value> {
     serde_json::from_str(text).expect("the golden file is JSON")
 }
 
-/// Texts that PyYAML refuses and we read, which harms nobody.
+/// Documents that PyYAML rejects and Primacy accepts, which is harmless.
 const LENIENT: [&str; 1] = ["\ta: 1\n"];
 
 #[test]

@@ -8,17 +8,17 @@ use crate::{
     SystemIdentifier, Timeline,
 };
 
-/// The version of one key: opaque, only ever compared for equality and handed back to the store.
+/// The opaque version of a key, used only for equality checks and conditional writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Version(pub u64);
 
-/// What keeps a key alive: a lease, a session, an ephemeral owner. Opaque.
+/// The opaque ID of the lease, session, or ephemeral owner that keeps a key alive.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Session(pub String);
 
-/// Everything that the DCS has of one cluster, read at one instant.
+/// A consistent snapshot of one cluster's keys in the store.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Cluster {
     /// The `/initialize` key.
@@ -41,7 +41,7 @@ pub struct Cluster {
     pub history: Option<History>,
     /// The `/failsafe` key: member to API address. Empty when missing.
     pub failsafe: BTreeMap<MemberName, String>,
-    /// That key is there and holds an object, perhaps an empty one.
+    /// The `/failsafe` key exists and contains an object, possibly an empty one.
     pub has_failsafe: bool,
 }
 
@@ -51,7 +51,7 @@ pub enum Initialize {
     /// Never bootstrapped.
     #[default]
     Absent,
-    /// A bootstrap is running, or its member died: the empty string.
+    /// The key is an empty string: a bootstrap is running, or the bootstrapping member died.
     Running,
     /// Bootstrapped.
     Done(SystemIdentifier),
@@ -83,23 +83,20 @@ impl Initialize {
 pub struct DynamicConfig {
     /// The object, key order kept.
     pub value: Map<String, Value>,
-    /// To compare with when changing it, and to notice changes by.
+    /// Used for conditional writes and to detect changes.
     pub version: Version,
 }
 
 /// The `/leader` key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leader {
-    /// Who holds it.
     pub name: MemberName,
-    /// The key's version.
     pub version: Version,
-    /// The lease that the key hangs on, if the store has such.
+    /// The key's lease, if the store has leases.
     pub session: Option<Session>,
 }
 
 impl Cluster {
-    /// The member of that name.
     pub fn member(&self, name: &str) -> Option<&Member> {
         self.members.iter().find(|member| member.name == *name)
     }
@@ -110,7 +107,6 @@ impl Cluster {
         Problem::distinct(reports.cloned().collect())
     }
 
-    /// The leader's name.
     pub fn leader_name(&self) -> Option<&MemberName> {
         self.leader.as_ref().map(|leader| &leader.name)
     }
@@ -122,18 +118,17 @@ impl Cluster {
             .is_some_and(|leader| leader.name == *name)
     }
 
-    /// Nobody holds the leader key.
+    /// Returns whether no member holds the leader lock.
     pub fn is_unlocked(&self) -> bool {
         self.leader.is_none()
     }
 
-    /// The leader's member key. A leader without one still leads, with nothing known of it.
+    /// Returns the leader's member key. A member can hold the leader lock without having one.
     pub fn leader_member(&self) -> Option<&Member> {
         self.member(self.leader_name()?)
     }
 
-    /// Where the cluster left that timeline by its history, when it was before this position: WAL that goes on there is
-    /// none of the cluster's.
+    /// Returns the switch point at which the cluster left `timeline`, if it is before `position`. WAL beyond that point has diverged.
     pub fn left_timeline_before(
         &self,
         timeline: Option<Timeline>,

@@ -9,10 +9,9 @@ use crate::{Cluster, Lsn, Member, Role, ScheduledAt, State};
 /// State of a leader that does not accept writes yet. Patroni shows `running`.
 const PROMOTING: &str = "promoting";
 
-/// The answer of `GET /cluster`, which is also what the operator's `list` is drawn from. `scope` is the
-/// cluster's name.
+/// Returns the body of `GET /cluster`, which the `list` command also uses. `scope` is the cluster's name.
 ///
-/// *Shape*: `members`, `pause`, `scheduled_switchover`, `scope`, `problems`, in that order. Empty ones are absent.
+/// The fields are `members`, `pause`, `scheduled_switchover`, `scope`, and `problems`, in that order. Empty optional fields are omitted.
 pub fn cluster_document(cluster: &Cluster, scope: &str) -> Map<String, Value> {
     let settings = Settings::of(cluster);
     let members = cluster
@@ -35,11 +34,11 @@ pub fn cluster_document(cluster: &Cluster, scope: &str) -> Map<String, Value> {
     document
 }
 
-/// What the document needs of the dynamic configuration.
+/// The parts of the dynamic configuration that the document needs.
 struct Settings {
     paused: bool,
     standby_cluster: bool,
-    /// How a member listed in `/sync` is called, `None` while synchronous mode is off.
+    /// The role shown for members listed in `/sync`, or `None` while synchronous mode is off.
     synchronous_role: Option<&'static str>,
 }
 
@@ -137,7 +136,7 @@ fn member_document(cluster: &Cluster, settings: &Settings, member: &Member) -> V
     if !data.tags.is_empty() {
         map.insert("tags".into(), data.tags.to_json());
     }
-    // Ours: only there when it tells something.
+    // Fields specific to Primacy, omitted when empty.
     if let Some(fence) = &data.fence {
         map.insert("fence".into(), json!(fence));
     }
@@ -206,8 +205,7 @@ fn iso_8601(at: &ScheduledAt) -> String {
     }
 }
 
-/// JSON as REST answers and the operator's `-f json` write it: one line, `", "` and `": "` between
-/// things, everything beyond ASCII escaped.
+/// Formats JSON for REST responses and `-f json`: one line, `", "` and `": "` as separators, and non-ASCII characters escaped.
 pub fn json_line(value: &Value) -> String {
     let mut text = String::new();
     write_json(&mut text, value);
@@ -413,7 +411,7 @@ mod tests {
         assert_eq!(state("replica", "running", standby_cluster), "streaming");
     }
 
-    /// As Python writes them, however the time stands in the key.
+    /// Times are printed in Python's format, whatever their format in the key.
     #[test]
     fn schedules_are_told_in_one_form() {
         let cases = [
@@ -433,7 +431,7 @@ mod tests {
         }
     }
 
-    /// What a member's key tells, in this order, and nothing of what it does not.
+    /// The document has exactly the fields that the member key has, in a fixed order.
     #[test]
     fn members_are_told_as_their_keys_have_them() {
         let mut cluster = demo();

@@ -4,28 +4,26 @@ use serde_json::{Map, Value, json};
 
 use crate::{MemberName, Version};
 
-/// The `/failover` key: an operator's wish to move the leadership. With a leader it is a switchover,
-/// without one a manual failover.
+/// The `/failover` key: an operator's request to change the leader. It is a switchover if it names a leader, else a manual failover.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailoverRequest {
-    /// Who is to hand over.
+    /// The leader that must step down.
     pub leader: Option<MemberName>,
-    /// Who is to take over; `member` on the wire.
+    /// The member to promote. The JSON field is `member`.
     pub candidate: Option<MemberName>,
-    /// When; `None` is at once.
+    /// `None` means immediately.
     pub scheduled_at: Option<ScheduledAt>,
     /// The version to compare with when clearing it.
     pub version: Version,
 }
 
-/// A point in time that somebody wrote into the DCS.
+/// The time of a scheduled request in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScheduledAt {
-    /// Understood.
+    /// A valid timestamp.
     At {
-        /// The instant.
         timestamp: Timestamp,
-        /// The text as it was written, which is echoed to people.
+        /// The original text, for display.
         text: String,
     },
     /// Not a timestamp: the request is cleared.
@@ -49,7 +47,6 @@ impl ScheduledAt {
         }
     }
 
-    /// The text as written.
     pub fn text(&self) -> &str {
         match self {
             ScheduledAt::At { text, .. } | ScheduledAt::Unusable(text) => text,
@@ -57,7 +54,7 @@ impl ScheduledAt {
     }
 }
 
-/// What overwrites a request once it has been dealt with: the key is never deleted.
+/// The value that replaces a processed request. The key is never deleted.
 pub(crate) const NOTHING_REQUESTED: &str = "{}";
 
 impl FailoverRequest {
@@ -111,7 +108,7 @@ impl FailoverRequest {
         Value::Object(map).to_string()
     }
 
-    /// Whether it names the leader that is to hand over.
+    /// Returns whether the request names the leader that must step down.
     pub fn is_switchover(&self) -> bool {
         self.leader.is_some()
     }

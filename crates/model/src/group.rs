@@ -6,10 +6,10 @@ use std::fmt;
 pub struct CitusGroup(pub u32);
 
 impl CitusGroup {
-    /// The group whose primary knows where the others' primaries are.
+    /// The group whose primary keeps the addresses of the other groups' primaries.
     pub const COORDINATOR: CitusGroup = CitusGroup(0);
 
-    /// Reads an element of a path: decimal, without leading zeros. Other elements are no groups.
+    /// Parses a path element. Only a decimal number without leading zeros names a group.
     pub fn parse(element: &str) -> Option<Self> {
         let canonical = element == "0" || !element.starts_with(['0', '+']);
         canonical.then(|| element.parse().ok().map(CitusGroup))?

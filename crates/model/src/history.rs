@@ -5,7 +5,6 @@ use crate::{Lsn, Timeline};
 /// The `/history` key: the timelines that ended, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct History {
-    /// One entry per ended timeline.
     pub entries: Vec<HistoryEntry>,
 }
 
@@ -18,9 +17,9 @@ pub struct HistoryEntry {
     pub switch_lsn: Lsn,
     /// PostgreSQL's reason, from its history file.
     pub reason: String,
-    /// When, ISO 8601; versions before 1.6 wrote none.
+    /// The time of the switch in ISO 8601. Patroni before 1.6 did not write it.
     pub timestamp: Option<String>,
-    /// Who took over; versions before 2.0 wrote none.
+    /// The promoted member. Patroni before 2.0 did not write it.
     pub new_leader: Option<String>,
 }
 
@@ -41,7 +40,7 @@ impl History {
         Value::Array(self.entries.iter().map(HistoryEntry::to_json).collect()).to_string()
     }
 
-    /// The timeline that the cluster is on: the last ended one and one more, or 1 when none has ended.
+    /// Returns the current timeline: the successor of the last ended one, or 1 if the history is empty.
     pub fn cluster_timeline(&self) -> Timeline {
         self.entries
             .last()
@@ -57,7 +56,7 @@ impl HistoryEntry {
             timeline: Timeline::known(fields.first()?.as_u64()?)?,
             switch_lsn: Lsn(fields.get(1)?.as_u64()?),
             reason: text(2).unwrap_or_default(),
-            // An empty one keeps the place of one that is not known.
+            // An empty string is the placeholder for an unknown time.
             timestamp: text(3).filter(|text| !text.is_empty()),
             new_leader: text(4),
         })

@@ -5,77 +5,70 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Lsn, MemberName, Timeline};
 
-/// One entry of a member's journal: what was done or left, and why. A line of the journal's file, and an item of
-/// what `GET /journal` answers.
+/// One entry of a member's journal: a line of the journal file, and an item in the response to `GET /journal`.
 ///
-/// *Shape*: `at` (RFC 3339), `member`, `kind`, `text`, and where there is something to tell `step`, `reasons` of
-/// `{rule, text}`, `leader`, `peers`, `repeated`. Readers ignore what they do not know.
+/// The JSON always has `at` (RFC 3339), `member`, `kind`, and `text`. Other fields are omitted when empty. Readers ignore unknown fields.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct JournalRecord {
-    /// When.
     pub at: Timestamp,
-    /// Whose journal.
     pub member: MemberName,
-    /// What it tells of.
     #[serde(default)]
     pub kind: JournalKind,
     /// One sentence.
     pub text: String,
-    /// The step that was begun.
+    /// The step that was started.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub step: String,
-    /// The rules that had a say, in order.
+    /// The rules that contributed to the decision, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reasons: Vec<JournalReason>,
-    /// Who held the leader key as far as this member knew.
+    /// The leader in this member's cluster view.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<MemberName>,
-    /// Who was asked for it, and what each answered; `None` for no answer.
+    /// The members queried for this decision and their reports. `None` means no response.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub peers: BTreeMap<MemberName, Option<JournalPeer>>,
-    /// How often the same came up, with other values, since it was last told.
+    /// The number of similar entries, differing only in values, since this one was last recorded.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub repeated: u32,
 }
 
-/// What an entry tells of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum JournalKind {
-    /// A step that was begun.
+    /// A step was started.
     #[default]
     Step,
-    /// Nothing was done, and why.
+    /// The agent decided to take no action.
     Wait,
-    /// What came of a step or a long action.
+    /// The result of a step or a job.
     Result,
-    /// Something that happened.
+    /// An event other than a decision.
     Event,
     /// Written by a later release.
     #[serde(other)]
     Other,
 }
 
-/// A rule that had a say.
+/// A rule that contributed to a decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalReason {
     /// The id of the rule, such as `race.lag`. Release 0.1.0 wrote the section of a specification instead.
     pub rule: String,
-    /// What it compared and what came of it.
+    /// The values that the rule compared, and its result.
     pub text: String,
 }
 
-/// What a member answered when it was asked.
+/// The status that another member reported.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalPeer {
-    /// It accepts no writes.
+    /// The server accepts no writes.
     pub in_recovery: bool,
-    /// How far its WAL goes, in bytes.
+    /// WAL position in bytes.
     pub position: Lsn,
-    /// Its timeline.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeline: Option<Timeline>,
-    /// Why it does not count.
+    /// The reason why the member is not a candidate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limitation: Option<String>,
 }
@@ -85,7 +78,7 @@ fn is_zero(count: &u32) -> bool {
 }
 
 impl JournalRecord {
-    /// Something happened, and there is no more to say of it.
+    /// Creates an event entry that has only a text.
     pub fn event(at: Timestamp, member: MemberName, text: impl Into<String>) -> Self {
         JournalRecord {
             at,
@@ -100,13 +93,13 @@ impl JournalRecord {
         }
     }
 
-    /// One line, without its end.
+    /// Serializes the entry as one line, without a newline.
     pub fn to_line(&self) -> String {
-        // Nothing in it can fail to be JSON: names are text, numbers are integers.
+        // Serialization cannot fail: map keys are strings, and numbers are integers.
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Reads a line; `None` for one that was torn, or is none of a journal.
+    /// Parses a line. Returns `None` if it is truncated or is not a journal entry.
     pub fn from_line(line: &str) -> Option<Self> {
         serde_json::from_str(line).ok()
     }
@@ -143,7 +136,7 @@ mod tests {
                     limitation,
                 },
             );
-        // What RFC 3339 can say: the years 0 to 9999.
+        // RFC 3339 covers only the years 0 to 9999.
         let at = -60_000_000_000_i64..250_000_000_000;
         (
             (at, 0..1_000_000_000_i32),

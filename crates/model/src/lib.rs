@@ -1,9 +1,7 @@
-//! The vocabulary of a cluster: who its members are, what the DCS says of them, what one PostgreSQL
-//! server looks like from outside, and the JSON in which all of this travels.
+//! The data types for a cluster's members, its keys in the store, and observations of PostgreSQL, with their JSON formats.
 //!
-//! Nothing here does I/O, reads a clock or draws a random number. Parsing follows one rule: what comes
-//! from the DCS was written by some version of some agent, so a value that cannot be understood is
-//! treated as absent where Patroni does so, and never makes a read fail.
+//! This crate uses no I/O, clocks, or random numbers. Any version of Primacy or Patroni may have written a value in the store, so an
+//! invalid value never makes a read fail. It is treated as absent wherever Patroni does so.
 
 mod cluster;
 mod document;

@@ -3,10 +3,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A position in the write-ahead log, in bytes since the beginning of the timeline's history.
+/// A byte position in the write-ahead log.
 ///
-/// In the DCS and in REST answers it is a plain number; towards PostgreSQL and people it is `X/X`
-/// (upper-case hexadecimal without padding), which is what `Display` and `FromStr` speak.
+/// The store and REST responses use a plain number. `Display` and `FromStr` use PostgreSQL's `X/X`: upper-case hexadecimal, unpadded.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Lsn(pub u64);

@@ -4,21 +4,19 @@ use serde_json::{Map, Value, json};
 
 use crate::{Lsn, MemberName, Problem, Role, Session, State, Tags, Timeline, Version};
 
-/// A member of the cluster as its key in the DCS shows it.
+/// A member as its key in the store describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// Its name: the last element of the key.
     pub name: MemberName,
-    /// The key's version.
     pub version: Version,
-    /// The lease that the key hangs on, if the store has such.
+    /// The key's lease, if the store has leases.
     pub session: Option<Session>,
-    /// The value.
     pub data: MemberData,
 }
 
 impl Member {
-    /// The member that it asks to follow; its own name is nobody's.
+    /// Returns the upstream from the `replicatefrom` tag, unless the tag names the member itself.
     pub fn replicates_from(&self) -> Option<&str> {
         let source = self.data.tags.replicatefrom();
         source.filter(|source| *self.name != **source)
@@ -36,41 +34,39 @@ pub struct MemberData {
     pub proxy_url: Option<String>,
     /// What the server is doing.
     pub state: Option<State>,
-    /// What the agent takes it for.
+    /// The server's role according to its agent.
     pub role: Option<Role>,
     /// The agent's version, dotted digits.
     pub version: Option<String>,
     /// Effective tags.
     pub tags: Tags,
-    /// WAL position, unless it could not be asked or a job is under way.
+    /// WAL position. Absent if the server could not be queried or a job is running.
     pub xlog_location: Option<Lsn>,
-    /// Timeline, as above.
+    /// Absent under the same conditions as `xlog_location`.
     pub timeline: Option<Timeline>,
-    /// In recovery: received.
+    /// Set only on a standby.
     pub receive_lsn: Option<Lsn>,
-    /// In recovery: replayed.
+    /// Set only on a standby.
     pub replay_lsn: Option<Lsn>,
-    /// In recovery: how it receives WAL.
+    /// Set only on a standby.
     pub replication_state: Option<ReplicationState>,
-    /// The leader has not made its first checkpoint since it was promoted: nobody may rewind against it.
-    /// On the wire the field is `false` or absent.
+    /// The leader has not completed a checkpoint since its promotion, so it must not be used as a rewind source. The JSON field has the
+    /// inverse meaning: it is `false` while the checkpoint is pending, and absent otherwise.
     pub checkpoint_pending: bool,
     /// Parameters that wait for a restart.
     pub pending_restart: Option<PendingRestart>,
-    /// A restart that somebody scheduled.
     pub scheduled_restart: Option<ScheduledRestart>,
     /// The member knows that the cluster is paused.
     pub pause: bool,
-    /// Ours, which Patroni overlooks: what the fence says of itself, if anything.
+    /// The state of the fence, if there is one to report. Patroni ignores the field.
     pub fence: Option<String>,
-    /// Ours, which Patroni overlooks: the probes that the server does not answer.
+    /// The probes to which the server does not respond. Patroni ignores the field.
     pub hang: Vec<String>,
-    /// Ours, which Patroni overlooks: the agent's roles whose new logins the server refuses.
+    /// The agent's roles whose new logins the server refuses. Patroni ignores the field.
     pub refused_logins: Vec<String>,
-    /// Ours, which Patroni overlooks: why the member tells for a while that it is no candidate, which only an operator's
-    /// choice overrules.
+    /// The reason why the member has temporarily withdrawn as a candidate. Only an operator can override it. Patroni ignores the field.
     pub withdrawn: Option<String>,
-    /// Ours, which Patroni overlooks: the member follows the rules by which standbys depose a silent primary.
+    /// The member supports the protocol by which standbys depose a silent primary. Patroni ignores the field.
     pub seals: bool,
     /// The member gives failsafe promises although `failsafe_mode` is not set. Patroni ignores the field.
     pub bridges: bool,
@@ -99,7 +95,7 @@ impl ReplicationState {
     }
 }
 
-/// That a restart is pending, and why: parameter to (old value, new value).
+/// A pending restart and its reasons.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct PendingRestart {
     /// Empty where the writer gave no reasons.
@@ -114,7 +110,7 @@ pub type PendingRestartReasons = BTreeMap<String, (String, String)>;
 pub struct ScheduledRestart {
     /// When: ISO 8601 with an offset.
     pub schedule: String,
-    /// The postmaster that it is meant for; another one cancels the schedule.
+    /// Identifies the postmaster to restart. The schedule is canceled if another postmaster runs.
     pub postmaster_start_time: Option<String>,
     /// The filters, as given: `role`, `postgres_version`, `restart_pending`, `timeout`.
     pub filters: Map<String, Value>,
@@ -319,7 +315,8 @@ impl MemberData {
         Value::Object(map).to_string()
     }
 
-    /// Whether an operator may choose it to lead where nobody does: it was not withdrawn by its configuration.
+    /// Returns whether an operator may choose this member in a manual failover: `nofailover` is unset, or comes from a temporary
+    /// withdrawal.
     pub fn may_be_chosen(&self) -> bool {
         !self.tags.nofailover() || self.withdrawn.is_some()
     }
@@ -380,7 +377,7 @@ impl ScheduledRestart {
         })
     }
 
-    /// As in the member key.
+    /// Returns the JSON for the member key.
     pub fn to_json(&self) -> Value {
         let mut map = Map::new();
         map.insert("schedule".into(), json!(self.schedule));

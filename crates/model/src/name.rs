@@ -14,12 +14,10 @@ pub struct MemberName(String);
 const APPLICATION_NAME_MAX: usize = 63;
 
 impl MemberName {
-    /// Wraps a name as it is.
     pub fn new(name: impl Into<String>) -> Self {
         MemberName(name.into())
     }
 
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -123,12 +121,11 @@ impl fmt::Debug for MemberName {
 pub struct Timeline(pub u32);
 
 impl Timeline {
-    /// The timeline of a number from the wire, `None` for zero and for what no timeline can be.
+    /// Converts a number from the wire. Returns `None` if it is zero or out of range.
     pub fn known(number: u64) -> Option<Timeline> {
         u32::try_from(number).ok().filter(|n| *n > 0).map(Timeline)
     }
 
-    /// The timeline after this one.
     pub fn next(self) -> Timeline {
         Timeline(self.0.saturating_add(1))
     }
@@ -153,7 +150,6 @@ impl SystemIdentifier {
         valid.then(|| SystemIdentifier(text.to_owned()))
     }
 
-    /// The decimal text.
     pub fn as_str(&self) -> &str {
         &self.0
     }

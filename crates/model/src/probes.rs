@@ -1,20 +1,20 @@
 use std::time::Duration;
 
-/// What the probes of a running server found: for how long each of them has had no answer. `None` is a probe that
-/// was answered, also by a refusal, or that does not apply.
+/// The time for which each probe of a running server has had no response. `None` means that the probe got a response, which may be a
+/// refusal, or does not apply.
 ///
-/// The times count only while the agent itself was running: an agent that was frozen calls nobody hung for it.
+/// Only time during which the agent ran counts, so a frozen agent does not make the server appear hung.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Probes {
-    /// The postmaster answers no new connection.
+    /// The postmaster does not respond to new connections.
     pub connection: Option<Duration>,
     /// An open session does not answer a query.
     pub query: Option<Duration>,
-    /// Somebody waits for WAL to be written, and the flush position stands still.
+    /// A process waits for a WAL write, and the flush position does not advance.
     pub wal: Option<Duration>,
-    /// A small write and fsync in the data directory, or beside the WAL, does not end.
+    /// A small write and fsync in the data directory or in `pg_wal` does not finish.
     pub disk: Option<Duration>,
-    /// For how long the flush position has not been seen to move, for whatever reason.
+    /// Time since the flush position was last seen to advance. It also grows on an idle server.
     pub wal_still: Duration,
     /// Roles that cannot log in.
     pub refused_logins: RefusedLogins,

@@ -1,16 +1,15 @@
 use std::fmt;
 
-/// What the agent takes its server for. The text is an interface: member keys, REST answers and
-/// callbacks carry it.
+/// The role of a server according to its agent. The names are an interface: member keys, REST responses, and callbacks use them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
     /// Accepts writes.
     Primary,
     /// Leads a standby cluster: holds the leader key, and follows a server outside the cluster.
     StandbyLeader,
-    /// Follows.
+    /// A standby that does not hold the leader lock.
     Replica,
-    /// Was primary, has been stopped, has not come back yet.
+    /// A former primary that was stopped and has not restarted yet.
     Demoted,
     /// `pg_ctl promote` was accepted, the control file does not say "in production" yet.
     Promoted,
@@ -49,7 +48,7 @@ impl Role {
         matches!(self, Role::Primary | Role::Promoted)
     }
 
-    /// The role as callbacks see it: `promoted` is told as `primary`.
+    /// Returns the role passed to callbacks, which get `primary` instead of `promoted`.
     pub fn for_callbacks(self) -> Role {
         if self == Role::Promoted {
             Role::Primary
@@ -67,8 +66,7 @@ impl fmt::Display for Role {
 
 macro_rules! states {
     ($($(#[$doc:meta])* $variant:ident = $number:literal, $metric:literal, $text:literal;)*) => {
-        /// What is being done to, or by, the local server. Its number and name are those of the metric
-        /// `patroni_postgres_state`.
+        /// The lifecycle state of the local server. Numbers and names match the metric `patroni_postgres_state`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum State { $($(#[$doc])* $variant,)* }
 
@@ -102,11 +100,9 @@ macro_rules! states {
 states! {
     /// initdb runs.
     InitializingNewCluster = 0, "initdb", "initializing new cluster";
-    /// initdb failed.
     InitdbFailed = 1, "initdb_failed", "initdb failed";
     /// The custom bootstrap command runs.
     RunningCustomBootstrap = 2, "custom_bootstrap", "running custom bootstrap script";
-    /// The custom bootstrap command failed.
     CustomBootstrapFailed = 3, "custom_bootstrap_failed", "custom bootstrap failed";
     /// A base backup or another replica method runs.
     CreatingReplica = 4, "creating_replica", "creating replica";
@@ -118,13 +114,11 @@ states! {
     StartingAfterCustomBootstrap = 7, "bootstrap_starting", "starting after custom bootstrap";
     /// The last start failed.
     StartFailed = 8, "start_failed", "start failed";
-    /// A restart is under way.
     Restarting = 9, "restarting", "restarting";
     /// The last restart failed.
     RestartFailed = 10, "restart_failed", "restart failed";
-    /// A stop is under way.
     Stopping = 11, "stopping", "stopping";
-    /// Stopped in good order.
+    /// The server was shut down.
     Stopped = 12, "stopped", "stopped";
     /// The last stop failed.
     StopFailed = 13, "stop_failed", "stop failed";

@@ -4,45 +4,42 @@ use jiff::Timestamp;
 
 use crate::{Lsn, Probes, ReplicationState, SystemIdentifier, Timeline};
 
-/// One look at the local server: its files, its process, and what it answered. Everything in it was
-/// observed; what could not be observed is absent, never guessed.
+/// The observed state of the local server: files, process, and query results. Unknown values are absent, never guessed.
 #[derive(Clone, Debug, PartialEq, Default)]
 pub struct Observation {
-    /// The data directory.
     pub data_directory: DataDirectory,
     /// The major version that the data directory was made by, as in `PG_VERSION`: 15, 17.
     pub major_version: Option<u32>,
     /// From the control file.
     pub system_identifier: Option<SystemIdentifier>,
-    /// The postmaster.
     pub process: Process,
-    /// What the server says to a connection attempt. Means something only beside a live process.
+    /// The response to a connection attempt. Meaningful only if `process` is alive.
     pub readiness: Readiness,
     /// The answer to the status query, `None` when there was none.
     pub wal: Option<WalStatus>,
     /// The control file, read when the process is absent or when the server did not answer.
     pub control: Option<ControlData>,
-    /// `standby.signal` or `recovery.signal` is there: a start would be a start into recovery.
+    /// `standby.signal` or `recovery.signal` exists, so the server would start in recovery.
     pub recovery_signal: bool,
     /// `backup_label` is there: a base backup that has not reached consistency.
     pub backup_label: bool,
-    /// An agent of this member began to make a new cluster here and did not say that it was finished.
+    /// An agent started a bootstrap in this directory and has not marked it as finished.
     pub unfinished_bootstrap: bool,
-    /// An agent found that the WAL here left its leader's, and none has found since that it did not.
+    /// An agent found that the local WAL has diverged from the leader's, and no later check has cleared this.
     pub diverged: bool,
-    /// A standby that was started over a primary's WAL, which nothing told the agent to be part of a later primary's since.
+    /// This standby runs on a former primary's data, and its WAL has not been confirmed as part of a later primary's history.
     pub former_primary: bool,
     /// Names of the replication slots that existed before Patroni or Primacy managed this server, and that no member needs.
     pub foreign_slots: BTreeSet<String>,
-    /// It is a standby still, and an agent has asked this very postmaster to promote.
+    /// An agent has requested the promotion of this postmaster, which is still a standby.
     pub promoting: bool,
     /// The watchdog device is there and writable.
     pub watchdog_usable: bool,
-    /// Whether the server answers those who ask, besides this look.
+    /// The results of the background probes.
     pub probes: Probes,
 }
 
-/// The data directory.
+/// The state of the data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum DataDirectory {
     /// Missing, or nothing in it but dot entries and `lost+found`.
@@ -50,17 +47,15 @@ pub enum DataDirectory {
     Empty,
     /// Holds a cluster: `global/pg_control` is there.
     Valid,
-    /// Holds a cluster in which pg_rewind began to write and did not come to its end, which PostgreSQL does not recover
-    /// from. The text says where that is noted.
+    /// pg_rewind was interrupted while it wrote, and PostgreSQL cannot recover the data. The text names the marker file.
     HalfRewound(String),
-    /// Holds what is left of a deletion or a copy that an agent of this member had begun, and no control file. The text says
-    /// where that is noted.
+    /// An agent's deletion or copy was interrupted, and there is no control file. The text names the marker file.
     Incomplete(String),
-    /// Holds files, but no control file, and nobody knows whose they are. Never touched.
+    /// Contains files of unknown origin and no control file. The agent never modifies them.
     Foreign(String),
     /// Could not be read; the text says why.
     Unreadable(String),
-    /// The disk did not answer in time; the text says what was tried. Nothing is known of what is there.
+    /// A disk operation timed out, so the content is unknown. The text names the operation.
     Hanging(String),
 }
 
@@ -70,17 +65,15 @@ pub enum Process {
     /// None is alive.
     #[default]
     Absent,
-    /// Alive.
     Running(PostmasterIdentity),
     /// A backend in single-user mode holds the directory.
     SingleUser(PostmasterIdentity),
-    /// Killed together with everything below it, and still held by the kernel, in a disk operation that does not
-    /// end. Nothing of it ever runs again, and nothing may be started before it is gone.
+    /// Killed with all its descendants, but still blocked on disk I/O. It will never run again. No server may start until it is gone.
     Dying(PostmasterIdentity),
 }
 
 impl Process {
-    /// Whether something lives.
+    /// Returns whether a process holds the data directory and can still run.
     pub fn is_alive(self) -> bool {
         !matches!(self, Process::Absent | Process::Dying(_))
     }
@@ -94,10 +87,9 @@ impl Process {
     }
 }
 
-/// A process that cannot be confused with another one of the same number.
+/// A PID with its start time, which protects against PID reuse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PostmasterIdentity {
-    /// Process id.
     pub pid: i32,
     /// Start time in clock ticks since boot, as in `/proc/<pid>/stat`.
     pub start_ticks: u64,
@@ -110,7 +102,6 @@ pub enum Readiness {
     Accepting,
     /// Answers, but rejects: starting up, shutting down.
     Rejecting,
-    /// No answer.
     #[default]
     NoAnswer,
 }
@@ -122,7 +113,7 @@ pub struct WalStatus {
     pub server_version: u32,
     /// When the postmaster started.
     pub postmaster_start_time: Option<Timestamp>,
-    /// That time as the session printed it, in the session's time zone.
+    /// `postmaster_start_time` as PostgreSQL printed it, in the session's time zone.
     pub postmaster_start_time_text: String,
     /// The current timeline; `None` in recovery. A server is a primary exactly when this is known.
     pub timeline: Option<Timeline>,
@@ -136,7 +127,7 @@ pub struct WalStatus {
     pub replay_paused: bool,
     /// Recovery: commit time of the last replayed transaction.
     pub replayed_timestamp: Option<Timestamp>,
-    /// That time as the session printed it.
+    /// `replayed_timestamp` as PostgreSQL printed it.
     pub replayed_timestamp_text: Option<String>,
     /// Recovery: the walreceiver, when it runs.
     pub receiver: Option<WalReceiver>,
@@ -144,14 +135,12 @@ pub struct WalStatus {
     pub replay_timeline: Option<Timeline>,
     /// `restore_command` is set.
     pub restore_command: bool,
-    /// `synchronous_commit`.
     pub synchronous_commit: String,
     /// `synchronous_standby_names` in effect for this session.
     pub synchronous_standby_names: String,
     /// The timeline that the control file names: behind `timeline` until the first checkpoint after a
     /// promotion.
     pub checkpoint_timeline: Option<Timeline>,
-    /// Every walsender.
     pub senders: Vec<WalSender>,
     /// Replication slots, temporary ones left out. `None` when they were not asked for.
     pub slots: Option<Vec<ReplicationSlot>>,
@@ -207,11 +196,8 @@ pub struct WalReceiver {
     pub timeline: Option<Timeline>,
     /// The sender's position as last reported.
     pub latest_end_lsn: Lsn,
-    /// Where it connects to.
     pub sender_host: Option<String>,
-    /// Port of that.
     pub sender_port: Option<u16>,
-    /// Slot in use.
     pub slot_name: Option<String>,
     /// The connection string, password hidden by PostgreSQL.
     pub conninfo: String,
@@ -226,13 +212,11 @@ pub struct WalSender {
     pub user: String,
     /// `application_name`: a member's name, for members.
     pub application_name: String,
-    /// `client_addr`.
     pub client_addr: Option<String>,
     /// `streaming`, `catchup`, `backup`, …
     pub state: String,
     /// `async`, `potential`, `sync`, `quorum`.
     pub sync_state: String,
-    /// `sync_priority`.
     pub sync_priority: i32,
     /// Written by the standby.
     pub write_lsn: Option<Lsn>,
@@ -247,19 +231,15 @@ pub struct WalSender {
 /// A row of `pg_replication_slots`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicationSlot {
-    /// `slot_name`.
     pub name: String,
     /// Physical, or logical with database and plugin.
     pub kind: SlotKind,
-    /// Somebody streams through it.
+    /// A consumer is using the slot.
     pub active: bool,
-    /// `restart_lsn`.
     pub restart_lsn: Option<Lsn>,
-    /// `confirmed_flush_lsn`.
     pub confirmed_flush_lsn: Option<Lsn>,
     /// `xmin` is set: a physical slot that holds back vacuum.
     pub has_xmin: bool,
-    /// `catalog_xmin`.
     pub catalog_xmin: Option<u64>,
     /// `wal_status` is `lost`.
     pub lost: bool,
@@ -269,12 +249,9 @@ pub struct ReplicationSlot {
     pub synced: bool,
 }
 
-/// What a slot is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SlotKind {
-    /// For a standby.
     Physical,
-    /// For decoding.
     Logical {
         /// Database that it decodes.
         database: String,
@@ -283,7 +260,7 @@ pub enum SlotKind {
     },
 }
 
-/// `pg_controldata`, as far as decisions need it.
+/// The fields of `pg_controldata` that the HA logic uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControlData {
     /// `Database cluster state`.
@@ -305,21 +282,13 @@ pub struct ControlData {
 /// `Database cluster state`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ControlState {
-    /// `starting up`
     StartingUp,
-    /// `shut down`
     ShutDown,
-    /// `shut down in recovery`
     ShutDownInRecovery,
-    /// `shutting down`
     ShuttingDown,
-    /// `in crash recovery`
     InCrashRecovery,
-    /// `in archive recovery`
     InArchiveRecovery,
-    /// `in production`
     InProduction,
-    /// Anything else.
     Unknown,
 }
 

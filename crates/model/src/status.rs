@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 
 use crate::Lsn;
 
-/// The `/status` key: what the leader last said of its WAL and its slots.
+/// The `/status` key: the WAL position and the slots that the leader last published.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Status {
     /// The leader's WAL position; zero when unknown, which makes every replica "not lagging".
@@ -17,7 +17,7 @@ pub struct Status {
 }
 
 impl Status {
-    /// Reads the key: an object, or the bare number of old versions. What is of a wrong type is ignored.
+    /// Parses the key: an object, or the bare number that old versions wrote. Ignores fields of the wrong type.
     pub fn from_json(text: &str) -> Self {
         match serde_json::from_str::<Value>(text) {
             Ok(Value::Object(map)) => Status {

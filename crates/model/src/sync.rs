@@ -5,9 +5,9 @@ use crate::{MemberName, Version};
 /// Lists the standbys if `sync_standby`, which separates names by commas, is ambiguous. Patroni ignores it.
 const EXACT_NAMES: &str = "standbys";
 
-/// The `/sync` key: who may be promoted without losing an acknowledged commit.
+/// The `/sync` key: the members that can be promoted without losing an acknowledged commit.
 ///
-/// Without a leader, synchronous replication is not active and the standbys mean nothing.
+/// Without a leader, synchronous replication is inactive and `standbys` has no meaning.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct SyncState {
     /// The primary that wrote it. Present before that primary accepts its first write.
@@ -21,8 +21,7 @@ pub struct SyncState {
 }
 
 impl SyncState {
-    /// Reads the key's value. What cannot be read is an inactive state *with* the version, so that
-    /// repairing it still is a compare-and-set.
+    /// Parses the key. An invalid value yields an inactive state that keeps the version, so that a repair is still a compare-and-set.
     pub fn from_json(text: &str, version: Version) -> Self {
         let value: Value = serde_json::from_str(text).unwrap_or(Value::Null);
         let leader = value
@@ -97,7 +96,7 @@ impl SyncState {
         self.standbys.iter().any(|standby| standby.matches(name))
     }
 
-    /// Whether the name is the leader or a voter: one of those who may be promoted.
+    /// Returns whether the member is the leader or a voter, and so may be promoted.
     pub fn has_member(&self, name: &str) -> bool {
         self.has_leader(name) || self.has_standby(name)
     }

@@ -16,12 +16,12 @@ const BOOLEAN_TAGS: [&str; 5] = [
 ];
 
 impl Tags {
-    /// Tags as they stand in a configuration file or a member key.
+    /// Wraps the tags from a configuration file or a member key.
     pub fn new(tags: IndexMap<String, Value>) -> Self {
         Tags(tags)
     }
 
-    /// Reads a JSON object; anything else is no tags.
+    /// Parses a JSON object. Any other value yields no tags.
     pub fn from_json(value: &Value) -> Self {
         match value.as_object() {
             Some(object) => Tags(object.iter().map(|(k, v)| (k.clone(), v.clone())).collect()),
@@ -29,28 +29,24 @@ impl Tags {
         }
     }
 
-    /// As a JSON object.
     pub fn to_json(&self) -> Value {
         Value::Object(self.0.iter().map(|(k, v)| (k.clone(), v.clone())).collect())
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// A tag's value.
     pub fn get(&self, name: &str) -> Option<&Value> {
         self.0.get(name)
     }
 
-    /// All of them, in the order written.
+    /// Iterates over the tags in their original order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Value)> {
         self.0.iter().map(|(k, v)| (k.as_str(), v))
     }
 
-    /// The subset that leaves the process: the boolean tags only when truthy, but `nofailover` and `nosync`
-    /// also beside the priority tag that they belong to.
+    /// Returns the tags to publish. Omits false boolean tags, except `nofailover` and `nosync` if their priority tag is set.
     pub fn published(&self) -> Tags {
         let beside = |name: &str| match name {
             "nofailover" => self.0.contains_key("failover_priority"),
@@ -76,8 +72,7 @@ impl Tags {
         Tags(tags)
     }
 
-    /// These tags with the member withdrawn from the candidates for a while: `nofailover` is what every peer, of
-    /// any version, understands.
+    /// Returns these tags for a member that has temporarily withdrawn as a candidate. Members of all versions understand `nofailover`.
     pub fn without_failover(&self) -> Tags {
         let mut tags = self.0.clone();
         tags.insert("nofailover".into(), Value::Bool(true));
@@ -85,7 +80,7 @@ impl Tags {
         Tags(tags)
     }
 
-    /// Never races, never counts as a candidate.
+    /// Returns whether the member is excluded from the leader race.
     pub fn nofailover(&self) -> bool {
         self.forbidden("nofailover", "failover_priority")
     }
@@ -138,7 +133,7 @@ impl Tags {
             .filter(|name| !name.is_empty())
     }
 
-    /// The boolean decides when it is there; otherwise a priority of zero or less forbids.
+    /// Returns the boolean tag if it is set, and otherwise whether the priority is zero or less.
     fn forbidden(&self, boolean: &str, priority: &str) -> bool {
         match self.0.get(boolean) {
             Some(value) if !value.is_null() => truthy(value),
@@ -146,7 +141,7 @@ impl Tags {
         }
     }
 
-    /// 0 where the boolean says no.
+    /// Returns the priority, or 0 if the boolean tag excludes the member.
     fn priority_beside(&self, boolean: &str, priority: &str) -> i64 {
         match self.0.get(boolean).is_some_and(truthy) {
             true => 0,
@@ -195,7 +190,7 @@ mod tests {
             (json!({}), false, 1, false, 1),
             (json!({"nofailover": true}), true, 0, false, 1),
             (json!({"nofailover": "false"}), true, 0, false, 1),
-            // The boolean decides where there is one.
+            // The boolean tag takes precedence.
             (
                 json!({"nofailover": true, "failover_priority": 3}),
                 true,
@@ -263,7 +258,7 @@ mod tests {
         }
     }
 
-    /// The same.
+    /// Every row was compared with Patroni's.
     #[test]
     fn nostream_is_parsed_where_the_others_are_truthy() {
         for (name, value, expected) in [

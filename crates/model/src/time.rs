@@ -3,11 +3,11 @@ use jiff::fmt::rfc2822;
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::Offset;
 
-/// Reads a time as people and scripts write it to commands and the REST API: ISO 8601, basic or extended, with `T` or a blank; a
-/// date alone, its midnight; `HH:MM[:SS]` alone, on the day `today`; what `date -R` writes. A zone after it, `Z`, `UTC`, `GMT`
-/// or an offset such as `+2`, `-0330` or `+02:00`, may stand after a blank.
+/// Parses a time given to a command or to the REST API. Accepts basic or extended ISO 8601 with `T` or a space, a date (at midnight),
+/// `HH:MM[:SS]` (on `today`), and the output of `date -R`. A zone may follow, optionally after a space: `Z`, `UTC`, `GMT`, or an offset
+/// such as `+2`, `-0330`, or `+02:00`.
 ///
-/// Without a zone the second is `None`. What Patroni reads beyond that (`Jan 1 2040 10pm`) is `None` as a whole.
+/// The offset is `None` if no zone is given. Returns `None` for other formats that Patroni accepts, such as `Jan 1 2040 10pm`.
 pub fn parse_time(text: &str, today: Date) -> Option<(DateTime, Option<Offset>)> {
     let text = text.trim();
     if let Ok(zoned) = rfc2822::parse(text) {
@@ -26,7 +26,7 @@ pub fn parse_time(text: &str, today: Date) -> Option<(DateTime, Option<Offset>)>
     Some((today.to_datetime(time), offset))
 }
 
-/// What stands before the zone, and the zone. Text that is not quite a zone stays where it is, to be refused.
+/// Splits off the time zone. A malformed zone stays in the text, so that parsing fails later.
 fn split_zone(text: &str) -> (&str, Option<Offset>) {
     for utc in ["UTC", "GMT", "Z", "z"] {
         if let Some(local) = text.strip_suffix(utc) {
@@ -92,7 +92,7 @@ mod tests {
             ),
             ("2040-01-01T10:00utc", None),
             ("2040-01-01T10:00+01:00[Europe/Berlin]", None),
-            // Patroni reads these, and not as whoever writes them expects.
+            // Patroni accepts these, with surprising results.
             ("2040-01-01 10:00 UTC+3", None),
             ("2040-01-01 10:00 CET", None),
             ("1030", None),

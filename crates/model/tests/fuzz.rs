@@ -24,7 +24,7 @@ fn documents() {
         let _ = FailoverRequest::parse(input, Version(1));
         let _ = (Initialize::parse(input), ConnUrl::parse(input));
         let _ = Tags::from_json(&serde_json::from_str(input).unwrap_or(Value::Null)).published();
-        // What we write of what we read reads as what we read.
+        // Serializing and parsing a value again must not change it.
         let member = MemberData::from_json(input);
         assert_eq!(MemberData::from_json(&member.to_json()), member);
         let status = Status::from_json(input);

@@ -1,4 +1,4 @@
-//! The administrator's archive, by `archive_command` and `restore_command`, while PostgreSQL does not run.
+//! Runs `archive_command` and `restore_command` in place of PostgreSQL.
 
 mod unarchived;
 
@@ -13,7 +13,7 @@ use crate::{CommandError, Error, Server, Until};
 const CHECKPOINT_SEGMENT: &str = "Latest checkpoint's REDO WAL file";
 
 impl Server {
-    /// Fetches a segment from the archive; whether it worked.
+    /// Fetches a segment from the archive. Returns whether it succeeded.
     pub(crate) async fn fetch_wal(&self, segment: &str, configured: &str, until: &Until) -> bool {
         let command = self.restore_command(configured);
         if command.is_empty() {
@@ -38,9 +38,8 @@ impl Server {
         }
     }
 
-    /// Archives the segment that holds the shutdown checkpoint. PostgreSQL does not, since it is not full;
-    /// a standby cluster that knows nothing but the archive would never get the end of the WAL.
-    /// Nothing to do where nothing is archived.
+    /// Archives the segment with the shutdown checkpoint, if archiving is on. PostgreSQL does not archive it, because it is not full. A
+    /// standby cluster that reads only the archive would never get the end of the WAL.
     pub async fn archive_shutdown_checkpoint(&self, until: &Until) -> Result<(), Error> {
         let Some(command) = self.archive_command(until.deadline).await else {
             return Ok(());
@@ -56,7 +55,7 @@ impl Server {
         Ok(())
     }
 
-    /// `archive_command`, where WAL is archived by one.
+    /// Returns `archive_command` if it is set and archiving is on.
     async fn archive_command(&self, deadline: Instant) -> Option<String> {
         let value = async |name| self.value_after_start(name, deadline).await.ok();
         let mode = value("archive_mode").await?;
@@ -65,12 +64,11 @@ impl Server {
     }
 }
 
-/// Exit statuses by which a shell says that there is no such command, or none that it may run.
+/// The shell's exit statuses for a command that is not executable or not found.
 const NOT_FOUND: [i32; 2] = [126, 127];
 
-/// Runs an archive or restore command as PostgreSQL does: in the data directory, with a path relative to it. What is not found
-/// from there is looked for from the agent's working directory, for Patroni runs its archive commands there, with an absolute
-/// path. `wal` is the directory of the segment.
+/// Runs an archive or restore command as PostgreSQL does: in the data directory, with a relative path. If the command is not found there,
+/// runs it as Patroni does: in the agent's working directory, with an absolute path. `wal` is the directory of the segment.
 pub(crate) async fn run_command(
     command: &str,
     segment: &str,
@@ -144,7 +142,7 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let working_directory = std::env::current_dir().unwrap();
         let depth = working_directory.components().count();
-        // So deep that what leads from the working directory to the root does not lead there from here.
+        // Deep enough that a relative path from the working directory to the root does not work from here.
         let data_dir = place.path().join("d/".repeat(depth)).join("data");
         std::fs::create_dir_all(&data_dir).unwrap();
         let told = place.path().join("told");

@@ -5,23 +5,20 @@ use std::ffi::{OsStr, OsString};
 use crate::server::BootstrapFiles;
 use crate::settings::{LocalAddress, Settings};
 
-/// A parameter with another value than configured: a standby needs at least that of its primary, and PostgreSQL may have
-/// refused the new value.
+/// A parameter whose configured value is overridden: a standby needs at least its primary's value, or PostgreSQL refused the new one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaisedParameter {
-    /// Which.
     pub name: String,
-    /// In effect: from the control file, or of the last start.
+    /// The value in effect, taken from the control file or from the last start.
     pub control: String,
-    /// As configured.
     pub configured: String,
 }
 
-/// The postmaster's arguments, and behind them the places that the agent relies on. PostgreSQL's files may name others,
-/// and the command line outranks them all, `postgresql.auto.conf` included.
+/// Returns the postmaster's arguments, followed by the paths that the agent relies on. Configuration files may name other paths, but the
+/// command line takes precedence, even over `postgresql.auto.conf`.
 ///
-/// They have the form `-c name=value`, because single-user mode repeats every `--name=value` of `postmaster.opts`, here and in
-/// Patroni. In a copy of the data directory it would use the places of the original.
+/// The paths have the form `-c name=value`, because single-user mode repeats every `--name=value` of `postmaster.opts`, here and in
+/// Patroni. In a copy of the data directory it would use the paths of the original.
 pub(crate) fn arguments(
     settings: &Settings,
     raised: &[RaisedParameter],
@@ -61,7 +58,7 @@ pub(crate) fn arguments(
         let configured = settings.parameters.get(name);
         match configured.filter(|_| bootstrap.is_none()) {
             Some(path) => place(name, OsStr::new(path)),
-            // Without lines of its own, the agent leaves the rules to the administrator, and also where they are.
+            // If no lines are configured, the operator controls the content and the location of the file.
             None if lines.is_empty() && bootstrap.is_none() => {}
             None => place(name, settings.config_dir.join(file).as_os_str()),
         }

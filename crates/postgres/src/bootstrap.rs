@@ -1,4 +1,4 @@
-//! A new cluster.
+//! Creates a new cluster with initdb or a custom method.
 
 mod verifier;
 
@@ -34,15 +34,15 @@ pub(crate) const QUIET: &str = "SET synchronous_commit TO local; \
     ('log_min_error_statement', 'panic'), ('pgaudit.log', 'none'), ('auto_explain.log_min_duration', '-1'), \
     ('credcheck.encrypted_password_allowed', 'on')) AS quiet (name, value) USING (name)";
 
-/// For small files and statements.
+/// Maximum time to read the control file.
 const SHORT: Duration = Duration::from_secs(30);
-/// For the restart after a custom bootstrap.
+/// Maximum time for each shutdown mode in the restart after a custom bootstrap.
 const RESTART: Duration = Duration::from_secs(60);
 
 /// A custom bootstrap method.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CustomBootstrap {
-    /// Command words.
+    /// Split into shell words and run without a shell.
     pub command: String,
     /// Do not pass `--scope` and `--datadir`.
     pub no_params: bool,
@@ -54,15 +54,14 @@ pub struct CustomBootstrap {
     pub parameters: Vec<(String, String)>,
 }
 
-/// A new cluster is in the data directory.
+/// The result of a successful bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Initialized {
-    /// Its identifier.
     pub system_identifier: Option<SystemIdentifier>,
 }
 
 impl Server {
-    /// initdb, then `pg_hba` lines of the bootstrap section if none are managed. Does not start.
+    /// Runs initdb, then appends `bootstrap.pg_hba` unless the agent manages `pg_hba.conf`. Does not start the server.
     pub async fn initdb(
         &self,
         bootstrap_pg_hba: &[String],
@@ -201,8 +200,8 @@ impl Server {
         .await
     }
 
-    /// Roles and hook on the new primary: superuser, hook, replication and rewind role, Citus' database; after a custom
-    /// bootstrap the ordinary files again, with a restart where `hot_standby` was off.
+    /// Sets up the new primary in this order: superuser, hook, replication and rewind roles, Citus database. After a custom bootstrap,
+    /// writes the normal configuration files, and restarts the server if `hot_standby` was off.
     pub async fn post_bootstrap(
         &self,
         hook: Option<&str>,
@@ -244,7 +243,7 @@ impl Server {
             }
         }
         drop(connection);
-        // A cluster that was restored, or made by a script, brings its own.
+        // A custom bootstrap must provide the Citus database itself.
         let was_initdb = self.memory(|memory| memory.bootstrap.is_none());
         if was_initdb && let Some(citus) = &settings.citus {
             self.prepare_citus(citus, until.deadline).await?;
@@ -279,7 +278,7 @@ impl Server {
         };
         self.memory(|memory| memory.recovery = Some(IndexMap::new()));
         if self.settings().pg_hba.is_empty() {
-            // The file of the restored cluster, in place of our trust lines.
+            // Replace the temporary trust rules with the file of the restored cluster.
             let settings = self.settings();
             self.disk("restoring pg_hba.conf", until.deadline, move || {
                 let backup = settings.data_dir.join("pg_hba.conf.backup");
@@ -314,7 +313,6 @@ impl Server {
         self.start(start).await.map(Some)
     }
 
-    /// The system identifier of the data directory.
     pub async fn system_identifier(&self, deadline: Instant) -> Result<SystemIdentifier, Error> {
         let control = self
             .control_file(deadline.min(Instant::now() + SHORT))

@@ -1,4 +1,4 @@
-//! Callbacks: the administrator's commands, told of events and not waited for.
+//! Runs the operator's callback commands in the background.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -11,26 +11,20 @@ use crate::command::Run;
 use crate::settings::Callbacks;
 use crate::{CommandError, Server, Until};
 
-/// Nobody waits for a callback; one that hangs is ended by the next, or by this.
+/// Maximum run time of a callback. Starting another callback also ends it.
 const LONGEST: Duration = Duration::from_secs(24 * 3600);
 
-/// What happened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Callback {
-    /// `on_start`
     OnStart,
-    /// `on_stop`
     OnStop,
-    /// `on_restart`
     OnRestart,
-    /// `on_reload`
     OnReload,
-    /// `on_role_change`
     OnRoleChange,
 }
 
 impl Callback {
-    /// Its name, in the configuration and as the argument.
+    /// Returns the name used in the configuration and as the callback's argument.
     pub fn as_str(self) -> &'static str {
         match self {
             Callback::OnStart => "on_start",
@@ -55,8 +49,8 @@ impl Callback {
     }
 }
 
-/// Runs callbacks, one at a time; a new one kills the running one, with its children, first. `on_reload`
-/// has a lane of its own. A callback that is left running when the agent ends goes on.
+/// Runs one callback at a time: a new callback first kills the running one and its children. `on_reload` runs independently of the others.
+/// A running callback survives the agent's exit.
 #[derive(Clone, Default)]
 pub struct CallbackRunner {
     lanes: Arc<[Mutex<Option<Lane>>; 2]>,
@@ -68,7 +62,6 @@ struct Lane {
 }
 
 impl CallbackRunner {
-    /// None running.
     pub fn new() -> Self {
         CallbackRunner::default()
     }

@@ -1,5 +1,4 @@
-//! Citus: what a new group's database needs, and the calls that keep `pg_dist_node`. Functions as Citus documents them,
-//! since version 10.
+//! Prepares the database of a new Citus group and maintains `pg_dist_node`. Requires Citus 10 or later.
 
 use std::time::Duration;
 
@@ -11,7 +10,6 @@ use crate::conninfo::Conninfo;
 use crate::settings::{CitusDatabase, Settings};
 use crate::{Error, Server};
 
-/// `duplicate_database`.
 const DUPLICATE_DATABASE: &str = "42P04";
 
 /// A row of `pg_dist_node`.
@@ -29,7 +27,7 @@ pub struct CitusNode {
     pub is_primary: bool,
 }
 
-/// A session on the coordinator. What it began is rolled back when it is dropped.
+/// A session on the coordinator. Dropping it rolls back the open transaction.
 pub struct CitusSession(Connection);
 
 impl Server {
@@ -46,7 +44,7 @@ impl Server {
             .map(CitusSession)
     }
 
-    /// Makes the database and the extension of a new group.
+    /// Creates the database and the extension for a new group.
     pub(crate) async fn prepare_citus(
         &self,
         citus: &CitusDatabase,
@@ -84,7 +82,6 @@ impl Server {
 }
 
 impl CitusSession {
-    /// All rows.
     pub async fn nodes(&self, deadline: Instant) -> Result<Vec<CitusNode>, Error> {
         let sql =
             "SELECT nodeid, groupid, nodename, nodeport, noderole FROM pg_catalog.pg_dist_node";
@@ -101,7 +98,7 @@ impl CitusSession {
         Ok(rows.iter().filter_map(node).collect())
     }
 
-    /// Adds a row; its `nodeid`. `role` is `primary` or `secondary`.
+    /// Adds a node and returns its `nodeid`. `role` is `primary` or `secondary`.
     pub async fn add_node(
         &self,
         host: &str,
@@ -121,7 +118,7 @@ impl CitusSession {
         })
     }
 
-    /// Has a row point elsewhere. Transactions that stand in the way are ended after `cooldown`.
+    /// Changes the address of a node. Citus terminates conflicting transactions after `cooldown`.
     pub async fn update_node(
         &self,
         id: i32,
@@ -138,7 +135,6 @@ impl CitusSession {
         self.0.query(&sql, deadline).await.map(drop)
     }
 
-    /// Removes a row.
     pub async fn remove_node(&self, host: &str, port: u16, deadline: Instant) -> Result<(), Error> {
         let sql = format!(
             "SELECT pg_catalog.citus_remove_node({}, {port})",
@@ -147,22 +143,19 @@ impl CitusSession {
         self.0.query(&sql, deadline).await.map(drop)
     }
 
-    /// Whether the server ended it.
+    /// Returns whether the server closed the session.
     pub fn is_closed(&self) -> bool {
         self.0.is_closed()
     }
 
-    /// `BEGIN`
     pub async fn begin(&self, deadline: Instant) -> Result<(), Error> {
         self.0.query("BEGIN", deadline).await.map(drop)
     }
 
-    /// `COMMIT`
     pub async fn commit(&self, deadline: Instant) -> Result<(), Error> {
         self.0.query("COMMIT", deadline).await.map(drop)
     }
 
-    /// `ROLLBACK`
     pub async fn rollback(&self, deadline: Instant) -> Result<(), Error> {
         self.0.query("ROLLBACK", deadline).await.map(drop)
     }
@@ -172,7 +165,7 @@ fn in_database(settings: &Settings, database: &str) -> Conninfo {
     Conninfo::new(&settings.local.host(), settings.port, database)
 }
 
-/// How the groups' superusers get in at each other's servers, if it takes more than a name.
+/// Returns the superuser's credentials for connections between groups, or `None` if there is only a user name.
 fn authinfo(settings: &Settings) -> Option<String> {
     let superuser = &settings.superuser;
     let password = superuser
@@ -192,7 +185,7 @@ fn authinfo(settings: &Settings) -> Option<String> {
     (!given.is_empty()).then(|| given.join(" "))
 }
 
-/// A value of a connection string (PostgreSQL, "Keyword/Value Connection Strings").
+/// Quotes a value for a libpq connection string.
 fn quoted(value: &str) -> String {
     let escaped = value.replace('\\', "\\\\").replace('\'', "\\'");
     format!("'{escaped}'")

@@ -1,4 +1,4 @@
-//! Running other programs: with a deadline, cancellable as a whole tree, their output in the log.
+//! Runs external programs with a deadline and logs their output. Cancellation kills the whole process tree.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ffi::OsStr;
@@ -16,26 +16,25 @@ use tracing::{debug, info};
 
 use crate::{Settings, postmaster};
 
-/// How long a program may take to end after SIGTERM.
+/// Maximum time for a program to exit after SIGTERM.
 const TERM_GRACE: Duration = Duration::from_secs(3);
-/// How long the output of an ended program is read: something it left behind may hold the pipe open.
+/// Maximum time to read output after a program has exited. A background child may keep the pipe open.
 const OUTPUT_GRACE: Duration = Duration::from_millis(500);
 /// Lines kept for error texts.
 const TAIL_LINES: usize = 12;
-/// Standard output kept for the caller; the longest wanted is that of `postgres --describe-config`.
+/// Maximum bytes captured per stream. The longest output that a caller needs is that of `postgres --describe-config`.
 const CAPTURE_LIMIT: usize = 4 << 20;
 
-/// How long something may take, and who may end it earlier.
+/// The deadline and the cancellation token of an operation.
 #[derive(Clone, Debug)]
 pub struct Until {
-    /// Monotonic.
     pub deadline: Instant,
-    /// Cancelled: the work stops as soon as it can, and kills what it started.
+    /// Stops the operation as soon as possible and kills the processes that it started.
     pub cancel: CancellationToken,
 }
 
 impl Until {
-    /// A deadline that nobody cancels.
+    /// Creates a limit with only a deadline.
     pub fn deadline(deadline: Instant) -> Self {
         Until {
             deadline,
@@ -44,52 +43,42 @@ impl Until {
     }
 }
 
-/// Why a command did not do its work.
+/// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
-    /// Not there, or may not be run.
+    /// The program is missing or not executable.
     #[error("cannot run {program}; check postgresql.bin_dir or the configured command")]
     Spawn {
-        /// Path or name.
         program: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// Ended with something else than 0.
+    /// The exit status was not 0.
     #[error("{program} failed ({status}): {output}")]
     Failed {
-        /// Path or name.
         program: PathBuf,
         /// `exit status: 1`, `signal: 9`.
         status: String,
         /// The last lines it printed.
         output: String,
     },
-    /// Was killed at its deadline.
     #[error("{program} did not end in time and was killed")]
     Deadline {
-        /// Path or name.
         program: PathBuf,
     },
-    /// Was killed because somebody asked.
     #[error("{program} was cancelled")]
     Cancelled {
-        /// Path or name.
         program: PathBuf,
     },
-    /// The configured words are not shell words.
     #[error("cannot split the command {0:?} into words")]
     Words(String),
 }
 
-/// What an ended program left.
+/// The exit status and the captured output of a program.
 #[derive(Debug)]
 pub(crate) struct Output {
     pub(crate) status: ExitStatus,
-    /// Standard output.
     pub(crate) stdout: String,
-    /// Standard error.
     pub(crate) stderr: String,
 }
 
@@ -105,7 +94,7 @@ pub(crate) struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    /// A program without arguments, with the agent's environment less its configuration and secrets.
+    /// Prepares a program that inherits the agent's environment, except for configuration and secrets.
     pub(crate) fn new(program: impl AsRef<Path>) -> Self {
         let program = program.as_ref().to_path_buf();
         let mut command = Command::new(&program);
@@ -128,7 +117,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// The words of a configured command; run without a shell.
+    /// Splits a configured command into shell words. It runs without a shell.
     pub(crate) fn words(command: &str) -> Result<Self, CommandError> {
         let words = shell_words::split(command)
             .ok()
@@ -152,8 +141,7 @@ impl<'a> Run<'a> {
         self
     }
 
-    /// The Kerberos service of the servers that libpq is to reach from there: a connection string that a person or a
-    /// script makes does not name it.
+    /// Passes the Kerberos service name to libpq, because connection strings made by operators or scripts omit it.
     pub(crate) fn kerberos(self, settings: &Settings) -> Self {
         match &settings.krbsrvname {
             Some(name) => self.env("PGKRBSRVNAME", name),
@@ -161,12 +149,12 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Messages in English, to be parsed.
+    /// Requests English messages, so that they can be parsed.
     pub(crate) fn c_locale(self) -> Self {
         self.env("LANG", "C").env("LC_ALL", "C")
     }
 
-    /// Output at debug level: run often.
+    /// Logs the output at debug level, for programs that run often.
     pub(crate) fn quiet(mut self) -> Self {
         self.quiet = true;
         self
@@ -177,8 +165,8 @@ impl<'a> Run<'a> {
         self
     }
 
-    /// Goes on when the future is dropped, so it must not depend on a pipe to this process: it writes to
-    /// the agent's standard error.
+    /// Keeps the program running when the future is dropped. It writes to the agent's standard error, because it must not depend on a pipe
+    /// to this process.
     pub(crate) fn detached(mut self) -> Self {
         use std::os::fd::AsFd;
         for set in [Command::stdout::<Stdio>, Command::stderr::<Stdio>] {
@@ -197,14 +185,14 @@ impl<'a> Run<'a> {
         self
     }
 
-    /// Runs it; any other exit status than 0 is an error.
+    /// Runs the program and fails unless it exits with 0.
     pub(crate) async fn success(self, until: &Until) -> Result<Output, CommandError> {
         let program = self.program.clone();
         self.output(until).await?.success(program)
     }
 
-    /// Runs it to its end, whatever its exit status. At the deadline, when cancelled, and when the future
-    /// is dropped, the whole process tree is killed.
+    /// Runs the program and returns its output, whatever the exit status. Kills the whole process tree at the deadline, on cancellation,
+    /// and when the future is dropped.
     pub(crate) async fn output(mut self, until: &Until) -> Result<Output, CommandError> {
         let program = self.program.clone();
         if until.cancel.is_cancelled() {
@@ -265,7 +253,7 @@ impl<'a> Run<'a> {
             Err(error) => {
                 tree.pid = pid;
                 tree.terminate();
-                // What is still running then is killed when `tree` is dropped.
+                // Dropping `tree` kills the processes that remain after the timeout.
                 let _ = tokio::time::timeout(TERM_GRACE, child.wait()).await;
                 return Err(error);
             }
@@ -283,7 +271,7 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Starts a program on a thread that may hang: executables are read from disks, too.
+/// Starts a program on a blocking thread, because loading the executable can hang on disk I/O.
 pub(crate) async fn spawn(mut command: Command) -> std::io::Result<Child> {
     let spawned = tokio::task::spawn_blocking(move || command.spawn());
     spawned
@@ -292,7 +280,7 @@ pub(crate) async fn spawn(mut command: Command) -> std::io::Result<Child> {
 }
 
 impl Output {
-    /// Any other exit status than 0 is an error.
+    /// Fails unless the exit status is 0.
     pub(crate) fn success(self, program: impl Into<PathBuf>) -> Result<Self, CommandError> {
         match self.status.success() {
             true => Ok(self),
@@ -322,17 +310,16 @@ impl Output {
     }
 }
 
-/// Names of variables that this process has understood itself.
+/// Names of the environment variables that the agent has read as configuration.
 static UNDERSTOOD: OnceLock<BTreeSet<String>> = OnceLock::new();
 
-/// Keeps these variables of this process from everything that it starts from now on. The first call counts: the environment
-/// is read once.
+/// Hides these environment variables from future child processes. Only the first call has an effect: the environment is read once.
 pub fn withhold(names: BTreeSet<String>) {
     UNDERSTOOD.get_or_init(|| names);
 }
 
-/// Whether a variable of the agent's must not reach its children: what is configuration, secrets, and the way to its supervisor,
-/// to which a server that a script starts would speak as well.
+/// Returns whether an environment variable must be hidden from child processes: configuration, secrets, and systemd's notification
+/// variables. A server started by a script would otherwise notify systemd too.
 pub(crate) fn is_withheld(name: &OsStr, value: &OsStr) -> bool {
     let name = name.to_string_lossy();
     let understood = UNDERSTOOD.get();
@@ -352,7 +339,7 @@ pub(crate) fn is_withheld(name: &OsStr, value: &OsStr) -> bool {
     ) || name.starts_with("PATRONI_") && is_secret()
 }
 
-/// A child and everything below it. Killed when dropped, unless [`Tree::leave`] was called.
+/// A child and its descendants. Dropping the value kills them, unless [`Tree::leave`] was called.
 pub(crate) struct Tree {
     pub(crate) pid: i32,
 }
@@ -362,7 +349,7 @@ impl Tree {
         postmaster::signal_tree(self.pid, rustix::process::Signal::TERM);
     }
 
-    /// It ended by itself; what it left running in the background is its own affair.
+    /// Keeps the background processes of a child that has exited by itself.
     pub(crate) fn leave(mut self) {
         self.pid = 0;
     }
@@ -432,7 +419,7 @@ mod tests {
         ] {
             assert!(!withheld(name, value), "{name}");
         }
-        // What the agent itself has understood; beside it, variables that only scripts read.
+        // Variables that the agent has read are withheld; those that only scripts read are not.
         withhold(BTreeSet::from(["PATRONI_SCOPE".to_owned()]));
         assert!(withheld("PATRONI_SCOPE", "demo"));
         assert!(!withheld("PATRONI_SITE", "east"));
@@ -446,7 +433,7 @@ mod tests {
         Until::deadline(Instant::now() + Duration::from_secs(30))
     }
 
-    /// Waits for the process whose number the script wrote to die.
+    /// Waits for the exit of the process whose PID the script wrote.
     async fn dead(file: &Path) -> bool {
         let deadline = Instant::now() + Duration::from_secs(30);
         while Instant::now() < deadline {
@@ -500,7 +487,7 @@ mod tests {
     async fn the_deadline_cancellation_and_a_drop_kill_the_tree() {
         let directory = tempfile::tempdir().unwrap();
         let file = |name: &str| directory.path().join(name);
-        // Once the file has its name, the number is in it.
+        // The rename ensures that the file is never seen without the PID.
         let script = |name: &str| {
             let file = file(name);
             let file = file.display();

@@ -12,7 +12,7 @@ use crate::conninfo::Conninfo;
 use crate::settings::Credentials;
 use crate::{Error, MIN_MAJOR};
 
-/// For a connection to be there.
+/// Maximum time to establish a connection.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An open connection. The task that drives it ends with it.
@@ -156,7 +156,7 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Connects with these `options`, and with TLS as the target, the credentials, or libpq's environment have it.
+    /// Connects with these `options`. TLS settings come from the target, the credentials, or libpq's environment variables.
     pub(crate) async fn connect(
         target: &Conninfo,
         credentials: &Credentials,
@@ -206,7 +206,7 @@ impl Connection {
             .and_then(|major| major.parse().ok())
             .unwrap_or(MIN_MAJOR);
         let driver = tokio::spawn(async move {
-            // Its end shows in the client.
+            // The client reports a closed connection.
             let _ = connection.await;
         });
         Ok(Connection {
@@ -218,7 +218,7 @@ impl Connection {
         })
     }
 
-    /// Whether the other side ended it.
+    /// Returns whether the server closed the connection.
     pub(crate) fn is_closed(&self) -> bool {
         self.client.is_closed()
     }
@@ -257,7 +257,7 @@ impl Connection {
     }
 }
 
-/// The target's own keywords count first, as in a connection string of libpq.
+/// Returns the TLS settings. The target's keywords take precedence over the credentials and the environment.
 pub(crate) fn session_tls(target: &Conninfo, credentials: &Credentials) -> SessionTls {
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let keyword = |name: &str| {
@@ -268,7 +268,7 @@ pub(crate) fn session_tls(target: &Conninfo, credentials: &Credentials) -> Sessi
 }
 
 pub(crate) fn user(credentials: &Credentials) -> String {
-    // Asked once: the answer may come from a directory service that is slow later.
+    // Cached, because the lookup may use a directory service that becomes slow later.
     static SYSTEM: LazyLock<String> = LazyLock::new(|| {
         let user = nix::unistd::User::from_uid(nix::unistd::geteuid())
             .ok()
@@ -299,14 +299,14 @@ fn sql_error(address: &str, error: &tokio_postgres::Error) -> Error {
     }
 }
 
-/// A literal for a statement.
+/// Quotes an SQL literal.
 pub(crate) fn literal(text: &str) -> String {
     postgres_protocol::escape::escape_literal(text)
         .trim()
         .to_owned()
 }
 
-/// An identifier for a statement.
+/// Quotes an SQL identifier.
 pub(crate) fn identifier(text: &str) -> String {
     postgres_protocol::escape::escape_identifier(text)
 }

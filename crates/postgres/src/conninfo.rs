@@ -30,7 +30,7 @@ const ORDER: &[&str] = &[
     "sslnegotiation",
 ];
 
-/// Keywords that a version of libpq does not know yet.
+/// Keywords with the first major version of libpq that supports them.
 const SINCE: &[(&str, u32)] = &[
     ("sslpassword", 13),
     ("channel_binding", 13),
@@ -55,7 +55,7 @@ pub struct Conninfo {
 pub struct ConninfoError(pub String);
 
 impl Conninfo {
-    /// With host, port and database. Several hosts are separated by commas.
+    /// Creates a connection string. `host` may be a comma-separated list.
     pub fn new(host: &str, port: u16, dbname: &str) -> Self {
         Conninfo::default()
             .with("host", host)
@@ -78,7 +78,6 @@ impl Conninfo {
         }
     }
 
-    /// Value of a keyword.
     pub fn get(&self, keyword: &str) -> Option<&str> {
         self.values.get(keyword).map(String::as_str)
     }
@@ -106,7 +105,7 @@ impl Conninfo {
             .collect()
     }
 
-    /// For error texts: host and port.
+    /// Returns the hosts and ports for error messages.
     pub fn address(&self) -> String {
         let parts = self
             .addresses()
@@ -124,7 +123,7 @@ impl Conninfo {
         self
     }
 
-    /// Leaves out what a libpq of that major version would refuse.
+    /// Removes the keywords that this major version of libpq does not support.
     pub(crate) fn for_version(mut self, major: u32) -> Self {
         self.values.retain(|keyword, _| {
             SINCE
@@ -134,7 +133,7 @@ impl Conninfo {
         self
     }
 
-    /// `primary_conninfo` of this member towards a source.
+    /// Returns the `primary_conninfo` with which this member connects to this upstream.
     pub(crate) fn primary_conninfo(&self, settings: &Settings, major: u32) -> Self {
         let mut conninfo = self.clone();
         for (keyword, value) in [
@@ -211,7 +210,7 @@ impl fmt::Debug for Conninfo {
 impl FromStr for Conninfo {
     type Err = ConninfoError;
 
-    /// Reads `keyword=value` pairs as libpq does. URLs are not taken.
+    /// Parses `keyword=value` pairs as libpq does. URLs are not supported.
     fn from_str(text: &str) -> Result<Self, ConninfoError> {
         let mut conninfo = Conninfo::default();
         let mut chars = text.chars().peekable();

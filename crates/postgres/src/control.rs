@@ -7,10 +7,10 @@ use tokio::time::Instant;
 use crate::command::Run;
 use crate::{Error, Server, Until};
 
-/// What pg_controldata printed.
+/// The output of pg_controldata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControlFile {
-    /// As decisions need it.
+    /// The fields that the HA logic uses.
     pub data: ControlData,
     /// Every line: label (without a leading `Current `) and value.
     pub fields: IndexMap<String, String>,
@@ -67,7 +67,6 @@ fn state(text: &str) -> ControlState {
 }
 
 impl Server {
-    /// Runs pg_controldata.
     pub async fn control_file(&self, deadline: Instant) -> Result<ControlFile, Error> {
         let data_dir = self.settings().data_dir.clone();
         self.control_file_in(&data_dir, deadline).await

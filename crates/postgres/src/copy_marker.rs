@@ -39,7 +39,7 @@ pub(crate) fn recorded(data_dir: &Path) -> Result<Vec<PathBuf>, Error> {
     }
 }
 
-/// Forgets the places after they have been emptied.
+/// Removes the marker after the listed directories have been emptied.
 pub(crate) fn forget(data_dir: &Path) -> Result<(), Error> {
     files::remove(&record_file(data_dir))
 }

@@ -6,8 +6,8 @@ use crate::command::Run;
 use crate::{Error, Server, Until, files, postmaster, read_lossy};
 
 impl Server {
-    /// Crash recovery in single-user mode: removes the signal files, and lets a single backend bring the data directory to
-    /// a clean end. It removes no WAL: pg_rewind needs it back to the last checkpoint before the divergence.
+    /// Removes the signal files and runs crash recovery in single-user mode, which ends with a clean shutdown. Keeps all WAL: pg_rewind
+    /// needs it back to the last checkpoint before the divergence.
     pub async fn crash_recovery(&self, until: Until) -> Result<(), Error> {
         self.refuse_root()?;
         if self.process(until.deadline).await?.is_alive() {

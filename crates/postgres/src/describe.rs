@@ -1,5 +1,5 @@
-//! What a running server tells to somebody who makes a configuration of it, connected to as `psql` would:
-//! by a connection string, and the `PG*` variables for what it leaves out.
+//! Reads the settings of a running server in order to generate a configuration. The connection is specified as for `psql`: by a connection
+//! string, with `PG*` variables as defaults.
 
 use tokio::time::Instant;
 
@@ -7,23 +7,21 @@ use crate::connection::{Connection, literal};
 use crate::settings::Credentials;
 use crate::{Conninfo, Error};
 
-/// Where servers of distributions and of the sources have their socket, in the order in which they are looked for.
+/// Default socket directories of distribution packages and of source builds, in search order.
 const SOCKET_DIRECTORIES: [&str; 2] = ["/var/run/postgresql", "/tmp"];
 
 /// A running server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Description {
-    /// 150018 form.
+    /// `server_version_num`, such as 150018.
     pub version: u32,
-    /// Whether the session may see and do everything.
     pub is_superuser: bool,
-    /// What its files, command line and environment set, and what was asked for: name and `current_setting`.
+    /// Name and `current_setting` of the required parameters and of those set by files, the command line, or the environment.
     pub parameters: Vec<(String, String)>,
-    /// Names of its replication slots.
     pub replication_slots: Vec<String>,
 }
 
-/// Asks the server at `target`, which lacks nothing but what libpq knows by itself: a host, a port, a database.
+/// Queries the server at `target`. A missing host, port, or database gets libpq's default.
 ///
 /// # Errors
 /// [`Error::Unreachable`] or [`Error::Refused`].

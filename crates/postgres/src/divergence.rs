@@ -9,49 +9,46 @@ use crate::history::{HistoryLine, parse_history};
 use crate::walsender_client::WalsenderClient;
 use crate::{Error, Server};
 
-/// The one that initdb makes: it has no history.
+/// The timeline that initdb creates. It has no history file.
 const FIRST_TIMELINE: Timeline = Timeline(1);
 
 /// Where this server's WAL ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalPosition {
-    /// Timeline.
     pub timeline: Timeline,
-    /// Replayed, or the shutdown checkpoint of a former primary.
+    /// The replay position, or the shutdown checkpoint of a former primary.
     pub lsn: Lsn,
-    /// It was a standby.
+    /// The server is a standby, or last ran as one.
     pub in_recovery: bool,
 }
 
-/// Whether this server's WAL left the primary's.
+/// Whether the local WAL has diverged from the primary's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Divergence {
-    /// It must be rewound or copied afresh.
+    /// The server must be rewound or reinitialized.
     Diverged,
-    /// It can follow.
+    /// The server can follow the primary.
     Same,
-    /// Not known now; ask again.
+    /// Unknown at present; retry later.
     Undecided,
 }
 
-/// What is compared with it: the primary.
+/// The WAL position and the history of a primary.
 #[derive(Clone, Copy, Debug)]
 pub struct PrimaryPosition<'a> {
-    /// Its timeline.
     pub timeline: Timeline,
-    /// Where it inserts WAL, read after the local position.
+    /// The WAL insert position, read after the local position.
     pub inserted: Lsn,
-    /// The history of its timeline, `None` when it could not be had.
+    /// The timeline history, or `None` if it could not be fetched.
     pub history: Option<&'a [HistoryLine]>,
 }
 
-/// Decides whether the local WAL is part of the primary's. `local_history` is that of the local timeline, if there is a file of it;
-/// `checkpoint_end` is where a former primary's shutdown checkpoint record ends, if that is known and nothing
-/// follows it.
+/// Decides whether the local WAL is part of the primary's. `local_history` is the history of the local timeline, if its file exists.
+/// `checkpoint_end` is the end of a former primary's shutdown checkpoint record, if it is known and no WAL follows it.
 ///
-/// Two members that were promoted from the same timeline without knowing of each other give theirs the same number.
-/// So timelines that both histories have must have been left at the same places, and on a timeline of the same
-/// number nobody can have more than the primary; else PostgreSQL would not stream, or would stream what does not fit.
+/// Two members that are promoted independently from the same timeline choose the same new timeline number. Therefore the two histories must
+/// agree on every switch point that they share, and on the primary's timeline the local position must not be ahead. Otherwise PostgreSQL
+/// would refuse to stream, or would stream incompatible WAL.
 pub fn divergence(
     local: LocalPosition,
     local_history: Option<&[HistoryLine]>,
@@ -95,7 +92,7 @@ pub fn divergence(
 }
 
 impl Server {
-    /// Where this server's WAL ends, running or not; `None` when it cannot be known now.
+    /// Returns the end of the local WAL, whether or not the server runs, or `None` if it is unknown at present.
     pub async fn local_position(&self, deadline: Instant) -> Option<LocalPosition> {
         let mut replayed = None;
         if let Ok(Process::Running(_)) = self.process(deadline).await
@@ -127,7 +124,7 @@ impl Server {
                 lsn: control.min_recovery_lsn,
                 in_recovery: true,
             },
-            // Recovery never got anywhere: its WAL ends as that of the primary it was.
+            // Recovery made no progress, so the WAL ends where it did when the server was a primary.
             (
                 ControlState::ShutDown
                 | ControlState::ShutDownInRecovery
@@ -151,10 +148,10 @@ impl Server {
         })
     }
 
-    /// Returns what a running server has written, or replayed as a standby, and whether it is a standby. `None` while it still
-    /// replays what it has, with nobody to get more from: it accepts connections before that has come to its end.
+    /// Returns the flush position of a running primary or the replay position of a standby, and whether the server is a standby. Returns
+    /// `None` while a standby without a WAL receiver still replays local WAL: it accepts connections before it has finished.
     async fn running_lsn(&self, deadline: Instant) -> Result<Option<(Lsn, bool)>, Error> {
-        // Where it has nothing to replay, the startup process waits, and says for what.
+        // The startup process shows a wait event other than I/O when it has nothing to replay.
         let sql = "SELECT pg_is_in_recovery(), CASE WHEN pg_is_in_recovery() \
                    THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END, \
                    EXISTS (SELECT 1 FROM pg_catalog.pg_stat_activity WHERE backend_type = 'startup' \
@@ -252,7 +249,7 @@ impl Server {
                 let inserted = session.value(inserted, deadline).await?;
                 inserted.and_then(|text| text.parse().ok())
             }
-            // More may be inserted than is flushed: what goes further is undecided below.
+            // The primary may have inserted more than it has flushed. A local position beyond that yields `Undecided` below.
             Err(_) => Some(identified.lsn.max(local.lsn)),
         };
         let primary = PrimaryPosition {
@@ -264,8 +261,8 @@ impl Server {
         if by_history != Divergence::Same {
             return Ok(by_history);
         }
-        // Who rewinds to a primary must replay up to where it inserted then, which it may not have flushed yet.
-        // Nobody streams that far: it is the primary's WAL only where the bytes say so.
+        // A rewound server must replay up to the primary's insert position at the time of the rewind, which may not be flushed yet.
+        // Streaming never gets that far, so only a byte comparison can prove that such WAL is the primary's.
         let unflushed = local.timeline == theirs && local.lsn > identified.lsn;
         let same = match &session {
             Ok(session) => self.has_same_wal(local, session, theirs, deadline).await,
@@ -289,7 +286,7 @@ impl Server {
         })
     }
 
-    /// The one of several hosts that is a primary, and a session on it.
+    /// Returns the first of the hosts that is a primary, and a session on it.
     pub(crate) async fn find_primary(
         &self,
         candidates: &Conninfo,
@@ -309,7 +306,7 @@ impl Server {
         Err(failure)
     }
 
-    /// A session on a primary as the rewind user; an error when it is in recovery.
+    /// Connects as the rewind user. Fails if the server is in recovery.
     pub(crate) async fn connect_primary(
         &self,
         primary: &Conninfo,

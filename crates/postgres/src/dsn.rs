@@ -1,14 +1,14 @@
-//! What a person calls a server by: a libpq string or URL.
+//! Parses connection strings and URLs that operators enter.
 
 use percent_encoding::percent_decode_str;
 
 use crate::{Conninfo, ConninfoError};
 
 impl Conninfo {
-    /// Reads `keyword=value` pairs or a URL such as `postgresql://user@host:5432/dbname?sslmode=disable`, as libpq does.
+    /// Parses `keyword=value` pairs or a URL such as `postgresql://user@host:5432/dbname?sslmode=disable`, as libpq does.
     ///
     /// # Errors
-    /// It is neither.
+    /// The text has neither form.
     pub fn from_dsn(text: &str) -> Result<Self, ConninfoError> {
         let text = text.trim();
         for scheme in ["postgresql://", "postgres://"] {
@@ -20,7 +20,7 @@ impl Conninfo {
     }
 }
 
-/// What stands behind the scheme.
+/// Parses the part of a URL after the scheme.
 fn from_url(rest: &str) -> Result<Conninfo, ConninfoError> {
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (authority, dbname) = rest.split_once('/').unwrap_or((rest, ""));
@@ -35,7 +35,7 @@ fn from_url(rest: &str) -> Result<Conninfo, ConninfoError> {
         names.push(decode(name)?);
         ports.push(port);
     }
-    // One empty port among others is libpq's default, as an absent one is.
+    // In a list of ports, an empty entry means libpq's default.
     let ports = if ports.iter().all(|port| port.is_empty()) {
         String::new()
     } else {

@@ -6,14 +6,14 @@ use crate::command::CommandError;
 /// Why an operation on the server failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The binaries or the data directory are of a version that is not managed.
+    /// The binaries or the data directory have an unsupported version.
     #[error(
         "PostgreSQL {found} in {place} is not supported; Primacy manages {} to {}",
         crate::MIN_MAJOR,
         crate::MAX_MAJOR
     )]
     UnsupportedVersion {
-        /// As it calls itself.
+        /// The version as PostgreSQL prints it.
         found: String,
         /// Binary or data directory.
         place: PathBuf,
@@ -24,65 +24,52 @@ pub enum Error {
     /// A file could not be read or written.
     #[error("cannot {action} {path}")]
     File {
-        /// What was tried: `read`, `write`, `remove`.
+        /// A verb such as `read`, `write`, or `remove`.
         action: &'static str,
-        /// Which file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// A file holds something else than it should.
+    /// A file has invalid content.
     #[error("{path}: {problem}")]
     BadFile {
-        /// Which file.
         path: PathBuf,
-        /// What is wrong.
         problem: String,
     },
     /// PostgreSQL refuses to run as root, and so does the agent.
     #[error("PostgreSQL does not run as root; start the agent as the user who owns {data_dir}")]
     RunningAsRoot {
-        /// The data directory.
         data_dir: PathBuf,
     },
-    /// No connection, or it broke. What was asked may have been done.
+    /// The connection failed or was lost. The outcome of the request is unknown.
     #[error("cannot talk to PostgreSQL at {address}: {problem}")]
     Unreachable {
-        /// Where.
         address: String,
-        /// Why.
         problem: String,
     },
-    /// No answer came in time, to a new connection or to a query. What was asked may have been done.
+    /// A connection attempt or a query timed out. The outcome of the request is unknown.
     #[error("PostgreSQL at {address} did not answer in time")]
     NoAnswer {
-        /// Where.
         address: String,
     },
     /// The server refused a statement.
     #[error("PostgreSQL at {address} refused: {problem}")]
     Refused {
-        /// Where.
         address: String,
         /// SQLSTATE.
         code: String,
-        /// Its message.
         problem: String,
     },
-    /// The deadline passed. What was asked may still be happening.
+    /// The deadline passed. The operation may still be running.
     #[error("{what} did not end in time")]
     Deadline {
-        /// What was waited for.
         what: String,
     },
-    /// Asked to stop.
     #[error("{what} was cancelled")]
     Cancelled {
-        /// What was stopped.
         what: String,
     },
-    /// The process ended while it was waited for.
+    /// The postmaster exited while the agent waited for it.
     #[error("PostgreSQL exited: {detail}")]
     Exited {
         /// Last lines of its log.

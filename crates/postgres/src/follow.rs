@@ -1,4 +1,4 @@
-//! Following another source.
+//! Changes the upstream of a standby.
 
 use primacy_model::Process;
 use tokio::time::Instant;
@@ -8,7 +8,7 @@ use crate::recovery::{RECOVERY_GUCS, RecoveryTarget, parse_recovery_section, sta
 use crate::session::SettingRow;
 use crate::{Error, Server, pgpass};
 
-/// Settings that an administrator may give by an included file; not ours to remove.
+/// Settings that an operator may put in an included file. The agent does not try to remove them.
 const FROM_INCLUDED_FILES: &[&str] = &[
     "archive_cleanup_command",
     "promote_trigger_file",
@@ -17,20 +17,19 @@ const FROM_INCLUDED_FILES: &[&str] = &[
     "restore_command",
 ];
 
-/// What it takes to follow a target.
+/// The action that a standby needs in order to follow a target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FollowChange {
-    /// Nothing.
     NoChange,
-    /// New files and a reload; these parameters differ.
+    /// These parameters differ; rewrite the files and reload.
     ReloadNeeded(Vec<String>),
-    /// New files and a restart; these parameters differ.
+    /// These parameters differ; rewrite the files and restart.
     RestartNeeded(Vec<String>),
 }
 
 impl Server {
-    /// Compares what the running standby does with what it should do. A server that cannot be asked,
-    /// because it is starting, is compared by its configuration file.
+    /// Compares the recovery settings of the running standby with the desired ones. Uses the configuration file if the server cannot be
+    /// queried, for example while it starts.
     pub async fn compare_follow(
         &self,
         target: &RecoveryTarget,
@@ -98,7 +97,7 @@ impl Server {
         match self.check_files(deadline).await {
             // The reload has no effect.
             Err(error @ Error::NotPossible(_)) => Err(error),
-            // A standby that accepts no sessions yet cannot be asked.
+            // A standby that does not accept connections yet cannot be checked.
             _ => Ok(()),
         }
     }
@@ -109,7 +108,7 @@ impl Server {
         Ok(rows)
     }
 
-    /// What the configuration file has, in the shape of `pg_settings`.
+    /// Returns the recovery settings of the configuration file as `pg_settings` rows.
     async fn written_rows(&self, major: u32, deadline: Instant) -> Result<Vec<SettingRow>, Error> {
         let config_file = self.settings().config_file();
         let file = config_file.clone();
@@ -156,7 +155,7 @@ impl Server {
     }
 }
 
-/// Context of a recovery parameter in a server that cannot be asked.
+/// Returns `pg_settings.context` of a recovery parameter without querying the server.
 fn context(name: &str, major: u32) -> &'static str {
     let restart = name.starts_with("recovery_target")
         || major < 14 && name == "restore_command"
@@ -191,7 +190,7 @@ fn differs(row: &SettingRow, wanted: Option<&str>, config_file: &str, major: u32
     }
 }
 
-/// A conninfo without what makes no difference to the walreceiver.
+/// Parses a connection string and removes the keywords that the WAL receiver ignores.
 fn comparable(text: &str, major: u32) -> Option<Conninfo> {
     let mut conninfo: Conninfo = text.parse().ok()?;
     if major < 17 {

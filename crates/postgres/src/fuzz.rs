@@ -1,4 +1,4 @@
-//! What PostgreSQL's programs, files and servers say, spoiled; `make fuzz`.
+//! Fuzzes the parsers for PostgreSQL's output and files. Run with `make fuzz`.
 
 use crate::conninfo::Conninfo;
 use crate::{control, history, observe, postmaster, recovery, replica, session, version, wal};
@@ -24,7 +24,7 @@ fn recovery_settings() {
         let Some(settings) = recovery::parse_recovery_section(input) else {
             return false;
         };
-        // Written as the agent writes it, it reads the same.
+        // Writing and parsing the settings again must not change them.
         let mut text = "\n# recovery.conf\n".to_owned();
         for (name, value) in &settings {
             text.push_str(&format!("{name} = {}\n", recovery::quote(value)));

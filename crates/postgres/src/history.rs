@@ -3,14 +3,12 @@ use tokio::time::Instant;
 
 use crate::{Error, Server, read_lossy};
 
-/// A line of a timeline history file: the timeline ended there.
+/// A line of a timeline history file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryLine {
-    /// The timeline that was left.
+    /// The timeline that ended at `switch_lsn`.
     pub timeline: Timeline,
-    /// Where.
     pub switch_lsn: Lsn,
-    /// Why.
     pub reason: String,
 }
 

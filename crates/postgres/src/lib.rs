@@ -1,12 +1,9 @@
-//! One local PostgreSQL server, versions 12 to 18: look at it, start and stop it, write its files, make
-//! it a replica, rewind it.
+//! Manages one local PostgreSQL server, versions 12 to 18: observation, start and stop, configuration files, replica creation, and rewind.
 //!
-//! Nothing here decides. Every operation is asked for by an agent, takes the policy it needs as
-//! parameters, and ends by the deadline it was given, whatever the disk, the network or the server do.
-//! An operation that breaks off leaves the server in a state that the next [`Server::observe`] shows.
+//! This crate makes no HA decisions. The agent requests each operation and passes the policy as parameters. An operation returns by its
+//! deadline even if the disk, the network, or the server hangs. After an interruption, [`Server::observe`] shows the resulting state.
 //!
-//! The server outlives the process that started it, and a second [`Server`] value, in another process,
-//! takes it over without touching it.
+//! PostgreSQL outlives the process that started it. A [`Server`] in another process can adopt it without disturbing it.
 
 mod archive;
 mod arguments;

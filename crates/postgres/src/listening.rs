@@ -1,14 +1,13 @@
-//! Where the server that runs is found. The hazard: a reload, or a file that was changed while no agent ran, may say that
-//! the server listens elsewhere, which it does only after its next start; an agent that believed it at once would take a
-//! healthy server for one that does not answer.
+//! Tracks the addresses on which the running server listens. Configured addresses can change by a reload or while no agent runs, but take
+//! effect only at the next start. An agent that used them at once would consider a healthy server unresponsive.
 
 use primacy_model::PostmasterIdentity;
 
 use crate::postmaster::Listens;
 use crate::settings::{LocalAddress, Settings};
 
-/// Puts where a running postmaster says that it listens in the place of what is configured. Of its addresses it may tell
-/// the first one only: if that is configured, they are taken to be as configured.
+/// Replaces the configured addresses with those that a running postmaster reports. If it reports only its first address and that address is
+/// configured, the configured list is kept.
 pub(crate) fn adopt(settings: &mut Settings, told: &Listens) {
     settings.port = told.port.unwrap_or(settings.port);
     let configured = &settings.listen_addresses;
@@ -38,7 +37,7 @@ pub(crate) fn adopt(settings: &mut Settings, told: &Listens) {
     }
 }
 
-/// As it is derived from what is configured.
+/// Chooses the host for local connections by the same rule as for configured addresses.
 fn local_host(addresses: &str) -> &str {
     let mut all = addresses.split(',').map(str::trim);
     let first = all.clone().next().unwrap_or_default();
@@ -49,7 +48,7 @@ fn local_host(addresses: &str) -> &str {
     }
 }
 
-/// How a postmaster was told to listen when it was seen first.
+/// The listen settings in effect for a postmaster, recorded when the agent first saw it.
 #[derive(Clone, Debug)]
 pub(crate) struct Listening {
     postmaster: PostmasterIdentity,
@@ -74,8 +73,8 @@ impl Listening {
         self.postmaster == postmaster
     }
 
-    /// The settings, but with the old addresses if the new ones need a restart. Which of the two kinds of address to use
-    /// is a choice of the agent's, and in force at once.
+    /// Returns `settings`, but with the old addresses if the new ones need a restart. A switch between TCP and Unix socket concerns only
+    /// the agent and takes effect at once.
     pub(crate) fn hold(&mut self, mut settings: Settings) -> Settings {
         if self.holds(&settings) {
             settings.listen_addresses = self.addresses.clone();
@@ -132,7 +131,7 @@ mod tests {
             let (addresses, port, local) = before.clone();
             let before = settings(addresses, port, local);
             let mut listening = Listening::new(postmaster, &before);
-            // Also the second time that they are told.
+            // Applying the same settings again gives the same result.
             for _ in 0..2 {
                 let (addresses, port, local) = now.clone();
                 let held = listening.hold(settings(addresses, port, local));
@@ -187,7 +186,7 @@ mod tests {
                 true,
                 ("b", 2, unix("/c")),
             ),
-            // Not in a way that is of use.
+            // The reported socket directory is unusable.
             (
                 settings("b", 1, unix("/a")),
                 (1, "c", ""),

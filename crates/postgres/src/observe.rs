@@ -1,4 +1,4 @@
-//! One look at the server.
+//! Observes the data directory, the postmaster, and the replication status.
 
 use std::io;
 use std::path::Path;
@@ -18,21 +18,20 @@ use crate::unfinished::Unfinished;
 use crate::wal_marker::WalMarker;
 use crate::{Error, Server, postmaster, promoting, read_only, session};
 
-/// What to look at.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ObserveOptions {
-    /// Replication slots too.
+    /// Include replication slots.
     pub slots: bool,
 }
 
-/// What the files say.
+/// The part of an observation that is read from disk.
 struct Files {
     data_directory: DataDirectory,
     major_version: Option<u32>,
     process: Process,
     listens: Option<Listens>,
     recovery_signal: bool,
-    /// The signal is the one that the agent left when it stopped a primary.
+    /// The agent wrote `standby.signal` when it stopped a primary.
     left_read_only: bool,
     backup_label: bool,
     unfinished_bootstrap: bool,
@@ -42,15 +41,13 @@ struct Files {
 }
 
 impl Server {
-    /// One look at files, process and server. Never fails and never takes longer than the deadline: what
-    /// could not be seen is absent in the answer, or `Unreadable`.
+    /// Observes the files, the process, and the server. Never fails and returns by the deadline; unknown values are absent or `Unreadable`.
     ///
-    /// While the disk does not answer the data directory is `Hanging`, and the process is the one seen last, as long
-    /// as that lives.
+    /// While the disk hangs, the data directory is `Hanging`, and the process is the last known postmaster if it is still alive.
     pub async fn observe(&self, options: ObserveOptions, deadline: Instant) -> Observation {
         let data_dir = self.settings().data_dir.clone();
         let last = self.memory(|memory| memory.postmaster);
-        // A disk that does not answer leaves time to ask the server.
+        // Reserve half of the time for querying the server, in case the disk hangs.
         let half = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
         let look = self
             .disk("looking at the data directory", half, move || {
@@ -125,7 +122,7 @@ impl Server {
         if observation.wal.is_none() && observation.data_directory == DataDirectory::Valid {
             match self.control_file(deadline).await {
                 Ok(control) => {
-                    // Nobody has started it since: it is a primary's data still.
+                    // The server has not run since the agent stopped it, so the data is still a primary's.
                     let is_untouched = files.left_read_only && control.data.state.is_a_primarys();
                     if is_untouched && !observation.process.is_alive() {
                         observation.recovery_signal = false;
@@ -160,7 +157,7 @@ impl Server {
         Ok((status, identifier))
     }
 
-    /// The timeline that a standby replays, which no query tells: asked anew whenever more was replayed.
+    /// Returns the timeline that a standby replays, which SQL does not expose. The result is cached until the WAL position changes.
     async fn replayed_timeline(&self, status: &WalStatus, deadline: Instant) -> Option<Timeline> {
         let (run, position) = (&status.postmaster_start_time_text, status.position());
         let known = self.memory(|memory| match &memory.replayed {
@@ -221,7 +218,7 @@ fn look(data_dir: &Path, last: Option<PostmasterIdentity>) -> Files {
     }
 }
 
-/// What is in the data directory.
+/// Classifies the content of the data directory.
 pub(crate) fn data_directory(data_dir: &Path) -> DataDirectory {
     let unreadable = |error: io::Error| {
         DataDirectory::Unreadable(format!("cannot read {}: {error}", data_dir.display()))
@@ -290,7 +287,7 @@ fn status_query(major: u32, slots: bool) -> String {
     } else {
         "NULL::json".into()
     };
-    // Commits of other roles do not wait as this role's settings say. The flush position is safe for all of them.
+    // A `synchronous_commit` set for this role or database does not apply to other sessions. The flush position is safe for all.
     let own_synchronous_commit = "SELECT FROM pg_db_role_setting, unnest(setconfig) AS setting, pg_database d, pg_roles r \
          WHERE setting LIKE 'synchronous_commit=%' AND datname = current_database() AND rolname = session_user \
          AND (setdatabase, setrole) IN ((0, r.oid), (d.oid, 0), (d.oid, r.oid))";

@@ -39,8 +39,7 @@ fn escape(field: &str) -> String {
     field.replace('\\', "\\\\").replace(':', "\\:")
 }
 
-/// Replaces the password file, mode 0600; leaves it alone when it has this content already.
-/// Returns whether it changed.
+/// Writes the password file with mode 0600, unless it is already private and has this content. Returns whether it changed.
 pub(crate) fn write(path: &Path, content: &str) -> io::Result<bool> {
     let private = |path: &Path| {
         std::fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & 0o077 == 0)
@@ -52,7 +51,7 @@ pub(crate) fn write(path: &Path, content: &str) -> io::Result<bool> {
     Ok(true)
 }
 
-/// A password file of its own for one command; removed when dropped.
+/// Creates a temporary password file for one command. Dropping the result removes the file.
 pub(crate) fn temporary(directory: &Path, content: &str) -> io::Result<NamedTempFile> {
     // NamedTempFile creates with mode 0600.
     let mut file = tempfile::Builder::new()

@@ -1,4 +1,4 @@
-//! Which process the server is, and what lives below it.
+//! Identifies and signals the postmaster and its descendants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,15 +18,15 @@ use tokio::io::unix::AsyncFd;
 use crate::read_lossy;
 use crate::settings::Settings;
 
-/// How far the start time in `postmaster.pid` may be from that of the process.
+/// Maximum difference, in seconds, between the start time in `postmaster.pid` and that of the process.
 const START_TIME_TOLERANCE: u64 = 3;
-/// How often a process without a pidfd is looked at.
+/// Time between liveness checks when no pidfd is available.
 const POLL: Duration = Duration::from_millis(200);
 
 /// `postmaster.pid`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PidFile {
-    /// Positive.
+    /// Always positive, although the file has a negative PID in single-user mode.
     pub(crate) pid: i32,
     /// Written by a backend in single-user mode.
     pub(crate) single_user: bool,
@@ -34,11 +34,11 @@ pub(crate) struct PidFile {
     pub(crate) start_time: Option<u64>,
     /// The port of the addresses and of the sockets.
     pub(crate) port: Option<u16>,
-    /// Directory of the first socket; not there yet while it starts.
+    /// Directory of the first socket. Absent early in startup.
     pub(crate) socket_directory: Option<PathBuf>,
-    /// The first of the `listen_addresses`, as it was written there.
+    /// The first entry of `listen_addresses`, verbatim.
     pub(crate) address: Option<String>,
-    /// The shared memory segment that it made; not there yet while it starts.
+    /// ID of the System V shared memory segment. Absent early in startup.
     pub(crate) shared_memory: Option<i32>,
 }
 
@@ -65,20 +65,20 @@ pub(crate) fn parse_pid_file(text: &str) -> Option<PidFile> {
     })
 }
 
-/// Where a postmaster says that it listens.
+/// The addresses that a running postmaster reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Listens {
     pub(crate) port: Option<u16>,
-    /// The first one.
+    /// The first entry of `unix_socket_directories`.
     pub(crate) socket_directory: Option<PathBuf>,
     /// `listen_addresses`, or the first of them.
     pub(crate) addresses: Option<String>,
-    /// All of them are told.
+    /// `addresses` is the complete list.
     pub(crate) all: bool,
 }
 
-/// Where this postmaster says that it listens: in its file, and on the command line with which agents start it. `None`
-/// while the file does not name it. Reads the disk.
+/// Reads a postmaster's addresses from `postmaster.pid` and from its command line. Returns `None` if the file does not name this
+/// postmaster. May block on disk I/O.
 pub(crate) fn listens(data_dir: &Path, postmaster: PostmasterIdentity) -> Option<Listens> {
     let text = read_lossy(data_dir.join("postmaster.pid")).ok()?;
     let file = parse_pid_file(&text).filter(|file| file.pid == postmaster.pid)?;
@@ -95,10 +95,10 @@ pub(crate) fn listens(data_dir: &Path, postmaster: PostmasterIdentity) -> Option
     })
 }
 
-/// The process that holds a data directory. The one that was seen last is that as long as it lives, whatever became of its
-/// file. Reads the disk.
+/// Returns the process that holds a data directory. Falls back to `last` if that process is alive and `postmaster.pid` names no live
+/// postmaster. May block on disk I/O.
 ///
-/// Errors: the file cannot be read, or the process that it names cannot be told from a postmaster.
+/// Errors: the file cannot be read, or it is unknown whether the process that it names is a postmaster.
 pub(crate) fn find(data_dir: &Path, last: Option<PostmasterIdentity>) -> io::Result<Process> {
     let file = match read_lossy(data_dir.join("postmaster.pid")) {
         Ok(text) => parse_pid_file(&text),
@@ -118,7 +118,7 @@ pub(crate) fn find(data_dir: &Path, last: Option<PostmasterIdentity>) -> io::Res
     })
 }
 
-/// What a postmaster is by now that was seen before. Reads no disk.
+/// Returns the current state of a known postmaster, without disk I/O.
 pub(crate) fn as_seen(last: Option<PostmasterIdentity>) -> Process {
     match last.filter(|identity| is_alive(*identity)) {
         Some(identity) if is_doomed(identity) => Process::Dying(identity),
@@ -127,17 +127,16 @@ pub(crate) fn as_seen(last: Option<PostmasterIdentity>) -> Process {
     }
 }
 
-/// The number that `postmaster.pid` names when no postmaster of this directory has it any more. PostgreSQL
-/// must be told to overlook it (`PG_GRANDPARENT_PID`): the number may belong to somebody else by now, or to
-/// a zombie that nobody has reaped yet, and PostgreSQL takes either for a postmaster that lives.
+/// Returns the PID in `postmaster.pid` if it no longer belongs to a postmaster of this directory. Pass it as `PG_GRANDPARENT_PID`: the PID
+/// may belong to another process or to a zombie, and PostgreSQL would mistake either for a live postmaster.
 pub(crate) fn stale_pid(data_dir: &Path) -> Option<i32> {
     let text = read_lossy(data_dir.join("postmaster.pid")).ok()?;
     let file = parse_pid_file(&text)?;
     matches!(identify(&file, data_dir), Ok(None)).then_some(file.pid)
 }
 
-/// The process that the file of this directory names, if it is what wrote it. Start times tell as long as nobody set the
-/// clock; where the process works, and whose shared memory it is, do so always.
+/// Returns the process that the PID file names, if that process wrote the file. Start times prove this unless the clock was changed. The
+/// working directory and the creator of the shared memory do not depend on the clock.
 fn identify(file: &PidFile, data_dir: &Path) -> io::Result<Option<PostmasterIdentity>> {
     let (pid, own) = (file.pid, std::process::id() as i32);
     let Some(start_ticks) = start_ticks(pid) else {
@@ -154,7 +153,7 @@ fn identify(file: &PidFile, data_dir: &Path) -> io::Result<Option<PostmasterIden
     {
         return Ok(identity);
     }
-    // Somebody else's. PostgreSQL itself asks the same.
+    // The process belongs to another user. PostgreSQL uses the same test.
     if Pid::from_raw(pid).is_some_and(|pid| test_kill_process(pid) == Err(Errno::PERM)) {
         return Ok(None);
     }
@@ -166,9 +165,9 @@ fn identify(file: &PidFile, data_dir: &Path) -> io::Result<Option<PostmasterIden
             let ours = here && (is_postgres(pid) || made_memory == Some(true));
             Ok(identity.filter(|_| ours))
         }
-        // It ended meanwhile.
+        // The process has exited in the meantime.
         Err(_) if self::start_ticks(pid) != Some(start_ticks) => Ok(None),
-        // An executable with capabilities hides where it works.
+        // The working directory is unreadable if the executable has capabilities.
         Err(error) => match made_memory {
             Some(ours) => Ok(identity.filter(|_| ours)),
             None => Err(error),
@@ -176,7 +175,7 @@ fn identify(file: &PidFile, data_dir: &Path) -> io::Result<Option<PostmasterIden
     }
 }
 
-/// When the system was started, by the clock as it is now, in seconds since the epoch.
+/// Returns the boot time in seconds since the epoch, according to the current wall clock.
 fn boot_time() -> u64 {
     let seconds = |clock| u64::try_from(clock_gettime(clock).tv_sec).unwrap_or_default();
     seconds(ClockId::Realtime).saturating_sub(seconds(ClockId::Boottime))
@@ -187,7 +186,7 @@ fn made_shared_memory(pid: i32, id: i32) -> bool {
     std::fs::read_to_string("/proc/sysvipc/shm").is_ok_and(|table| maker(&table, id) == Some(pid))
 }
 
-/// Who made a segment, by the kernel's table of them.
+/// Returns the PID that created a segment. `table` is the content of `/proc/sysvipc/shm`.
 fn maker(table: &str, id: i32) -> Option<i32> {
     table.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -212,13 +211,13 @@ pub(crate) fn start_ticks(pid: i32) -> Option<u64> {
     (!matches!(stat.state, 'Z' | 'X' | 'x')).then_some(stat.starttime)
 }
 
-/// Whether exactly this process lives.
+/// Returns whether the process with this PID and start time is alive.
 pub(crate) fn is_alive(identity: PostmasterIdentity) -> bool {
     start_ticks(identity.pid) == Some(identity.start_ticks)
 }
 
-/// Whether SIGKILL was sent to it and only the kernel still holds it, in a disk operation that does not end: nothing
-/// of it ever runs again. [`kill_now`] kills what is below a postmaster before the postmaster itself.
+/// Returns whether the process has SIGKILL pending but still exists, typically because it is blocked on disk I/O. It will never run again,
+/// and neither will its descendants: [`kill_now`] kills them before the postmaster.
 pub(crate) fn is_doomed(identity: PostmasterIdentity) -> bool {
     const SIGKILL: u64 = 1 << (9 - 1);
     let status = Proc::new(identity.pid).and_then(|process| process.status());
@@ -229,8 +228,7 @@ fn parent(pid: i32) -> Option<i32> {
     Some(Proc::new(pid).ok()?.stat().ok()?.ppid)
 }
 
-/// Resolves when this process is dead: gone, a zombie, or its number belongs to another one. Works for
-/// processes that are not children of this one.
+/// Waits until the process has exited: it is gone, is a zombie, or its PID was reused. It need not be a child of the agent.
 pub async fn postmaster_death(identity: PostmasterIdentity) {
     #[expect(
         deprecated,
@@ -248,10 +246,10 @@ pub async fn postmaster_death(identity: PostmasterIdentity) {
     }
 }
 
-/// A descriptor of exactly this process.
+/// Opens a pidfd for the process, if it is alive.
 fn open(identity: PostmasterIdentity) -> Option<std::os::fd::OwnedFd> {
     let fd = pidfd_open(Pid::from_raw(identity.pid)?, PidfdFlags::empty()).ok()?;
-    // Compared after opening: from here on the number cannot change hands unseen.
+    // Check after opening: from then on, PID reuse cannot affect the descriptor.
     is_alive(identity).then_some(fd)
 }
 
@@ -272,11 +270,10 @@ pub(crate) fn signal(identity: PostmasterIdentity, signal: Signal) -> io::Result
     }
 }
 
-/// The fence: SIGKILL to the postmaster and everything below it, without touching a disk. Takes
-/// milliseconds. `Ok` also when nothing was alive; the signals are sent when it returns, and nothing of the
-/// killed processes reaches a client any more.
+/// Fences the server: sends SIGKILL to the postmaster and its descendants within milliseconds, without disk I/O. After it returns, these
+/// processes cannot respond to a client. Also returns `Ok` if the postmaster was already dead.
 pub fn kill_now(identity: PostmasterIdentity) -> io::Result<()> {
-    // Stopped first, so that it starts no backend that the list below would miss.
+    // Stop the postmaster first, so that it cannot start a backend that the list below would miss.
     if !signal(identity, Signal::STOP)? {
         return Ok(());
     }
@@ -286,8 +283,7 @@ pub fn kill_now(identity: PostmasterIdentity) -> io::Result<()> {
     signal(identity, Signal::KILL).map(|_| ())
 }
 
-/// Kills backends whose postmaster died under them: they may still commit what they were doing.
-/// They are known by their working directory. Returns how many there were.
+/// Kills orphaned backends, which could still commit. Finds them by their working directory, and returns their number.
 pub fn kill_leftovers(data_dir: &Path) -> usize {
     let Ok(data_dir) = data_dir.canonicalize() else {
         return 0;
@@ -302,7 +298,7 @@ pub fn kill_leftovers(data_dir: &Path) -> usize {
     leftovers.len()
 }
 
-/// Signals a process group and everything below its leader.
+/// Signals a process group and all descendants of its leader.
 pub(crate) fn signal_tree(pid: i32, signal: Signal) {
     let below = descendants(pid);
     if let Some(pid) = Pid::from_raw(pid) {
@@ -329,7 +325,7 @@ fn pids() -> impl Iterator<Item = i32> {
         .filter(move |&pid| pid != own)
 }
 
-/// Every process below `root`, not itself.
+/// Returns all descendants of `root`.
 pub(crate) fn descendants(root: i32) -> Vec<i32> {
     let mut children: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
     for pid in pids() {
@@ -367,9 +363,9 @@ const AUXILIARY: &[&str] = &[
     "walwriter",
     "wal writer",
 ];
-/// What a walsender's title says that it does, besides the names of replication commands.
+/// Activities in a walsender's process title, other than the names of replication commands.
 const WALSENDER_ACTIVITIES: &[&str] = &["idle", "streaming", "sending backup"];
-/// PostgreSQL cuts `cluster_name` to so many bytes (`NAMEDATALEN`).
+/// PostgreSQL truncates `cluster_name` to this length (`NAMEDATALEN` - 1).
 const CLUSTER_NAME_BYTES: usize = 63;
 
 /// Returns the children of the postmaster that may serve a client. An unknown process counts as one.

@@ -1,12 +1,12 @@
-//! Whether a server that runs also answers. The hazard: a postmaster that is stopped, or whose storage hangs, looks
-//! alive to everybody who only looks at its process, and to one who asks it through a session opened long before.
+//! Detects a running server that does not respond. A postmaster that is suspended, or whose storage hangs, still has a process and may
+//! still serve existing sessions.
 //!
-//! 1. In every round the server is asked in three ways at once, each with a deadline of its own: a new connection, a
-//!    query on the pooled session, a write and fsync beside its files. A refusal is an answer, too.
-//! 2. The query also tells whether somebody waits for WAL to be written while the flush position stands still.
-//! 3. What counts is for how long a probe has had no answer, added up round by round. A round adds no more than a
-//!    round can take: an agent that was frozen, or a machine that was suspended, calls nobody hung for it.
-//! 4. What the disk never answers hangs a thread of its own; there is never more than one such thread.
+//! 1. Each round runs three probes concurrently, each with its own timeout: a new connection, a query on the pooled session, and a write
+//!    with fsync next to the server's files. A refusal counts as a response.
+//! 2. The query also shows whether processes wait for a WAL write while the flush position does not advance.
+//! 3. The time without a response accumulates per probe. Each round adds at most the maximum length of a round, so a frozen agent or a
+//!    suspended host does not make the server appear hung.
+//! 4. The disk probe runs on its own thread, which may hang forever. At most one such thread exists.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -25,52 +25,50 @@ use crate::session::Stream;
 use crate::settings::{LocalAddress, Settings};
 use crate::{Error, Server, postmaster};
 
-/// Between two rounds while all is well: each costs the server the start of a process, a query and an fsync.
+/// Time between rounds while all probes succeed. Each round costs the server a new process, a query, and an fsync.
 const PAUSE: Duration = Duration::from_secs(5);
-/// Between two rounds while something does not answer: its end must be seen soon.
+/// Time between rounds while a probe gets no response. It is short, so that recovery is noticed quickly.
 const PAUSE_IN_TROUBLE: Duration = Duration::from_secs(1);
-/// For the first byte from a new connection. The postmaster answers within milliseconds, and under a storm of
-/// connections within the time that its backlog takes.
+/// Maximum time for the first byte on a new connection. The postmaster needs milliseconds, or longer if it has a connection backlog.
 const CONNECTION: Duration = Duration::from_secs(3);
-/// For the query, waiting for the pooled session included.
+/// Maximum time for the query, including the wait for the pooled session.
 const QUERY: Duration = Duration::from_secs(6);
-/// For the write and fsync. A busy disk takes seconds.
+/// Maximum time for the write and fsync. A busy disk takes seconds.
 const DISK: Duration = Duration::from_secs(5);
-/// The most that one round adds to the time without an answer: a round and the pause before it.
+/// Maximum that one round adds to the time without a response: the length of a round plus the interval before it.
 const ROUND: Duration = Duration::from_secs(8);
 
-/// SQLSTATE `too_many_connections`: says that others have all connections, and nothing of whether they work.
+/// This SQLSTATE shows that all connections are in use, but not whether they make progress.
 const TOO_MANY_CONNECTIONS: &str = "53300";
-/// What a client sends to learn whether the server speaks TLS: answered with one byte by a new process of the
-/// postmaster's, before authentication, limits and databases have a say; hanging up then leaves no trace in its log.
+/// The SSLRequest message. A new backend responds with one byte before it checks authentication, limits, or the database. Disconnecting at
+/// that point leaves no entry in the server log.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
-/// The flush position, and how many wait for WAL to be written. Names of the events as of all versions.
+/// Selects the flush position and the number of processes that wait for a WAL write. The wait event names cover all versions.
 const PROGRESS: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN NULL ELSE pg_current_wal_flush_lsn()::text END, \
      (SELECT count(*) FROM pg_stat_activity \
       WHERE wait_event_type = 'IO' AND lower(wait_event) IN ('walsync', 'walwrite', 'walinitsync', 'walinitwrite') \
          OR wait_event_type = 'LWLock' AND wait_event IN ('WALWrite', 'WALWriteLock', 'WALBufMapping', 'WALBufMappingLock'))";
 
-/// What one probe came to in one round.
+/// The result of one probe in one round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Answer<T = ()> {
-    /// It was answered.
     Given(T),
-    /// Nothing was heard within its deadline.
+    /// The probe timed out.
     Missing,
-    /// It could not be asked: what was known before stays.
+    /// The probe could not be sent; its previous state still applies.
     Unasked,
 }
 
-/// What the query tells.
+/// The result of the [`PROGRESS`] query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 struct Progress {
     /// `None` in recovery, and when the query was refused.
     flushed: Option<Lsn>,
-    /// Somebody waits for WAL to be written.
+    /// A process waits for a WAL write.
     awaited: bool,
 }
 
-/// What one round found.
+/// The results of one round.
 #[derive(Clone, Copy, Debug)]
 struct Round {
     connection: Answer,
@@ -78,7 +76,7 @@ struct Round {
     disk: Answer,
 }
 
-/// Adds up the rounds.
+/// The accumulated results of all rounds.
 #[derive(Default)]
 struct Tally {
     probes: Probes,
@@ -86,10 +84,10 @@ struct Tally {
 }
 
 impl Tally {
-    /// `elapsed` is the time since the last round ended, `lasted` that of this round.
+    /// Adds a round. `elapsed` is the time since the previous round ended, and `lasted` is the duration of this round.
     fn add(&mut self, round: Round, elapsed: Duration, lasted: Duration) {
         let (elapsed, lasted) = (elapsed.min(ROUND), lasted.min(ROUND));
-        // Before the first round without an answer there was one.
+        // The first failed round counts only its own duration, because the probe succeeded before it.
         let longer = |before: Option<Duration>| match before {
             Some(before) => before + elapsed,
             None => lasted,
@@ -127,7 +125,7 @@ impl Tally {
 }
 
 impl Server {
-    /// What the probes found last. Nothing is asked.
+    /// Returns the latest probe results without contacting the server.
     pub fn probes(&self) -> Probes {
         let answers = self.inner.probes.lock();
         Probes {
@@ -136,8 +134,8 @@ impl Server {
         }
     }
 
-    /// Probes the server and tests new logins for as long as it is polled, whenever a postmaster runs. `changed` is called
-    /// when a probe is no longer answered, or is again, and when a login is refused, or accepted again. Ends never.
+    /// Probes the server and tests logins whenever a postmaster runs. Never returns. Calls `changed` when a probe or a login starts to fail
+    /// or recovers.
     pub async fn probe(&self, changed: impl Fn() + Send + Sync) {
         tokio::join!(self.repeat_rounds(&changed), self.test_logins(&changed));
     }
@@ -158,7 +156,7 @@ impl Server {
                 let began = Instant::now();
                 let round = self.round(&mut disk).await;
                 let now = Instant::now();
-                // A server that went down meanwhile is not a hung one.
+                // A server that exited during the round is not hung.
                 if self.last_postmaster() == probed {
                     tally.add(round, now - ended, now - began);
                 }
@@ -187,13 +185,13 @@ impl Server {
         }
     }
 
-    /// The postmaster seen last, while it lives. Reads no disk.
+    /// Returns the last known postmaster if it is alive, without disk I/O.
     pub(crate) fn last_postmaster(&self) -> Option<PostmasterIdentity> {
         self.memory(|memory| memory.postmaster)
             .filter(|identity| postmaster::is_alive(*identity))
     }
 
-    /// The same, as a process.
+    /// Returns the state of the last known postmaster, without disk I/O.
     pub(crate) fn last_process(&self) -> Process {
         postmaster::as_seen(self.memory(|memory| memory.postmaster))
     }
@@ -205,7 +203,7 @@ impl Server {
             let address = Address::of(&settings, began + CONNECTION).await;
             let query = self.ask_for_progress(began + QUERY);
             let Some(address) = address else {
-                // A session may have to be opened for the query, and that needs the name, too.
+                // The query may need a new session, which also depends on name resolution.
                 let query = match query.await {
                     Answer::Missing => Answer::Unasked,
                     answer => answer,
@@ -239,13 +237,13 @@ impl Server {
                 Answer::Given(Progress::default())
             }
             Err(Error::NoAnswer { .. }) => Answer::Missing,
-            // No session could be opened, or it broke: the probe of new connections tells of that.
+            // The session could not be opened or was lost. The connection probe covers this case.
             Err(_) => Answer::Unasked,
         }
     }
 }
 
-/// Where the server listens, resolved: a name service without an answer is not a server without one.
+/// The server's resolved address. Resolving it separately keeps a DNS timeout from counting against the server.
 enum Address {
     Unix(std::path::PathBuf),
     Tcp(Vec<SocketAddr>),
@@ -290,15 +288,15 @@ async fn ask_for_a_process(address: &Address, deadline: Instant) -> Answer {
         stream.read(&mut [0]).await
     };
     match timeout_at(deadline, ask).await {
-        // Nobody took the connections before this one off the queue.
+        // The listen backlog is full: the postmaster does not accept connections.
         Ok(Err(error)) if error.kind() == io::ErrorKind::WouldBlock => Answer::Missing,
-        // A byte, a connection that was closed or refused: somebody, or the kernel in the server's name, said so.
+        // A byte, a closed connection, and a refusal by the kernel all count as a response.
         Ok(_) => Answer::Given(()),
         Err(_) => Answer::Missing,
     }
 }
 
-/// The thread that writes, while one runs.
+/// Tracks the thread of an unfinished disk probe.
 #[derive(Default)]
 struct DiskProbe {
     pending: Option<oneshot::Receiver<()>>,
@@ -316,7 +314,7 @@ impl DiskProbe {
                         .name("disk-probe".into())
                         .spawn(move || {
                             for directory in &directories {
-                                // A full disk, or a directory that is gone, is an answer.
+                                // An error, such as a full disk or a missing directory, counts as a response.
                                 if let Err(error) = write_and_sync(directory) {
                                     tracing::debug!(
                                         "disk probe in {}: {error}",
@@ -342,14 +340,14 @@ impl DiskProbe {
     }
 }
 
-/// One block to stable storage, in a file without a name: nothing is left, whatever happens.
+/// Writes and syncs one block in an unnamed file, so that a crash leaves nothing behind.
 fn write_and_sync(directory: &Path) -> io::Result<()> {
     let nameless = rustix::fs::OFlags::TMPFILE.bits().cast_signed();
     let mut options = std::fs::OpenOptions::new();
     options.write(true).mode(0o600);
     let mut file = match options.clone().custom_flags(nameless).open(directory) {
         Ok(file) => file,
-        // The file system has no nameless files. Base backups leave out what is called like this.
+        // The file system does not support `O_TMPFILE`. Base backups skip files with this prefix.
         Err(error) if error.kind() == io::ErrorKind::Unsupported => {
             let path = directory.join("pgsql_tmp.probe");
             let file = options.create(true).truncate(true).open(&path)?;

@@ -1,6 +1,5 @@
-//! The marker in a data directory whose server was asked to promote. Nothing that PostgreSQL shows tells a standby that is
-//! being promoted from one that is not, and a promotion may outlive the agent that asked for it. It names the postmaster:
-//! for another one, after a restart or in a copy of the directory, it means nothing.
+//! Records a requested promotion in a marker file in the data directory. PostgreSQL does not show that a standby is being promoted, and the
+//! promotion may outlive the agent. The marker names the postmaster, so it has no effect after a restart or in a copy of the directory.
 
 mod replay;
 
@@ -13,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::{Error, Server, files};
 
-/// Whether this postmaster was asked to promote, as far as the marker says.
+/// Returns whether the marker records a promotion request for this postmaster.
 pub(crate) fn is_marked(data_dir: &Path, postmaster: PostmasterIdentity) -> bool {
     std::fs::read_to_string(marker(data_dir)).is_ok_and(|present| present == text(postmaster))
 }
@@ -31,8 +30,7 @@ fn text(postmaster: PostmasterIdentity) -> String {
 }
 
 impl Server {
-    /// Keeps in mind, beyond the agent's end, that the server is asked to promote. Not beyond the machine's, so nothing
-    /// waits for the disk.
+    /// Records the promotion request. The marker must survive the agent but not a reboot, so it is not synced.
     pub(crate) async fn mark_promoting(&self, deadline: Instant) -> Result<(), Error> {
         let postmaster = self.running(deadline).await?;
         let data_dir = self.settings().data_dir.clone();
@@ -43,7 +41,6 @@ impl Server {
         .await
     }
 
-    /// Removes the marker.
     pub(crate) async fn unmark_promoting(&self, deadline: Instant) -> Result<(), Error> {
         let marker = marker(&self.settings().data_dir);
         self.disk("removing the marker of a promotion", deadline, move || {

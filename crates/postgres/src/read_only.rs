@@ -30,7 +30,7 @@ impl Server {
             if path.exists() || others.iter().any(|name| data_dir.join(name).exists()) {
                 return Ok(());
             }
-            // Once it has been started as a standby, its control file no longer shows that.
+            // After a start as a standby, the control file no longer shows that the server was a primary.
             WalMarker::FormerPrimary.set(&data_dir)?;
             files::write_if_changed(&path, NOTE, files::data_file_mode(&data_dir)).map(drop)
         })

@@ -1,11 +1,11 @@
-//! Recovery settings: what a standby should have, and how it is written.
+//! Computes, formats, and parses the recovery settings of a standby.
 
 use indexmap::IndexMap;
 
 use crate::conninfo::Conninfo;
 use crate::settings::Settings;
 
-/// Settings that belong to recovery (version 12 and later), with the last major version that has them.
+/// The recovery parameters of version 12 and later.
 pub(crate) const RECOVERY_GUCS: &[&str] = &[
     "archive_cleanup_command",
     "primary_conninfo",
@@ -24,7 +24,7 @@ pub(crate) const RECOVERY_GUCS: &[&str] = &[
     "restore_command",
 ];
 
-/// Targets that a standby has explicitly empty.
+/// Recovery targets that are explicitly set to an empty value on a standby.
 const EMPTY_TARGETS: &[&str] = &[
     "recovery_target",
     "recovery_target_lsn",
@@ -40,7 +40,7 @@ pub fn is_recovery_guc(name: &str) -> bool {
         .any(|guc| guc.eq_ignore_ascii_case(name))
 }
 
-/// What a standby that follows this target should have.
+/// Returns the recovery settings for a standby that follows this target.
 pub(crate) fn standby_settings(
     settings: &Settings,
     target: &RecoveryTarget,
@@ -72,7 +72,7 @@ pub(crate) fn standby_settings(
     wanted
 }
 
-/// Settings of a custom bootstrap's `recovery_conf`, in the words of version 12 and later.
+/// Translates a custom bootstrap's `recovery_conf` into the parameters of version 12 and later.
 pub(crate) fn bootstrap_settings(
     conf: &IndexMap<String, String>,
     major: u32,
@@ -99,7 +99,7 @@ pub(crate) fn wants_standby(conf: &IndexMap<String, String>) -> bool {
     mode.is_some_and(|(_, value)| is_on(value))
 }
 
-/// As Patroni reads a boolean.
+/// Parses a boolean as Patroni does.
 fn is_on(value: &str) -> bool {
     matches!(
         value.to_ascii_lowercase().as_str(),
@@ -107,7 +107,7 @@ fn is_on(value: &str) -> bool {
     )
 }
 
-/// Keeps what the version knows; `trigger_file` got another name with 12 and went away with 16.
+/// Inserts a recovery parameter if this version supports it. `trigger_file` was renamed in version 12 and removed in 16.
 fn insert(wanted: &mut IndexMap<String, String>, name: &str, value: &str, major: u32) {
     let name = if name == "trigger_file" {
         "promote_trigger_file"
@@ -119,7 +119,7 @@ fn insert(wanted: &mut IndexMap<String, String>, name: &str, value: &str, major:
     }
 }
 
-/// Recovery settings that a configuration file has, as far as this agent would have written them.
+/// Parses the recovery section of a configuration file, in the format that the agent writes.
 pub(crate) fn parse_recovery_section(conf: &str) -> Option<IndexMap<String, String>> {
     let (_, section) = conf.split_once("\n# recovery.conf\n")?;
     Some(
@@ -137,7 +137,7 @@ fn parse_line(line: &str) -> Option<(String, String)> {
     Some((name.trim().to_owned(), unquote(value)))
 }
 
-/// A configuration value between its quotes.
+/// Quotes a value for a configuration file.
 pub(crate) fn quote(value: &str) -> String {
     let mut quoted = String::with_capacity(value.len() + 2);
     quoted.push('\'');
@@ -171,16 +171,15 @@ fn unquote(value: &str) -> String {
     text
 }
 
-/// What a standby receives WAL from.
+/// The upstream of a standby.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RecoveryTarget {
-    /// Host, port and database of the source, and `target_session_attrs` where it is wanted. User,
-    /// password file, TLS and `application_name` are added by the server. `None`: archive only.
+    /// Host, port, database, and optionally `target_session_attrs`. The user, password file, TLS settings, and `application_name` are added
+    /// later. With `None`, the standby reads only the archive.
     pub primary: Option<Conninfo>,
     /// Slot on the source.
     pub slot: Option<String>,
-    /// Settings over those of `recovery_conf`: `restore_command`, `archive_cleanup_command`,
-    /// `recovery_min_apply_delay` of a standby cluster.
+    /// A standby cluster's overrides of `recovery_conf`: `restore_command`, `archive_cleanup_command`, `recovery_min_apply_delay`.
     pub settings: IndexMap<String, String>,
 }
 

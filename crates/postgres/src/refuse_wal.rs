@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use crate::session::readiness;
 use crate::{Error, RecoveryTarget, Server, postmaster};
 
-/// Time between two looks at the processes.
+/// Time between checks of the processes.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The WAL receiver, what the startup process waits for, and how far it has replayed.

@@ -37,7 +37,7 @@ pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> 
         return Err(error);
     }
     let mut file = std::fs::OpenOptions::new().write(true).open(&target)?;
-    // The mode of another owner's file cannot be changed. It may hold a password, so everybody must not be able to read it.
+    // The mode of another user's file cannot be changed. The content may be a password, so the file must not be world-readable.
     let present = file.metadata()?.permissions().mode();
     if let Err(error) = file.set_permissions(permissions)
         && present & 0o007 & !mode != 0
@@ -49,7 +49,7 @@ pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> 
     file.sync_all()
 }
 
-/// The file that a symbolic link means, also if it does not exist yet.
+/// Returns the target of a symbolic link, even if the target does not exist yet.
 fn link_target(path: &Path) -> PathBuf {
     path.canonicalize()
         .or_else(|_| {

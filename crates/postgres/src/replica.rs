@@ -1,4 +1,4 @@
-//! Making a replica.
+//! Creates a replica with pg_basebackup or a custom method.
 
 mod checks;
 pub(crate) mod places;
@@ -18,11 +18,11 @@ use crate::{CommandError, Error, Server, Until, pgpass};
 /// Attempts of pg_basebackup, and the time between them.
 const ATTEMPTS: u32 = 2;
 const BETWEEN_ATTEMPTS: Duration = Duration::from_secs(5);
-/// For emptying the data directory after a failure: the caller's deadline may be over by then.
+/// Maximum time to empty the data directory after a failure. The caller's deadline may have passed by then.
 const CLEAN_UP: Duration = Duration::from_secs(3600);
-/// For small files.
+/// Maximum time for operations on small files.
 const FILES: Duration = Duration::from_secs(30);
-/// For questions to the source before the copy.
+/// Maximum time for the checks before a copy.
 const QUESTIONS: Duration = Duration::from_secs(60);
 
 const NO_METHOD: &str = "no replica creation method can be used without a source";
@@ -30,33 +30,29 @@ const NO_METHOD: &str = "no replica creation method can be used without a source
 /// Arguments of every custom method, unless it has `no_params`.
 const OWN_ARGUMENTS: [&str; 4] = ["scope", "role", "datadir", "connstring"];
 
-/// How far a base backup is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackupProgress {
-    /// Bytes copied.
     pub done_bytes: u64,
     /// Estimate of all bytes; 0 when not known yet.
     pub total_bytes: u64,
 }
 
-/// How to make this a replica.
 #[derive(Clone, Debug, Default)]
 pub struct ReplicaRequest {
-    /// Host, port and database of the source; `None` leaves only methods that need none.
+    /// Host, port, and database of the source. With `None`, only methods with `no_leader` are tried.
     pub source: Option<Conninfo>,
-    /// Nothing but `basebackup` (a reinitialization from the leader).
+    /// Use only `basebackup`, for a reinitialization from the leader.
     pub basebackup_only: bool,
-    /// Told of the progress of pg_basebackup.
+    /// Receives the progress of pg_basebackup.
     pub progress: Option<watch::Sender<BackupProgress>>,
 }
 
 impl Server {
-    /// Fills the data directory by the configured methods, wiping what they want wiped. After it the
-    /// configuration files are restored; the server is not started. Returns the method.
+    /// Tries the configured methods until one fills the data directory, and returns its name. Restores the configuration files, but does
+    /// not start the server.
     ///
-    /// Before anything is deleted, checks what can be known of the copy. After a failed or cancelled copy the data directory is
-    /// wiped, except by methods with `keep_data`.
-    /// Errors: [`Error::NotPossible`] when something runs on it, or when no method is left.
+    /// Checks the preconditions before it deletes anything. Unless a method has `keep_data`, the directory is wiped before the copy, and
+    /// after a failed or cancelled one. Errors: [`Error::NotPossible`] if a process uses the directory, or if no method is usable.
     pub async fn create_replica(
         &self,
         request: ReplicaRequest,
@@ -91,7 +87,7 @@ impl Server {
                 Ok(()) => {
                     tracing::info!("replica has been created using {}", method.name);
                     let soon = Instant::now() + FILES;
-                    // A method that keeps the data has put right what it found.
+                    // A method with `keep_data` has repaired any damage from an interrupted rewind.
                     self.mark_finished(Unfinished::Rewind, soon).await?;
                     self.forget_places(soon).await?;
                     self.restore_backups(soon).await?;
@@ -218,7 +214,7 @@ impl Server {
         until: &Until,
     ) -> Result<(), Error> {
         let settings = self.settings();
-        // `keep_data` counts with `no_params` as well, where Patroni forgets it and wipes what was to be kept.
+        // `keep_data` also applies with `no_params`. Patroni ignores it in that case and wipes the data.
         if !method.keep_data {
             self.wipe_data_directory(until.deadline).await?;
             self.record_places(places, until.deadline).await?;
@@ -294,7 +290,6 @@ pub(crate) fn parse_progress(line: &str) -> Option<BackupProgress> {
 }
 
 impl Error {
-    /// Whether somebody asked for the work to end.
     pub fn is_cancelled(&self) -> bool {
         matches!(
             self,
@@ -302,7 +297,6 @@ impl Error {
         )
     }
 
-    /// Whether the deadline ended the work.
     pub fn is_deadline(&self) -> bool {
         matches!(
             self,

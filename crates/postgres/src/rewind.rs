@@ -19,20 +19,17 @@ use crate::{CommandError, Error, Server, StopMode, StopRequest, Until};
 
 /// SQLSTATE insufficient_privilege.
 const NO_PERMISSION: &str = "42501";
-/// What it says with `--progress` when it has all that it needs to know: from then on it writes. Before 12 it does so on
-/// standard output.
+/// The message that `pg_rewind --progress` prints just before it starts to write. Before version 12 it goes to standard output.
 const BEGINS_TO_WRITE: &str = "need to copy";
-/// For small files.
+/// Maximum time for operations on small files.
 const FILES: Duration = Duration::from_secs(30);
 
-/// What to rewind to.
 #[derive(Clone, Debug)]
 pub struct RewindSource {
     /// Host, port, database.
     pub conninfo: Conninfo,
-    /// Its member key says that the checkpoint after its promotion was made. False when it gives no such
-    /// information (a remote member): then a checkpoint is made, or looked for. A source that says *not yet*
-    /// is not rewound to at all.
+    /// The source's member key confirms the checkpoint after its promotion. False if there is no such information, as for a remote member;
+    /// the rewind then requests or verifies the checkpoint. A source that reports a pending checkpoint is never used.
     pub checkpoint_confirmed: bool,
 }
 
@@ -41,22 +38,21 @@ pub struct RewindSource {
 pub enum RewindOutcome {
     /// The data directory can follow the source.
     Rewound,
-    /// Not started: the source is not ready. Ask again.
+    /// The rewind did not start, because the source is not ready. Retry later.
     SourceNotReady(String),
-    /// Failed while the source could not be reached, and the data directory is still rewindable. Ask again.
+    /// The rewind failed while the source was unreachable, and the data directory can still be rewound. Retry later.
     SourceLost(String),
-    /// Failed; another attempt would too.
+    /// The rewind failed, and a retry would fail too.
     Failed(String),
 }
 
-/// What pg_rewind did.
 enum Rewound {
     Yes,
     NothingToDo,
 }
 
 impl Server {
-    /// Whether pg_rewind can work here: binary runs, control file has `wal_log_hints` or checksums.
+    /// Returns whether pg_rewind can be executed and the control file shows `wal_log_hints` or checksums.
     pub async fn can_rewind(&self, deadline: Instant) -> bool {
         let binary = self.settings().binary("pg_rewind");
         let runs = Run::new(binary)
@@ -68,13 +64,12 @@ impl Server {
         runs.is_ok() && control.is_ok_and(|control| control.data.rewindable)
     }
 
-    /// Stops the server if it runs, brings an unclean one to an end by crash recovery, keeps WAL that waits for the archive,
-    /// and rewinds. Leaves it stopped.
+    /// Stops the server, runs crash recovery if needed, saves unarchived WAL, and runs pg_rewind. Leaves the server stopped.
     ///
-    /// A run that ends otherwise after it began to write leaves what nobody can start or rewind any more: it would find
-    /// its source's WAL where it looks for what this server did. That is marked durably beside the data directory.
+    /// If pg_rewind fails after it has started to write, the data can be neither started nor rewound: a second run would find the source's
+    /// WAL in place of this server's. A durable marker next to the data directory records this state.
     ///
-    /// Errors: those of the stop and of crash recovery; cancellation, with that mark where it is due.
+    /// Errors: a failed stop or crash recovery, or cancellation. After cancellation, the marker stays if pg_rewind had started to write.
     pub async fn rewind(
         &self,
         source: &RewindSource,
@@ -135,7 +130,7 @@ impl Server {
         self.keep_unarchived_wal(&until).await?;
         self.archive_before_rewind(&source.conninfo, &until).await;
         if let Err(error) = self.mark_begun(Unfinished::Rewind, until.deadline).await {
-            // Availability over safety, for once: where nothing can be written beside a mount point, nobody could rewind.
+            // Prefer availability here: the parent of a mount point may be read-only, and failing would prevent every rewind.
             tracing::warn!("the data would be used although pg_rewind is interrupted: {error}");
         }
         let writes = AtomicBool::new(false);
@@ -173,8 +168,8 @@ impl Server {
         })
     }
 
-    /// pg_rewind finds nothing to do where a comparison found too much out of caution, and with two timelines of the
-    /// same number. The latter are told by asking again, as of a standby.
+    /// Checks why pg_rewind found nothing to do: either the divergence check was too cautious, or two members created the same timeline
+    /// number. Repeating the comparison with the rules for a standby detects the second case.
     async fn after_no_rewind(&self, source: &RewindSource, deadline: Instant) -> RewindOutcome {
         let Some(local) = self.local_position(deadline).await else {
             return RewindOutcome::Rewound;
@@ -198,8 +193,8 @@ impl Server {
         }
     }
 
-    /// The source has made its checkpoint after the promotion: only then does its control file, from which
-    /// pg_rewind learns the timeline, name the new one.
+    /// Ensures that the source has completed a checkpoint since its promotion. Only then does its control file, which pg_rewind reads, name
+    /// the new timeline.
     async fn source_ready(&self, source: &RewindSource, deadline: Instant) -> Result<(), Error> {
         let settings = self.settings();
         let connection = self.connect_primary(&source.conninfo, deadline).await?;
@@ -228,7 +223,7 @@ impl Server {
         }
     }
 
-    /// `writes` becomes true when it begins to change what is there.
+    /// Runs pg_rewind. Sets `writes` when pg_rewind starts to modify the data directory.
     async fn run_rewind(
         &self,
         source: &RewindSource,

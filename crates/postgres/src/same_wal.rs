@@ -1,9 +1,8 @@
-//! Whether this server's WAL is the same as another one's, by its bytes.
+//! Compares the local WAL with a primary's by content.
 //!
-//! Two members that were promoted from the same timeline at the same position, without knowing of each other, have
-//! timelines of the same number and the same history files. Only what they wrote tells them apart: each begins with a
-//! record that holds the time of the promotion. A standby that goes on from the wrong one stops with a broken record at
-//! best.
+//! Two members that are promoted independently at the same position get the same timeline number and identical history files. Only their
+//! WAL differs, starting with the record that contains the promotion time. A standby that continues from the wrong WAL stops at an invalid
+//! record at best.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -18,17 +17,15 @@ use crate::divergence::LocalPosition;
 use crate::wal::{ValidWal, segment_name};
 use crate::{Error, Server};
 
-/// So much before the position is compared at most.
+/// Maximum number of bytes compared before the position.
 const COMPARED: u64 = 16 << 20;
 
 impl Server {
-    /// Compares what is in the last WAL segment up to the local position with the primary's, which may have it under
-    /// any timeline from the local one to its own. `None`: one of them does not have that segment any more, or the
-    /// rewind user may not read it.
+    /// Compares the last WAL segment, up to the local position, with the primary's. The primary may have the segment on any timeline from
+    /// the local one to its own. Returns `None` if either server lacks the segment.
     ///
-    /// The WAL of a stopped server may end before the position: pg_rewind copies WAL while the source goes on, and then
-    /// demands that recovery reaches what the source had got to when everything was copied. Then as much of it is
-    /// compared as there is.
+    /// The WAL of a stopped server may end before the position: pg_rewind copies WAL while the source keeps writing, and then requires
+    /// recovery to reach the source's final position. In that case only the existing WAL is compared.
     pub(crate) async fn has_same_wal(
         &self,
         local: LocalPosition,
@@ -131,7 +128,7 @@ struct Part {
 }
 
 impl Part {
-    /// What ends at this position, in the segment that it is in.
+    /// Returns the part that ends at this position. It never crosses a segment boundary.
     fn before(position: Lsn, segment_size: u64) -> Option<Part> {
         let last = position.0.checked_sub(1)?;
         let end = last.checked_rem(segment_size)? + 1;

@@ -14,7 +14,7 @@ use crate::server_log::StartLog;
 use crate::settings::{LoginRole, Settings};
 use crate::{Error, postmaster};
 
-/// Disk operations at once. A hung disk holds at most so many threads; later ones fail at their deadline.
+/// Maximum concurrent disk operations. A hung disk blocks at most this many threads; further operations fail at their deadline.
 const DISK_THREADS: usize = 8;
 
 /// The local server. Cheap to clone; clones share the pooled connection and the settings.
@@ -24,40 +24,40 @@ pub struct Server {
 }
 
 pub(crate) struct Inner {
-    /// As configured, but for addresses that wait for a restart.
+    /// The configured settings, except for address changes that wait for a restart.
     settings: RwLock<Arc<Settings>>,
     memory: Mutex<Memory>,
     disk: Arc<Semaphore>,
     reloads: watch::Sender<u64>,
     pub(crate) session: Session,
-    /// What the probes found last.
+    /// The latest probe results.
     pub(crate) probes: Mutex<Probes>,
 }
 
-/// What is remembered between operations.
+/// State kept between operations.
 #[derive(Default)]
 pub(crate) struct Memory {
     /// Recovery settings last written to the configuration file; `None` when this agent wrote none yet.
     pub(crate) recovery: Option<IndexMap<String, String>>,
     /// Directories outside of the data directory that the current copy fills, and that were empty before it.
     pub(crate) places: Vec<PathBuf>,
-    /// Parameters over those of the settings; `None` removes one.
+    /// Overrides of the configured parameters; `None` removes a parameter.
     pub(crate) overrides: IndexMap<String, Option<String>>,
     /// The postmaster seen last; it may be dead by now.
     pub(crate) postmaster: Option<PostmasterIdentity>,
-    /// The settings that came last, as they came.
+    /// The latest configured settings, including address changes that wait for a restart.
     pub(crate) configured: Option<Arc<Settings>>,
-    /// Where a postmaster listens that was seen.
+    /// The addresses of the last known postmaster.
     pub(crate) listening: Option<Listening>,
     /// The major version of the data directory, once it was seen.
     pub(crate) major: Option<u32>,
-    /// The timeline last seen replayed, by which run of the server, up to where.
+    /// Cache of the replay timeline: postmaster start time, WAL position, and timeline.
     pub(crate) replayed: Option<(String, Lsn, Timeline)>,
     /// This agent has begun to create a cluster in the data directory.
     pub(crate) began_bootstrap: bool,
-    /// pg_rewind has begun to write, and has not come to its end.
+    /// A rewind has started and has not finished.
     pub(crate) rewinding: bool,
-    /// A custom bootstrap is under way.
+    /// Set during a custom bootstrap.
     pub(crate) bootstrap: Option<BootstrapFiles>,
     /// The log of the server that was started last, until it is ready.
     pub(crate) start_log: Option<(PostmasterIdentity, StartLog)>,
@@ -79,7 +79,6 @@ pub(crate) struct BootstrapFiles {
 }
 
 impl Server {
-    /// A server as configured. Touches nothing.
     pub fn new(settings: Settings) -> Self {
         Server {
             inner: Arc::new(Inner {
@@ -102,8 +101,7 @@ impl Server {
             .clone()
     }
 
-    /// Takes over new settings. Operations under way keep the ones they began with; no file is written. Where the server
-    /// listens changes with its next start.
+    /// Replaces the settings without writing a file. Running operations keep the old settings. New addresses apply from the next start.
     pub fn replace_settings(&self, settings: Settings) {
         let settings = self.memory(|memory| {
             memory.configured = Some(Arc::new(settings.clone()));
@@ -115,7 +113,7 @@ impl Server {
         self.put_in_force(Arc::new(settings));
     }
 
-    /// Whether the server that runs is still found where an older configuration had it.
+    /// Returns whether the running server still listens on the addresses of an earlier configuration.
     pub fn listens_elsewhere(&self) -> bool {
         let configured = self.memory(|memory| memory.configured.clone());
         let in_force = self.settings();
@@ -135,7 +133,7 @@ impl Server {
             .unwrap_or_else(PoisonError::into_inner) = settings;
     }
 
-    /// Changes with every reload of the server's files, whatever it was for.
+    /// Returns a counter that increases with every reload that the agent requests.
     pub fn reloads(&self) -> watch::Receiver<u64> {
         self.inner.reloads.subscribe()
     }
@@ -176,8 +174,7 @@ impl Server {
         }
     }
 
-    /// The process that holds the data directory. While the disk does not answer that is the one seen last, as
-    /// long as it lives.
+    /// Returns the process that holds the data directory. While the disk hangs, returns the last known postmaster if it is alive.
     pub async fn process(&self, deadline: Instant) -> Result<Process, Error> {
         let data_dir = self.settings().data_dir.clone();
         let last = self.memory(|memory| memory.postmaster);
@@ -203,12 +200,12 @@ impl Server {
         }
     }
 
-    /// Remembers the postmaster, and where it says that it listens: the configuration may have changed while no agent ran.
+    /// Records the postmaster and its actual addresses. The configuration may have changed while no agent ran.
     pub(crate) fn saw(&self, process: Process, listens: Option<&Listens>) {
         let postmaster = process.postmaster();
         let anew = self.memory(|memory| {
             let last = memory.postmaster;
-            // A look that began before the postmaster did does not have it forgotten.
+            // An observation that began before the postmaster started must not erase it.
             memory.postmaster = postmaster.or(last.filter(|last| postmaster::is_alive(*last)));
             let postmaster = postmaster?;
             let known = memory.listening.as_ref();
@@ -237,8 +234,7 @@ impl Server {
         }
     }
 
-    /// Kills backends whose postmaster died under them: what they were doing they may still commit.
-    /// Returns how many there were.
+    /// Kills orphaned backends, which could still commit. Returns their number.
     pub async fn kill_leftovers(&self, deadline: Instant) -> Result<usize, Error> {
         let data_dir = self.settings().data_dir.clone();
         let last = self.memory(|memory| memory.postmaster);
@@ -254,7 +250,7 @@ impl Server {
         .await
     }
 
-    /// The running postmaster, or an error that says that there is none.
+    /// Returns the running postmaster, or fails if there is none.
     pub(crate) async fn running(&self, deadline: Instant) -> Result<PostmasterIdentity, Error> {
         match self.process(deadline).await? {
             Process::Running(identity) => Ok(identity),

@@ -48,7 +48,7 @@ pub fn relay_server_log_by(command: &'static [&'static str]) {
 /// # Errors
 /// The thread that writes cannot be started.
 pub fn relay_server_log() -> io::Result<()> {
-    // What ends the agent must not end the relay: it ends with the server.
+    // Signals for the agent must not end the relay, which exits with the server.
     let _ = rustix::process::setsid();
     for kind in [
         SignalKind::hangup(),
@@ -78,7 +78,7 @@ fn relay(
     std::thread::Builder::new().spawn(move || {
         let _ended = ended;
         for text in receiver {
-            // Without a reader there is nobody to report the error to.
+            // A write error cannot be reported anywhere.
             let _ = output.write_all(&text);
             written.fetch_sub(text.len(), Ordering::Relaxed);
         }
@@ -113,7 +113,7 @@ fn relay(
         };
         let text = &buffer[..count];
         copy(text);
-        // The agent writes to the same place: only whole lines do not mix.
+        // Write whole lines, so that they do not interleave with the agent's output.
         match text.iter().rposition(|byte| *byte == b'\n') {
             Some(end) => {
                 line.extend_from_slice(&text[..=end]);
@@ -134,7 +134,7 @@ fn relay(
     Ok(())
 }
 
-/// What a server that is being started logs.
+/// The log of a starting server.
 #[derive(Clone, Debug)]
 pub(crate) struct StartLog {
     output: Output,
@@ -253,7 +253,7 @@ fn start_relay(command: &[&str]) -> io::Result<(Output, Stdio)> {
             process.env_remove(name);
         }
     }
-    // Nobody waits for it: it ends after the server.
+    // The agent does not wait for the relay, which outlives the server.
     let mut relay = process.spawn()?;
     let (sender, receiver) = watch::channel(Vec::new());
     if let Some(mut copy) = relay.stdout.take() {

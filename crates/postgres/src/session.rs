@@ -16,24 +16,23 @@ use crate::conninfo::Conninfo;
 use crate::settings::{LocalAddress, LoginRole, Settings};
 use crate::{Error, MIN_MAJOR, Server, Until};
 
-/// Over the server's own statement timeout of 2 s: it answers first if it can.
+/// Maximum time for a query. It exceeds the statement timeout of 2 s, so that a responsive server reports its error first.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// Has the session read the configuration files. Then its `pg_settings` shows what they change, although nobody has reloaded
-/// PostgreSQL. Returns no rows.
+/// Makes the session read the configuration files, so that its `pg_settings` shows pending changes without a reload. Returns no rows.
 const READ_FILES: &str = "SELECT FROM (SELECT count(*) FROM pg_catalog.pg_file_settings) AS files (lines) WHERE lines < 0";
 
 /// `application_name` of the session in use.
 const HEARTBEAT: &str = "Patroni heartbeat";
 
 impl Settings {
-    /// Where superuser sessions of this agent go.
+    /// Returns the connection target for local superuser sessions.
     pub(crate) fn local_conninfo(&self) -> Conninfo {
         Conninfo::new(&self.local.host(), self.port, &self.database)
     }
 }
 
-/// What the server says to a connection attempt, from its first answer to a startup packet.
+/// Sends a startup packet and classifies the server's first response.
 pub(crate) async fn readiness(settings: &Settings, deadline: Instant) -> primacy_model::Readiness {
     use primacy_model::Readiness;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -98,7 +97,6 @@ pub(crate) fn classify(answer: &[u8]) -> primacy_model::Readiness {
 /// A row of `pg_settings`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettingRow {
-    /// Name.
     pub name: String,
     /// Value in the base unit.
     pub setting: Option<String>,
@@ -110,15 +108,14 @@ pub struct SettingRow {
     pub context: String,
     /// Changed in the files, waits for a restart.
     pub pending_restart: bool,
-    /// `current_setting`: with a unit that people read.
+    /// `current_setting`: the value with a readable unit.
     pub display: Option<String>,
     /// The file that the value comes from.
     pub source_file: Option<String>,
 }
 
 impl Server {
-    /// Runs a query on the pooled connection, opening it if needed. A connection that broke, or that did
-    /// not answer in time, is given up.
+    /// Runs a query on the pooled connection, opening it if needed. Discards the connection if it is lost or times out.
     pub(crate) async fn query(
         &self,
         sql: &str,
@@ -165,7 +162,7 @@ impl Server {
         }
     }
 
-    /// A connection of its own, without statement timeout.
+    /// Opens a separate connection without a statement timeout.
     pub(crate) async fn connect(&self, deadline: Instant) -> Result<Connection, Error> {
         let target = self.settings().local_conninfo();
         self.open_session(&target, "Patroni", false, deadline).await
@@ -197,8 +194,7 @@ impl Server {
         Connection::open_with(target, superuser, application_name, options, deadline).await
     }
 
-    /// Asks the server to become a primary; returns when it was told, not when it did. Until it has, every look at it
-    /// tells that it was asked.
+    /// Requests a promotion without waiting for it. Observations report the request until the server is a primary.
     pub async fn promote(&self, deadline: Instant) -> Result<(), Error> {
         self.mark_promoting(deadline).await?;
         let settings = self.settings();
@@ -211,7 +207,7 @@ impl Server {
         Ok(())
     }
 
-    /// Tells the postmaster to read its files again.
+    /// Signals the postmaster to reload its configuration files.
     pub async fn reload(&self, deadline: Instant) -> Result<(), Error> {
         let identity = self.running(deadline).await?;
         match self.signal(identity, Signal::HUP)? {

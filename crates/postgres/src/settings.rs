@@ -5,21 +5,20 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 
-/// The oldest PostgreSQL that is managed.
+/// The oldest supported major version of PostgreSQL.
 pub const MIN_MAJOR: u32 = 12;
 
-/// The newest PostgreSQL that is managed.
+/// The newest supported major version of PostgreSQL.
 pub const MAX_MAJOR: u32 = 18;
 
-/// Everything that the operations need to know of this server. Values are final: the configuration's
-/// layers are merged, defaults filled in, parameters validated. Replaced as a whole at a reload.
+/// The settings of the local server, after merging the configuration layers, applying defaults, and validating parameters. A reload
+/// replaces the whole value.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The `application_name` of this standby: the member's name, or what replaces it in PostgreSQL.
     pub name: String,
     /// Cluster name: the last argument of callbacks, `--scope` of custom methods.
     pub scope: String,
-    /// Data directory.
     pub data_dir: PathBuf,
     /// Where `postgresql.conf` is; normally the data directory.
     pub config_dir: PathBuf,
@@ -35,13 +34,10 @@ pub struct Settings {
     pub local_replication: LocalAddress,
     /// `listen_addresses`, as configured.
     pub listen_addresses: String,
-    /// Port.
     pub port: u16,
     /// Database of local sessions.
     pub database: String,
-    /// Superuser.
     pub superuser: Credentials,
-    /// Replication user.
     pub replication: Credentials,
     /// User of pg_rewind; `None` uses the superuser.
     pub rewind: Option<Credentials>,
@@ -49,11 +45,11 @@ pub struct Settings {
     pub krbsrvname: Option<String>,
     /// Password file that this agent writes.
     pub pgpass: PathBuf,
-    /// What goes into the configuration file, final.
+    /// Parameters for the configuration file.
     pub parameters: IndexMap<String, String>,
     /// Parameters whose value only the agent decides, in lower case. They are removed from `postgresql.auto.conf`.
     pub agent_parameters: BTreeSet<String>,
-    /// What goes onto the postmaster's command line, in order.
+    /// Parameters for the postmaster's command line, in order.
     pub command_line: Vec<(String, String)>,
     /// Lines of `pg_hba.conf`; empty leaves the file alone.
     pub pg_hba: Vec<String>,
@@ -63,13 +59,11 @@ pub struct Settings {
     pub recovery_conf: IndexMap<String, String>,
     /// `custom_conf`: included instead of the base file.
     pub custom_conf: Option<String>,
-    /// How long a start is waited for when the request names no time.
+    /// Maximum time to wait for a start if the request has no timeout.
     pub pg_ctl_timeout: Duration,
     /// Callback commands.
     pub callbacks: Callbacks,
-    /// `pre_promote`.
     pub pre_promote: Option<String>,
-    /// `before_stop`.
     pub before_stop: Option<String>,
     /// Replica creation methods, in order; none means `basebackup`.
     pub replica_methods: Vec<ReplicaMethod>,
@@ -79,7 +73,7 @@ pub struct Settings {
     pub basebackup_options: ToolOptions,
     /// `rewind`.
     pub rewind_options: ToolOptions,
-    /// Where the server's standard output and error go (appended); `None` discards them.
+    /// The file to which the server's standard output and error are appended. With `None`, they go to the agent's standard error.
     pub server_log: Option<PathBuf>,
     /// The umask that the agent was started with: mode of files outside the data directory.
     pub umask: u32,
@@ -88,7 +82,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Settings with nothing but defaults; for tests and as a start to fill in.
+    /// Returns default settings.
     pub fn new(
         name: impl Into<String>,
         scope: impl Into<String>,
@@ -143,7 +137,6 @@ impl Settings {
             .map_or_else(|| PathBuf::from(name), |dir| dir.join(name))
     }
 
-    /// The configuration file.
     pub fn config_file(&self) -> PathBuf {
         self.config_dir
             .join(format!("{}.conf", self.config_base_name))
@@ -185,23 +178,20 @@ impl LocalAddress {
 pub struct Credentials {
     /// `None` is the operating system's user.
     pub username: Option<String>,
-    /// Password, if it needs one.
     pub password: Option<Secret>,
     /// libpq's TLS and GSS keywords that were configured: `sslmode`, `sslcert`, `channel_binding`, …
     pub options: BTreeMap<String, String>,
 }
 
-/// Text that is never printed.
+/// A string that `Debug` hides.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
 impl Secret {
-    /// Hides a text.
     pub fn new(text: impl Into<String>) -> Self {
         Secret(text.into())
     }
 
-    /// The text, for the place that needs it.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -220,7 +210,7 @@ pub struct Callbacks {
     pub on_start: Option<String>,
     /// After it was stopped.
     pub on_stop: Option<String>,
-    /// After it became ready again.
+    /// After the server became ready following a restart.
     pub on_restart: Option<String>,
     /// After a reload.
     pub on_reload: Option<String>,
@@ -228,29 +218,29 @@ pub struct Callbacks {
     pub on_role_change: Option<String>,
 }
 
-/// One way of making a replica.
+/// A replica creation method.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaMethod {
     /// `basebackup` or the name of a section.
     pub name: String,
-    /// Command words; of no use to `basebackup`.
+    /// Split into shell words. Unused for `basebackup`.
     pub command: String,
-    /// Pass nothing but the configured arguments.
+    /// Pass only the configured arguments.
     pub no_params: bool,
-    /// Needs nobody to copy from.
+    /// The method needs no source server.
     pub no_leader: bool,
-    /// Do not wipe the data directory, neither before nor after a failure.
+    /// Do not wipe the data directory before the copy or after a failure.
     pub keep_data: bool,
     /// Configured arguments, `--<name>=<value>`, in order.
     pub arguments: Vec<(String, String)>,
 }
 
-/// Options that a tool of PostgreSQL's is run with.
+/// Command-line options for a PostgreSQL tool.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ToolOptions {
     /// `--<name>` or `--<name>=<value>`, in order.
     pub arguments: Vec<String>,
-    /// What was configured and cannot be used, in words.
+    /// Error messages for invalid configured options.
     pub problems: Vec<String>,
 }
 
@@ -262,11 +252,10 @@ pub enum LoginRole {
     Rewind,
 }
 
-/// What is distributed, and where.
+/// The database that Citus distributes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CitusDatabase {
-    /// The database.
     pub name: String,
-    /// The coordinator's group: host and port where the workers find this server.
+    /// The host and port at which workers reach this server. Set only in the coordinator's group.
     pub coordinator: Option<(String, u16)>,
 }

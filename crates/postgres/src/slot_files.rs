@@ -1,9 +1,7 @@
-//! Logical slots of a primary, brought to a standby as files. PostgreSQL before 17 knows no other way to
-//! have one there.
+//! Copies logical slots from a primary to a standby as files. PostgreSQL cannot synchronize them itself before version 17.
 //!
-//! The hazard: PostgreSQL reads these files when it starts and does not start at all when there are more than
-//! `max_replication_slots`, or a logical one while `wal_level` is lower. Both are looked at before anything
-//! is written.
+//! PostgreSQL refuses to start if it finds more slots than `max_replication_slots`, or a logical slot while `wal_level` is too low. Both
+//! conditions are checked before anything is written.
 
 mod foreign;
 
@@ -23,10 +21,9 @@ use crate::{Error, Server, files};
 /// A slot's state is a few hundred bytes.
 const STATE_MAX: usize = 1_000_000;
 
-/// A logical slot as the primary has it on its disk.
+/// A logical slot with the content of its state file on the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotFile {
-    /// Its name.
     pub name: String,
     /// Database that it decodes.
     pub database: String,
@@ -37,20 +34,16 @@ pub struct SlotFile {
     state: Vec<u8>,
 }
 
-/// What a slot holds back.
+/// The catalog horizon of a slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotXmin {
-    /// Its name.
     pub name: String,
-    /// It is a logical one.
     pub logical: bool,
-    /// `catalog_xmin`.
     pub catalog_xmin: Option<u64>,
 }
 
 impl Server {
-    /// Reads logical slots from a primary, as the rewind user. Those that do not exist, and those that PostgreSQL
-    /// brings to standbys itself (17 and later), are left out.
+    /// Reads logical slots from a primary as the rewind user. Omits missing slots and failover slots, which PostgreSQL 17 synchronizes.
     pub async fn read_slot_files(
         &self,
         primary: &Conninfo,
@@ -89,7 +82,7 @@ impl Server {
             .collect())
     }
 
-    /// What slots of a primary hold back, as the rewind user. Slots that do not exist are left out.
+    /// Reads the `catalog_xmin` of slots on a primary as the rewind user. Omits missing slots.
     pub async fn slot_xmins(
         &self,
         primary: &Conninfo,
@@ -113,7 +106,7 @@ impl Server {
         Ok(rows.iter().filter_map(xmin).collect())
     }
 
-    /// Whether this server has all WAL from there on.
+    /// Returns whether this server has all WAL from `lsn` on.
     pub async fn has_wal_from(&self, lsn: Lsn, deadline: Instant) -> Result<bool, Error> {
         let sql = "SELECT pg_catalog.min(pg_catalog.right(name, 16)), \
                    (SELECT setting FROM pg_catalog.pg_settings WHERE name = 'wal_segment_size') \
@@ -125,7 +118,7 @@ impl Server {
         Ok(!oldest.is_empty() && size > 0 && oldest <= segment_name(lsn, size).as_str())
     }
 
-    /// Whether the server would start with these slots; the error says why not.
+    /// Fails with the reason if the server would not start with these slots.
     pub async fn has_room_for_slots(
         &self,
         slots: &[SlotFile],
@@ -163,7 +156,7 @@ impl Server {
         Ok(())
     }
 
-    /// Puts slots in place in the data directory of a stopped server, durably; one of the same name gives way.
+    /// Writes slots durably into the data directory of a stopped server, replacing slots of the same name.
     pub async fn write_slot_files(
         &self,
         slots: Vec<SlotFile>,
@@ -208,7 +201,7 @@ fn count_others(directory: &Path, names: &[String]) -> io::Result<usize> {
     Ok(count)
 }
 
-/// Made aside under a name that PostgreSQL takes for a leftover, then renamed.
+/// Writes the slot under a temporary name, which PostgreSQL cleans up after a crash, and then renames it.
 fn write_slot(directory: &Path, slot: &SlotFile, mode: u32) -> io::Result<()> {
     let place = directory.join(&slot.name);
     let aside = directory.join(format!("{}.tmp", slot.name));

@@ -1,4 +1,4 @@
-//! Replication slots. Policy, which slots there should be, is the caller's.
+//! Creates, drops, and advances replication slots. The caller decides which slots should exist.
 
 use primacy_model::Lsn;
 use tokio::time::Instant;
@@ -7,33 +7,28 @@ use tokio_postgres::SimpleQueryRow;
 use crate::connection::{Connection, literal};
 use crate::{Error, Server};
 
-/// SQLSTATE of a slot that is there already, is missing, is in use.
+/// SQLSTATEs for a slot that already exists, is missing, or is in use.
 const DUPLICATE: &str = "42710";
 const UNDEFINED: &str = "42704";
 const IN_USE: &str = "55006";
-/// A WAL file is missing; the slot was invalidated.
+/// SQLSTATEs for a missing WAL file and for an invalidated slot.
 const NO_WAL: &str = "58P01";
 const NOT_USABLE: &str = "55000";
 
 /// Why a slot was not changed.
 #[derive(Debug, thiserror::Error)]
 pub enum SlotError {
-    /// Somebody uses it.
     #[error("replication slot {0} is active")]
     Active(String),
-    /// There is none.
     #[error("replication slot {0} does not exist")]
     Missing(String),
-    /// WAL from its position on is not here, or it was invalidated: it never moves again.
+    /// The slot can never advance again: its WAL was removed, or it was invalidated.
     #[error("replication slot {name} cannot be moved, what it needs is gone")]
     WithoutWal {
-        /// Its name.
         name: String,
-        /// What the server said.
         #[source]
         source: Error,
     },
-    /// Anything else.
     #[error(transparent)]
     Other(#[from] Error),
 }
@@ -56,7 +51,7 @@ impl Server {
         }
     }
 
-    /// Drops a slot that nobody uses. `Ok(false)` when there is none.
+    /// Drops an inactive slot. Returns `Ok(false)` if it does not exist.
     pub async fn drop_slot(&self, name: &str, deadline: Instant) -> Result<bool, SlotError> {
         let sql = format!(
             "SELECT pg_catalog.pg_drop_replication_slot({})",
@@ -72,7 +67,7 @@ impl Server {
         }
     }
 
-    /// Moves a physical slot forward, never back; returns where it ended.
+    /// Advances a physical slot and returns its new position. Never moves it back.
     pub async fn advance_slot(
         &self,
         name: &str,
@@ -100,8 +95,8 @@ impl Server {
         }
     }
 
-    /// A session in that database for work on its logical slots, without statement timeout: they may take
-    /// as long as a transaction, or as reading all WAL that a slot keeps.
+    /// Opens a session for the logical slots of a database. It has no statement timeout, because an operation may wait for a transaction or
+    /// read all WAL that a slot retains.
     pub async fn logical_slot_session(
         &self,
         database: &str,
@@ -116,7 +111,7 @@ impl Server {
     }
 }
 
-/// See [`Server::logical_slot_session`]. What it has begun goes on in the server when it is dropped.
+/// See [`Server::logical_slot_session`]. A running statement continues in the server when the session is dropped.
 pub struct LogicalSlotSession {
     connection: Connection,
 }
@@ -159,7 +154,7 @@ fn first_lsn(rows: &[SimpleQueryRow]) -> Option<Lsn> {
     rows.first()?.get(0)?.parse().ok()
 }
 
-/// What the refusal to move a slot means.
+/// Classifies an error from advancing a slot.
 fn because(name: &str, error: Error) -> SlotError {
     let Error::Refused { code, .. } = &error else {
         return error.into();

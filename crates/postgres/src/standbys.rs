@@ -26,13 +26,13 @@ impl Server {
         Ok(rows.iter().filter_map(connection).collect())
     }
 
-    /// Ends a connection to a standby. A standby that lives connects again.
+    /// Terminates a connection to a standby. A live standby reconnects.
     pub async fn end_standby_connection(
         &self,
         connection: &StandbyConnection,
         deadline: Instant,
     ) -> Result<(), Error> {
-        // The number may belong to another process by now.
+        // The PID may have been reused, so compare the flush position too.
         let sql = format!(
             "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_replication \
              WHERE pid = {} AND flush_lsn = '{}'",

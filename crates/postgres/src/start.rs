@@ -27,11 +27,11 @@ use crate::wal_marker::WalMarker;
 use crate::working_settings::set_start_error;
 use crate::{Error, Server, Until, files, postmaster, read_lossy, read_only, session};
 
-/// How often readiness is asked for.
+/// Time between readiness checks.
 const POLL: Duration = Duration::from_millis(50);
-/// For the files, the control file and the spawning, together.
+/// Maximum total time to write the files, read the control file, and spawn the postmaster.
 const PREPARE: Duration = Duration::from_secs(30);
-/// For one answer to a connection attempt.
+/// Maximum time for one readiness check.
 const PROBE: Duration = Duration::from_secs(1);
 
 /// Parameters that a standby must not have lower than its primary had, with their names in the control
@@ -44,43 +44,36 @@ const CONTROL_MINIMUMS: &[(&str, &str)] = &[
     ("max_worker_processes", "max_worker_processes setting"),
 ];
 
-/// The shell puts the postmaster into the background of a new session, says its number, and is gone:
-/// the postmaster is nobody's child, outlives the agent, and needs no reaping by it. (PostgreSQL sets the
-/// signals that a shell ignores for background commands itself.) It begins when it is given a line to read: whoever must
-/// know its number first is told it before, and should the agent be gone by then, it never does.
+/// The script that starts the postmaster in the background, prints its PID, and exits. The postmaster is therefore not the agent's child:
+/// it outlives the agent, which need not reap it. PostgreSQL installs its own handlers for the signals that background commands ignore. The
+/// process waits for a line on standard input, so that its PID can be registered first. If the agent exits before, it never starts.
 const SPAWN: &str = r#"exec 3<&0
 { read -r line <&3 && exec "$@" </dev/null 3<&-; } >&2 & echo $!"#;
 
-/// How to start.
 #[derive(Clone, Debug, Default)]
 pub struct StartRequest {
-    /// As a standby of this. `None`: as the data directory says, which is as a primary when there is no
-    /// signal file in it.
+    /// Start as a standby of this target. With `None`, the server starts as a primary unless the data directory has a signal file.
     pub recovery: Option<RecoveryTarget>,
-    /// How long to wait for readiness; then the start has failed. `None` waits `pg_ctl_timeout` and
-    /// leaves a server that is still starting alone.
+    /// Maximum time to become ready before the start fails. `None` waits for `pg_ctl_timeout` and then reports `StillStarting`.
     pub timeout: Option<Duration>,
-    /// Stops the waiting; also the start itself when the postmaster was not spawned yet.
+    /// Cancels the wait, and also the start if the postmaster has not been spawned yet.
     pub cancel: CancellationToken,
-    /// Told of the postmaster's process before it begins.
+    /// Receives the identity of the process before it executes `postgres`.
     pub spawned: Option<UnboundedSender<Spawning>>,
 }
 
 /// The process that is about to become the postmaster.
 #[derive(Debug)]
 pub struct Spawning {
-    /// Which process.
     pub identity: PostmasterIdentity,
-    /// It waits for this. When it is dropped instead, the start has failed.
+    /// Lets the process continue. Dropping the sender makes the start fail.
     pub begin: oneshot::Sender<()>,
 }
 
-/// The postmaster runs.
+/// A running postmaster.
 #[derive(Clone, Debug)]
 pub struct Started {
-    /// Which process.
     pub identity: PostmasterIdentity,
-    /// How far it got.
     pub state: StartedState,
     /// Parameters raised to what the control file demands of a standby: each is a reason for a pending
     /// restart.
@@ -92,7 +85,7 @@ pub struct Started {
 pub enum StartedState {
     /// Accepts connections.
     Ready,
-    /// Alive, not accepting yet: recovery takes long.
+    /// Running, but not accepting connections yet, for example during a long recovery.
     StillStarting,
 }
 
@@ -270,7 +263,7 @@ impl Server {
         }
     }
 
-    /// The files that a server starts with are the ones to restore. It runs all the same when they cannot be copied.
+    /// Saves the configuration of a successful start for later restoration. Failures are only logged.
     async fn keep_what_it_runs_with(&self) {
         if self.memory(|memory| memory.bootstrap.is_some()) {
             return;
@@ -278,14 +271,14 @@ impl Server {
         if let Err(error) = self.save_backups(Instant::now() + PREPARE).await {
             tracing::warn!("the configuration files were not backed up: {error}");
         }
-        // Also if the agent ended right after the copy.
+        // The copy marker still exists if the previous agent exited right after the copy.
         if let Err(error) = self.forget_places(Instant::now() + PREPARE).await {
             tracing::warn!("{error}");
         }
         self.remember_working_settings(Instant::now() + PROBE).await;
     }
 
-    /// Files, directories, signal files; returns what had to be raised.
+    /// Writes the configuration and signal files and creates directories. Returns the parameters whose values were overridden.
     async fn prepare(
         &self,
         target: Option<&RecoveryTarget>,
@@ -324,7 +317,7 @@ impl Server {
             let data_dir = settings.data_dir.clone();
             let was_primary = standby && control.data.state.is_a_primarys();
             self.disk("marking a former primary", deadline, move || {
-                // What was copied has the control file of where it comes from.
+                // A base backup has the control file of its source, but is not a former primary.
                 match was_primary && !is_backup(&data_dir) {
                     true => WalMarker::FormerPrimary.set(&data_dir),
                     false => Ok(()),
@@ -425,7 +418,7 @@ impl Server {
         }
     }
 
-    /// Lets the postmaster begin, once everybody knows of it.
+    /// Lets the postmaster start after the caller has registered it with the fence.
     async fn begin(
         &self,
         identity: PostmasterIdentity,
@@ -509,7 +502,7 @@ impl Server {
             ))
         })?;
         tracing::info!("postmaster pid={pid}");
-        // It waits for its gate. One that has ended anyway gets an identity that no living process has.
+        // The process waits on `gate`. If it has exited anyway, it gets an identity that matches no live process.
         let start_ticks = postmaster::start_ticks(pid).unwrap_or_default();
         let identity = PostmasterIdentity { pid, start_ticks };
         self.memory(|memory| memory.start_log = Some((identity, log)));
@@ -536,12 +529,12 @@ impl Server {
     }
 }
 
-/// Variables of the agent that PostgreSQL has no business with.
+/// Returns whether an environment variable is meant only for the agent.
 fn is_agents_own(name: &str) -> bool {
     name.starts_with("PATRONI_") || name.starts_with("KUBERNETES_")
 }
 
-/// What the postmaster gets of the agent's environment.
+/// Filters the agent's environment for the postmaster.
 fn hand_on(environment: impl Iterator<Item = (OsString, OsString)>, command: &mut Command) {
     for (name, value) in environment {
         if is_agents_own(&name.to_string_lossy()) || is_withheld(&name, &value) {
@@ -582,7 +575,7 @@ fn last_command_line(data_dir: &Path) -> Option<Vec<String>> {
     shell_words::split(text.trim()).ok()
 }
 
-/// What the control file demands beyond the configuration.
+/// Returns the parameters for which the control file requires a higher value.
 fn raised(
     settings: &Settings,
     older: &[RaisedParameter],
@@ -620,7 +613,7 @@ fn raised(
     raised
 }
 
-/// Directories that the server writes to.
+/// Creates the directories that the server writes to, and checks that they are writable.
 fn make_directories(settings: &Settings) -> Result<(), Error> {
     let listed = |name: &str| {
         settings

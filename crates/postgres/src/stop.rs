@@ -9,25 +9,23 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{Error, Server, Until, postmaster, session};
 
-/// For reading files and sending the signal.
+/// Maximum time for a short step of the stop, such as reading files.
 const PREPARE: Duration = Duration::from_secs(10);
 /// Maximum time to read the settings of a server before it is stopped.
 const REMEMBER_TIMEOUT: Duration = Duration::from_secs(1);
-/// For a CHECKPOINT before the signal when the request has no timeout: what remains is written by the
-/// shutdown checkpoint.
+/// Maximum time for the CHECKPOINT before the signal, if the request has no timeout. The shutdown checkpoint writes the rest.
 const CHECKPOINT: Duration = Duration::from_secs(300);
-/// For the `before_stop` hook when the request has no timeout.
+/// Maximum time for the `before_stop` hook, if the request has no timeout.
 const HOOK: Duration = Duration::from_secs(300);
-/// An immediate shutdown takes no longer than this when the system works: the postmaster kills what has
-/// not ended in 5 s.
+/// Maximum time for an immediate shutdown. On a healthy host, the postmaster kills its remaining children after 5 s.
 const IMMEDIATE: Duration = Duration::from_secs(20);
-/// A killed process is gone by then, unless the kernel holds it.
+/// Time after SIGKILL at which the agent checks whether the postmaster is blocked in the kernel.
 const DYING: Duration = Duration::from_secs(1);
-/// For killed processes to be gone.
+/// Maximum time for a killed postmaster to exit.
 const KILLED: Duration = Duration::from_secs(10);
-/// How often backends are looked for.
+/// Time between checks for client backends.
 const POLL: Duration = Duration::from_millis(50);
-/// How often the control file is read.
+/// Time between reads of the control file.
 const CONTROL_POLL: Duration = Duration::from_millis(200);
 
 /// PostgreSQL's shutdown modes.
@@ -41,46 +39,42 @@ pub enum StopMode {
     Immediate,
 }
 
-/// How to stop.
 #[derive(Clone, Debug)]
 pub struct StopRequest {
     /// Mode to begin with.
     pub mode: StopMode,
     /// CHECKPOINT before the signal, so that the shutdown checkpoint is short.
     pub checkpoint: bool,
-    /// When to escalate (fast to immediate to SIGKILL), counted for each mode. `None` waits in a smart or
-    /// fast shutdown until it is done: dropping the future ends the wait.
+    /// Maximum time per mode before escalating to immediate, then to SIGKILL. With `None`, a smart or fast shutdown has no limit; drop the
+    /// future to stop waiting.
     pub timeout: Option<Duration>,
-    /// Told what happens, as it happens. Never blocks the stop: events that find no room are dropped, so
-    /// leave room for three.
+    /// Receives progress events. The channel needs a capacity of three: if it is full, events are dropped rather than delay the stop.
     pub events: Option<mpsc::Sender<StopEvent>>,
 }
 
-/// What happened on the way down, each at most once.
+/// A stage of the shutdown. Each is reported at most once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopEvent {
-    /// No client backend is left: nobody can acknowledge a commit any more.
+    /// No client backend is left, so no more commits can be acknowledged.
     NoBackends,
     /// The control file says "shut down". The postmaster may still live, archiving or sending WAL.
     CheckpointWritten {
-        /// Where the shutdown checkpoint is.
         checkpoint_lsn: Lsn,
         /// The position that a replica must have: the checkpoint, or the WAL switch record before it.
         /// `None` when it could not be found out.
         previous_lsn: Option<Lsn>,
-        /// Its timeline.
         timeline: Option<Timeline>,
     },
     /// No process is left.
     Stopped,
 }
 
-/// The server is down.
+/// The result of a stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stopped {
-    /// A signal was sent: it had been running.
+    /// The server had a postmaster when the stop began.
     pub was_running: bool,
-    /// The mode that ended it; `None` when it took SIGKILL, or nothing.
+    /// The mode that stopped the server. `None` if it was killed or was not running.
     pub mode: Option<StopMode>,
 }
 
@@ -95,16 +89,16 @@ impl StopMode {
 }
 
 impl Server {
-    /// Stops the server. Ends with no process left, or with processes that were killed and hang in the kernel,
-    /// which never get back to acknowledge anything; or an error. Runs `before_stop`.
+    /// Runs `before_stop` and stops the server. On success, all processes have exited, or are killed but blocked in the kernel and can
+    /// never acknowledge a commit.
     ///
-    /// Cancel safety: dropping the future leaves the server where it is on its way down.
+    /// Cancel safety: dropping the future does not undo a shutdown that has begun.
     pub async fn stop(&self, request: StopRequest) -> Result<Stopped, Error> {
         self.stop_announced(request, async {}).await
     }
 
-    /// As [`Server::stop`], with something that is done, and waited for, after checkpoint and `before_stop`, right before a
-    /// server that runs is told to stop. It must come to an end by itself.
+    /// Like [`Server::stop`], but awaits `announcement` after the checkpoint and `before_stop`, just before a running server is signaled.
+    /// `announcement` needs its own timeout.
     pub async fn stop_announced(
         &self,
         request: StopRequest,
@@ -169,7 +163,7 @@ impl Server {
         }
         // A postmaster that was killed may leave backends.
         match self.kill_leftovers(Instant::now() + PREPARE).await {
-            // It was killed together with all of them; only the disk cannot be asked.
+            // The backends were killed with the postmaster. Only the check timed out, because the disk hangs.
             Err(error @ Error::Deadline { .. }) if mode.is_none() => tracing::warn!("{error}"),
             result => drop(result?),
         }
@@ -203,14 +197,14 @@ impl Server {
             }
         };
         if request.mode == StopMode::Immediate {
-            // A server that may not accept writes any more waits for nobody.
+            // The hook must not delay the stop of a server that may no longer accept writes.
             tokio::spawn(run);
         } else {
             run.await;
         }
     }
 
-    /// Follows the shutdown; whether it ended in time.
+    /// Waits for the shutdown and reports its stages. Returns whether it finished in time.
     async fn descend(
         &self,
         identity: PostmasterIdentity,
@@ -245,7 +239,7 @@ impl Server {
         }
     }
 
-    /// The postmaster takes no more clients, and none is left.
+    /// Waits until the postmaster refuses connections and no client backend is left.
     async fn until_no_backends(&self, identity: PostmasterIdentity) {
         let settings = self.settings();
         while session::readiness(&settings, Instant::now() + PREPARE).await == Readiness::Accepting
@@ -284,7 +278,7 @@ impl Server {
         });
     }
 
-    /// Fast did not do: immediate, then SIGKILL. Returns the mode that worked.
+    /// Escalates to an immediate shutdown, then to SIGKILL. Returns the mode that worked, or `None` for SIGKILL.
     async fn escalate(
         &self,
         identity: PostmasterIdentity,

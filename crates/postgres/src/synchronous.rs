@@ -44,8 +44,7 @@ const STATISTICS_MAX_AGE: Duration = Duration::from_millis(600);
 const CHANGES_OF_A_ROUND: u32 = 3;
 
 impl Server {
-    /// The value that later configuration files get (`None`: none at all), over the one in the settings;
-    /// a server that runs is not told.
+    /// Overrides the configured value in future configuration files; `None` omits the parameter. Does not affect a running server.
     pub fn remember_synchronous_standby_names(&self, value: Option<&str>) {
         self.memory(|memory| {
             memory
@@ -66,8 +65,7 @@ impl Server {
         self.change_synchronous_standby_names(value, deadline).await
     }
 
-    /// Writes a value into the files (`None` removes it), keeps it over the one in the settings, and reloads. Returns when
-    /// commits wait for these standbys.
+    /// Overrides the configured value (`None` removes it), writes the files, and reloads. Returns when commits wait for these standbys.
     async fn change_synchronous_standby_names(
         &self,
         value: Option<&str>,

@@ -1,5 +1,5 @@
-//! The markers beside a data directory that something is being done to which must come to its end. They cannot be inside:
-//! initdb wants an empty directory, and pg_rewind removes what its source has not.
+//! Marker files for operations that leave the data directory unusable if they are interrupted. The markers are next to the directory,
+//! because initdb needs it empty and pg_rewind removes files that the source lacks.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -8,17 +8,16 @@ use tokio::time::Instant;
 
 use crate::{Error, Server, files};
 
-/// What was begun and not finished.
+/// An operation that has started and not finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unfinished {
-    /// A new cluster was being made: what is in the directory is no cluster of anybody.
+    /// A bootstrap. The data does not belong to any cluster yet.
     Bootstrap,
-    /// pg_rewind was writing: its documentation says of what it leaves then that it cannot be recovered.
+    /// A run of pg_rewind. According to its documentation, a partly rewound directory cannot be recovered.
     Rewind,
 }
 
 impl Unfinished {
-    /// Whether it is marked.
     pub(crate) fn is_marked(self, data_dir: &Path) -> bool {
         self.marker(data_dir).exists()
     }
@@ -63,7 +62,6 @@ impl Unfinished {
         }
     }
 
-    /// Removes the marker.
     pub(crate) fn unmark(self, data_dir: &Path) -> Result<(), Error> {
         files::remove(&self.marker(data_dir))
     }
@@ -92,7 +90,6 @@ impl Server {
         }
     }
 
-    /// Removes the marker.
     pub async fn mark_bootstrap_finished(&self, deadline: Instant) -> Result<(), Error> {
         self.mark_finished(Unfinished::Bootstrap, deadline).await
     }

@@ -51,9 +51,8 @@ impl Server {
         .await
     }
 
-    /// What would keep this process from managing the server: missing binaries, an unsupported version,
-    /// running as root, no permission on the data directory. For the agent's start-up. Returns the major
-    /// version of the binaries.
+    /// Checks that the agent can manage the server, and returns the major version of the binaries. Fails if binaries are missing, a version
+    /// is unsupported or mismatched, the agent runs as root, or the data directory is not writable.
     pub async fn check(&self, deadline: Instant) -> Result<u32, Error> {
         self.refuse_root()?;
         let data = self.data_version(deadline).await?;
@@ -83,7 +82,7 @@ impl Server {
     }
 }
 
-/// Whether the data directory can be written, or made where it is missing.
+/// Checks that the data directory is writable, or can be created.
 fn writable(data_dir: &Path) -> Result<(), Error> {
     let access = rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK;
     for directory in data_dir.ancestors() {

@@ -20,16 +20,16 @@ pub(crate) struct Record {
 /// How far the local WAL can be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ValidWal {
-    /// As far as was asked.
+    /// The whole requested range.
     All,
-    /// Up to where a record begins or ends.
+    /// Up to this record boundary.
     UpTo(Lsn),
     /// No record at all.
     Nothing,
 }
 
 impl Server {
-    /// Whether the local WAL of a timeline has valid records from one position up to another one.
+    /// Returns how much of the local WAL between `start` and `end` is valid.
     pub(crate) async fn valid_wal(
         &self,
         start: Lsn,
@@ -38,7 +38,7 @@ impl Server {
         deadline: Instant,
     ) -> Result<ValidWal, Error> {
         let settings = self.settings();
-        // The statistics, for the records themselves would be many.
+        // `-z` prints statistics instead of the many records.
         let output = Run::new(settings.binary("pg_waldump"))
             .arg("-p")
             .arg(settings.data_dir.join("pg_wal"))
@@ -156,8 +156,7 @@ pub(crate) fn parse_record(line: &str) -> Option<Record> {
     })
 }
 
-/// The end of WAL in pg_waldump's complaint: `error in WAL record at 0/2000028: invalid record length at
-/// 0/20000A0: wanted 24, got 0`.
+/// Parses the end of the WAL from `error in WAL record at 0/2000028: invalid record length at 0/20000A0: wanted 24, got 0`.
 pub(crate) fn parse_end(errors: &str) -> Option<Lsn> {
     let mut complaints = errors
         .lines()
@@ -174,8 +173,7 @@ pub(crate) fn parse_end(errors: &str) -> Option<Lsn> {
     parse_padded(place.split([':', ',', ' ']).next()?)
 }
 
-/// Where WAL is certainly valid, by the same complaint: up to its end if that is told, else to where the last valid
-/// record begins.
+/// Returns the end of the WAL if pg_waldump's error names it, or else the start of the last valid record.
 fn last_valid(errors: &str) -> Option<Lsn> {
     if errors.contains(": invalid record length at ") {
         return parse_end(errors);

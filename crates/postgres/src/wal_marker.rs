@@ -1,5 +1,5 @@
-//! The markers in a data directory that tell of its WAL what nothing of PostgreSQL's does. They are inside, since they belong
-//! to the WAL: a copy of the directory has them, what takes the directory's place has not, and pg_rewind removes them.
+//! Marker files for facts about the WAL that PostgreSQL does not record. They are inside the data directory, so that they stay with the
+//! WAL: a copy of the directory includes them, and a reinitialization or pg_rewind removes them.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,12 +13,12 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Maximum time for removing a small file.
 const FILES_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What an agent knew of the WAL in a data directory, and the next one must.
+/// A fact about the local WAL that must survive a restart of the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalMarker {
-    /// It was found to have left its leader's.
+    /// The WAL has diverged from the leader's.
     Diverged,
-    /// It is that of a primary which was started as a standby, and was not compared with a later primary's.
+    /// A former primary was started as a standby, and its WAL has not been compared with a later primary's.
     FormerPrimary,
 }
 
@@ -27,7 +27,7 @@ impl WalMarker {
         self.file(data_dir).exists()
     }
 
-    /// Durably, for agents after this one.
+    /// Writes the marker durably.
     pub(crate) fn set(self, data_dir: &Path) -> Result<(), Error> {
         let text = match self {
             WalMarker::Diverged => {
@@ -52,7 +52,7 @@ impl WalMarker {
 }
 
 impl Server {
-    /// Keeps in mind, durably and beyond the agent's end, what holds of the WAL here.
+    /// Writes the marker durably.
     pub async fn mark_wal(&self, marker: WalMarker, deadline: Instant) -> Result<(), Error> {
         let data_dir = self.settings().data_dir.clone();
         self.disk("writing a marker of the WAL", deadline, move || {

@@ -20,7 +20,7 @@ use crate::connection::{CONNECT_TIMEOUT, session_tls, user};
 use crate::conninfo::Conninfo;
 use crate::settings::Credentials;
 
-/// The longest message taken; a timeline history is far shorter.
+/// Maximum message size in bytes. A timeline history is far shorter.
 const MESSAGE_LIMIT: usize = 16 << 20;
 
 /// Maximum time for the first WAL after START_REPLICATION. A server reads it from its disk before it sends or refuses it.
@@ -37,7 +37,7 @@ pub struct SystemIdentity {
     pub lsn: Lsn,
 }
 
-/// A connection in physical replication mode: it serves for questions, not for data.
+/// A connection in physical replication mode, used for commands but not for streaming WAL.
 pub struct WalsenderClient {
     stream: Box<dyn Duplex>,
     buffer: BytesMut,
@@ -120,7 +120,6 @@ impl WalsenderClient {
         Err(failure)
     }
 
-    /// IDENTIFY_SYSTEM.
     pub async fn identify_system(&mut self, deadline: Instant) -> Result<SystemIdentity, Error> {
         let rows = self.query("IDENTIFY_SYSTEM", deadline).await?;
         let column = |index: usize| rows.first()?.get(index)?.as_deref();
@@ -215,7 +214,7 @@ impl WalsenderClient {
         }
     }
 
-    /// A simple query. After an error that is not [`Error::Refused`] the connection is of no more use.
+    /// Runs a simple query. The connection is unusable after any error other than [`Error::Refused`].
     async fn query(&mut self, sql: &str, deadline: Instant) -> Result<Vec<Row>, Error> {
         let mut packet = BytesMut::new();
         frontend::query(sql, &mut packet).map_err(|error| self.unexpected(&error.to_string()))?;
@@ -317,7 +316,7 @@ impl WalsenderClient {
         }
     }
 
-    /// Everything up to ReadyForQuery.
+    /// Reads all rows up to ReadyForQuery.
     async fn answer(&mut self) -> Result<Vec<Row>, Error> {
         let mut rows = Vec::new();
         let mut failure = None;

@@ -11,7 +11,7 @@ use crate::copy_marker;
 use crate::unfinished::Unfinished;
 use crate::{Error, Server, postmaster};
 
-/// Maximum time for PostgreSQL's logging collector to end after the other processes, and time between two looks at it.
+/// Maximum time for the logging collector to exit after the other processes, and time between checks.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 const EXIT_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -29,7 +29,7 @@ impl Server {
         self.disk("removing the data directory", deadline, move || {
             refuse_while_used(&data_dir, last)?;
             let recorded = copy_marker::recorded(&data_dir)?;
-            // First, so that nobody takes what is left after an interruption for a cluster.
+            // Write the marker first, so that the remains of an interrupted wipe are not mistaken for a cluster.
             if let Err(error) = copy_marker::record(&data_dir, &recorded) {
                 tracing::warn!(
                     "if the agent ends before the data is deleted, delete the rest by hand: {error}"
@@ -100,7 +100,7 @@ impl Server {
     }
 }
 
-/// Removes the file without which no server starts, durably.
+/// Removes the control file durably, so that no server can start on this directory.
 fn remove_control_file(data_dir: &Path) -> Result<(), Error> {
     let directory = data_dir.join("global");
     let file = directory.join("pg_control");
@@ -113,7 +113,7 @@ fn remove_control_file(data_dir: &Path) -> Result<(), Error> {
     }
 }
 
-/// What fills an existing directory keeps its mode, and PostgreSQL does not start in one that others may read.
+/// Restricts the mode of the data directory. Copy tools keep an existing mode, and PostgreSQL refuses a world-accessible directory.
 fn close(data_dir: &Path) -> Result<(), Error> {
     let Ok(metadata) = std::fs::metadata(data_dir) else {
         return Ok(());
@@ -139,7 +139,7 @@ fn refuse_while_used(data_dir: &Path, last: Option<PostmasterIdentity>) -> Resul
             postmaster::kill_leftovers(data_dir);
             let began = Instant::now();
             while let Some(pid) = writer(data_dir) {
-                // A copy outlives its agent if only that is killed.
+                // A copy process keeps running if only its agent was killed.
                 if began.elapsed() > EXIT_TIMEOUT {
                     return Err(Error::NotPossible(format!(
                         "process {pid} still writes to {}; wait for it or stop it first",
@@ -206,7 +206,7 @@ fn tablespaces(data_dir: &Path) -> Vec<PathBuf> {
     entries.filter_map(|entry| linked(&entry.path())).collect()
 }
 
-/// What this cluster's major version keeps in a tablespace: `PG_15_202209061`.
+/// Returns this major version's subdirectories of a tablespace, such as `PG_15_202209061`.
 fn own_parts(data_dir: &Path, tablespace: &Path) -> Vec<PathBuf> {
     let Ok(version) = std::fs::read_to_string(data_dir.join("PG_VERSION")) else {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! The two calls of EC2's query API that tags take, signed (Signature Version 4).
+//! A client for `DescribeVolumes` and `CreateTags` of the EC2 query API, with Signature Version 4.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -13,14 +13,13 @@ use primacy_net::{
 use roxmltree::{Document, Node};
 use tokio::time::Instant;
 
-/// The version of the API that is spoken, which EC2 keeps.
+/// The version of the EC2 API.
 const VERSION: &str = "2016-11-15";
-/// EC2 answers in less than a second.
+/// Maximum time for a response. EC2 normally needs less than a second.
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
-/// Of a body, signed as it is sent.
+/// The content type of requests. The signed value must match the one sent.
 const FORM: &str = "application/x-www-form-urlencoded; charset=utf-8";
 
-/// Why EC2 did not do what it was asked for.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Ec2Error {
     #[error("{0}")]
@@ -33,7 +32,7 @@ pub(super) enum Ec2Error {
     },
     #[error("EC2's answer to {action} is not understood")]
     Unintelligible { action: &'static str },
-    /// What the signing library says of it might tell of the credentials.
+    /// The signing library's error is omitted, because it might reveal credentials.
     #[error(
         "{action} cannot be signed: look at the credentials and the endpoint for characters that do not belong there"
     )]
@@ -48,7 +47,7 @@ pub(super) struct Ec2 {
 }
 
 impl Ec2 {
-    /// Where the environment has it, else where AWS does.
+    /// Creates a client for the endpoint in the environment, or else for the region's default endpoint.
     pub(super) fn of(variable: &dyn Fn(&str) -> Option<String>, region: &str) -> Self {
         let roots = variable("AWS_CA_BUNDLE")
             .map_or(Roots::System, |path| Roots::File(PathBuf::from(path)));
@@ -95,7 +94,7 @@ impl Ec2 {
         }
     }
 
-    /// Sets tags, each a key and a value, beside those that are there.
+    /// Sets tags, given as key and value. Other tags are kept.
     pub(super) async fn tag(
         &self,
         credentials: &Credentials,
@@ -150,7 +149,7 @@ impl Ec2 {
         Ok(text.into_owned())
     }
 
-    /// The headers of a request; none if they cannot be made.
+    /// Returns the signed headers of a request, or `None` if signing fails.
     fn signed(&self, body: &str, credentials: &Credentials, now: SystemTime) -> Option<HeaderMap> {
         let identity = credentials.clone().into();
         let parameters = SigningParams::builder()
@@ -178,7 +177,7 @@ impl Ec2 {
     }
 }
 
-/// Of the hosts of a region, by the partition that it belongs to.
+/// Returns the DNS suffix of the region's partition.
 fn domain(region: &str) -> &'static str {
     match region.split_once('-') {
         Some(("cn", _)) => "amazonaws.com.cn",
@@ -191,7 +190,7 @@ fn domain(region: &str) -> &'static str {
     }
 }
 
-/// Adds the volumes of an answer; gives the token of the next page, if there is one, or nothing if this is no answer.
+/// Appends the volumes in a response and returns the token of the next page, if any. The outer `None` means a malformed response.
 #[expect(
     clippy::option_option,
     reason = "no answer is something else than no next page"

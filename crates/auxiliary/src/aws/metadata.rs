@@ -1,4 +1,4 @@
-//! What an EC2 instance can learn of itself: the instance metadata service, by tokens (IMDSv2) where it has them.
+//! A client for the EC2 instance metadata service. It uses tokens (IMDSv2) if they are available.
 
 use std::time::Duration;
 
@@ -10,21 +10,21 @@ use primacy_net::{
 use serde_json::Value;
 use tokio::time::Instant;
 
-/// The service answers from the same host, or is not there. A token that does not come in this time was lost on its way into a
-/// container, since answers with one may make a single hop only.
+/// Maximum time for a response. The service is local, so it responds quickly or not at all. A token may never reach a container, because
+/// its response has a hop limit of one.
 const ANSWER_WITHIN: Duration = Duration::from_millis(2100);
 
 const TOKEN: HeaderName = HeaderName::from_static("x-aws-ec2-metadata-token");
 const TOKEN_TTL: HeaderName = HeaderName::from_static("x-aws-ec2-metadata-token-ttl-seconds");
 
-/// Who this instance is.
+/// The identity of an EC2 instance.
 #[derive(Debug)]
 pub(super) struct Instance {
     pub(super) id: String,
     pub(super) region: String,
 }
 
-/// Why the service does not tell. Never has an answer's body, which may be a secret.
+/// A failed metadata lookup. It never contains the response body, which may be secret.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MetadataError {
     #[error("AWS_EC2_METADATA_DISABLED is set")]
@@ -42,12 +42,12 @@ pub(super) enum MetadataError {
 /// The service of this instance.
 pub(super) struct Metadata {
     client: HttpClient,
-    /// Ends with a slash; none where the service must not be asked.
+    /// The base URL with a trailing slash, or `None` if the service is disabled.
     base: Option<String>,
 }
 
 impl Metadata {
-    /// As the environment has it.
+    /// Creates a client from the environment variables.
     pub(super) fn of(variable: &dyn Fn(&str) -> Option<String>) -> Self {
         let is = |name, value: &str| {
             variable(name).is_some_and(|set: String| set.eq_ignore_ascii_case(value))
@@ -68,13 +68,12 @@ impl Metadata {
         }
     }
 
-    /// This instance.
     pub(super) async fn instance(&self) -> Result<Instance, MetadataError> {
         let path = "latest/dynamic/instance-identity/document";
         let token = self.token().await?;
         let document = Document::read(path, &self.get(path, token).await?)?;
         let region = document.text("region")?;
-        // It becomes part of a host's name.
+        // The region becomes part of a host name.
         if !region
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
@@ -87,7 +86,7 @@ impl Metadata {
         })
     }
 
-    /// Those of the environment, else of the instance's role. They end some time: to be asked for anew before each use.
+    /// Returns credentials from the environment, or else from the instance's role. They expire, so call this before each use.
     pub(super) async fn credentials(
         &self,
         variable: &dyn Fn(&str) -> Option<String>,
@@ -100,7 +99,7 @@ impl Metadata {
         let roles = "latest/meta-data/iam/security-credentials/";
         let token = self.token().await?;
         let role = self.get(roles, token.clone()).await?;
-        // One per instance.
+        // An instance has at most one role.
         let role = role.lines().next().unwrap_or_default();
         let path = format!("{roles}{role}");
         let document = Document::read(&path, &self.get(&path, token).await?)?;
@@ -113,7 +112,7 @@ impl Metadata {
         ))
     }
 
-    /// What later questions are to be asked with; none where the service knows of no tokens, or keeps them from us.
+    /// Returns an IMDSv2 token, or `None` if the service does not provide one.
     async fn token(&self) -> Result<Option<HeaderValue>, MetadataError> {
         let seconds = HeaderMap::from_iter([(TOKEN_TTL, HeaderValue::from_static("21600"))]);
         let answer = match self.ask(Method::PUT, "latest/api/token", seconds).await {
@@ -160,7 +159,7 @@ impl Metadata {
     }
 }
 
-/// An answer in JSON.
+/// A JSON response.
 struct Document<'a> {
     path: &'a str,
     fields: Value,
@@ -192,7 +191,7 @@ fn unintelligible(path: &str, problem: &'static str) -> MetadataError {
     }
 }
 
-/// What the service answers, spoiled; `make fuzz`.
+/// Fuzzes the parser for metadata responses. Run with `make fuzz`.
 #[cfg(test)]
 mod fuzz {
     use super::*;

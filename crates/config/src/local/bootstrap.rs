@@ -72,7 +72,7 @@ impl Bootstrap {
 }
 
 impl BootstrapMethod {
-    /// `None`, and so initdb, unless the section is there and has a command.
+    /// Returns `None`, which selects initdb, unless the method's section exists and has a command.
     fn parse(name: &str, bootstrap: Section<'_>) -> Result<Option<Self>, ConfigError> {
         let path = bootstrap.key(name);
         let Some(section) = Section::of(&path, bootstrap.map(), name)? else {

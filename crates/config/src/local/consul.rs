@@ -6,7 +6,7 @@ use super::dcs::Url;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct ConsulSection {
-    /// The agent's HTTP API: `url`, or `host` and `port`.
+    /// The Consul agent's HTTP API: `url`, or `host` and `port`.
     pub address: HostPort,
     /// `https` rather than `http`.
     pub tls: bool,
@@ -14,13 +14,13 @@ pub struct ConsulSection {
     pub token: Option<Secret>,
     /// Whether to check the certificate.
     pub verify: bool,
-    /// Authority of Consul's certificate.
+    /// CA certificate for verifying Consul.
     pub cacert: Option<String>,
     /// Client certificate.
     pub cert: Option<String>,
-    /// Its key.
+    /// Private key of the client certificate.
     pub key: Option<String>,
-    /// Datacenter; that of the agent if absent.
+    /// Datacenter. Defaults to that of the Consul agent.
     pub dc: Option<String>,
     /// Health checks that end the sessions if they fail.
     pub checks: Vec<String>,
@@ -53,7 +53,7 @@ impl ConsulSection {
         } else {
             let host = section.text("host")?.unwrap_or_else(|| "127.0.0.1".into());
             let mut address = HostPort::parse(&section.key("host"), &host, default_port)?;
-            // The port of its own is the more specific one.
+            // The `port` key takes precedence over a port in `host`.
             address.port = port.unwrap_or(address.port);
             let scheme = section.text("scheme")?;
             (
@@ -69,7 +69,7 @@ impl ConsulSection {
             address,
             tls,
             token: section.secret("token")?,
-            // An authority is only of use for a check.
+            // A configured CA certificate implies verification.
             verify: !is_unverified || cacert.is_some(),
             cacert,
             cert: section.text("cert")?,

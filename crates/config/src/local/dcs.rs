@@ -6,11 +6,9 @@ use crate::section::Section;
 use crate::tree::empty;
 use crate::{ConfigError, HostPort, Map, Secret};
 
-/// The store that the configuration chooses: the first section present in the order of
-/// the variants. Stores without a typed section here keep their raw value.
+/// The configured store. If several sections exist, the first in the order of the variants is used.
 #[derive(Clone, Debug, PartialEq)]
 pub enum DcsSection {
-    /// Consul.
     Consul(ConsulSection),
     /// etcd, protocol version 2.
     Etcd(EtcdSection),
@@ -22,16 +20,15 @@ pub enum DcsSection {
     Kubernetes(KubernetesSection),
     /// The embedded store.
     Raft(RaftSection),
-    /// ZooKeeper.
     Zookeeper(ZookeeperSection),
 }
 
 /// `etcd` or `etcd3`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EtcdSection {
-    /// Servers to ask first: `hosts`, or `host`, or those of `url` or `proxy`.
+    /// The initial endpoints, from `hosts`, `host`, `url`, or `proxy`.
     pub endpoints: Vec<HostPort>,
-    /// Speak to `endpoints` only, and do not ask them for the others.
+    /// Use only `endpoints`, without discovering other etcd members.
     pub use_proxies: bool,
     /// Domain of SRV records that name the servers.
     pub srv: Option<String>,
@@ -39,15 +36,13 @@ pub struct EtcdSection {
     pub srv_suffix: Option<String>,
     /// `https` rather than `http`.
     pub tls: bool,
-    /// User name.
     pub username: Option<String>,
-    /// Password.
     pub password: Option<Secret>,
-    /// Authority of the servers' certificates.
+    /// CA certificate for verifying the servers.
     pub cacert: Option<String>,
     /// Client certificate.
     pub cert: Option<String>,
-    /// Its key.
+    /// Private key of the client certificate.
     pub key: Option<String>,
 }
 
@@ -60,11 +55,10 @@ pub struct RaftSection {
     pub bind_addr: Option<HostPort>,
     /// The other voters.
     pub partner_addrs: Vec<HostPort>,
-    /// Shared secret that nodes prove to each other.
+    /// Shared secret with which nodes authenticate each other.
     pub password: Option<Secret>,
     /// Where the log is kept.
     pub data_dir: PathBuf,
-    /// How patient its members are with each other.
     pub timings: RaftTimings,
     /// The certificates of this node. `None`: connections are not encrypted.
     pub tls: Option<RaftTls>,
@@ -73,18 +67,18 @@ pub struct RaftSection {
 /// How the members of the embedded store encrypt their connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftTls {
-    /// The authority of all members' certificates.
+    /// CA certificate for verifying all members.
     pub cacert: PathBuf,
     /// The certificate of this node.
     pub cert: PathBuf,
-    /// Its key.
+    /// Private key of this node's certificate.
     pub key: PathBuf,
     /// Also talk with members that do not use TLS yet.
     pub allow_unencrypted: bool,
 }
 
-/// How patient the members of the embedded store are with each other: the same on every one of them, agents and
-/// witness. What is not given has our own defaults and not Patroni's, which are for another implementation.
+/// The timeouts of the embedded store, which should be equal on all agents and witnesses. The defaults differ from Patroni's, which suit
+/// another Raft implementation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTimings {
     /// `append_entries_period`: time between two messages of the leader.
@@ -98,14 +92,14 @@ pub struct RaftTimings {
 }
 
 impl Default for RaftTimings {
-    /// A lost leader is noticed within a second. Worst case until the next one leads: a silence of `max_timeout`, a
-    /// round of votes, and once more as long if two candidates split the votes.
+    /// Members detect a lost leader within a second. An election takes up to `max_timeout` plus a round of votes, or twice that after a
+    /// split vote.
     fn default() -> Self {
         RaftTimings::parse(Section::new("raft", empty())).expect("the default settings are valid")
     }
 }
 
-/// Their sections, in the order in which they are looked for.
+/// The names of the store sections, in order of precedence.
 pub const STORES: [&str; 7] = [
     "consul",
     "etcd",
@@ -174,7 +168,7 @@ impl EtcdSection {
         let endpoints = if let Some(url) = proxy.or(section.text("url")?) {
             let url = Url::parse(&section.key(key), &url, 2379)?;
             tls = url.tls;
-            // Credentials in the URL are the more specific ones.
+            // Credentials in the URL take precedence.
             username = url.username.or(username);
             password = url.password.or(password);
             vec![url.address]
@@ -218,7 +212,7 @@ pub(super) struct Url {
 
 impl Url {
     pub(super) fn parse(key: &str, text: &str, default_port: u16) -> Result<Url, ConfigError> {
-        // The text may hold a password, and is not told.
+        // The error omits the URL, which may contain a password.
         let wrong = || ConfigError::invalid(key, "no such URL", "http[s]://<host>:<port>");
         let (scheme, rest) = text.split_once("://").ok_or_else(wrong)?;
         let tls = match scheme.to_ascii_lowercase().as_str() {
@@ -326,7 +320,7 @@ impl RaftTimings {
         let max = seconds(&section, "max_timeout")?;
         let timings = RaftTimings {
             append_entries_period: section.or_default("append_entries_period", seconds)?,
-            // Of a pair of which one is given, the other's default gives way: a file may have set one of Patroni's.
+            // If only one bound is set, adjust the other's default to fit: the file may have been written for Patroni's defaults.
             min_timeout: min.unwrap_or(max.map_or(own_min, |max| own_min.min(max / 5 * 4))),
             max_timeout: max
                 .unwrap_or(min.map_or(own_max, |min| own_max.max(min.saturating_mul(2)))),

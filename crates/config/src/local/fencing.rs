@@ -18,11 +18,10 @@ pub struct Fencing {
 /// `fencing.mode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FencingMode {
-    /// If it can be started.
+    /// Use the fence if it can be started.
     Automatic,
     /// A member without a fence does not lead.
     Required,
-    /// Never.
     Off,
 }
 

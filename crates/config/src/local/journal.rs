@@ -5,14 +5,14 @@ use crate::section::Section;
 use crate::tree::empty;
 use crate::{ConfigError, Map};
 
-/// The least that is worth keeping.
+/// Minimum useful journal size in bytes.
 const SIZE_MIN: u64 = 64 * 1024;
 
-/// The `journal` section: where it is kept that and why things were done. Ours; Patroni ignores it.
+/// The `journal` section. Patroni ignores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Journal {
-    /// Directory of the file; `None` is the one that the data directory is in. Never the data directory itself, which
-    /// may be wiped or rewound.
+    /// Directory of the journal file; the default is the parent of the data directory. It must not be the data directory, which may be
+    /// wiped or rewound.
     pub directory: Option<PathBuf>,
     /// Bytes, on disk and in memory.
     pub size: u64,

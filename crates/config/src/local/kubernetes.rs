@@ -19,11 +19,11 @@ pub struct KubernetesSection {
     pub scope_label: String,
     /// The label that holds the role of a pod.
     pub role_label: String,
-    /// Its value for the leader.
+    /// The value of the role label for the leader.
     pub leader_label_value: String,
-    /// Its value for replicas.
+    /// The value of the role label for replicas.
     pub follower_label_value: String,
-    /// Its value for the leader of a standby cluster.
+    /// The value of the role label for a standby leader.
     pub standby_leader_label_value: String,
     /// Another label for the role, with fixed values.
     pub tmp_role_label: Option<String>,
@@ -35,9 +35,9 @@ pub struct KubernetesSection {
     pub pod_ip: Option<String>,
     /// The ports in the leader's Endpoints.
     pub ports: Vec<KubernetesPort>,
-    /// Authority of the API server's certificate.
+    /// CA certificate for verifying the API server.
     pub cacert: Option<String>,
-    /// Ask the API servers themselves.
+    /// Connect to the API servers directly instead of through their Service.
     pub bypass_api_service: bool,
     /// Responses after which a request is repeated, in addition to the usual ones.
     pub retriable_http_codes: Vec<u16>,
@@ -48,9 +48,7 @@ pub struct KubernetesSection {
 /// One element of `ports`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KubernetesPort {
-    /// The port.
     pub port: u16,
-    /// Its name.
     pub name: Option<String>,
     /// `TCP` if absent.
     pub protocol: Option<String>,

@@ -40,7 +40,6 @@ pub struct Log {
 /// `log.type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum LogType {
-    /// Text lines.
     #[default]
     Plain,
     /// One JSON object per line.

@@ -50,19 +50,16 @@ pub struct LocalConfig {
     pub restapi: RestApi,
     /// How this member calls the REST API of others.
     pub ctl: Ctl,
-    /// Logging.
     pub log: Log,
-    /// Present: this member may initialise a new cluster.
+    /// If present, this member may bootstrap a new cluster.
     pub bootstrap: Option<Bootstrap>,
-    /// PostgreSQL.
     pub postgresql: Postgresql,
-    /// Tags.
     pub tags: Tags,
     /// The watchdog device.
     pub watchdog: Watchdog,
     /// The process that kills PostgreSQL if the agent cannot.
     pub fencing: Fencing,
-    /// Why things were done, kept.
+    /// The record of decisions.
     pub journal: Journal,
     /// Which store, and how to reach it.
     pub dcs: DcsSection,
@@ -73,7 +70,6 @@ pub struct LocalConfig {
 /// The `citus` section.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Citus {
-    /// Which group.
     pub group: CitusGroup,
     /// The database that is distributed.
     pub database: String,
@@ -86,7 +82,7 @@ impl LocalConfig {
     }
 }
 
-/// Taken by the value of `synchronous_standby_names` that stands for "nobody yet".
+/// The placeholder in `synchronous_standby_names` while strict mode has no standby. No member may have this name.
 const RESERVED_NAME: &str = "__patroni_strict_sync_replica_placeholder__";
 
 impl LocalConfig {
@@ -124,7 +120,7 @@ pub(crate) fn namespace(root: Section<'_>) -> Result<String, ConfigError> {
     root.or_default("namespace", Section::text)
 }
 
-/// Reads the tags, and tells contradictions.
+/// Parses the tags and warns about conflicting ones.
 fn tags(value: &Value, warnings: &mut Vec<Warning>) -> Tags {
     let tags = Tags::from_json(value);
     for (boolean, priority) in [
@@ -146,7 +142,7 @@ fn tags(value: &Value, warnings: &mut Vec<Warning>) -> Tags {
     tags
 }
 
-/// Both of the right type, or nothing.
+/// Parses the `citus` section. Returns `None` unless both `group` and `database` have the right type.
 pub(crate) fn citus(value: &Value) -> Option<Citus> {
     Some(Citus {
         group: CitusGroup(value.get("group")?.as_u64()?.try_into().ok()?),

@@ -19,7 +19,6 @@ pub struct Postgresql {
     pub connect_address: HostPort,
     /// A pooler in front of the server.
     pub proxy_address: Option<HostPort>,
-    /// Data directory.
     pub data_dir: PathBuf,
     /// Directory of the configuration files; `data_dir` when not configured.
     pub config_dir: PathBuf,
@@ -29,29 +28,27 @@ pub struct Postgresql {
     pub database: String,
     /// Directory of the executables; `None`: `$PATH`.
     pub bin_dir: Option<PathBuf>,
-    /// Executables that are called otherwise; see [`Postgresql::binary`].
+    /// Alternative names of executables; see [`Postgresql::binary`].
     pub bin_name: IndexMap<String, String>,
-    /// Roles.
     pub authentication: Authentication,
     /// Kerberos service name.
     pub krbsrvname: Option<String>,
     /// Password file; `None`: `~/pgpass`.
     pub pgpass: Option<PathBuf>,
-    /// Commands told of changes.
     pub callbacks: Callbacks,
     /// Names of the methods to try, never empty.
     pub create_replica_methods: Vec<String>,
     /// The sections of those methods (other than `basebackup`).
     pub replica_methods: IndexMap<String, ReplicaMethod>,
-    /// Options of pg_basebackup; `compress` still needs a look at the version.
+    /// Options of pg_basebackup. `compress` has not been checked against the server version.
     pub basebackup: ToolOptions,
     /// Options of pg_rewind.
     pub rewind: ToolOptions,
     /// Parameters of both layers and the defaults, before they are checked for the version of the server.
     pub parameters: GucMap,
-    /// Content of `pg_hba.conf`; `None`: the file is not ours.
+    /// Content of `pg_hba.conf`, or `None` if the agent does not manage the file.
     pub pg_hba: Option<Vec<String>>,
-    /// Content of `pg_ident.conf`; `None`: the file is not ours.
+    /// Content of `pg_ident.conf`, or `None` if the agent does not manage the file.
     pub pg_ident: Option<Vec<String>>,
     /// Overrides while primary.
     pub on_primary: RoleOverride,
@@ -65,13 +62,13 @@ pub struct Postgresql {
     pub custom_conf: Option<String>,
     /// pg_rewind may be used.
     pub use_pg_rewind: bool,
-    /// Wipe and clone anew when pg_rewind fails.
+    /// Reinitialize the member if pg_rewind fails.
     pub remove_data_directory_on_rewind_failure: bool,
-    /// Wipe and clone anew when the timelines diverge and pg_rewind cannot be used.
+    /// Reinitialize the member if its WAL has diverged and pg_rewind cannot be used.
     pub remove_data_directory_on_diverged_timelines: bool,
     /// Superuser connections go through the Unix socket.
     pub use_unix_socket: bool,
-    /// Local replication connections as well.
+    /// Local replication connections go through the Unix socket.
     pub use_unix_socket_repl: bool,
     /// How long a start may take.
     pub pg_ctl_timeout: Duration,
@@ -93,7 +90,7 @@ impl Postgresql {
     }
 }
 
-/// What one role overrides.
+/// The settings that apply only in one role.
 #[derive(Clone, Debug, PartialEq, Default)]
 pub struct RoleOverride {
     /// Merged over `parameters`.
@@ -120,7 +117,6 @@ pub struct Authentication {
 pub struct Credentials {
     /// Role name.
     pub username: Option<String>,
-    /// Password.
     pub password: Option<Secret>,
     /// TLS and other libpq settings by name: `sslmode sslcert sslkey sslpassword sslrootcert sslcrl
     /// sslcrldir gssencmode channel_binding sslnegotiation`.
@@ -130,15 +126,10 @@ pub struct Credentials {
 /// `postgresql.callbacks`: commands.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Callbacks {
-    /// Started.
     pub on_start: Option<String>,
-    /// Stopped.
     pub on_stop: Option<String>,
-    /// Restarted.
     pub on_restart: Option<String>,
-    /// Reloaded.
     pub on_reload: Option<String>,
-    /// Role changed.
     pub on_role_change: Option<String>,
 }
 
@@ -153,7 +144,7 @@ pub struct ReplicaMethod {
     pub no_leader: bool,
     /// Do not empty the data directory.
     pub keep_data: bool,
-    /// All that is passed as `--<name>=<value>`, in order.
+    /// Arguments passed as `--<name>=<value>`, in order.
     pub arguments: Vec<(String, String)>,
 }
 
@@ -180,7 +171,7 @@ impl Postgresql {
         };
         let data_dir =
             section.required("data_dir", "Set it to the data directory of this server")?;
-        // Without slashes at its end: files beside it have its name and something after that.
+        // Remove trailing slashes: the names of marker files are this path plus a suffix.
         let data_dir: PathBuf = Path::new(&data_dir).components().collect();
         let path = |key: &str| -> Result<Option<PathBuf>, ConfigError> {
             Ok(section.text(key)?.map(PathBuf::from))
@@ -232,7 +223,7 @@ impl Postgresql {
                 .truthy("remove_data_directory_on_diverged_timelines"),
             use_unix_socket: section.truthy("use_unix_socket"),
             use_unix_socket_repl: section.truthy("use_unix_socket_repl"),
-            // What is not a number counts as the default.
+            // A non-numeric value yields the default.
             pg_ctl_timeout: section.or_default("pg_ctl_timeout", |section, key| {
                 let seconds = section.get(key).and_then(parse_real);
                 Ok(seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()))
@@ -243,8 +234,7 @@ impl Postgresql {
         })
     }
 
-    /// Where this host reaches its own server, by name or by the directory of its socket, with this
-    /// `unix_socket_directories`. `None`: in the directory that libpq knows.
+    /// Returns the host name or socket directory for local connections. `None` means libpq's default socket directory.
     pub fn local_host(&self, unix: bool, socket_directories: Option<&str>) -> Option<String> {
         let tcp = self.listen.local_host();
         if !unix {
@@ -255,7 +245,7 @@ impl Postgresql {
         Some(directory.unwrap_or(tcp).to_owned())
     }
 
-    /// What the role overrides; roles without a server override nothing.
+    /// Returns the overrides for a role, or `None` for an uninitialized member.
     pub fn overrides(&self, role: Role) -> Option<&RoleOverride> {
         match role {
             Role::Primary | Role::Promoted => Some(&self.on_primary),
@@ -280,7 +270,7 @@ impl Postgresql {
     }
 }
 
-/// The sections of all clone methods that may be asked for, also those of a standby cluster.
+/// Parses the sections of all configured replica creation methods, including those of a standby cluster.
 fn replica_methods(
     root: &Map,
     section: Section<'_>,

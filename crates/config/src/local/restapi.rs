@@ -8,7 +8,7 @@ use crate::{ConfigError, HostPort, Map, Secret};
 pub struct RestApi {
     /// Where to listen; the host `*` or an empty one means all addresses.
     pub listen: HostPort,
-    /// Where others reach it; `listen` when not configured. Port 0: the usual one of the protocol, behind a proxy, say.
+    /// The address that other members use; the default is `listen`. Port 0 means the protocol's default port, as behind a proxy.
     pub connect_address: HostPort,
     /// Required of callers of unsafe endpoints.
     pub authentication: Option<BasicAuth>,
@@ -18,7 +18,7 @@ pub struct RestApi {
     pub keyfile: Option<String>,
     /// Passphrase of the key.
     pub keyfile_password: Option<Secret>,
-    /// Authority that client certificates must come from.
+    /// CA certificate for verifying clients.
     pub cafile: Option<String>,
     /// OpenSSL cipher list.
     pub ciphers: Option<String>,
@@ -26,13 +26,13 @@ pub struct RestApi {
     pub verify_client: VerifyClient,
     /// Hosts, addresses and networks that may call unsafe endpoints; empty: all.
     pub allowlist: Vec<String>,
-    /// Members of the cluster may as well.
+    /// Cluster members may also call unsafe endpoints.
     pub allowlist_include_members: bool,
-    /// Headers of every answer.
+    /// Headers added to every response.
     pub http_extra_headers: IndexMap<String, String>,
     /// Further headers when HTTPS is on.
     pub https_extra_headers: IndexMap<String, String>,
-    /// What the `Server` header tells.
+    /// The content of the `Server` header.
     pub server_tokens: ServerTokens,
     /// Connections that may wait to be accepted.
     pub request_queue_size: u32,
@@ -41,9 +41,7 @@ pub struct RestApi {
 /// User name and password.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BasicAuth {
-    /// User name.
     pub username: String,
-    /// Password.
     pub password: Secret,
 }
 
@@ -66,7 +64,7 @@ pub enum ServerTokens {
     Minimal,
     /// Name only.
     ProductOnly,
-    /// What the HTTP server says of itself.
+    /// The HTTP server's default header.
     #[default]
     Original,
 }
@@ -78,22 +76,22 @@ pub struct Ctl {
     pub authentication: Option<BasicAuth>,
     /// Do not check certificates.
     pub insecure: bool,
-    /// Authority of the members' certificates; `restapi.cafile` when not configured.
+    /// CA certificate for verifying members. The default is `restapi.cafile`.
     pub cacert: Option<String>,
     /// Client certificate.
     pub certfile: Option<String>,
-    /// Its key.
+    /// Private key of the client certificate.
     pub keyfile: Option<String>,
     /// Passphrase of the key.
     pub keyfile_password: Option<Secret>,
 }
 
-/// In Patroni's words, as in what is said of a `listen` that cannot be used: the log is searched for them.
+/// This message and the one for an invalid `listen` use Patroni's wording, because operators search logs for it.
 const NO_LISTEN: &str =
     "Can not find \"restapi.listen\" config: set it to <host>:<port>, such as 0.0.0.0:8008";
 
 impl RestApi {
-    /// What the member publishes of itself, such as `http://10.0.0.11:8008/patroni`.
+    /// Returns the URL published in the member key, such as `http://10.0.0.11:8008/patroni`.
     pub fn api_url(&self) -> String {
         let scheme = match self.certfile {
             Some(_) => "https",
@@ -169,7 +167,7 @@ impl BasicAuth {
         if !section.map().contains_key("authentication") {
             return BasicAuth::together(section);
         }
-        // An empty one is a mistake: the API would be open to everybody.
+        // Reject an empty section: it would leave the API unprotected.
         let section = Section::or_empty(path, section.map(), "authentication")?;
         let hint = "Set both username and password, or leave authentication out";
         Ok(Some(BasicAuth {
@@ -178,13 +176,13 @@ impl BasicAuth {
         }))
     }
 
-    /// `auth: <username>:<password>`, the form of old files, without which their API would be open to everybody.
+    /// Parses the legacy form `auth: <username>:<password>`. Ignoring it would leave the API unprotected.
     fn together(section: Section<'_>) -> Result<Option<BasicAuth>, ConfigError> {
         let Some(text) = section.text("auth")? else {
             return Ok(None);
         };
         let (username, password) = text.split_once(':').ok_or_else(|| {
-            // What is there may be the password.
+            // The error omits the value, which may be the password.
             ConfigError::invalid(
                 section.key("auth"),
                 "text without a colon",
@@ -199,7 +197,7 @@ impl BasicAuth {
 }
 
 impl Ctl {
-    /// What the section leaves out is taken from `restapi`.
+    /// Parses the `ctl` section, with defaults from `restapi`.
     pub(crate) fn parse(root: &Map) -> Result<Ctl, ConfigError> {
         let section = Section::or_empty("ctl", root, "ctl")?;
         let restapi = Section::or_empty("restapi", root, "restapi")?;

@@ -5,9 +5,9 @@ use crate::scalar::{python_repr, python_str, truthy};
 /// Options for a PostgreSQL tool.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ToolOptions {
-    /// The accepted ones, in order.
+    /// The accepted options, in order.
     pub options: Vec<ToolOption>,
-    /// What was wrong with the others.
+    /// Error messages for the rejected options.
     pub problems: Vec<String>,
 }
 
@@ -87,7 +87,7 @@ impl ToolOptions {
     }
 }
 
-/// What the agent sets itself.
+/// Returns the options that only the agent may set.
 fn forbidden(tool: &str) -> &'static [&'static str] {
     match tool {
         "initdb" => &["pgdata", "nosync", "pwfile", "sync-only", "version"],

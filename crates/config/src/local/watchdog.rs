@@ -6,11 +6,10 @@ use crate::{ConfigError, Map, Warning};
 /// The `watchdog` section.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watchdog {
-    /// Whether to use it.
     pub mode: WatchdogMode,
     /// Device file.
     pub device: String,
-    /// Seconds between the watchdog's timeout and the end of the lock; -1: half of the ttl.
+    /// Seconds between the watchdog's timeout and the expiry of the leader lease. -1 means half of `ttl`.
     pub safety_margin: i64,
     /// `default`, or `testing`.
     pub driver: String,
@@ -19,12 +18,11 @@ pub struct Watchdog {
 /// `watchdog.mode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum WatchdogMode {
-    /// Never.
     Off,
-    /// If it works.
+    /// Use the watchdog if it is available.
     #[default]
     Automatic,
-    /// No leader without it.
+    /// A member without a working watchdog does not lead.
     Required,
 }
 

@@ -8,7 +8,7 @@ use crate::{ConfigError, HostPort, Secret};
 /// ZooKeeper's port for clients.
 const DEFAULT_PORT: u16 = 2181;
 
-/// Names of permissions, and how ZooKeeper counts them.
+/// ZooKeeper's permissions and their bit masks.
 const PERMISSIONS: [(&str, i32); 6] = [
     ("READ", 1),
     ("WRITE", 2),
@@ -24,34 +24,32 @@ const SCHEMES: [&str; 7] = ["x509", "digest", "sasl", "ip", "auth", "world", "su
 /// `zookeeper` or `exhibitor`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ZookeeperSection {
-    /// Where the servers are.
     pub servers: ZookeeperServers,
-    /// Path that `hosts` ends with: the node that holds everything. Empty if there is none.
+    /// The chroot path at the end of `hosts`, or an empty string.
     pub root: String,
     /// `use_ssl`.
     pub tls: bool,
-    /// Authority of the servers' certificates.
+    /// CA certificate for verifying the servers.
     pub cacert: Option<String>,
     /// Client certificate.
     pub cert: Option<String>,
-    /// Its key.
+    /// Private key of the client certificate.
     pub key: Option<String>,
     /// Decrypts the key.
     pub key_password: Option<Secret>,
     /// Whether to check the certificates.
     pub verify: bool,
-    /// `set_acls`: who may do what with new nodes.
+    /// `set_acls`: the ACL of new nodes.
     pub acls: Vec<ZookeeperAcl>,
     /// `auth_data`: credentials by scheme.
     pub auth: Vec<(String, Secret)>,
 }
 
-/// Where the servers are.
+/// The source of the server addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ZookeeperServers {
-    /// At these addresses.
     Fixed(Vec<HostPort>),
-    /// Where Exhibitor says.
+    /// Addresses discovered through Exhibitor.
     Exhibitor {
         /// Hosts that run Exhibitor.
         hosts: Vec<String>,
@@ -65,11 +63,11 @@ pub enum ZookeeperServers {
 /// One entry of an ACL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ZookeeperAcl {
-    /// Sum of ZooKeeper's numbers for the permissions.
+    /// Bit mask of permissions.
     pub permissions: i32,
-    /// How the client proves who it is.
+    /// Authentication scheme.
     pub scheme: String,
-    /// Who.
+    /// The principal within the scheme.
     pub id: String,
 }
 

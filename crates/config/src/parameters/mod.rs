@@ -15,15 +15,14 @@ use crate::command_line::{self, ENFORCED};
 use crate::scalar::{parse_bool, parse_int, parse_int_in, python_str};
 use crate::{Effective, GucMap, SynchronousMode, Warning};
 
-/// What the caller knows beside the configuration.
+/// Runtime state that affects the parameters.
 #[derive(Clone, Debug, Default)]
 pub struct Managed<'a> {
     /// The value of `synchronous_standby_names` that is in force, in synchronous mode.
     pub synchronous_standby_names: Option<&'a str>,
     /// `hot_standby_feedback` must be on, for logical slots.
     pub force_hot_standby_feedback: bool,
-    /// Parameters that the server itself lists (`postgres --describe-config`). Those that neither it nor
-    /// the table knows are left out.
+    /// The parameters that `postgres --describe-config` lists. Parameters unknown to both the server and the rule table are omitted.
     pub known_to_server: Option<&'a [String]>,
 }
 
@@ -36,13 +35,13 @@ pub struct ServerParameters {
     pub command_line: Vec<(String, String)>,
     /// Recovery settings found among the parameters: they take the place of `recovery_conf`.
     pub recovery_conf: Option<IndexMap<String, String>>,
-    /// What was removed or clamped.
+    /// Warnings about removed or clamped values.
     pub warnings: Vec<Warning>,
 }
 
 impl ServerParameters {
-    /// Overrides a parameter, in the file and on the command line if it stands there: for values that the
-    /// control file dictates to a standby, and for `hot_standby` during a bootstrap.
+    /// Overrides a parameter in the file, and on the command line if it appears there. Used for the minimums that the control file requires
+    /// of a standby, and for `hot_standby` during a bootstrap.
     pub fn set(&mut self, name: &str, value: impl Into<String>) {
         let value = value.into();
         for (known, text) in &mut self.command_line {
@@ -55,11 +54,10 @@ impl ServerParameters {
     }
 }
 
-/// What synchronous mode writes when no standby is synchronous yet and none may be missing.
+/// The value of `synchronous_standby_names` that blocks commits while strict mode has no synchronous standby.
 pub const STRICT_PLACEHOLDER: &str = "__patroni_strict_sync_replica_placeholder__";
 
-/// Works out the parameters for a server of `server_version` (150018 form) in `role`; without a role nothing
-/// is overridden for one.
+/// Computes the parameters for a server. `server_version` has the format of `server_version_num`. `role` selects the role's overrides.
 pub fn server_parameters(
     effective: &Effective,
     server_version: u32,
@@ -160,7 +158,7 @@ pub fn server_parameters(
     }
 }
 
-/// Recovery settings as a server of this version takes them: old names translated, values judged.
+/// Translates legacy recovery settings and validates the values for this server version.
 pub fn recovery_parameters(
     settings: &GucMap,
     server_version: u32,
@@ -207,7 +205,7 @@ pub fn is_enforced(name: &str) -> bool {
     command_line::find(name).is_some()
 }
 
-/// In synchronous mode the agent alone decides this one.
+/// Sets `synchronous_standby_names`, which only the agent controls in synchronous mode.
 fn manage_synchronous_standby_names(
     effective: &Effective,
     role: Option<Role>,
@@ -251,7 +249,7 @@ fn translate_wal_keep(parameters: &mut GucMap, server_version: u32) {
     }
 }
 
-/// What the extension needs to distribute data.
+/// Sets the parameters that Citus requires.
 fn prepare_citus(parameters: &mut GucMap, effective: &Effective) {
     let libraries = parameters
         .get("shared_preload_libraries")

@@ -34,14 +34,14 @@ enum Accepts {
     Text,
 }
 
-/// The bounds as they are written, for they are what an excessive value is replaced by.
+/// The bounds are kept as text, because they replace an out-of-range value verbatim.
 struct Range {
     min: &'static str,
     max: &'static str,
     unit: Option<&'static str>,
 }
 
-/// What becomes of a value.
+/// The result of validating a value.
 pub(super) enum Verdict {
     /// Written as given.
     Kept(String),
@@ -69,7 +69,7 @@ impl Table {
         self.0.contains_key(&name.to_ascii_lowercase())
     }
 
-    /// Judges a value for a server of this version.
+    /// Validates a value for this server version.
     pub(super) fn judge(&self, name: &str, value: &Value, server_version: u32) -> Verdict {
         let rules = self
             .0

@@ -6,7 +6,7 @@ use super::rules::{Table, Verdict};
 use crate::scalar::python_str;
 use crate::{Map, Warning};
 
-/// A recovery setting as the newest servers take it; what they do not take is told and left out (A.1).
+/// Validates a recovery setting for the newest server version. An invalid value yields `None` and a warning.
 pub(crate) fn recovery_parameter(
     name: &str,
     value: &Value,
@@ -37,12 +37,12 @@ pub(crate) fn unusable_values(parameters: &Map) -> Vec<Warning> {
         .collect()
 }
 
-/// Whether the parameter is one of recovery: never written as an ordinary one.
+/// Returns whether this is a recovery parameter. Those are never written among the ordinary parameters.
 pub fn is_recovery_parameter(name: &str) -> bool {
     Table::recovery().contains(name)
 }
 
-/// The text to write, if any. `known` tells of parameters without a rule.
+/// Validates a value and returns the text to write, if any. `known` decides whether a parameter without a rule is kept.
 pub(super) fn judged(
     table: &Table,
     name: &str,
@@ -51,7 +51,7 @@ pub(super) fn judged(
     known: impl Fn(&str) -> bool,
     warnings: &mut Vec<Warning>,
 ) -> Option<String> {
-    // Taken back: the server's own default.
+    // Null unsets the parameter, so the server's default applies.
     if value.is_null() {
         return None;
     }

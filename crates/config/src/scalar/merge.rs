@@ -4,7 +4,7 @@ use serde_json::map::Entry;
 use super::text::python_str;
 use crate::Map;
 
-/// Lays `overlay` over `target`: null deletes, mappings merge, all else replaces if its text differs. Tells
+/// Applies `overlay` to `target`: null deletes a key, mappings merge, and other values replace the old ones if their text differs. Returns
 /// whether anything changed.
 pub fn patch(target: &mut Map, overlay: &Map) -> bool {
     let mut changed = false;
@@ -35,7 +35,7 @@ pub fn patch(target: &mut Map, overlay: &Map) -> bool {
     changed
 }
 
-/// Whether two configurations are the same: the same keys, mappings compared inside, all else by its text.
+/// Compares two configurations: mappings recursively, and other values by their text.
 pub fn same(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Object(a), Value::Object(b)) => {

@@ -1,7 +1,6 @@
-//! How values are read, printed, compared and merged.
+//! Parses, prints, compares, and merges values as Patroni does.
 //!
-//! Patroni is written in Python, and what it prints and compares is Python's text of a value: `true` is
-//! `True` in a file and on a command line. Everything of that kind is here.
+//! Patroni prints and compares Python's string form of a value, so `true` becomes `True` in files and on command lines.
 
 mod merge;
 mod number;

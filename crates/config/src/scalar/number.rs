@@ -30,7 +30,7 @@ pub fn parse_int_in(value: &Value, base_unit: Option<&str>) -> Option<i64> {
         None => return None,
     };
     let number = with_unit(number, rest, base_unit)?;
-    // Saturates, and there is no NaN among what the grammar accepts.
+    // The cast saturates, and the grammar does not accept NaN.
     Some(number.round_ties_even() as i64)
 }
 

@@ -81,7 +81,7 @@ pub fn python_float(float: f64) -> String {
     format!("{mantissa}e{sign}{:02}", exponent.abs())
 }
 
-/// What Python takes for true: not null, not false, not zero, not empty. The text `false` is true.
+/// Returns Python's truth value: false for null, `false`, zero, and empty values. The string `"false"` is true.
 pub fn truthy(value: &Value) -> bool {
     match value {
         Value::Null => false,

@@ -1,7 +1,6 @@
 use super::text::python_float;
 
-/// Units of one kind by the next smaller one, smallest first: name, and how many of the one before it
-/// make one.
+/// Units in ascending order, each with its size in multiples of the previous unit.
 const MEMORY: [(&str, f64); 5] = [
     ("B", 1.0),
     ("kB", 1024.0),
@@ -18,7 +17,7 @@ const TIME: [(&str, f64); 6] = [
     ("d", 24.0),
 ];
 
-/// A base unit such as `8kB`: factor, kind, and place in it.
+/// A base unit such as `8kB`: a factor, a table of units, and an index into that table.
 struct BaseUnit {
     factor: f64,
     units: &'static [(&'static str, f64)],
@@ -47,7 +46,7 @@ impl BaseUnit {
         })
     }
 
-    /// How many base units the unit at `place` makes.
+    /// Returns the size of the unit at index `place`, in base units.
     fn worth(&self, place: usize) -> f64 {
         let span = |from: usize, to: usize| -> f64 {
             self.units[from + 1..=to]
@@ -79,8 +78,7 @@ pub(super) fn to_base_unit(value: f64, unit: &str, base_unit: &str) -> Option<f6
     })
 }
 
-/// An integer in the base unit, printed with the largest unit that divides it: 1024 `kB` is `1MB`. Zero and
-/// what has no known unit is printed as it is.
+/// Formats an integer with the largest unit that divides it: 1024 `kB` is `1MB`. Prints no unit for zero or an unknown base unit.
 pub fn format_integer(value: i64, base_unit: &str) -> String {
     let Some(base) = BaseUnit::parse(base_unit).filter(|_| value != 0) else {
         return value.to_string();

@@ -8,32 +8,32 @@ pub(crate) enum Kind {
     /// Words as in a shell.
     Command,
     Bool,
-    /// A boolean of which any text is true, also the text `false`.
+    /// A boolean for which every non-empty string is true, including `"false"`.
     Flag,
     Map,
     Integer,
     IntegerIn(i64, i64),
-    /// An integer, also as text, of at least this.
+    /// An integer or numeric string with this minimum.
     Number(i64),
-    /// The same within a range.
+    /// An integer or numeric string in this range.
     NumberIn(i64, i64),
-    /// Whole seconds of at least this, also as text.
+    /// Whole seconds, as a number or string, with this minimum.
     Seconds(i64),
-    /// Bytes of at least this, also as text.
+    /// Bytes, as a number or string, with this minimum.
     Bytes(i64),
     /// Seconds, or text with a unit of time.
     Duration,
-    /// Bytes, or text with a unit of memory, of at least this.
+    /// Bytes, or a string with a memory unit, with this minimum.
     Size(&'static str),
-    /// Seconds, also with a fraction, of more than 0.
+    /// Seconds greater than 0, possibly fractional.
     Positive,
-    /// The same, or 0.
+    /// Seconds of at least 0, possibly fractional.
     PositiveOrZero,
     /// One of these words.
     Word(&'static [&'static str]),
     /// One of these words in upper or lower case.
     AnyCase(&'static [&'static str]),
-    /// A list of at least one.
+    /// A non-empty list.
     List(&'static Kind),
     Either(&'static [Kind]),
     /// Options of a program: names, and mappings of a name to a value.
@@ -43,14 +43,14 @@ pub(crate) enum Kind {
     MemberName,
     /// Address and port on which the agent can listen.
     Listen,
-    /// The same with several addresses.
+    /// Like `Listen`, with several addresses.
     ListenList,
     /// Address that other hosts can use.
     PublicAddress,
     /// Address that accepts connections.
     Reachable,
     ReachableList,
-    /// The same, possibly none.
+    /// A possibly empty list of addresses that accept connections.
     AllReachable,
     IpAddress,
     SynchronousMode,

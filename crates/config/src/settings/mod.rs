@@ -27,7 +27,7 @@ struct Group {
     settings: &'static [Setting],
 }
 
-/// Where a setting counts.
+/// The layer in which a setting applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Layer {
     /// The configuration file of a member, and its environment.
@@ -56,15 +56,15 @@ pub(crate) struct Setting {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Default {
-    /// There is none: the setting is necessary.
+    /// The setting has no default and must be set.
     Required,
     /// At least one of the section's settings with this default is necessary.
     OneOf,
-    /// Nothing.
+    /// The setting is optional and has no default.
     Unset,
     /// This value, written as YAML. The parser uses it.
     Is(&'static str),
-    /// What the text describes. The parser works it out.
+    /// A default that the parser computes. The text describes it.
     Like(&'static str),
 }
 
@@ -86,7 +86,7 @@ pub(crate) enum Variable {
     Env,
     /// The value stays text, whatever the type of the setting.
     EnvAsText,
-    /// The variable is read only beside another one of the section.
+    /// The variable applies only if another variable of its section is set.
     EnvBesideOthers,
 }
 

@@ -1,4 +1,4 @@
-//! The table as people read it: the page of the manual, and `primacy explain`.
+//! Renders the table of settings for the manual and for `primacy explain`.
 
 use super::{
     Default, Entry, GROUPS, Group, Kind, Layer, Origin, Setting, TakesEffect, all, summary,

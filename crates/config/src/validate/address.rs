@@ -3,16 +3,16 @@ use std::time::Duration;
 
 use super::Options;
 
-/// How long one attempt to connect may take: three times a slow round trip, for a person waits.
+/// Maximum time for a connection attempt: three slow round trips. It is short because an operator is waiting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Nothing may listen there yet.
+/// Checks that the address is not in use.
 pub(super) fn listen(text: &str, options: Options) -> Result<(), String> {
     let (host, port) = split(text)?;
     unused(&[host.as_str()], port, options)
 }
 
-/// As [`listen`], for hosts with commas; `*` only alone.
+/// Like [`listen`], for comma-separated hosts. `*` must be the only host.
 pub(super) fn listen_list(text: &str, options: Options) -> Result<(), String> {
     let (hosts, port) = split(text)?;
     let hosts: Vec<&str> = hosts.split(',').map(str::trim).collect();
@@ -31,7 +31,7 @@ fn unused(hosts: &[&str], port: u16, options: Options) -> Result<(), String> {
     Ok(())
 }
 
-/// An address that means something to other hosts.
+/// Checks that the host is neither a loopback nor a wildcard address.
 pub(super) fn public(text: &str, _: Options) -> Result<(), String> {
     const LOCAL: [&str; 5] = ["127.0.0.1", "0.0.0.0", "*", "::1", "localhost"];
     let (host, _) = split(text)?;
@@ -42,7 +42,7 @@ pub(super) fn public(text: &str, _: Options) -> Result<(), String> {
     Ok(())
 }
 
-/// Something must listen there.
+/// Checks that the address accepts connections.
 pub(super) fn reachable(text: &str, _: Options) -> Result<(), String> {
     let (host, port) = split(text)?;
     if resolve(&host, port)?.iter().any(connects) {
@@ -81,7 +81,7 @@ fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
     Ok(addresses.collect())
 }
 
-/// What the resolver says, after the number that it has for it, as Python's users know it.
+/// Formats a resolver error as Python does, with its error number first.
 fn resolver_words(text: &str) -> String {
     const NUMBERS: [(i32, &str); 3] = [
         (-2, "Name or service not known"),

@@ -11,7 +11,7 @@ use crate::Map;
 use crate::parameters::STRICT_PLACEHOLDER;
 use crate::scalar::python_str;
 
-/// What must be found beside each other; pg_rewind may be missing.
+/// The required executables. pg_rewind is optional.
 const BINARIES: [&str; 6] = [
     "pg_ctl",
     "initdb",
@@ -21,12 +21,12 @@ const BINARIES: [&str; 6] = [
     "pg_isready",
 ];
 
-/// To which `bin_name` may give other names; its other keys mean nothing.
+/// Returns the executables that `bin_name` can rename. Its other keys are ignored.
 pub(super) fn renameable() -> impl Iterator<Item = &'static str> {
     BINARIES.into_iter().chain(["pg_rewind"])
 }
 
-/// `postgres --version` prints a line and exits; a disk that sleeps takes a few seconds.
+/// Maximum time for `postgres --version`. A sleeping disk may need a few seconds.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn member_name(name: &str, _: Options) -> Result<(), String> {
@@ -63,7 +63,7 @@ impl<'a> Binaries<'a> {
             .map_or_else(|| binary.into(), python_str)
     }
 
-    /// What is wrong with `bin_dir`; the texts stand for themselves.
+    /// Returns the problems with `bin_dir` as complete messages.
     pub(super) fn faults(&self) -> Vec<String> {
         let dir = Path::new(&self.dir);
         if !self.dir.is_empty() && !dir.exists() {
@@ -120,7 +120,7 @@ impl<'a> Binaries<'a> {
     }
 }
 
-/// From `postgres (PostgreSQL) 15.18 (Debian ...)`; before version 10 the second number belongs to it.
+/// Parses the major version from `postgres (PostgreSQL) 15.18 (Debian ...)`. Before version 10 it has two parts.
 fn major_version(printed: &str) -> Option<String> {
     let number = printed
         .split_whitespace()
@@ -134,7 +134,7 @@ fn major_version(printed: &str) -> Option<String> {
     })
 }
 
-/// A data directory that is absent, empty, or of a cluster of the right version.
+/// Checks that the data directory is missing, is empty, or matches the version of the binaries.
 pub(super) fn data_dir(text: &str, binaries: &Binaries<'_>) -> Result<(), String> {
     let path = Path::new(text);
     if text.is_empty() {
@@ -187,7 +187,7 @@ fn is_executable(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
 }
 
-/// What `<program> --version` prints, if it does within the deadline.
+/// Returns the output of `<program> --version`, waiting at most [`VERSION_TIMEOUT`].
 fn first_line(program: &Path) -> Option<String> {
     let mut child = Command::new(program)
         .arg("--version")

@@ -14,10 +14,9 @@ use crate::Map;
 use crate::scalar::python_str;
 use crate::settings::{Default, Kind, Setting};
 
-/// How to validate.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
-    /// A port in use is no fault: the configuration is that of a running agent.
+    /// Accept ports that are in use, so that the configuration of a running agent can be validated.
     pub ignore_listen_port: bool,
 }
 
@@ -33,10 +32,10 @@ pub fn validate(local: &Value, options: Options) -> Vec<String> {
     report.lines
 }
 
-/// Version of the `postgres` that this configuration names, without its minor part (150000 form).
+/// Returns the major version of the configured `postgres` in the format of `server_version_num`, such as 150000.
 ///
 /// # Errors
-/// It cannot be run, in the words that a person sees.
+/// A message for the operator if the program cannot be run.
 pub fn server_version(local: &Map) -> Result<u32, String> {
     let nothing = Map::new();
     let postgresql = local.get("postgresql").and_then(Value::as_object);
@@ -68,7 +67,7 @@ struct Report {
     options: Options,
 }
 
-/// A mapping, and where it stands.
+/// A mapping and its path.
 struct Place<'a> {
     path: String,
     map: &'a Map,
@@ -159,8 +158,7 @@ impl Report {
         }
     }
 
-    /// Enters a mapping. `None`, and a line, when the value is something else; `None` alone when an optional
-    /// one is absent.
+    /// Returns the mapping at `key`. Reports an error if the value has another type, or is required and missing.
     fn enter<'a>(&mut self, place: &Place<'a>, key: &str, required: bool) -> Option<Place<'a>> {
         let path = place.key(key);
         match place.map.get(key) {

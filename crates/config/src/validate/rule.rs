@@ -8,10 +8,10 @@ use crate::settings::Kind;
 pub(super) struct Fault {
     /// The rest of the path, for an item of a list: `.0`.
     pub(super) below: String,
-    /// The value as it is told.
+    /// The value as shown in the message.
     pub(super) shown: String,
     pub(super) text: String,
-    /// Of the wrong type, which a failed rule outweighs.
+    /// This is a type error. Other faults take precedence over it.
     is_type: bool,
 }
 
@@ -59,7 +59,7 @@ pub(super) fn check(value: &Value, kind: &Kind, options: Options) -> Vec<Fault> 
         Kind::Map => typed(value.is_object(), "a dictionary"),
         Kind::Integer => typed(is_integer, "an integer"),
         Kind::IntegerIn(..) | Kind::StackSize if !is_integer => typed(false, "an integer"),
-        // A boolean is of an integer type and yet no number.
+        // As in Python, a boolean passes the integer type check, but it is not a valid value.
         Kind::IntegerIn(..) | Kind::StackSize if value.is_boolean() => wrong(false),
         Kind::IntegerIn(min, max) => wrong((*min..=*max).contains(&integer)),
         Kind::StackSize => wrong(integer >= 65_536 && integer % 65_536 == 0),

@@ -8,7 +8,7 @@ use crate::scalar::python_str;
 use crate::settings::{Kind, Layer, Setting, of_section};
 use crate::timing;
 
-/// The whole local configuration, in the order in which faults are told.
+/// Checks the whole local configuration. The order of the checks determines the order of the messages.
 pub(super) fn root(report: &mut Report, map: &Map) {
     let root = Place {
         path: String::new(),
@@ -61,7 +61,7 @@ fn dynamic(report: &mut Report, dcs: &Place<'_>) {
     report.settings(dcs, &others[standby_cluster..]);
 }
 
-/// What Patroni accepts. A running agent is stricter.
+/// The ranges that Patroni's validation accepts. A running agent is stricter.
 const PARAMETERS: [(&str, i64, i64); 6] = [
     ("max_connections", 1, 262_143),
     ("max_locks_per_transaction", 10, 2_147_483_647),
@@ -183,7 +183,7 @@ fn postgresql(report: &mut Report, root: &Place<'_>) {
     }
     let path = postgresql.key("bin_dir");
     match postgresql.map.get("bin_dir") {
-        // Patroni does not look for the executables of an empty one, and neither refuses it.
+        // Patroni accepts a null `bin_dir` without looking for the executables.
         Some(Value::Null) => {}
         Some(Value::String(_)) | None => {
             for fault in binaries.faults() {

@@ -3,11 +3,10 @@ use serde_json::Value;
 use super::resolver::{self, Meaning};
 use crate::scalar::python_float;
 
-/// Column after which text is folded, and after which the next item of a flow collection begins a line. What
-/// the operator's commands show has this one.
+/// Line width for the output of commands. Text and flow collections wrap after this column.
 const WIDE: usize = 200;
 
-/// The same in configuration files, where it is PyYAML's default.
+/// Line width for configuration files, which is PyYAML's default.
 const NARROW: usize = 80;
 
 /// A key longer than this (PyYAML counts its tag in) is written in the `? key` form.
@@ -18,7 +17,7 @@ const LONGEST_SIMPLE_KEY: usize = 127;
 pub enum KeyOrder {
     /// By code point.
     Sorted,
-    /// As they stand.
+    /// In their original order.
     Kept,
 }
 
@@ -200,7 +199,7 @@ impl Emitter {
         entries
     }
 
-    /// Writes a scalar; `indent` is that of its continuation lines. Tells whether it was written plain.
+    /// Writes a scalar and returns whether it is unquoted. `indent` applies to continuation lines.
     fn scalar(&mut self, value: &Value, indent: usize, simple_key: bool) -> bool {
         let text = match value {
             Value::String(text) => text,
@@ -252,7 +251,7 @@ impl Emitter {
             let inside = at > 0 && at + run.len() < text.len();
             at += run.len();
             if run.starts_with('\n') {
-                // One break reads as a blank, so each takes a line more.
+                // YAML folds a single line break into a space, so each run of breaks needs an extra one.
                 for _ in 0..run.len() {
                     self.newline(0);
                 }

@@ -1,9 +1,7 @@
-//! YAML 1.1 as Python's PyYAML reads and writes it.
+//! Reads and writes YAML 1.1 as Python's PyYAML does.
 //!
-//! The hazard: files written for YAML 1.1 mean something else to a YAML 1.2 reader. `on` is true,
-//! `0640` is octal, `10:30` is 630. A reader that disagrees with the one that a file was written for
-//! changes a running cluster without a word. So the grammar comes from a parser, and the meaning of plain
-//! scalars is decided here.
+//! In YAML 1.1, unlike 1.2, `on` is true, `0640` is octal, and `10:30` is 630. Reading an existing file as YAML 1.2 would silently change a
+//! cluster's configuration. Therefore a library parses only the syntax, and this module resolves plain scalars.
 
 mod emitter;
 mod encoding;
@@ -15,16 +13,15 @@ use std::fmt;
 pub use emitter::{KeyOrder, to_block, to_file, to_flow};
 pub use reader::{MAX_BYTES, MAX_DEPTH, parse, parse_bytes};
 
-/// A document that cannot be read: which file, where, why.
+/// A parse error with its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct YamlError {
-    /// The file, or how else the text is called.
+    /// The file name, or a description of another source.
     pub source_name: String,
-    /// From 1.
+    /// One-based.
     pub line: usize,
-    /// From 1.
+    /// One-based.
     pub column: usize,
-    /// What is wrong.
     pub message: String,
 }
 

@@ -13,8 +13,7 @@ pub const MAX_BYTES: usize = 4 << 20;
 /// Nesting beyond which a document is refused.
 pub const MAX_DEPTH: usize = 64;
 
-/// What a document may amount to once its aliases are followed: bytes of text, and [`NODE_BYTES`] per node.
-/// Bounds what a few lines of nested aliases can blow up to.
+/// Maximum size of a document after alias expansion: bytes of text plus [`NODE_BYTES`] per node. Nested aliases can grow exponentially.
 const MAX_EXPANDED_BYTES: usize = 4 * MAX_BYTES;
 const NODE_BYTES: usize = 16;
 
@@ -61,8 +60,7 @@ pub fn parse_bytes(source_name: &str, bytes: &[u8]) -> Result<Value, YamlError> 
     }
 }
 
-/// Adds to an error which invisible character stands on its line, or on the line before, where a value that goes on in the next
-/// line begins.
+/// Extends an error with any invisible character on its line or on the previous line, where a multi-line value may begin.
 fn name_invisible_character(text: &str, mut error: YamlError) -> YamlError {
     let lines = text.lines().zip(1..).take(error.line);
     let found = lines
@@ -109,7 +107,7 @@ struct Reader<'a> {
     expanded: usize,
 }
 
-/// A collection whose end has not come yet.
+/// A collection that is still being parsed.
 struct Open {
     anchor: usize,
     /// Expanded size before it.
@@ -183,7 +181,7 @@ impl Reader<'_> {
                 }
                 Event::Scalar(text, style, anchor, tag) => {
                     self.count(at, NODE_BYTES + text.len())?;
-                    // The tag `!` says no more than none does.
+                    // The tag `!` is treated like no tag.
                     let tag = tag.as_deref().filter(|tag| core_tag(tag) != Some("!"));
                     let plain = style == ScalarStyle::Plain && tag.is_none();
                     let value = self.scalar(at, &text, plain, tag)?;

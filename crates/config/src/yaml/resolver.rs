@@ -251,7 +251,7 @@ impl<'a> Timestamp<'a> {
         })
     }
 
-    /// The text that Python prints for it.
+    /// Validates the timestamp and formats it as Python does.
     fn checked(&self, text: &str) -> Result<String, String> {
         let impossible = || format!("{text} is no date; quote it if it is meant as text");
         let number = |digits: &str| digits.parse::<u32>().unwrap_or(u32::MAX);

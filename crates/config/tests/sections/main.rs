@@ -1,5 +1,4 @@
-//! Every key of a member's own configuration: its default, and what becomes of a value. A row is the key, what is
-//! read of it, that without the key, a value, and that with it.
+//! Tests every key of the local configuration. Each row has a key, an accessor, the default result, a value, and the result with it.
 
 mod bootstrap;
 mod log;
@@ -65,7 +64,7 @@ fn top_level_settings() {
             json!("/a//b/"),
             "/a/b/demo",
         ),
-        // Threads are the runtime's matter here.
+        // This setting is ignored, because the runtime manages threads.
         (
             "thread_pool_size",
             |c| c.scope.clone(),

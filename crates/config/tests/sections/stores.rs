@@ -291,7 +291,7 @@ fn raft_settings() {
     ]);
 }
 
-/// What is given is used, by agents, witness and commands alike; what is not has our own defaults.
+/// Agents, witnesses, and commands use the configured timings, or else Primacy's defaults.
 #[test]
 fn raft_timing_settings() {
     let read = |raft: Value| {
@@ -325,7 +325,7 @@ fn raft_timing_settings() {
                 "connection_timeout": 3.5, "connection_retry_time": 5, "leader_fallback_timeout": 30}),
             [100, 400, 1400, 3500],
         ),
-        // The other one of the pair gives way to the one that is given.
+        // If only one bound is set, the other's default is adjusted to fit.
         (json!({"min_timeout": 0.4}), [100, 400, 1000, 3500]),
         (json!({"min_timeout": 1.2}), [100, 1200, 2400, 3500]),
         (json!({"max_timeout": 2}), [100, 500, 2000, 3500]),

@@ -25,7 +25,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum time that a rewind waits for the archive. The agent archives the rest afterwards.
 const REWIND_DELAY: Duration = Duration::from_secs(10);
-/// Maximum time for a look at files and settings.
+/// Maximum time to read files and settings.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Consecutive failures after which an attempt ends: the archive is probably unavailable.
 const MAX_FAILURES: u32 = 3;
@@ -656,7 +656,7 @@ mod tests {
     #[test]
     fn only_files_of_the_clusters_history_are_archived() {
         const SEGMENT: u64 = 16 << 20;
-        // Timeline 1 ends in segment 5, timeline 2 in segment 7; nobody followed timeline 3.
+        // Timeline 1 ends in segment 5, timeline 2 in segment 7; timeline 3 was abandoned.
         let history = ClusterHistory {
             timeline: Timeline(4),
             lines: lines(&[(1, 5 * SEGMENT + 100), (2, 7 * SEGMENT)]),

@@ -14,7 +14,7 @@ pub(super) fn verifier(role: &str, password: &str, encryption: &str) -> String {
     }
 }
 
-/// PostgreSQL stores such a text as it is.
+/// Returns whether PostgreSQL treats this password as a verifier and stores it unchanged.
 fn is_verifier(password: &str) -> bool {
     let md5 = password.strip_prefix("md5").is_some_and(|hash| {
         let hexadecimal = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');

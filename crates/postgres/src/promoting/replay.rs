@@ -1,8 +1,8 @@
-//! Replay must end before a standby becomes a primary. This module ends what keeps it from ending.
+//! Removes obstacles that keep WAL replay from finishing before a promotion.
 //!
-//! PostgreSQL replays everything that it has received before it opens for writes, and it does not hurry for a promotion: a
-//! query may hold replay up for as long as `max_standby_streaming_delay` permits, and up to version 12 a paused replay stays
-//! paused. Its startup process may also sleep for `wal_retrieve_retry_interval` if the request reaches it in the wrong moment.
+//! PostgreSQL replays all received WAL before it accepts writes. Even during a promotion, a query can block replay for
+//! `max_standby_streaming_delay`, and up to version 12 a paused replay stays paused. The startup process may also sleep for
+//! `wal_retrieve_retry_interval` if the request arrives at the wrong moment.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tokio_postgres::SimpleQueryRow;
 
 use crate::{Error, Server, postmaster};
 
-/// Time between two looks at a process that is about to do something.
+/// Time between checks while waiting for a process to react.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// The first major version in which a promotion ends a pause of replay, and `pg_stat_activity` shows that replay waits for
 /// queries.
@@ -61,8 +61,8 @@ impl Server {
                     );
                 }
                 self.wait_for_end(&ended, deadline).await?;
-                // It sleeps for up to a second between two looks at these sessions. Until it has looked, younger sessions
-                // seem to be in its way.
+                // The startup process checks these sessions at intervals of up to a second. Until it does, younger sessions appear to block
+                // it.
                 self.signal(startup.identity, Signal::HUP)?;
                 sleep(LOOK_INTERVAL).await;
             }
@@ -70,9 +70,9 @@ impl Server {
         let Some(startup) = startup() else {
             return Ok(false);
         };
-        // A reload of this one process: it reads its files again, and looks for the request.
+        // SIGHUP makes the startup process reread its configuration and check for the promotion request.
         self.signal(startup.identity, Signal::HUP)?;
-        // It starts nothing else. If the command were killed, PostgreSQL would stop.
+        // Its only children are recovery commands. Killing one would stop PostgreSQL.
         let command = postmaster::descendants(startup.identity.pid);
         match command.first() {
             Some(pid) if end_blockers => Err(Error::NotPossible(format!(

@@ -98,7 +98,7 @@ impl Server {
         }
     }
 
-    /// Logs in for replication as often as the copy does.
+    /// Opens as many replication connections as the copy needs.
     async fn check_source(
         &self,
         source: &Conninfo,

@@ -103,7 +103,7 @@ impl Server {
         self.disk("recording a copy", deadline, change).await
     }
 
-    /// Forgets the places after a copy that succeeded: their files belong to the server now.
+    /// Removes the marker after a successful copy: the files in the listed directories now belong to the server.
     pub(crate) async fn forget_places(&self, deadline: Instant) -> Result<(), Error> {
         self.memory(|memory| memory.places.clear());
         let file = record_file(&self.settings().data_dir);

@@ -29,8 +29,8 @@ impl Drop for ChangedModes {
     }
 }
 
-/// What was done, and the files of other owners that stay read-only. pg_rewind removes those that its source does not have,
-/// and cannot write the others.
+/// The changed modes, and the files of other users that stay read-only. pg_rewind removes such a file if the source lacks it, and fails
+/// otherwise.
 #[derive(Default)]
 pub(crate) struct Unlocked {
     pub(crate) changed: ChangedModes,

@@ -164,7 +164,7 @@ impl Server {
         Ok(Some(upstream))
     }
 
-    /// Records whether a login was refused. An error that is no refusal changes nothing.
+    /// Records whether a login was refused. Ignores other errors.
     pub(super) fn record_login(&self, role: LoginRole, error: Option<&Error>) {
         let reason = error.map(refusal);
         if reason == Some(None) {

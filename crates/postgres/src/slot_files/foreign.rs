@@ -36,7 +36,7 @@ impl Server {
         .await
     }
 
-    /// From now on, this slot is one of the agent's.
+    /// Puts a foreign slot under the agent's management.
     pub async fn adopt_slot(&self, name: &str, deadline: Instant) -> Result<(), SlotError> {
         let data_dir = self.settings().data_dir.clone();
         let name = name.to_owned();

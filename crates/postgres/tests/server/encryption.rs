@@ -7,7 +7,7 @@ use primacy_postgres::{Credentials, Divergence, Error, Secret, WalsenderClient, 
 use crate::scratch::{Node, Scratch, soon, until};
 use crate::server_test;
 
-/// An authority, and certificates for the server and for the role `certified`, whose key is encrypted as well.
+/// Creates a CA and certificates for the server and for the role `certified`, including an encrypted copy of that role's key.
 const ISSUE: &str = r#"
 set -e
 authority() { openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj "/CN=$1" -keyout "$1.key" -out "$1.crt"; }
@@ -24,7 +24,7 @@ openssl pkey -in certified.key -aes256 -passout pass:opens -out encrypted.key
 chmod 600 *.key
 "#;
 
-/// A primary that takes sessions by TCP with TLS only, but for the role `plain`.
+/// Returns a node that requires TLS on TCP connections, except for the role `plain`.
 async fn encrypted(scratch: &Scratch, name: &str) -> Node {
     let node = scratch.node(name);
     let mut settings = (*node.server.settings()).clone();
@@ -143,7 +143,7 @@ server_test!(encryption, sessions_are_encrypted_as_libpq_has_it, {
             "{name} {options:?}: {replication:?}"
         );
         assert_eq!(session.is_none(), taken, "{name} {options:?}: {session:?}");
-        // Refused in words that help, by this side or the other one.
+        // Either the client or the server refuses the connection with a specific error.
         for error in [replication, session].into_iter().flatten() {
             let known = matches!(error, Error::Refused { .. } | Error::Unreachable { .. });
             assert!(known, "{error:?}");

@@ -1,4 +1,4 @@
-//! Replicas: made, started, pointed elsewhere.
+//! Creating and starting replicas, and changing their upstream.
 
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Stdio};
@@ -106,7 +106,7 @@ server_test!(following, a_base_backup_streams_and_changes_its_source, {
         "{change:?}"
     );
 
-    // Both members speak replication; with a wrong password neither does.
+    // Replication logins succeed with the right password and fail with a wrong one.
     let replication = primary.server.settings().replication.clone();
     let mut client = WalsenderClient::connect(&primary.conninfo(), &replication, soon())
         .await
@@ -208,7 +208,7 @@ server_test!(
             source: Some(node.conninfo()),
             ..ReplicaRequest::default()
         };
-        // That the stand-in copies nothing does not matter here.
+        // The mock copies nothing, so ignore the result.
         let _ = node.server.create_replica(request, until()).await;
         let bootstrap = CustomBootstrap {
             command: format!("{program} method"),
@@ -283,7 +283,7 @@ server_test!(following, custom_methods_in_their_order, {
     assert!(!standby.data_dir.join("junk").exists());
     standby.start(Some(&primary)).await;
 
-    // Without a source nothing is left, and nothing is touched.
+    // Without a source no method is usable, and the data stays untouched.
     standby.stop(StopMode::Fast).await;
     assert!(
         standby
@@ -293,7 +293,7 @@ server_test!(following, custom_methods_in_their_order, {
             .is_err()
     );
     assert_eq!(standby.observe().await.data_directory, DataDirectory::Valid);
-    // What a method is to keep is kept when it fails, also one without our parameters.
+    // `keep_data` preserves the data after a failure, also with `no_params`.
     let mut settings = (*standby.server.settings()).clone();
     settings.replica_methods.truncate(1);
     settings.replica_methods[0].no_params = true;
@@ -607,7 +607,7 @@ server_test!(following, the_startup_process_is_woken, {
     let scratch = Scratch::new();
     let primary = scratch.primary("pg1").await;
     let standby = scratch.standby("pg2", &primary).await;
-    // Only a signal has it read this.
+    // The startup process reads this setting only after a signal.
     standby.sql("ALTER SYSTEM SET recovery_min_apply_delay = '1h'");
     standby
         .server

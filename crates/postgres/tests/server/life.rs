@@ -49,7 +49,7 @@ server_test!(life, a_server_from_initdb_to_the_end, {
     assert_eq!(wal.slots, Some(vec![]));
     assert_eq!(wal.synchronous_commit, "on");
 
-    // What it runs with is what a copy of the directory is completed from, if its configuration lies elsewhere.
+    // These backups let a copy of the data directory restore configuration files that are stored elsewhere.
     for name in [
         "postgresql.conf",
         "postgresql.base.conf",
@@ -60,7 +60,7 @@ server_test!(life, a_server_from_initdb_to_the_end, {
         assert_eq!(read(&format!("{name}.backup")), read(name), "{name}");
     }
 
-    // Its own session, not our child, nothing of ours open.
+    // The postmaster has its own session, is not a child of this process, and inherits none of its open files.
     let process = procfs::process::Process::new(started.identity.pid).unwrap();
     let stat = process.stat().unwrap();
     assert_ne!(stat.ppid, std::process::id() as i32);
@@ -160,7 +160,7 @@ server_test!(
             .sql("SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'")
             .parse()
             .unwrap();
-        // A checkpointer that does not move keeps a fast shutdown from ending.
+        // A suspended checkpointer blocks a fast shutdown.
         let stop = nix::sys::signal::Signal::SIGSTOP;
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), stop).unwrap();
         let (events, mut seen) = mpsc::channel(8);
@@ -221,7 +221,7 @@ server_test!(
         settings
             .parameters
             .insert("listen_addresses".into(), addresses);
-        // As an agent that begins.
+        // Simulate a newly started agent.
         let server = Server::new(settings.clone());
         server.replace_settings(settings.clone());
         let seen = server.observe(ObserveOptions::default(), soon()).await;
@@ -249,7 +249,7 @@ server_test!(life, a_server_is_found_after_the_clock_was_set, {
     let node = scratch.primary("pg1").await;
     let process = node.observe().await.process;
     assert!(process.is_alive());
-    // The start, as the clock had it that is an hour ahead by now.
+    // Simulate a clock that was set forward by an hour after the start.
     let pid_file = node.data_dir.join("postmaster.pid");
     let text = std::fs::read_to_string(&pid_file).unwrap();
     let started = text.lines().nth(2).unwrap();
@@ -273,7 +273,7 @@ server_test!(life, a_server_is_found_after_the_clock_was_set, {
         assert_eq!(server.kill_leftovers(soon()).await.unwrap(), 0);
     }
 
-    // Another directory's server is none of a copy, although the copied file names it.
+    // A copied `postmaster.pid` does not make the server belong to the copy.
     let copy = scratch.settings("copy");
     std::fs::create_dir(&copy.data_dir).unwrap();
     std::fs::copy(&pid_file, copy.data_dir.join("postmaster.pid")).unwrap();
@@ -281,7 +281,7 @@ server_test!(life, a_server_is_found_after_the_clock_was_set, {
     let seen = server.observe(ObserveOptions::default(), soon()).await;
     assert_eq!(seen.process, Process::Absent);
 
-    // Nor does the file's loss make it one that is gone.
+    // The server is still recognized after its PID file is deleted.
     std::fs::remove_file(&pid_file).unwrap();
     assert_eq!(node.observe().await.process, process);
     assert_eq!(node.server.kill_leftovers(soon()).await.unwrap(), 0);
@@ -386,7 +386,7 @@ server_test!(
         let standby = scratch.standby("pg2", &primary).await;
         assert!(!primary.observe().await.former_primary && !standby.observe().await.former_primary);
 
-        // However it ended; and it stays one when it is started again.
+        // The former primary is marked after either shutdown mode, and the marker survives a restart.
         for mode in [StopMode::Immediate, StopMode::Fast] {
             primary.stop(mode).await;
             primary.start(Some(&standby)).await;
@@ -414,7 +414,7 @@ server_test!(life, a_promotion_ends_with_its_postmaster, {
     assert!(!seen.promoting && !seen.wal.unwrap().is_primary());
 });
 
-/// A promotion that comes to its end as soon as the file is there that is also returned.
+/// Returns a standby whose promotion finishes when the returned file is created.
 async fn standby_that_is_being_promoted(scratch: &Scratch, of: &Node) -> (Node, PathBuf) {
     let standby = scratch.standby("pg2", of).await;
     assert!(!standby.observe().await.promoting);
@@ -441,7 +441,7 @@ fn relay() {
     }
 }
 
-/// Has the log of this process's servers copied to its standard error.
+/// Relays the log of this process's servers to its standard error.
 fn copy_log(settings: &mut Settings) {
     let executable = std::env::current_exe().unwrap().display().to_string();
     relay_server_log_by(Box::leak(Box::new([
@@ -571,7 +571,7 @@ server_test!(
         node.start(None).await;
         assert_eq!(node.sql("SHOW pg_stat_statements.max"), "5000");
 
-        // Of a file that is not the agent's, and in a later agent.
+        // The fallback also works for `ALTER SYSTEM`, and after a restart of the agent.
         node.server.replace_settings(working.clone());
         node.sql("ALTER SYSTEM SET max_wal_size = '2GB'");
         node.sql("ALTER SYSTEM SET shared_preload_libraries = 'nosuch'");
@@ -671,6 +671,6 @@ server_test!(life, newer_data_in_another_directory_is_not_lost, {
             .to_string();
         assert!(error.contains("has newer data than"), "{error}");
     }
-    // No agent would end it when another member leads.
+    // The old server must be stopped: no agent would fence it after a failover.
     postmaster_death(identity).await;
 });

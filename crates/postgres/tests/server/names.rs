@@ -67,7 +67,7 @@ server_test!(names, no_other_source_takes_precedence_over_the_agent, {
         assert!(error.contains(&place) && error.contains(problem), "{error}");
         assert!(began.elapsed() < Duration::from_secs(2), "it waited");
     }
-    // A value that cannot be used concerns nothing else.
+    // An invalid value does not affect other parameters.
     let mut unusable = included.clone();
     unusable.extend_from_slice(b"work_mem = 'much'\n");
     std::fs::write(&base, unusable).unwrap();

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::scratch::{Node, Scratch, mode, soon, until};
 use crate::server_test;
 
-/// A primary that crashed after it had written what nobody else has, and the one that was promoted in its place.
+/// Returns a primary that crashed with unreplicated WAL, and its promoted successor.
 async fn crashed_and_succeeded(scratch: &Scratch) -> (Node, Node) {
     let old = scratch.primary("pg1").await;
     let new = scratch.standby("pg2", &old).await;
@@ -36,7 +36,7 @@ server_test!(rewinding, an_old_primary_that_ran_on_is_rewound, {
     );
     assert!(old.server.can_rewind(soon()).await);
 
-    // Such as a private key.
+    // Create a read-only file, such as a private key.
     let set_mode = |path: &Path, mode| {
         let mode = std::fs::Permissions::from_mode(mode);
         std::fs::set_permissions(path, mode).unwrap();
@@ -76,7 +76,7 @@ server_test!(rewinding, an_old_primary_that_ran_on_is_rewound, {
             }
             outcome => break outcome,
         }
-        // The rewind user is no superuser: it cannot make the checkpoint that is waited for.
+        // The rewind user is not a superuser, so it cannot request the checkpoint itself.
         new.server.checkpoint(soon()).await.unwrap();
     };
     assert_eq!(outcome, RewindOutcome::Rewound);
@@ -171,7 +171,7 @@ server_test!(
                 wal.is_some_and(|wal| wal.replay_lsn > shutdown.checkpoint_lsn)
             })
             .await;
-        // Each begins timeline 2 at the end of timeline 1, and knows nothing of the other one.
+        // Both members independently start timeline 2 at the end of timeline 1.
         other.server.promote(soon()).await.unwrap();
         other.until_primary().await;
         other.stop(StopMode::Immediate).await;
@@ -236,7 +236,7 @@ server_test!(
         let (old, new) = crashed_and_succeeded(&scratch).await;
         let early = new.sql("SELECT pg_walfile_name_offset(pg_current_wal_flush_lsn())");
         new.sql("CREATE TABLE kept AS SELECT generate_series(1, 1000)");
-        // WAL that nothing flushes for a while, and pg_rewind demands all the same.
+        // Write WAL that stays unflushed for a while, but that the rewound server must replay.
         new.sql("ALTER SYSTEM SET wal_writer_delay = '10s'");
         new.sql("SELECT pg_reload_conf()");
         new.sql("SELECT pg_logical_emit_message(false, '', 'not flushed')");
@@ -267,7 +267,7 @@ server_test!(
     }
 );
 
-/// Has the server run this in the place of pg_rewind, whose path is in `$REAL`.
+/// Replaces pg_rewind with a script. `$REAL` is the path of the real program.
 fn stand_in(scratch: &Scratch, node: &Node, script: &str) {
     let mut settings = (*node.server.settings()).clone();
     settings.bin_names.clear();
@@ -300,7 +300,7 @@ server_test!(rewinding, pg_rewind_knows_the_kerberos_service, {
     );
 });
 
-// PostgreSQL's documentation of pg_rewind: what it leaves when it fails while it writes cannot be recovered.
+// According to PostgreSQL's documentation, a partly rewound data directory cannot be recovered.
 server_test!(
     rewinding,
     an_interrupted_rewind_is_marked_until_a_new_copy_is_made,
@@ -311,7 +311,7 @@ server_test!(
             conninfo: new.conninfo(),
             checkpoint_confirmed: true,
         };
-        // One that fails before it writes has changed nothing.
+        // A rewind that fails before it writes leaves the data valid.
         let fails =
             r#"[[ $1 == --help ]] && exit; echo "error: no space left on device" >&2; exit 1"#;
         stand_in(&scratch, &old, fails);
@@ -350,7 +350,7 @@ server_test!(
     }
 );
 
-/// The files in a directory whose names end like this, without that end.
+/// Returns the names of the files with this suffix, without the suffix.
 fn files(directory: &Path, end: &str) -> Vec<String> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let name = |entry: std::fs::DirEntry| {

@@ -24,14 +24,14 @@ pub(crate) fn until() -> Until {
     Until::deadline(soon())
 }
 
-/// Runs the test `name` once more in a scratch directory, which ends whatever the test started also when the test is
-/// interrupted, as `postgres` when this is root. `true`: it is done.
+/// Reruns the test `name` in a scratch environment, which kills the test's processes even after an interruption. Root runs it as
+/// `postgres`. Returns true if the test has run there, and false inside the rerun.
 pub(crate) fn done_in_scratch(name: &str) -> bool {
     if std::env::var_os(MARK).is_some() {
         return false;
     }
     let scratch = primacy_testkit::Scratch::new().unwrap();
-    // The target directory may be where only root comes: a checkout below /root, a private clone.
+    // The target directory may be accessible only to root, for example below /root.
     let executable = scratch.path().join("server");
     std::fs::copy(std::env::current_exe().unwrap(), &executable).unwrap();
     scratch.account().own(&executable).unwrap();
@@ -236,7 +236,7 @@ impl Node {
             .await
     }
 
-    /// Waits until the server looks like that.
+    /// Waits until an observation satisfies `condition`.
     pub(crate) async fn until(
         &self,
         what: &str,

@@ -1,4 +1,4 @@
-//! What is seen from outside: death, slots, synchronous standbys, settings.
+//! Observing process exits, slots, synchronous standbys, and settings.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ server_test!(watching, the_death_of_a_postmaster_is_an_event, {
     no_leftovers(&node).await;
 });
 
-/// Ends what is left of a server. A process that was killed may take a moment.
+/// Kills orphaned backends and waits until they are gone.
 async fn no_leftovers(node: &Node) {
     let deadline = soon();
     while kill_leftovers(&node.data_dir) > 0 {
@@ -136,7 +136,7 @@ server_test!(
             .until("confirmation", |seen| {
                 let senders = &seen.wal.as_ref().unwrap().senders;
                 let confirmed = |sender: &&WalSender| sender.flush_lsn >= Some(lsn);
-                // It obeys when it next has something to do.
+                // The walsender applies the new names when it next wakes up.
                 senders
                     .iter()
                     .find(confirmed)
@@ -151,7 +151,7 @@ server_test!(
             ("pg2", "sync")
         );
         assert_eq!(sender.client_addr.as_deref(), Some("127.0.0.1"));
-        // Kept over a rewrite of the files, until it is taken away.
+        // The value survives a rewrite of the files until it is removed.
         primary.server.write_files(None, soon()).await.unwrap();
         let conf = std::fs::read_to_string(primary.data_dir.join("postgresql.conf")).unwrap();
         assert!(conf.contains("synchronous_standby_names = 'pg2'"));
