@@ -1,4 +1,4 @@
-//! A new cluster, or a new member.
+//! Bootstraps a new cluster or a new member.
 
 use primacy_config::GlobalConfig;
 use primacy_model::{Cluster, DataDirectory, Initialize, Member, State};
@@ -11,7 +11,7 @@ use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::standby_cluster;
 
-/// Nothing in the data directory, not paused, not the owner.
+/// Handles an empty data directory on a member that is neither paused nor the leader.
 pub(crate) fn empty_data_directory(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -82,8 +82,7 @@ pub(crate) fn empty_data_directory(
     Step::Wait
 }
 
-/// A deletion or a copy was interrupted. It is begun again, but such a directory never leads to a new cluster: this member was
-/// part of one.
+/// Starts a new copy after an interrupted deletion or copy. Never bootstraps a new cluster, because this member was part of one.
 pub(crate) fn incomplete_data_directory(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -111,7 +110,7 @@ pub(crate) fn incomplete_data_directory(
     })
 }
 
-/// A key that is not there is only created: others may see its absence, too.
+/// An absent key may only be created, because other members may have seen it absent too.
 pub(crate) fn over(initialize: &Initialize) -> InitializePrecondition {
     match initialize {
         Initialize::Absent => InitializePrecondition::Absent,
@@ -119,8 +118,8 @@ pub(crate) fn over(initialize: &Initialize) -> InitializePrecondition {
     }
 }
 
-/// An earlier agent of this member died while it made a new cluster. What it left looks like a cluster, and may
-/// lack its roles, or everything; nobody ever relied on it. A marker beside the data directory tells.
+/// Handles a bootstrap during which the previous agent died, as a marker beside the data directory shows. The directory looks like a
+/// cluster but may lack its roles or more. Unless the cluster was published, nothing depends on it.
 pub(crate) fn unfinished(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     if !s.server.unfinished_bootstrap || s.memory.bootstrapping.is_some() {
         return None;
@@ -147,8 +146,8 @@ pub(crate) fn unfinished(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons
     Some(Step::AbandonBootstrap)
 }
 
-/// The cluster is the one that was made here. Perhaps its maker never heard that the write arrived, and lost the store then:
-/// nobody else can make another one any more, so this one is not given up.
+/// Keeps the new cluster if `/initialize` has its system identifier, because no other member can bootstrap after that. The agent may have
+/// lost the response to that write, and then the store.
 fn published(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     let published = cluster.initialize.system_identifier()?;
     if s.server.system_identifier.as_ref() != Some(published) {
@@ -162,7 +161,7 @@ fn published(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<
     Some(Step::ForgetBootstrap)
 }
 
-/// What makes a new cluster once the bid for it is won.
+/// Returns the job that creates the cluster after this member has claimed `/initialize`.
 pub(crate) fn first_job(global: &GlobalConfig) -> Job {
     if global.standby_cluster.is_none() {
         return Job::Bootstrap;
@@ -172,8 +171,7 @@ pub(crate) fn first_job(global: &GlobalConfig) -> Job {
     }
 }
 
-/// Whom to copy: a running member tagged `clonefrom`, else the leader. The choice among several differs
-/// from member to member, and is the same each time for one.
+/// Returns the member to copy: a running member tagged `clonefrom`, or else the leader. This member's name selects among several.
 pub(crate) fn clone_source(s: &Situation<'_>, cluster: &Cluster) -> Option<Source> {
     let leader = cluster.leader_member()?;
     let willing: Vec<&Member> = s
@@ -192,7 +190,7 @@ pub(crate) fn clone_source(s: &Situation<'_>, cluster: &Cluster) -> Option<Sourc
     member_source(willing[spread % willing.len()], false)
 }
 
-/// A member to copy or to compare with; `None` while it publishes no address.
+/// Returns a member as the source of a copy or comparison, or `None` if it publishes no address.
 pub(crate) fn member_source(member: &Member, leads: bool) -> Option<Source> {
     let role = if leads { "leader" } else { "replica" };
     Some(Source {
@@ -201,7 +199,7 @@ pub(crate) fn member_source(member: &Member, leads: bool) -> Option<Source> {
     })
 }
 
-/// The first start of a new cluster was made here.
+/// Continues the bootstrap after the first start of the new cluster.
 pub(crate) fn after_first_start(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -231,7 +229,7 @@ pub(crate) fn after_first_start(
     Step::StartJob(Job::PostBootstrap)
 }
 
-/// One key after the other, the leader key last: whoever sees it finds everything else.
+/// Writes one key per step. The leader key comes last, so a member that sees it also finds all other keys.
 fn publish_new_cluster(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
     let Some(mine) = &s.server.system_identifier else {
         why.outcome("the system ID of the new cluster cannot be read");
@@ -251,7 +249,7 @@ fn publish_new_cluster(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) 
             );
             return Step::CancelBootstrap;
         }
-        // A claim that lapsed meanwhile may be another member's now.
+        // If the claim has expired, another member may hold it now.
         initialize => {
             let over = match initialize {
                 Initialize::Running => InitializePrecondition::OwnClaim,

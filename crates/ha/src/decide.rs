@@ -1,4 +1,4 @@
-//! The order of the rules: the first that has something to do ends the pass.
+//! The order of the rules. The first rule that returns a step decides.
 
 use primacy_model::Process;
 
@@ -16,7 +16,7 @@ use crate::server::{failed_start, hang, in_flight, process_absent, starting};
 use crate::situation::{Situation, StoreView};
 use crate::{bootstrap, failsafe, follow, leader, operation, race};
 
-/// The one next step.
+/// Returns the next step and its reasons.
 pub fn decide(situation: &Situation<'_>) -> Decision {
     let mut why = Reasons::default();
     let step = match first_step(situation, &mut why) {
@@ -46,7 +46,7 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
         return Ok(step);
     }
     let owner = cluster.is_led_by(s.me());
-    // A lock that is being given up is not taken back by looking at an old view.
+    // During a demotion, a stale cluster view must not make this member take the lock back.
     if owner && s.lease == Lease::None && s.memory.demotion.is_none() {
         if let Some(step) = failsafe::unwanted_lock(s, why) {
             return Ok(step);

@@ -9,32 +9,30 @@ use crate::seal::{SealRequest, TakeOver};
 use crate::slots::{LogicalSlot, LogicalSlotChange, SlotChange};
 use crate::time::Moment;
 
-/// One next step and why.
+/// The next step and its reasons.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decision {
-    /// What to do.
     pub step: Step,
     /// The rules that led here, with the values they compared, in the order in which they were applied.
     pub reasons: Vec<Reason>,
-    /// The pass in one sentence, in Patroni's words where it has some: log lines are matched on it.
+    /// A one-sentence summary of the pass. It uses Patroni's text where one exists, because scripts match log lines.
     pub outcome: String,
-    /// What else the log gets, in Patroni's words: alerts are matched on these, too.
+    /// Additional log lines. They use Patroni's texts, which alerts match.
     pub said: Vec<(LogLevel, String)>,
 }
 
 /// A rule that contributed to a decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reason {
-    /// The rule that was applied.
     pub rule: Rule,
-    /// What it compared and what came of it.
+    /// The values that the rule compared, and the result.
     pub text: String,
 }
 
-/// What to do next. Each step is small, and is looked at again after it was performed.
+/// One small action. After it is performed, the machine observes and decides again.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// Nothing until the next pass.
+    /// Do nothing until the next pass.
     Wait,
     /// Start the next pass at this time or earlier.
     WaitUntil(Moment),
@@ -44,7 +42,6 @@ pub enum Step {
     AskPulses(BTreeMap<MemberName, String>),
     /// Ask these synchronous standbys to seal, then decide again.
     AskSeals {
-        /// What to seal.
         request: SealRequest,
         /// Name to API address.
         members: BTreeMap<MemberName, String>,
@@ -55,7 +52,7 @@ pub enum Step {
     TouchSync(SyncState),
     /// Replace a silent leader.
     TakeOver(TakeOver),
-    /// The leader key names me, and I hold no lease: attach it to a new lease.
+    /// Attach the leader key to a new lease. The key names this member, which holds no lease.
     AdoptLease,
     /// Create the leader key; if that succeeds, change `/failover`.
     AcquireLeader {
@@ -71,57 +68,48 @@ pub enum Step {
     ClaimInitialize,
     /// Write `/initialize`.
     WriteInitialize {
-        /// The cluster's system identifier.
         identifier: SystemIdentifier,
-        /// What may be there before.
         over: InitializePrecondition,
     },
-    /// The bootstrap failed: give the claim in `/initialize` up, move the data directory aside, end.
+    /// After a failed bootstrap, release the claim in `/initialize`, move the data directory aside, and exit.
     CancelBootstrap,
-    /// The data directory holds what an earlier agent's bootstrap left: stop it, move it aside.
+    /// Stop the server of a previous agent's unfinished bootstrap, and move its data directory aside.
     AbandonBootstrap,
     /// The bootstrap is over: remove its marker.
     ForgetBootstrap,
-    /// Write the dynamic configuration that this member runs with to `/config` if the key still has this version;
-    /// `None`: if there is none.
+    /// Write this member's dynamic configuration to `/config` if the key still has this version, or is absent for `None`.
     WriteConfig(Option<Version>),
     /// Write the empty request to `/failover` if it still has this version.
     ClearFailover(Version),
-    /// Write `/sync`; its `version` is what must be there now, `None` that the key must be absent.
+    /// Write `/sync` if the key still has the value's `version`, or is absent for `None`.
     WriteSync(SyncState),
     /// Delete `/sync` if it still has this version.
     DeleteSync(Version),
-    /// Set `synchronous_standby_names`, and wait until it is in effect; `None` returns to the user's own
-    /// value.
+    /// Set `synchronous_standby_names`, and wait until it is in effect. `None` restores the operator's value.
     SetSynchronousStandbyNames(Option<String>),
-    /// Bring `/history` up to this, the current timeline.
+    /// Update `/history` to the current timeline.
     WriteHistory(Timeline),
     /// Create, drop and advance replication slots.
     ChangeSlots(Vec<SlotChange>),
-    /// Create or advance logical slots of one database in the background; nothing but the end of the session
-    /// limits it.
+    /// Create or advance logical slots of one database in the background. There is no timeout while the session lasts.
     ChangeLogicalSlots {
-        /// Which database.
         database: String,
-        /// What to do there.
         changes: Vec<LogicalSlotChange>,
     },
-    /// Ask the primary, in the background, what it holds back for logical slots.
+    /// Read the `catalog_xmin` of these slots from the primary in the background.
     CompareLogicalSlots {
-        /// The primary.
         source: Source,
-        /// The physical slot there that this member's WAL comes through.
+        /// The physical slot on the primary through which this member's WAL arrives.
         physical: String,
-        /// The logical slots.
         logical: Vec<String>,
     },
-    /// Make the running standby follow this.
+    /// Change the upstream of the running standby.
     Follow(Upstream),
     /// Have the standby connect to its upstream now.
     Reconnect,
     /// Resume a replay that PostgreSQL paused.
     ResumeReplay,
-    /// Make a checkpoint in the background: followers may rewind only after it.
+    /// Run a checkpoint in the background. Other members may rewind only after it.
     Checkpoint,
     /// Open the watchdog device, with this timeout.
     ActivateWatchdog {
@@ -130,11 +118,8 @@ pub enum Step {
     },
     /// Publish that this member wants to leave synchronous replication.
     WithdrawFromSync,
-    /// Begin a long action.
     StartJob(Job),
-    /// Cancel the long action under way.
     CancelJob,
-    /// End the process.
     Exit(Exit),
 }
 
@@ -148,61 +133,55 @@ impl Step {
     }
 }
 
-/// What a write of `/initialize` may take the place of.
+/// The value of `/initialize` that a write may replace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InitializePrecondition {
-    /// Nothing: somebody else may be writing another one.
+    /// The key must be absent, because another member may be writing a different identifier.
     Absent,
     /// This member's claim to the bootstrap.
     OwnClaim,
-    /// Whatever is there.
     Any,
 }
 
-/// How the process ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exit {
-    /// Exit code.
     pub code: i32,
-    /// Why, for the last log line.
+    /// The text of the last log line.
     pub reason: String,
 }
 
-/// A long action: at most one is under way.
+/// A long operation that runs beside the loop. At most one job runs at a time.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Job {
     /// initdb or a custom bootstrap, and the first start.
     Bootstrap,
     /// Copy the remote primary and follow it: the first member of a new standby cluster.
     BootstrapStandbyLeader {
-        /// The remote primary.
         upstream: Upstream,
     },
-    /// Roles, hook: what follows the first start of a new cluster.
+    /// Create the roles and run the hook after the first start of a new cluster.
     PostBootstrap,
     /// Fill the empty data directory from a member, or by a method that needs none.
     CreateReplica {
-        /// Whom to copy; `None` leaves only methods without a source.
+        /// The server to copy. With `None`, only methods that need no source are tried.
         source: Option<Source>,
-        /// Stop PostgreSQL and wipe the data directory first: an operator asked for it, or the data
-        /// directory cannot follow the leader.
+        /// Stop PostgreSQL and delete the data first, because an operator requested it or the data cannot follow the leader.
         reinitialize: bool,
         /// Only `basebackup`.
         basebackup_only: bool,
     },
     /// Start as a standby.
     Start {
-        /// What to follow.
         upstream: Upstream,
     },
-    /// Start as a primary: no timeline is begun.
+    /// Start as a primary, without a new timeline.
     StartPrimary {
-        /// How long it may take before another member takes over.
+        /// Maximum time for the start before another member takes over.
         timeout: Duration,
     },
     /// Let PostgreSQL recover in single-user mode.
     CrashRecovery,
-    /// Find out whether the local WAL left the leader's; if it did, keep that in mind for agents to come.
+    /// Check whether the local WAL has diverged from the leader's, and record a divergence for later agents.
     CheckDivergence {
         /// The primary to compare with.
         source: Source,
@@ -211,42 +190,37 @@ pub enum Job {
     Rewind {
         /// The primary to rewind to.
         source: Source,
-        /// It publishes that its checkpoint after the promotion was made.
+        /// The source publishes that its first checkpoint after the promotion is complete.
         checkpoint_confirmed: bool,
     },
     /// Copy logical slots from the primary: their files can be put in place only while the server is stopped.
     CopyLogicalSlots {
         /// The primary.
         source: Source,
-        /// Which.
         slots: Vec<LogicalSlot>,
-        /// What to follow afterwards.
+        /// The upstream after the restart.
         upstream: Box<Upstream>,
     },
     /// Stop and start.
     Restart {
-        /// As a standby of this; `None` as a primary.
+        /// `None` restarts the server as a primary.
         upstream: Option<Upstream>,
         /// How long the start may take.
         timeout: Duration,
     },
-    /// Promote.
     Promote,
-    /// Stop.
     Stop {
-        /// How.
         mode: StopMode,
         /// CHECKPOINT first.
         checkpoint: bool,
-        /// When to become rougher.
+        /// Time after which the stop escalates to a more forceful mode.
         timeout: Option<Duration>,
-        /// What for.
         reason: StopReason,
     },
 }
 
 impl Job {
-    /// The name that REST answers carry: `<name> already in progress`.
+    /// Returns the name for REST responses: `<name> already in progress`.
     pub fn name(&self) -> String {
         match self {
             Job::Bootstrap => "bootstrap".into(),
@@ -281,31 +255,27 @@ impl Job {
     }
 }
 
-/// What a standby follows.
+/// The server from which a standby receives WAL.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum Upstream {
-    /// Nothing: the archive only, or nobody leads.
+    /// No server: the standby reads only the archive, or no member leads.
     #[default]
     Nobody,
-    /// A member.
     Member {
-        /// Its name.
         name: MemberName,
-        /// Where it is.
         connection: ConnUrl,
     },
     /// The primary of another cluster, which this standby cluster follows.
     Remote(Remote),
 }
 
-/// Where a server is that may be outside of the cluster, in libpq's words.
+/// The libpq address of a server that may be outside the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
     /// Host, or several of them, separated by commas.
     pub host: String,
-    /// Port of them all, or one for each, separated by commas.
+    /// One port for all hosts, or one for each, separated by commas.
     pub port: String,
-    /// Database, when given.
     pub database: Option<String>,
 }
 
@@ -322,9 +292,9 @@ impl From<ConnUrl> for Address {
 /// The server outside the cluster that a standby cluster follows.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Remote {
-    /// Where it is, one host or several; `None` when only the archive is read.
+    /// One or more hosts, or `None` if only the archive is read.
     pub connection: Option<Address>,
-    /// The slot to stream through, by the name that the remote side has it under.
+    /// The name of the replication slot on the remote server.
     pub slot: Option<String>,
     /// `recovery_min_apply_delay`.
     pub apply_delay: Option<String>,
@@ -347,9 +317,8 @@ impl fmt::Display for Upstream {
 /// Another server, to copy or to compare with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Source {
-    /// What it is called in log and REST answers: `leader 'pg1'`.
+    /// The name in the log and in REST responses: `leader 'pg1'`.
     pub name: String,
-    /// Where it is.
     pub connection: Address,
 }
 
@@ -364,38 +333,35 @@ impl fmt::Display for Source {
 pub enum StopMode {
     /// Sessions end, the shutdown checkpoint is written, standbys get all WAL.
     Fast,
-    /// Everything ends at once; crash recovery at the next start.
+    /// All processes exit immediately. The next start runs crash recovery.
     Immediate,
 }
 
-/// What a stop is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopReason {
-    /// The leadership ends.
     Demotion(DemotionMode),
-    /// The agent ends.
+    /// The agent exits.
     Shutdown,
     /// The data directory is gone or unreadable under the running server.
     StaleData,
 }
 
-/// The ways to end a leadership.
+/// The kind of demotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DemotionMode {
-    /// Switchover: everything reaches the candidates, then the key is released.
+    /// A switchover: the candidates receive all WAL, then the leader key is released.
     Graceful,
-    /// Cannot stay: the key is released so that another takes over now.
+    /// This member cannot remain the leader. It releases the key so that another member can take it now.
     Immediate,
     /// The key is lost already.
     ImmediateNoLock,
-    /// The store is out of reach: nothing can be told to anybody.
+    /// The store is unreachable, so nothing can be published.
     Offline,
-    /// The cluster becomes a standby cluster: the key stays here, the server goes on as standby leader.
+    /// The cluster becomes a standby cluster. This member keeps the key and continues as the standby leader.
     DemoteCluster,
 }
 
 impl DemotionMode {
-    /// How PostgreSQL is stopped.
     pub fn stop_mode(self) -> StopMode {
         match self {
             DemotionMode::Graceful | DemotionMode::Offline | DemotionMode::DemoteCluster => {
@@ -411,15 +377,13 @@ impl DemotionMode {
     }
 }
 
-/// How loud a line is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogLevel {
-    /// Someone must look.
+    /// An operator must investigate.
     Error,
-    /// Something degrades.
+    /// The service is degraded.
     Warning,
-    /// Role or decision.
+    /// A role change or a decision.
     Info,
-    /// Details.
     Debug,
 }

@@ -1,4 +1,4 @@
-//! Steps in words, for the journal and the log.
+//! Describes steps for the journal and the log.
 
 use std::fmt;
 

@@ -1,10 +1,9 @@
-//! The policy of high availability: [`decide`], a pure function from a [`Situation`] to a [`Decision`], and
-//! the [`Machine`] around it, which owns the rhythm. Neither does I/O, reads a clock or draws a random
-//! number, so that the agent, the simulator and the tables of tests run the very same code.
+//! The HA policy: [`decide`], a pure function from a [`Situation`] to a [`Decision`], and the [`Machine`] that schedules it. Neither does
+//! I/O, reads a clock, or draws random numbers, so the agent, the simulator, and the tests run the same code.
 //!
-//! A pass of the machine gathers a situation, asks `decide` for the *one* next step, has it performed, and
-//! looks again, until there is nothing to do. "Acquired the lock" is never followed by "so promote" in the
-//! code: the next look sees a replica that owns the lock.
+//! In a pass, the machine gathers a situation, asks `decide` for *one* step, has it performed, and repeats until nothing is left to do.
+//! Steps are never chained in code. For example, a promotion follows an acquisition only because the next situation shows a standby that
+//! holds the lock.
 
 mod bootstrap;
 pub mod citus;

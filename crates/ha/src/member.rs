@@ -1,4 +1,4 @@
-//! What this member publishes of itself.
+//! Builds this member's key.
 
 use primacy_config::GlobalConfig;
 use primacy_model::{
@@ -9,8 +9,8 @@ use crate::decision::Job;
 use crate::server::state::JobInFlight;
 use crate::situation::{Local, Memory};
 
-/// The configured tags, and what holds for a while: a member that leaves synchronous replication for a planned stop is
-/// no synchronous standby, and one whose WAL left the leader's is no candidate, however much of it there is.
+/// Returns the configured tags with temporary overrides. A member that leaves synchronous replication for a planned stop may not be
+/// synchronous. A disqualified member, such as a diverged one, may not fail over.
 pub(crate) fn tags(local: &Local, memory: &Memory) -> Tags {
     let mut tags = local.tags.published();
     if memory.sync_withdrawn_at.is_some() {
@@ -80,11 +80,11 @@ pub(crate) fn data(
         data.xlog_location = wal.position().known();
         if let Some(timeline) = wal.timeline {
             data.timeline = Some(timeline);
-            // Withdrawn only once the control file has the new timeline.
+            // The flag is cleared only when the control file has the new timeline.
             data.checkpoint_pending = memory.promotion.checkpoint_done != Some(timeline)
                 && wal.checkpoint_timeline != Some(timeline);
         } else {
-            // One that reads an archive receives nothing: the control file tells.
+            // A standby leader that reads an archive has no receiver, so its timeline comes from the control file.
             let restored = wal
                 .checkpoint_timeline
                 .filter(|_| memory.role == Role::StandbyLeader);

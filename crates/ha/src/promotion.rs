@@ -1,14 +1,14 @@
-//! What the agent does for a promotion that PostgreSQL has accepted and not finished. Nobody can write until it has ended, and
-//! PostgreSQL alone would wait without limit for queries, or sleep because it missed a signal.
+//! Timing for a promotion that PostgreSQL has accepted but not finished. No client can write meanwhile. Without the agent's help,
+//! PostgreSQL could wait indefinitely for queries, or sleep after a missed signal.
 
 use std::time::Duration;
 
 /// Time between two signals to a startup process that may have missed the last one.
 pub const PROMOTION_WAKE_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum time that a promotion may take before what blocks it is ended. An unblocked one takes a tenth of it.
+/// Maximum time for a promotion before its blockers are terminated. An unblocked promotion takes a tenth of it.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns whether to end what blocks a promotion that was requested this long ago.
+/// Returns whether to terminate the blockers of a promotion that was requested `elapsed` ago.
 pub fn ends_promotion_blockers(elapsed: Duration) -> bool {
     elapsed >= BLOCKED_TIMEOUT
 }

@@ -31,7 +31,7 @@ impl Reasons {
         });
     }
 
-    /// The sentence that the log gets for this pass.
+    /// Sets the summary of this pass for the log.
     pub(crate) fn outcome(&mut self, text: impl Into<String>) {
         self.outcome = text.into();
     }

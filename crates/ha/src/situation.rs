@@ -22,49 +22,43 @@ use crate::slots::state::SlotsProgress;
 use crate::time::Moment;
 use crate::watchdog::state::WatchdogProgress;
 
-/// Everything that a decision may depend on: a complete, immutable picture of one instant.
+/// An immutable snapshot of everything on which a decision may depend.
 #[derive(Clone, Copy, Debug)]
 pub struct Situation<'a> {
-    /// The instant, for deadlines.
+    /// The monotonic time, for deadlines.
     pub now: Moment,
-    /// The instant, for schedules that people made.
+    /// The wall-clock time, for schedules.
     pub wall: Timestamp,
-    /// This member, as its configuration has it.
+    /// This member's local configuration.
     pub local: &'a Local,
     /// The cluster-wide configuration.
     pub global: &'a GlobalConfig,
-    /// The cluster, as the DCS has it.
+    /// The cluster view.
     pub store: StoreView<'a>,
     /// The newest view that had a leader, or the first one: its members take part in a race even after
     /// their keys are gone.
     pub last_healthy: Option<&'a Cluster>,
-    /// What this member knows of its leadership.
     pub lease: Lease,
-    /// The server.
     pub server: &'a Observation,
-    /// What earlier passes left.
     pub memory: &'a Memory,
-    /// The long action under way.
     pub job: Option<&'a JobInFlight>,
-    /// What the members answered, if they were asked in this pass.
+    /// The reports of the other members, if they were asked in this pass.
     pub peers: Option<&'a Peers>,
-    /// What they answered about a silent leader.
+    /// The members' responses about a silent leader.
     pub answers: &'a SealAnswers,
 }
 
-/// The DCS in this pass.
+/// The result of reading the store in this pass.
 #[derive(Clone, Copy, Debug)]
 pub enum StoreView<'a> {
-    /// It answered.
     Seen(&'a Cluster),
-    /// It did not answer within `retry_timeout`.
+    /// The store did not respond within `retry_timeout`.
     Unreachable,
 }
 
-/// What this member is, from its local configuration.
+/// This member's local configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Local {
-    /// Its name.
     pub name: MemberName,
     /// Configured tags.
     pub tags: Tags,
@@ -76,7 +70,7 @@ pub struct Local {
     pub proxy_url: Option<String>,
     /// The configuration has a `bootstrap` section: this member may start a new cluster.
     pub may_bootstrap: bool,
-    /// It makes a new cluster by a command of its own instead of initdb.
+    /// A custom command replaces initdb.
     pub custom_bootstrap: bool,
     /// `create_replica_methods`.
     pub replica_methods: Vec<String>,
@@ -90,7 +84,7 @@ pub struct Local {
     pub remove_on_divergence: bool,
     /// The watchdog device.
     pub watchdog: Watchdog,
-    /// `fencing.mode` is `required`: nobody leads here without the fence.
+    /// `fencing.mode` is `required`: this member may not lead without the fence.
     pub fence_required: bool,
     /// The database that is distributed, in a Citus cluster.
     pub citus_database: Option<String>,
@@ -98,32 +92,29 @@ pub struct Local {
     pub takeover_method: TakeoverMethod,
 }
 
-/// What earlier passes left for later ones. The machine writes it, decisions read it.
+/// State that persists between passes. The machine writes it, and the rules read it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Memory {
     /// When this process began.
     pub began: Moment,
-    /// The store has answered since then.
+    /// The store has responded since this process began.
     pub store_seen: bool,
-    /// What the agent takes its server for.
+    /// The server's role, as far as the agent knows.
     pub role: Role,
-    /// What is being done to the server.
+    /// The server's lifecycle state.
     pub state: State,
     /// The server was seen healthy since this process began.
     pub joined: bool,
-    /// A new cluster is being made here: the result of what follows the first start, once known.
+    /// Set while this member bootstraps a cluster. The inner value is whether the bootstrap succeeded, once that is known.
     pub bootstrapping: Option<Option<bool>>,
-    /// Divergence and rewind.
     pub rewind: RewindState,
-    /// A leadership is being ended.
+    /// The demotion in progress.
     pub demotion: Option<Demotion>,
-    /// The fence.
     pub fence: FenceState,
-    /// The watchdog device.
     pub watchdog: WatchdogProgress,
-    /// The agent is to end.
+    /// Set when the agent is shutting down.
     pub shutdown: Option<Shutdown>,
-    /// What an operator asked for and has not been begun.
+    /// An operator's request that has not started yet.
     pub operation: Option<PendingOperation>,
     /// Synchronous standbys.
     pub sync: SyncProgress,
@@ -135,9 +126,7 @@ pub struct Memory {
     pub scheduled_restart: Option<ScheduledRestart>,
     /// The timeline last seen in use here.
     pub last_timeline: Option<Timeline>,
-    /// Replication slots.
     pub slots: SlotsProgress,
-    /// Failsafe mode.
     pub failsafe: Failsafe,
     /// The silence of the leader, and what standbys do about it.
     pub seal: SealProgress,
@@ -186,8 +175,8 @@ impl Default for Memory {
 }
 
 impl Memory {
-    /// Why, however far its WAL goes, it is not what clients were told: the rule, and what shows it. An operator who
-    /// chooses this member all the same has it: it may be all that is left.
+    /// Returns why this member may not be a candidate, regardless of its WAL position. An operator's choice overrides this, because the
+    /// member may have the last copy of the data.
     pub(crate) fn disqualification(&self) -> Option<(Rule, String)> {
         if self.race.is_operator_candidate {
             return None;
@@ -207,8 +196,8 @@ impl Memory {
             return Some((Rule::RaceDiverged, text));
         }
         if let Some(name) = &self.divergence.superseded_by {
-            // Whoever won after it named it in /sync as one of those that may
-            // be synchronous; its own WAL may be on a timeline of the number that the winner's has, and longer.
+            // The later primary kept this member in /sync as a standby. But the local WAL may be on a different timeline with the same
+            // number, and be longer.
             let text = format!(
                 "I was a primary, the one in /sync is {name}, and my WAL was not compared with that of a primary since"
             );
@@ -232,13 +221,12 @@ impl<'a> Situation<'a> {
         &self.local.name
     }
 
-    /// The status query's answer.
+    /// Returns the result of the status query.
     pub(crate) fn wal(&self) -> Option<&'a WalStatus> {
         self.server.wal.as_ref()
     }
 
-    /// Whether the server is a primary: what it says, or, when it says nothing, what it was. A server that
-    /// was promoted a moment ago counts.
+    /// Returns whether the server is a primary. If it does not respond, its last known role decides, and a recent promotion counts.
     pub(crate) fn is_primary(&self) -> bool {
         match self.wal() {
             Some(wal) => wal.is_primary(),
@@ -246,13 +234,13 @@ impl<'a> Situation<'a> {
         }
     }
 
-    /// A server that is no primary may become one yet, since it says nothing or was asked to: its lock is not given up before
-    /// it is known, or stopped.
+    /// Returns whether the server may still become a primary, because it is unresponsive or being promoted. The lock must then be kept
+    /// until its role is known or it has stopped.
     pub(crate) fn may_be_promoted(&self) -> bool {
         self.wal().is_none() || self.is_being_promoted()
     }
 
-    /// A standby that was asked to promote, by this agent or one before it, and has not come to the end of it.
+    /// Returns whether a promotion that this or a previous agent requested has not completed.
     pub(crate) fn is_being_promoted(&self) -> bool {
         let asked = self.memory.role == Role::Promoted || self.server.promoting;
         asked && self.wal().is_some_and(|wal| !wal.is_primary())
@@ -268,19 +256,19 @@ impl<'a> Situation<'a> {
         self.wants_sync() && cluster.sync.is_active()
     }
 
-    /// A candidate needs the votes of `/sync`'s members. What was committed by quorum stays so for as long as `/sync`
-    /// says it, also after the mode was switched: any one of its members alone may lack a commit then.
+    /// Returns whether a candidate needs votes. That holds while `/sync` has a quorum, even after a change of mode, because any single
+    /// member may lack a commit.
     pub(crate) fn needs_votes(&self, cluster: &Cluster) -> bool {
         self.sync_is_active(cluster)
             && (self.global.synchronous_mode == SynchronousMode::Quorum || cluster.sync.quorum > 0)
     }
 
-    /// The local WAL is known to have left the leader's.
+    /// Returns whether the local WAL is known to have diverged from the leader's.
     pub(crate) fn has_diverged(&self) -> bool {
         self.memory.has_diverged()
     }
 
-    /// Commits wait as the `synchronous_standby_names` that sessions show say.
+    /// Returns whether the `synchronous_standby_names` that sessions show is in effect.
     pub(crate) fn names_are_obeyed(&self) -> bool {
         self.wal()
             .is_some_and(|wal| self.memory.sync.obeys(&wal.synchronous_standby_names))

@@ -1,4 +1,4 @@
-//! An operator wants the leadership to move.
+//! Rules for a switchover or failover that an operator requests.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::rules::Rule;
 use crate::server::hang;
 use crate::situation::Situation;
 
-/// A switchover that waits for a server to answer again looks so often.
+/// Time between checks while a switchover waits for a hung server.
 const HANG_LOOK: Duration = Duration::from_secs(1);
 
-/// The lock owner's side.
+/// Returns the leader's reaction to the request in `/failover`.
 pub(crate) fn leader_side(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -54,7 +54,7 @@ pub(crate) fn leader_side(
         return clear(why, "nobody can take over now".into());
     }
     if let Some(hang) = hang::limitation(s) {
-        // It would not stop in good order, or not at all.
+        // A hung server would not shut down cleanly, if at all.
         why.record(Rule::SwitchoverNotResponding, hang);
         if request.is_switchover() {
             why.outcome("the switchover waits: PostgreSQL hangs; a failover would not wait");
@@ -73,7 +73,7 @@ pub(crate) fn leader_side(
 
 enum Due {
     Now,
-    /// The machine wakes in time.
+    /// The machine wakes up at the scheduled time.
     NotYet,
     Unusable(String),
 }
@@ -104,12 +104,12 @@ fn due(s: &Situation<'_>, request: &FailoverRequest) -> Due {
     Due::Now
 }
 
-/// Whether it is scheduled for a time to come.
+/// Returns whether the request is scheduled for the future.
 pub(crate) fn lies_ahead(s: &Situation<'_>, request: &FailoverRequest) -> bool {
     request.scheduled_at.is_some() && matches!(due(s, request), Due::NotYet)
 }
 
-/// When the machine must look again for a scheduled switchover.
+/// Returns the time of the scheduled switchover.
 pub(crate) fn next_schedule(cluster: &Cluster) -> Option<Timestamp> {
     match cluster.failover.as_ref()?.scheduled_at.as_ref()? {
         ScheduledAt::At { timestamp, .. } => Some(*timestamp),
@@ -246,7 +246,7 @@ fn is_able(
     if let (Some(theirs), Some(mine)) = (peer.timeline, s.memory.last_timeline)
         && theirs < mine
     {
-        // However far its WAL goes, it is not the one that is handed over.
+        // On an older timeline, even a higher LSN does not mean that the member has this leader's WAL.
         why.record(
             Rule::SwitchoverTimeline,
             format!("{name} is on timeline {theirs}, before mine, {mine}"),

@@ -2,8 +2,7 @@ use std::fmt;
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// A point on a monotonic clock that counts suspended time: the time since some fixed origin. Deadlines are
-/// moments; wall clocks are for people.
+/// A point on the boot-time clock, which is monotonic and advances during suspension. Deadlines use it, never the wall clock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Moment(pub Duration);
 

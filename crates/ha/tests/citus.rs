@@ -14,7 +14,7 @@ use primacy_model::{
 use serde_json::json;
 
 const TTL: Duration = Duration::from_secs(30);
-/// What the workers tell.
+/// The cooldown in the workers' notifications.
 const COOLDOWN: Duration = Duration::from_secs(5);
 
 /// The coordinator, the table, and a clock.
@@ -24,12 +24,11 @@ struct World {
     groups: BTreeMap<CitusGroup, Cluster>,
     now: Moment,
     fails: bool,
-    /// Of the last change.
+    /// The cooldown of the last change.
     cooldown: Option<Duration>,
 }
 
-/// A group whose leader comes first; `-b` is a replica that does not run, `~b` one that nobody is to read from. A leader
-/// with a `?` does not accept writes yet.
+/// Builds a group, leader first. `-b` is not running, `~b` has the tag `noloadbalance`, and a leader with `?` accepts no writes yet.
 fn group(members: &[&str]) -> Cluster {
     let member = |(index, text): (usize, &&str)| {
         let name = text.trim_matches(['-', '~', '?']);
@@ -137,7 +136,7 @@ impl World {
         self.work()
     }
 
-    /// Runs what is to be run; in words.
+    /// Runs all pending work and returns its description.
     fn work(&mut self) -> String {
         let mut words = Vec::new();
         while let Some(work) = self.coordinator.next(self.now) {
@@ -216,12 +215,12 @@ fn citus_clients_wait_during_a_switchover() {
         .with(1, &["a", "b"]);
     assert_eq!(world.reconcile(), "load");
     assert_eq!(world.hear(1, BeforeDemote, 1, "a"), "begin 2=a! answer 1");
-    // The member keys still show the old primary: what they say does not count meanwhile.
+    // The member keys still show the old primary, and are ignored during the transaction.
     assert_eq!(world.reconcile(), "");
     world.set(1, &["b?", "-a"]);
     assert_eq!(world.hear(2, BeforePromote, 1, "b"), "3=a 2=b answer 2");
     assert_eq!(world.hear(3, AfterPromote, 1, "b"), "commit answer 3");
-    // The former primary is not there yet, and its place is free now.
+    // The former primary is not back yet, and its row can be removed now.
     world.set(1, &["b", "-a"]);
     assert_eq!(world.reconcile(), "-a");
     world.set(1, &["b", "a"]);
@@ -270,11 +269,11 @@ fn citus_rolls_back_an_abandoned_transaction() {
     // Another group waits meanwhile: there is one session.
     assert_eq!(world.hear(2, BeforeDemote, 2, "p"), "");
     assert_eq!(world.coordinator.wake_at(), Some(world.now + TTL));
-    // What the store tells of it is older than what it told itself.
+    // The group's notification is more recent than the store.
     assert_eq!(world.reconcile(), "");
     assert_eq!(world.pass(29), "");
     assert_eq!(world.pass(1), "rollback begin 4=p! answer 2");
-    // Each step of a group gives it its time anew.
+    // Each event of the group restarts the timeout.
     world.set(2, &["q?", "-p"]);
     world.pass(20);
     assert_eq!(world.hear(3, BeforePromote, 2, "q"), "5=p 4=q answer 3");
@@ -301,7 +300,7 @@ fn citus_confirms_the_current_state_at_once() {
         .with(0, &["c"])
         .with(1, &["a", "b"]);
     assert_eq!(world.hear(1, AfterPromote, 1, "a"), "load answer 1");
-    // Nobody's clients wait for a group that the table does not have.
+    // An unregistered group has no clients to pause.
     world.set(3, &["z"]);
     assert_eq!(world.hear(2, BeforeDemote, 3, "z"), "answer 2");
     assert_eq!(world.coordinator.wake_at(), None);
@@ -309,7 +308,7 @@ fn citus_confirms_the_current_state_at_once() {
 
 #[test]
 fn citus_writes_the_row_of_the_coordinator_first() {
-    // Its leader asks, so it leads, whatever its member key tells yet.
+    // Only the coordinator's leader reconciles, so its member key need not show a primary yet.
     let mut world = World::new(&["0c", "1ab", "2pq"])
         .with(0, &["d?"])
         .with(1, &["b?", "-a"])
@@ -339,7 +338,7 @@ fn citus_reads_the_table_again_after_a_failure() {
         world.hear(2, BeforePromote, 1, "b"),
         "3=a 2=b fails answer 2"
     );
-    // A session that cannot be had is not asked for without a pause.
+    // Connection attempts are delayed after a failure.
     world.set(1, &["b", "-a"]);
     assert_eq!(world.reconcile(), "");
     for _ in 0..3 {
@@ -361,7 +360,7 @@ fn citus_work_ends_with_the_leadership() {
     world.reconcile();
     world.hear(1, BeforeDemote, 1, "a");
     assert_eq!(world.hear(2, BeforeDemote, 2, "p"), "");
-    // A later wish of the same group takes the place of the earlier one.
+    // A later request of the same group replaces the earlier one.
     assert_eq!(world.hear(3, BeforeDemote, 2, "p"), "answer 2; ");
     assert_eq!(world.coordinator.forget(), [3]);
     assert_eq!(world.coordinator.wake_at(), None);

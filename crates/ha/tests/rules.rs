@@ -97,7 +97,7 @@ fn exists(tests: &[Test], named: &str) -> bool {
         .any(|(in_module, test)| matches(module, in_module) && matches(function, test))
 }
 
-/// What stands in back-ticks in the last column of a table, a row each.
+/// Returns each table row with the names in backticks in its last column.
 fn named(document: &str) -> Vec<(String, Vec<String>)> {
     let text = std::fs::read_to_string(root().join("docs").join(document)).unwrap();
     let rows = text
@@ -115,7 +115,7 @@ fn named(document: &str) -> Vec<(String, Vec<String>)> {
     .collect()
 }
 
-/// A rest that is left out hides what is missing, unless it is all of a module.
+/// Returns whether a wildcard could hide missing tests. Only `module::*` is allowed.
 fn is_vague(name: &str) -> bool {
     name.contains('*') && (!name.ends_with("::*") || name.matches('*').count() > 1)
 }

@@ -1,9 +1,8 @@
-//! What the coordinator group's leader does to `pg_dist_node`, and when. Without I/O: it says what is to be run, and
-//! is told what came of it.
+//! Decides how and when the coordinator group's leader changes `pg_dist_node`. The caller runs the statements and reports the outcome.
 //!
-//! A worker's leader that is about to go down is given a host that nobody reaches, in a transaction that stays open:
-//! clients of the coordinator wait for its lock. The transaction ends when a leader of that group says that it accepts
-//! writes, or is rolled back when nobody did in time. Meanwhile other groups wait.
+//! Before a worker group's leader stops, its row gets an unreachable host in a transaction that stays open, so clients of the coordinator
+//! wait for the lock. The transaction commits when a leader of that group reports that it accepts writes, and rolls back after a timeout.
+//! Changes to other groups wait meanwhile.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -15,25 +14,25 @@ use super::topology::{Change, NodeAddress, NodeRole, Registered, Row, Wanted, tr
 use super::{CitusEvent, CitusNews};
 use crate::Moment;
 
-/// For a change that nobody asked for with a time of their own.
+/// Cooldown for changes that no notification requested.
 const COOLDOWN: Duration = Duration::from_secs(10);
 
-/// After a failure: a session that cannot be had is not asked for without a pause.
+/// Delay after a failure, which prevents a tight loop of connection attempts.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Keeps `pg_dist_node` as the groups are.
+/// The state machine that keeps `pg_dist_node` consistent with the groups.
 #[derive(Debug, Default)]
 pub struct CitusCoordinator {
-    /// `None`: to be read.
+    /// `None` if the table must be read.
     registered: Option<BTreeMap<CitusGroup, Registered>>,
     /// At most one for each group, the oldest first.
     tasks: Vec<Task>,
     open: Option<Open>,
-    /// Since something failed.
+    /// End of the delay after a failure.
     rests_until: Option<Moment>,
 }
 
-/// The wish to bring a group to a state.
+/// A pending change of one group.
 #[derive(Clone, Debug)]
 struct Task {
     group: CitusGroup,
@@ -43,16 +42,16 @@ struct Task {
     told: Option<Told>,
 }
 
-/// A group's leader asked for it.
+/// The request of a group's leader that caused a task.
 #[derive(Clone, Copy, Debug)]
 struct Told {
-    /// Whom to answer.
+    /// Identifies the request to answer.
     id: u64,
-    /// For how long the transaction may stay open.
+    /// Maximum time that the transaction may stay open.
     timeout: Duration,
 }
 
-/// The transaction that is under way between two events of a group.
+/// The transaction that stays open between two events of a group.
 #[derive(Debug)]
 struct Open {
     group: CitusGroup,
@@ -63,62 +62,52 @@ struct Open {
 /// A row of `pg_dist_node`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeRow {
-    /// `nodeid`.
     pub id: i32,
-    /// `groupid`.
     pub group: CitusGroup,
-    /// `nodename`, `nodeport`.
     pub address: NodeAddress,
-    /// `noderole`.
     pub role: NodeRole,
 }
 
-/// What is to be run on the coordinator, in one session.
+/// A statement for the coordinator. All statements run in one session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Statement {
     /// Read the table.
     Load,
-    /// `BEGIN`
     Begin,
-    /// A call of Citus.
+    /// Call a Citus function.
     Change(Change),
-    /// `COMMIT`
     Commit,
-    /// `ROLLBACK`
     Rollback,
 }
 
-/// Statements that belong together. When one fails the session is closed, which rolls back what was begun.
+/// A sequence of statements. If one fails, the caller closes the session, which rolls back the open transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Work {
-    /// Of which group; what is not of one is of the coordinator's.
+    /// The affected group, or the coordinator group if the work concerns no single group.
     pub group: CitusGroup,
-    /// One after the other.
     pub statements: Vec<Statement>,
-    /// For `citus_update_node`: when it ends the transactions that stand in its way.
+    /// Time after which `citus_update_node` terminates conflicting transactions.
     pub cooldown: Duration,
-    /// Who may be answered when it is done.
+    /// The request to answer after the work is done.
     pub answers: Option<u64>,
     leaves_open: Option<Duration>,
 }
 
-/// What came of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// All was run.
     Done {
-        /// What [`Statement::Load`] read.
+        /// The rows that [`Statement::Load`] read.
         loaded: Vec<NodeRow>,
         /// The `nodeid` of each [`Change::Add`], in order.
         added: Vec<i32>,
     },
-    /// Something failed, and the session is closed.
+    /// A statement failed, and the session is closed.
     Failed,
 }
 
 impl CitusCoordinator {
-    /// An event arrived; `group` is that group as the store has it now. Only the leader of a group speaks for it. Returns
-    /// whom there is nothing to wait for: who was not believed, or whose wish a later one takes the place of.
+    /// Queues a notification if its sender leads `group`, the current cluster view of that group. Returns a request that can be answered
+    /// immediately: this one if it is ignored, or an earlier one that it replaces.
     pub fn hear(&mut self, id: u64, news: &CitusNews, group: &Cluster) -> Option<u64> {
         let paused = news.event == CitusEvent::BeforeDemote;
         let believed = group.is_led_by(&news.leader);
@@ -137,8 +126,8 @@ impl CitusCoordinator {
         })
     }
 
-    /// Compares with what the store tells of the groups: of a worker group if its leader accepts writes, of the
-    /// coordinator's own in any case, since only its leader asks.
+    /// Queues changes based on the cluster views. A worker group counts only if its leader accepts writes. The coordinator group always
+    /// counts, because only its leader calls this.
     pub fn reconcile(&mut self, groups: &BTreeMap<CitusGroup, Cluster>, now: Moment) {
         for (group, cluster) in groups {
             let leads = |member: &Member| {
@@ -147,7 +136,7 @@ impl CitusCoordinator {
             };
             let settled =
                 *group == CitusGroup::COORDINATOR || cluster.leader_member().is_some_and(leads);
-            // The member keys are behind what its leader said itself.
+            // A notification from the group's leader is more recent than the member keys.
             let told = self
                 .tasks
                 .iter()
@@ -170,7 +159,7 @@ impl CitusCoordinator {
         }
     }
 
-    /// A later wish takes the place of an earlier one of the same group; who asked for that.
+    /// Queues a task, replacing an earlier one of the same group. Returns the request id of the replaced task.
     fn add(&mut self, task: Task) -> Option<u64> {
         match self
             .tasks
@@ -185,7 +174,7 @@ impl CitusCoordinator {
         }
     }
 
-    /// What is to be run next, if anything. Then [`CitusCoordinator::done`] is to be called, before this is again.
+    /// Returns the next work to run. Call [`CitusCoordinator::done`] before calling this again.
     pub fn next(&mut self, now: Moment) -> Option<Work> {
         if self.rests_until.is_some_and(|until| now < until) {
             return None;
@@ -245,7 +234,7 @@ impl CitusCoordinator {
         }
     }
 
-    /// What came of it.
+    /// Records the outcome of `work`.
     pub fn done(&mut self, work: &Work, outcome: Outcome, now: Moment) {
         let Outcome::Done { loaded, added } = outcome else {
             self.session_lost();
@@ -291,13 +280,13 @@ impl CitusCoordinator {
         }
     }
 
-    /// The session is gone, and what was not committed with it. The table is read again.
+    /// Discards the open transaction and the cached table after the session was lost.
     pub fn session_lost(&mut self) {
         self.registered = None;
         self.open = None;
     }
 
-    /// This server leads no longer, or not yet: what it knows is not true for long. The answers that were not given.
+    /// Discards all state, which becomes stale while this member does not lead. Returns the unanswered requests.
     pub fn forget(&mut self) -> Vec<u64> {
         let tasks = mem::take(self).tasks;
         tasks
@@ -306,7 +295,7 @@ impl CitusCoordinator {
             .collect()
     }
 
-    /// When [`CitusCoordinator::next`] has something to say although nothing happened.
+    /// Returns when to call [`CitusCoordinator::next`] if no event arrives.
     pub fn wake_at(&self) -> Option<Moment> {
         let open = self.open.as_ref().map(|open| open.until);
         self.rests_until.or(open)
@@ -342,7 +331,7 @@ impl Registered {
     }
 }
 
-/// The nodes of a group: its leader, and as secondaries the other members that run and may be read from.
+/// Returns the desired nodes of a group: its leader, and as secondaries the running members without `noloadbalance`.
 fn wanted(group: &Cluster, paused: bool) -> Option<Wanted> {
     let address = |member: &Member| NodeAddress::of_url(member.data.conn_url.as_deref()?);
     let leader = group.leader_member()?;

@@ -1,6 +1,7 @@
-//! What a Citus cluster needs beside high availability. Each of its groups is a cluster of its own. The coordinator's
-//! servers find the workers' by the table `pg_dist_node`, which the coordinator group's leader keeps true: from what
-//! the store tells of the groups, and sooner from what the workers' leaders tell it of the steps that they take.
+//! Support for Citus, where each group is a separate cluster.
+//!
+//! The coordinator finds the workers in `pg_dist_node`. The coordinator group's leader updates that table from the store, and sooner from
+//! notifications that the workers' leaders send.
 
 mod coordinator;
 mod topology;
@@ -14,14 +15,14 @@ use crate::{DemotionMode, Job, StopReason};
 pub use coordinator::{CitusCoordinator, NodeRow, Outcome, Statement, Work};
 pub use topology::{Change, NodeAddress, NodeRole, Registered, Row, Wanted, transition};
 
-/// What the leader of a worker group tells the coordinator group's.
+/// An event that a worker group's leader reports to the coordinator group's leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CitusEvent {
-    /// It is about to stop or restart: clients of the coordinator wait instead of failing.
+    /// The server is about to stop or restart. Clients of the coordinator wait instead of failing.
     BeforeDemote,
-    /// It is about to be promoted.
+    /// The server is about to be promoted.
     BeforePromote,
-    /// It accepts writes: the clients that wait go on, on it.
+    /// The server accepts writes. Waiting clients continue on it.
     AfterPromote,
 }
 
@@ -35,7 +36,7 @@ impl CitusEvent {
         }
     }
 
-    /// The event of a name on the wire.
+    /// Parses the name on the wire.
     pub fn parse(text: &str) -> Option<Self> {
         [
             CitusEvent::BeforeDemote,
@@ -47,23 +48,21 @@ impl CitusEvent {
     }
 }
 
-/// An event as it travels: the body of `POST /citus`.
+/// A notification: the body of `POST /citus`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CitusNews {
-    /// What happens.
     pub event: CitusEvent,
-    /// In which group.
     pub group: CitusGroup,
-    /// To which member: the group's leader.
+    /// The group's leader, which sends the notification.
     pub leader: MemberName,
-    /// For how long clients may be kept waiting for what follows: the group's `ttl`.
+    /// Maximum time that clients wait for the next event: the group's `ttl`.
     pub timeout: Duration,
-    /// For how long Citus lets the transactions of others finish before it ends them.
+    /// Time after which Citus terminates conflicting transactions.
     pub cooldown: Duration,
 }
 
 impl Job {
-    /// What a worker group's leader tells the coordinator right before the server goes down or is promoted.
+    /// Returns the event to report to the coordinator just before this job stops or promotes the server.
     pub fn told_coordinator_before(&self, leads: bool) -> Option<CitusEvent> {
         match self {
             Job::Stop { reason, .. } => match reason {
@@ -77,13 +76,13 @@ impl Job {
         }
     }
 
-    /// What it tells the coordinator once the job has succeeded.
+    /// Returns the event to report to the coordinator after this job has succeeded.
     pub fn told_coordinator_after(&self) -> Option<CitusEvent> {
         matches!(self, Job::Restart { upstream: None, .. }).then_some(CitusEvent::AfterPromote)
     }
 }
 
-/// Whether Citus made this slot on a primary for itself, to move or split a shard of `database`: nobody else drops it.
+/// Returns whether Citus created this slot to move or split a shard of the database `of`. Only Citus may drop such a slot.
 pub(crate) fn is_own_slot(name: &str, kind: &SlotKind, of: &str) -> bool {
     let SlotKind::Logical { database, plugin } = kind else {
         return false;

@@ -1,20 +1,17 @@
-//! From the nodes of a group that `pg_dist_node` has to those that it should have, in an order that Citus accepts:
+//! Computes the changes to a group's rows in `pg_dist_node`, in an order that Citus accepts:
 //!
-//! * the primary's row keeps its `nodeid` for as long as the group is there: shards refer to it;
-//! * host and port are unique among all rows, at every moment in between;
-//! * rows can always be changed, but only be added or removed while the metadata of all primaries is in step, which it
-//!   is not in a transaction that changed a primary's row, nor for a moment after it.
+//! * The primary's row keeps its `nodeid` while the group exists, because shards refer to it.
+//! * Host and port are unique among all rows after every change.
+//! * Rows can always be updated, but added or removed only while the metadata of all primaries is in sync. It is out of sync in a
+//!   transaction that changed a primary's row, and briefly afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use primacy_model::ConnUrl;
 
-/// Where a server is.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeAddress {
-    /// Host name or address.
     pub host: String,
-    /// Port.
     pub port: u16,
 }
 
@@ -26,10 +23,9 @@ impl NodeAddress {
     }
 }
 
-/// What a row is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeRole {
-    /// Reads and writes of a group go there.
+    /// The server that receives the group's reads and writes.
     Primary,
     /// A standby that may be read from.
     Secondary,
@@ -50,57 +46,51 @@ impl NodeRole {
 pub struct Row {
     /// `nodeid`.
     pub id: i32,
-    /// Where it points.
     pub address: NodeAddress,
-    /// Its host has a suffix by which nobody is reached: clients wait for the transaction that gave it.
+    /// The host has a suffix that makes it unreachable. Clients wait for the transaction that added the suffix.
     pub paused: bool,
 }
 
 /// The rows of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Registered {
-    /// At most one.
     pub primary: Option<Row>,
-    /// With their `nodeid`.
+    /// Address to `nodeid`.
     pub secondaries: BTreeMap<NodeAddress, i32>,
 }
 
-/// What the rows of a group should say.
+/// The desired rows of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
     /// The leader.
     pub primary: NodeAddress,
-    /// It is about to go down: clients are to wait.
+    /// The primary is about to stop, so clients must wait.
     pub paused: bool,
     /// The standbys that may be read from.
     pub secondaries: BTreeSet<NodeAddress>,
 }
 
-/// One call of Citus.
+/// A call of a Citus function.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// `citus_update_node`: the row points there from now on.
+    /// `citus_update_node`.
     Update {
-        /// Which row.
         id: i32,
-        /// Where to.
         address: NodeAddress,
-        /// With the suffix by which nobody is reached.
+        /// Add the suffix that makes the host unreachable.
         paused: bool,
     },
     /// `citus_add_node`.
     Add {
-        /// Where it is.
         address: NodeAddress,
-        /// What it is.
         role: NodeRole,
     },
     /// `citus_remove_node`.
     Remove(NodeAddress),
 }
 
-/// What brings a group from what is registered to what is wanted, as far as that can be done in one transaction; what
-/// is left is found the next time. `in_step`: this transaction has not changed a primary's row yet.
+/// Returns the changes from `registered` to `wanted` that are possible in one transaction. A later call finds the rest. `in_step` is true
+/// if the transaction has not changed a primary's row yet.
 pub fn transition(registered: &Registered, wanted: &Wanted, in_step: bool) -> Vec<Change> {
     let mut changes = Vec::new();
     let mut added: BTreeSet<&NodeAddress> = wanted
@@ -118,7 +108,7 @@ pub fn transition(registered: &Registered, wanted: &Wanted, in_step: bool) -> Ve
         .collect();
     let mut in_step = in_step;
     match &registered.primary {
-        // Nobody waits for a group that nobody knows.
+        // An unregistered group has no clients to pause.
         None if wanted.paused => return changes,
         None => changes.push(Change::Add {
             address: wanted.primary.clone(),
@@ -127,7 +117,7 @@ pub fn transition(registered: &Registered, wanted: &Wanted, in_step: bool) -> Ve
         Some(old) => {
             let moves = old.address != wanted.primary;
             if moves && let Some(id) = registered.secondaries.get(&wanted.primary) {
-                // Its row must point elsewhere before the primary's can point to it, and cannot be removed now.
+                // The new primary's secondary row must give up the address first, and cannot be removed now.
                 let successor = match wanted.secondaries.contains(&old.address) {
                     true => &old.address,
                     false => added.first().copied().unwrap_or(&old.address),
@@ -171,7 +161,7 @@ fn update(id: i32, address: &NodeAddress, paused: bool) -> Change {
 }
 
 impl Registered {
-    /// What the rows are after a change; `added` is the `nodeid` that a new row got.
+    /// Applies a change to the rows. `added` is the `nodeid` of a new row.
     pub fn apply(&mut self, change: &Change, added: Option<i32>) {
         match change {
             Change::Update {
@@ -288,13 +278,13 @@ mod tests {
             // Nothing to do.
             (("a", &["b"]), ("a", &["b"]), true, ""),
             (("a!", &["b"]), ("a!", &["b"]), true, ""),
-            // Clients wait, and go on, on the same primary or on another one.
+            // Clients wait, then continue on the same primary or on another one.
             (("a", &["b"]), ("a!", &["b"]), true, "1=a!"),
             (("a!", &["b"]), ("a", &["b"]), true, "1=a"),
             (("a!", &["b"]), ("b", &[]), true, "11=a 1=b"),
-            // The addresses of primary and standby change places: unique at each moment.
+            // Primary and standby swap addresses, which stay unique after every change,
             (("a", &["b"]), ("b", &["a"]), true, "1=a! 11=a 1=b"),
-            // also when a new standby comes with it,
+            // also when a new standby appears at the same time,
             (("b", &["c"]), ("c", &["a", "b"]), true, "1=b! 11=b 1=c"),
             // or when they are two servers of one host.
             (
@@ -305,9 +295,9 @@ mod tests {
             ),
             (("a", &[]), ("a:5433", &[]), true, "1=a:5433"),
             (("a", &["b"]), ("a", &["b:5433"]), true, "11=b:5433"),
-            // The former primary is gone. Its row cannot be removed now; it takes the place of the promoted one,
+            // The former primary is gone. No row can be removed now, so its address fills the promoted standby's row,
             (("a", &["b"]), ("b", &[]), true, "1=a! 11=a 1=b"),
-            // unless a new standby can.
+            // unless a new standby can fill it.
             (("a", &["b"]), ("b", &["c"]), true, "11=c 1=b"),
             (("a", &["b"]), ("b", &["c", "d"]), true, "11=c 1=b"),
             (("a", &["b", "c"]), ("b", &["c", "d"]), true, "11=d 1=b"),
@@ -319,7 +309,7 @@ mod tests {
             (("a", &["b"]), ("a", &["c"]), true, "11=c"),
             (("a", &["b", "c"]), ("a", &["d"]), true, "12=d -b"),
             (("a", &["b"]), ("a", &["b", "c"]), true, "+c"),
-            // Not when the metadata may be out of step; another row can be changed even then.
+            // While the metadata may be out of sync, rows are updated but not added or removed.
             (("a", &["b"]), ("a", &["b", "c"]), false, ""),
             (("a", &["b", "d"]), ("a!", &["c"]), true, "1=a! 12=c"),
         ];
@@ -329,7 +319,7 @@ mod tests {
         }
     }
 
-    /// The table as Citus keeps it.
+    /// Applies the changes and asserts the constraints of Citus.
     fn perform(registered: &mut Registered, changes: &[Change], next: &mut i32) {
         let mut touched_primary = false;
         for change in changes {
@@ -398,8 +388,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever happens to a group: no two rows have one address, the primary's row stays, nothing is added or
-        /// removed out of step, and when nothing happens any more, the table is what was wanted after two turns.
+        /// Addresses stay unique, the primary's row keeps its id, and no row is added or removed while the metadata is out of sync. The
+        /// table reaches the desired state within two transitions.
         #[test]
         fn every_history_ends_in_what_was_wanted(mut history in prop::collection::vec(any_wanted(), 1..8)) {
             let mut last = history[history.len() - 1].clone();

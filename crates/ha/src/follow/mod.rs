@@ -1,4 +1,4 @@
-//! What a standby follows, and when that changes.
+//! Chooses and changes the upstream of a standby.
 
 mod raise_parameters;
 pub(crate) mod state;
@@ -16,13 +16,13 @@ use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::{operation, rewind, slots, standby_cluster};
 
-/// A receiver that was told to end is looked at again so soon.
+/// Time between checks whether the WAL receiver has exited.
 const RECEIVER_LOOK: Duration = Duration::from_millis(200);
 
 /// Time between two attempts to connect to the upstream at once. PostgreSQL tries by itself as well.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Somebody else holds the lock.
+/// Decides the next step while another member holds the lock.
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<Step> {
     let leader = cluster.leader_name().map_or("nobody", |name| name.as_str());
     if s.is_primary() && !may_follow_in_pause(s) {
@@ -48,7 +48,7 @@ fn may_follow_in_pause(s: &Situation<'_>) -> bool {
     s.global.pause && s.can_repair_divergence() && s.memory.rewind == RewindState::Needed
 }
 
-/// A standby, whoever leads.
+/// Decides the next step of a standby, with or without a leader.
 pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
     if let Some(step) = set_apart(s, cluster, why) {
         return step;
@@ -115,8 +115,8 @@ pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Rea
     Step::Wait
 }
 
-/// WAL that left the leader's gets no more from anywhere, and WAL that may have left it none from other servers: PostgreSQL
-/// would stream what does not fit, and what comes while the WAL is compared would never be compared.
+/// Disconnects a diverged standby from all upstreams, and a possibly diverged standby from all but the leader. PostgreSQL would stream
+/// incompatible WAL, and WAL that arrives during the comparison would never be compared.
 fn set_apart(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     if s.is_primary() || !s.has_diverged() && !may_get_more_than_is_compared(s, cluster) {
         return None;
@@ -125,7 +125,7 @@ fn set_apart(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<
         return Some(step);
     }
     if !s.has_diverged() && rewind::receives(s) {
-        // PostgreSQL ends it once what it received is replayed.
+        // PostgreSQL stops the receiver after it has replayed the received WAL.
         why.record(
             Rule::DivergenceWaitReceiver,
             "WAL still arrives from the former upstream",
@@ -136,7 +136,7 @@ fn set_apart(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<
     None
 }
 
-/// The WAL is about to be compared with the leader's, and comes from somebody else.
+/// Returns whether the WAL must be compared with the leader's but may still arrive from another server.
 fn may_get_more_than_is_compared(s: &Situation<'_>, cluster: &Cluster) -> bool {
     let Some(leader) = cluster.leader_member() else {
         return false;
@@ -147,7 +147,7 @@ fn may_get_more_than_is_compared(s: &Situation<'_>, cluster: &Cluster) -> bool {
         .configured
         .as_ref()
         .map(|(upstream, _)| upstream);
-    // Before 13 it takes a restart: only where it is not known whom an earlier agent had it follow.
+    // Before PostgreSQL 13, disconnecting needs a restart. Do that only if the upstream set by the previous agent is unknown.
     let reload = s.server.major_version.is_some_and(|major| major >= 13);
     rewind::is_to_be_compared(s)
         && !rewind::is_to_be_promoted(s, cluster)
@@ -155,7 +155,7 @@ fn may_get_more_than_is_compared(s: &Situation<'_>, cluster: &Cluster) -> bool {
         && (reload || following.is_none())
 }
 
-/// Makes the running standby follow the target, unless it does.
+/// Makes the running standby follow `upstream`, unless it already does.
 fn point_at(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -166,15 +166,14 @@ fn point_at(
         return None;
     };
     s.wal()?;
-    // The key of a leader that took its lock again may be there before its member key is.
+    // When a leader retakes the lock, the leader key may appear before its member key.
     let unpublished =
         cluster.leader_member().is_none() && !s.local.tags.nostream() && !s.has_diverged();
     let apart = s.has_diverged() || rewind::is_to_be_compared(s);
     if *upstream == Upstream::Nobody
         && (s.global.pause && !apart || cluster.is_unlocked() || unpublished)
     {
-        // A standby that keeps its upstream while nobody leads loses nothing, and gets what a primary that is
-        // cut off from the store still writes.
+        // Keeping the upstream while no member leads is harmless, and the standby still gets WAL from a primary that lost the store.
         return None;
     }
     if s.memory.follow.needs_restart.as_ref() == Some(upstream) {
@@ -229,7 +228,7 @@ fn reconnect(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<
     Some(Step::Reconnect)
 }
 
-/// Whom to follow.
+/// Returns the upstream that this member should follow.
 pub(crate) fn upstream(s: &Situation<'_>, cluster: &Cluster) -> Upstream {
     if s.local.tags.nostream() {
         return Upstream::Nobody;

@@ -1,4 +1,4 @@
-//! The end of a leadership, after PostgreSQL was stopped.
+//! Starts a demotion, and completes it after PostgreSQL has stopped.
 
 use std::time::Duration;
 
@@ -10,8 +10,7 @@ use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
 
-/// How long a former leader holds back so that the others can race. Two seconds as in Patroni: its members
-/// notice a deleted key within one.
+/// Time for which a former leader stays out of the race. The value is Patroni's, whose members notice a deleted key within a second.
 const HOLD_BACK: Duration = Duration::from_secs(2);
 
 /// `None` when the demotion is over and the ordinary rules apply again.
@@ -49,13 +48,13 @@ pub(crate) fn decide(
     None
 }
 
-/// Begins the end of a leadership.
+/// Returns the step that starts a demotion.
 pub(crate) fn demote(s: &Situation<'_>, mode: DemotionMode) -> Step {
     debug_assert!(s.server.process != Process::Absent || mode.releases());
     demote_within(
         mode,
         match mode {
-            // A fast stop that waits for ever would outlive the lease: the rest of it is all there is.
+            // Without a timeout, a fast shutdown could outlast the lease.
             DemotionMode::Offline => Some(s.global.retry_timeout),
             DemotionMode::Graceful if s.wants_sync() => s.global.primary_stop_timeout,
             _ => None,
@@ -63,7 +62,7 @@ pub(crate) fn demote(s: &Situation<'_>, mode: DemotionMode) -> Step {
     )
 }
 
-/// As [`demote`]; what has not stopped after `timeout` is stopped more roughly.
+/// Like [`demote`], but escalates to a more forceful stop after `timeout`.
 pub(crate) fn demote_within(mode: DemotionMode, timeout: Option<Duration>) -> Step {
     Step::StartJob(Job::Stop {
         mode: mode.stop_mode(),

@@ -1,5 +1,4 @@
-//! The `/history` key: the leader keeps it right. Stale primaries are told by it, so it is written as
-//! soon as a promotion is seen.
+//! Maintains `/history`. It identifies stale primaries, so the leader writes it as soon as it observes its promotion.
 
 use primacy_model::{Cluster, History, HistoryEntry, Lsn, Timeline};
 
@@ -12,8 +11,8 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     let wal = s.wal()?;
     let timeline = wal.timeline?;
     if cluster.status.optime > wal.flush_lsn {
-        // That is from the timeline before, beyond where this one began. Once /history says that it was left, nobody on it
-        // leads again, and by that position nobody on this one would either: /status first.
+        // Update `/status` first: its position is from the previous timeline, beyond the switch point. Otherwise `/history` would
+        // disqualify the members on the old timeline, and that position would disqualify those on the new one.
         return None;
     }
     let failed = s.memory.promotion.history_failed_at;
@@ -45,8 +44,8 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     Some(Step::WriteHistory(timeline))
 }
 
-/// The new value of `/history` from the lines of the local history file. The last entry gets the time and the
-/// name of this promotion; older ones keep what is stored of them.
+/// Builds `/history` from the local history file. The last entry gets the time and leader of this promotion. Older entries keep their
+/// stored values.
 pub fn merge(
     lines: &[(Timeline, Lsn, String)],
     promoted_at: &str,

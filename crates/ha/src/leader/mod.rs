@@ -1,4 +1,4 @@
-//! I own the lock, and PostgreSQL runs.
+//! Rules for a member that holds the lock while PostgreSQL runs.
 
 pub(crate) mod demotion;
 pub(crate) mod history;
@@ -17,7 +17,7 @@ use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::{replication, slots, standby_cluster, switchover, watchdog};
 
-/// A server that was just promoted is looked at again so soon.
+/// Time between observations during a promotion.
 const PROMOTION_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<Step> {
@@ -78,7 +78,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     }
 }
 
-/// I am the primary.
+/// Decides the next step of a leader that is the primary.
 fn lead(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
     why.outcome(format!(
         "no action. I am ({}), the leader with the lock",
@@ -123,7 +123,7 @@ fn lead(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
     replication::next_look(s, cluster)
 }
 
-/// I hold the lock and am not the primary yet.
+/// Decides the next step of a leader that is not the primary yet.
 fn promote(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
     if s.memory.role == Role::Promoted {
         why.outcome("waiting for the promotion to finish");

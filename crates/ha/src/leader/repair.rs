@@ -1,4 +1,4 @@
-//! Keys that the lock owner puts right.
+//! Lets the leader repair keys in the store.
 
 use primacy_model::{Cluster, Initialize};
 
@@ -8,7 +8,7 @@ use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
 
-/// Over what was seen there, and over nothing that was written since.
+/// Replaces only the observed version of `/config`, never a later one.
 pub(crate) fn write_config(cluster: &Cluster) -> Step {
     let empty = cluster.config.as_ref().map(|config| config.version);
     Step::WriteConfig(empty.or(cluster.unreadable_config))

@@ -5,14 +5,13 @@ use primacy_model::{Lsn, Timeline};
 use crate::decision::DemotionMode;
 use crate::time::Moment;
 
-/// The end of a leadership.
+/// The progress of a demotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Demotion {
-    /// Which way.
     pub mode: DemotionMode,
     /// PostgreSQL has stopped.
     pub stopped: bool,
-    /// Where the WAL ended, if it ended in good order.
+    /// The final WAL position, if the shutdown was clean.
     pub shutdown_lsn: Option<Lsn>,
     /// When the key was released, or known to be lost.
     pub released_at: Option<Moment>,
@@ -25,7 +24,7 @@ pub struct PromotionProgress {
     pub pre_promote_failed_at: Option<Moment>,
     /// The timeline whose first checkpoint is complete.
     pub checkpoint_done: Option<Timeline>,
-    /// That checkpoint runs in the background.
+    /// The first checkpoint of the timeline is running in the background.
     pub checkpoint_running: bool,
     /// The timeline up to which `/history` is correct.
     pub history_done: Option<Timeline>,

@@ -1,4 +1,4 @@
-//! A member that may not lead without its fence (`fencing.mode: required`).
+//! Rules for `fencing.mode: required`: a member may not lead without its fence.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
 
-/// The fence answers within milliseconds.
+/// Time between checks whether the fence is armed, which takes milliseconds.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Before this member is, or goes on being, the primary. `Some`: that comes first.
+/// Returns the step, if any, that must come before this member becomes or remains the primary.
 pub(crate) fn before_leading(s: &Situation<'_>, why: &mut Reasons) -> Option<Step> {
     if !s.local.fence_required || s.global.pause {
         return None;
@@ -37,7 +37,7 @@ pub(crate) fn before_leading(s: &Situation<'_>, why: &mut Reasons) -> Option<Ste
     None
 }
 
-/// Why this member may not lead, as far as the fence is concerned.
+/// Returns why the state of the fence forbids this member to lead.
 pub(crate) fn limitation(s: &Situation<'_>) -> Option<&'static str> {
     (s.local.fence_required && s.memory.fence == FenceState::Failed)
         .then_some("required: the fence cannot be started, or told the deadline")

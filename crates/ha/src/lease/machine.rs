@@ -13,12 +13,12 @@ use crate::rewind::state::RewindState;
 use crate::rules::Rule;
 use crate::time::Moment;
 
-/// The step, in the journal.
+/// The name of the step in the journal.
 const KILL: &str = "kill PostgreSQL";
 
 impl Machine {
-    /// Renews by the clock, and fences when the deadline comes near. Safety over availability: a server that
-    /// could be killed a moment too early is better than one that acknowledges a commit too late.
+    /// Renews the lease on schedule, and kills the server shortly before the lease expires. Killing too early is safer than acknowledging a
+    /// commit too late.
     pub(crate) fn keep_lease(&mut self, now: Moment, wall: Timestamp, actions: &mut Vec<Action>) {
         self.ask_for_promises(now, wall, actions);
         let Lease::Held { until, .. } = self.lease else {
@@ -77,7 +77,7 @@ impl Machine {
                 if adopting {
                     self.memory.sync.write_outcome_unknown = true;
                 }
-                // A lease that was given up, or that ended, is not brought back by a late answer.
+                // A late response does not restore a lease that was released or has expired.
                 if adopting || self.lease != Lease::None {
                     if self.failsafe_holds(now) {
                         self.heartbeat.regained_at = Some(now);
@@ -101,7 +101,7 @@ impl Machine {
                     "failed to update leader lock".into(),
                 ));
                 if self.must_stop_on_lease_loss() {
-                    // Somebody else may lead from now on.
+                    // Another member may lead from now on.
                     let reason = Reason {
                         rule: Rule::LeaseLost,
                         text: "the store says that the leader key is not mine any more".into(),
@@ -113,7 +113,7 @@ impl Machine {
                 }
             }
             RenewalResult::Failed(_) if self.failsafe_holds(now) => {
-                // The first failures were told. It is no hurry: the members' promises are renewed meanwhile.
+                // The first failures were already logged. Retrying is not urgent, because the failsafe promises are renewed meanwhile.
                 self.forget_lapse();
                 self.heartbeat.next_renewal = now + self.global.loop_wait;
             }
@@ -133,15 +133,15 @@ impl Machine {
         }
     }
 
-    /// The fence follows the lease. Once the lease is gone the last deadline stands until the server is seen to
-    /// accept no writes: an agent that cannot stop it must not take the fence away either.
+    /// Sets the fence to the lease's deadline. After the lease is lost, the last deadline stays until the server is known to accept no
+    /// writes. An agent that cannot stop the server must not disarm the fence.
     pub(crate) fn set_fence(&mut self, now: Moment, actions: &mut Vec<Action>) {
         let wanted = match self.lease {
-            // What an agent before this one told is not undone by a pause that the store may not know any more.
+            // A pause that the store has not confirmed may be stale, so it does not cancel the previous agent's deadline.
             _ if self.global.pause && !self.is_being_promoted() => (self.memory.store_seen
                 || self.heartbeat.fence.is_some())
             .then_some(FenceOrder::Disarm),
-            // A primary that is being started is under the fence from its first moment, whatever becomes of the agent.
+            // The fence stays armed while a primary starts, so that the server is covered even if the agent dies.
             _ if !self.server.process.is_alive() && !self.restarts_primary() => {
                 self.heartbeat.fence.map(|_| FenceOrder::Disarm)
             }
@@ -158,9 +158,9 @@ impl Machine {
         }
     }
 
-    /// A primary was found that this agent has no lease for: it ran on under an agent before this one, perhaps through a
-    /// pause, or somebody promoted it by hand. Should this agent be frozen before it has the lease or has stopped the
-    /// server, nobody else would. A cluster's first server needs no lock before it is ready.
+    /// Returns whether a primary runs without a fence deadline from this agent. A previous agent may have left it, or an operator may have
+    /// promoted it. If this agent froze before it got the lease or stopped the server, nothing would stop it. A server that is being
+    /// bootstrapped needs no lock.
     fn is_primary_without_fence(&self) -> bool {
         let told = matches!(
             self.heartbeat.fence,
@@ -172,7 +172,7 @@ impl Machine {
                 self.job.as_ref().map(|job| &job.job),
                 Some(Job::Bootstrap | Job::PostBootstrap)
             );
-        // One that says nothing is none only if its files say so.
+        // An unresponsive server counts as a primary unless its files show otherwise.
         let primary = match &self.server.wal {
             Some(wal) => wal.is_primary() || self.server.promoting,
             None => {
@@ -199,7 +199,7 @@ impl Machine {
                 || self.is_being_promoted())
     }
 
-    /// A standby that was asked to promote, or is about to be, and has not come to the end of it.
+    /// Returns whether a promotion is requested, or about to be, and has not completed.
     fn is_being_promoted(&self) -> bool {
         let asked = self.memory.role == Role::Promoted
             || self.server.promoting
@@ -208,13 +208,13 @@ impl Machine {
         asked && !done
     }
 
-    /// In pause a primary runs on without the lock, but none comes to be without it: a promotion may take minutes, and
-    /// somebody else lead by then.
+    /// In pause, a primary keeps running without the lock. A promotion must still stop: it may take minutes, and another member may lead by
+    /// then.
     fn must_stop_on_lease_loss(&self) -> bool {
         self.may_accept_writes() && (!self.global.pause || self.is_being_promoted())
     }
 
-    /// The primary is down for a moment, by this agent's hand.
+    /// Returns whether the current job starts or restarts the server as a primary.
     pub(crate) fn restarts_primary(&self) -> bool {
         matches!(
             self.job.as_ref().map(|job| &job.job),
@@ -227,8 +227,8 @@ impl Machine {
         self.global.pause || self.lease.is_held(now)
     }
 
-    /// The lease ended while a primary was being started: there is nothing to kill yet, perhaps, and there must be
-    /// nothing to accept writes later. What is spawned all the same is killed when it is told of.
+    /// Cancels the start of a primary after the lease is lost. There may be no process to kill yet. A postmaster that is spawned anyway is
+    /// killed when the job reports it.
     fn cancel_unentitled_start(&mut self, actions: &mut Vec<Action>) {
         if self.global.pause || !self.restarts_primary() {
             return;
@@ -250,7 +250,7 @@ impl Machine {
 
     pub(crate) fn begin_demotion(&mut self, mode: DemotionMode) {
         if self.memory.bootstrapping.is_some() {
-            // Another member may make the cluster meanwhile: this one is given up.
+            // Abandon this bootstrap, because another member may create the cluster meanwhile.
             self.memory.bootstrapping = Some(Some(false));
         }
         self.memory.demotion = Some(Demotion {

@@ -14,8 +14,7 @@ use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::{failsafe, slots};
 
-/// The store is out of reach. Reads that fail while renewals succeed change nothing: what ends a
-/// leadership is the lease (safety over availability), and what keeps it is the lease as well.
+/// Decides while the store is unreachable. Failed reads change nothing while renewals succeed: only the lease determines leadership.
 pub(crate) fn unreachable_store(s: &Situation<'_>, why: &mut Reasons) -> Step {
     if s.global.pause {
         why.record(
@@ -96,13 +95,13 @@ pub(crate) fn is_out_of_time(s: &Situation<'_>) -> bool {
     s.now >= until || is_failing && !has_time
 }
 
-/// In failsafe mode slots are kept moving.
+/// Keeps advancing slots in failsafe mode.
 pub(crate) fn slots_without_store(s: &Situation<'_>, why: &mut Reasons) -> Option<Step> {
     let view = failsafe::view_without_store(s)?;
     slots::decide(s, &view, why)
 }
 
-/// The lease ran out, or the key is somebody else's, while the server may still accept writes.
+/// Demotes a primary that can read the store but could not renew its lease in time.
 pub(crate) fn lost_lease(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     if s.global.pause
         || s.job.is_some()
@@ -123,9 +122,8 @@ pub(crate) fn lost_lease(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons
     Some(demote(s, DemotionMode::Offline))
 }
 
-/// A promotion that an agent before this one, or this one under a lock that is lost, has asked for is still under way. By
-/// the time it comes to its end others may have led, and it would accept writes before anybody looks: also in pause
-/// (safety over availability) it is a standby again, which follows or races.
+/// Aborts a promotion that continues without the lock, also in pause. The previous agent or this one may have requested it. Other members
+/// may lead before it completes, and the server would accept writes before the next observation.
 pub(crate) fn promotion_without_lock(
     s: &Situation<'_>,
     cluster: &Cluster,

@@ -2,44 +2,42 @@
 
 use crate::time::Moment;
 
-/// What this member knows of its leadership. Only a renewal that was answered in time makes it true.
+/// This member's knowledge of its leadership. Only a renewal that is confirmed in time extends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Lease {
-    /// It does not lead.
+    /// This member does not lead.
     #[default]
     None,
-    /// It leads until then, counted from before the last successful renewal was sent.
+    /// This member leads up to `until`, which is counted from before the last successful renewal was sent.
     Held {
-        /// The deadline.
         until: Moment,
-        /// Since when renewals fail; `None` when the last one succeeded.
+        /// When renewals began to fail, or `None` if the last one succeeded.
         failing_since: Option<Moment>,
     },
 }
 
 impl Lease {
-    /// Whether it leads at that moment.
     pub fn is_held(self, now: Moment) -> bool {
         matches!(self, Lease::Held { until, .. } if now < until)
     }
 }
 
-/// The fence: the process that kills PostgreSQL when the lease ends and the agent cannot.
+/// The state of the fence, the process that kills PostgreSQL if the lease expires and the agent cannot act.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum FenceState {
-    /// It holds no deadline, or does not run and is not needed.
+    /// The fence has no deadline, or is neither running nor needed.
     #[default]
     Disarmed,
-    /// It holds the deadline.
+    /// The fence has the deadline.
     Armed,
-    /// It has killed the server.
+    /// The fence has killed the server.
     Fired,
-    /// It is needed, and cannot be started or told.
+    /// The fence is needed, but cannot be started or given the deadline.
     Failed,
 }
 
 impl FenceState {
-    /// As status documents, member keys and `list` have it, when there is something to say.
+    /// Returns the text for status responses, member keys, and `list`.
     pub fn told(self) -> Option<&'static str> {
         match self {
             FenceState::Disarmed => None,

@@ -1,4 +1,4 @@
-//! What the shell must do for the machine.
+//! The actions that the machine requests from its caller.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,50 +15,46 @@ use crate::time::Moment;
 /// The answer to an operator's request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// It was done, or was begun.
+    /// The operation has completed or started.
     Done,
     /// The conditions do not hold, or there is nothing to do.
     NotMet,
-    /// Another long action is under way.
+    /// The named job is already running.
     Busy(String),
-    /// Not done, and why.
+    /// The request was refused for this reason.
     Refused(String),
-    /// It was begun and did not come to its end in time.
+    /// The operation started but did not finish in time.
     TimedOut,
-    /// It failed.
     Failed,
 }
 
-/// What the fence is told: when to kill PostgreSQL's processes unless it is told otherwise before.
+/// The time at which the fence kills PostgreSQL, unless a later order changes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FenceOrder {
     /// Never.
     Disarm,
-    /// At this moment, whatever it was told before.
+    /// At this time, replacing any earlier order.
     Until(Moment),
-    /// At this moment, or at an earlier one that an agent before this one told it for the same server.
+    /// At this time, or at an earlier deadline that a previous agent set for the same server.
     AtMost(Moment),
 }
 
-/// What the shell must do.
+/// An action that the caller must perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// Read the cluster; answer with [`Event::ClusterRead`].
     ReadCluster {
-        /// By then.
         deadline: Moment,
-        /// If given, [`Event::ClusterUnchanged`] and [`Event::ClusterFollowed`] are as good an answer: the store says
-        /// that its watch has told everything that was written since the last read. It must say so now, or have said so
-        /// to the heartbeat within this time.
+        /// If set, [`Event::ClusterUnchanged`] and [`Event::ClusterFollowed`] are also valid answers. The store must confirm that its watch
+        /// has delivered all writes since the last read, either now or to a heartbeat within this time.
         followed_within: Option<Duration>,
     },
-    /// Look at the server; answer with [`Event::Observed`].
+    /// Observe the server; answer with [`Event::Observed`].
     Observe {
-        /// Now.
+        /// Handed back in the answer.
         sent: Moment,
-        /// By then.
         deadline: Moment,
-        /// Slots, too.
+        /// Also read the replication slots.
         slots: bool,
     },
     /// Ask the members; answer with [`Event::PeersAnswered`].
@@ -75,14 +71,12 @@ pub enum Action {
     },
     /// Ask the synchronous standbys to seal (`POST /seal`); answer with [`Event::SealsAnswered`].
     AskSeals {
-        /// What to seal.
         request: SealRequest,
         /// Name to API address.
         members: BTreeMap<MemberName, String>,
     },
     /// Respond to a member that asked this one to seal.
     AnswerSeal {
-        /// Which request.
         id: u64,
         /// The seal, or why there is none.
         answer: Result<SealReport, String>,
@@ -92,58 +86,50 @@ pub enum Action {
     AskFailsafe {
         /// Handed back in the answer.
         sent: Moment,
-        /// By then.
         deadline: Moment,
         /// Name to API address.
         members: BTreeMap<MemberName, String>,
-        /// What to tell them.
         leader: FailsafeLeader,
     },
-    /// Answer a leader that asked this member.
+    /// Respond to a leader's `POST /failsafe`.
     AnswerFailsafe {
-        /// Which request.
         id: u64,
-        /// The answer.
         answer: FailsafeAnswer,
     },
     /// Renew the lease of the leader key; answer with [`Event::Renewed`].
     Renew {
-        /// The key was found to name this member, without a lease that is known here: one that is gone by now is not
-        /// created.
+        /// The key names this member, but this agent knows no lease for it. The key must not be recreated if it is gone by now.
         adopting: bool,
         /// Handed back in the answer.
         sent: Moment,
-        /// By then.
         deadline: Moment,
     },
     /// Perform a step; answer with [`Event::StepDone`], or for those that run in the background with
     /// [`Event::CheckpointDone`], [`Event::LogicalSlotsChanged`], [`Event::LogicalSlotsCompared`].
     Perform {
-        /// Which.
         step: Step,
-        /// By then.
         deadline: Moment,
     },
     /// Begin a job; answer with [`Event::JobProgress`] and once with [`Event::JobDone`].
     StartJob(Job),
-    /// Cancel the job; it still answers.
+    /// Cancel the job; still answer with [`Event::JobDone`].
     CancelJob,
     /// SIGKILL PostgreSQL's processes at once. The lease is about to end.
     KillNow,
-    /// Tell the fence, a process apart, when to do that.
+    /// Set the time at which the fence process kills PostgreSQL.
     SetFence(FenceOrder),
-    /// Have the watchdog device, which is active, begin to count anew, with this timeout.
+    /// Restart the countdown of the active watchdog device.
     PingWatchdog {
-        /// From now.
+        /// Counted from now.
         timeout: Duration,
-        /// The end of the lease, which the device must not outlast however late it hears this.
+        /// The expiry of the lease. The countdown must not outlast it, even if the ping is delayed.
         until: Moment,
     },
-    /// Close the watchdog device so that it resets nothing.
+    /// Close the watchdog device so that it does not reset the host.
     DisableWatchdog,
-    /// Keep no longer in mind that the WAL here left its leader's ([`Job::CheckDivergence`]).
+    /// Remove the record that the local WAL has diverged ([`Job::CheckDivergence`]).
     ForgetDivergence,
-    /// Keep no longer in mind that the standby here was started over a primary's WAL.
+    /// Remove the record that this standby runs on a former primary's data.
     ForgetFormerPrimary,
     /// Publish the member key.
     PublishMember(Box<MemberData>),
@@ -151,36 +137,31 @@ pub enum Action {
     WriteStatus(Status),
     /// Write `/failsafe`, if this member still leads.
     WriteFailsafe(BTreeMap<MemberName, String>),
-    /// Take over a new dynamic configuration.
+    /// Apply a new dynamic configuration.
     ApplyDynamic(Map<String, Value>),
-    /// From now on `hot_standby_feedback` is forced on, or is as configured.
+    /// Force `hot_standby_feedback` on, or restore the configured value.
     ForceHotStandbyFeedback(bool),
     /// Run a callback.
     Callback(CallbackEvent, Role),
     /// Answer an operator.
     Reply {
-        /// Which request.
         id: u64,
-        /// The answer.
         answer: Answer,
     },
-    /// Keep this; steps are logged, too.
+    /// Record a journal entry. Steps are also logged.
     Journal(JournalEntry),
-    /// Log this.
     Log(LogLevel, String),
-    /// End the process.
     Exit(Exit),
 }
 
-/// Which callback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallbackEvent {
     /// The server became ready.
     OnStart,
-    /// It was stopped.
+    /// The server was stopped.
     OnStop,
-    /// It became ready again.
+    /// The server became ready after a restart.
     OnRestart,
-    /// It was promoted or demoted.
+    /// The server was promoted or demoted.
     OnRoleChange,
 }

@@ -1,5 +1,4 @@
-//! The first callbacks of an agent, in Patroni's order: scripts learn of a server when it has been started, and of its role
-//! when that changes, also if the agent has not finished its first pass.
+//! Runs an agent's first callbacks in Patroni's order. Starts and role changes are announced even before the first pass has finished.
 
 use primacy_model::{Role, State};
 
@@ -7,7 +6,7 @@ use super::{Action, CallbackEvent, Machine};
 use crate::decision::Job;
 
 impl Machine {
-    /// A job has ended. If it started the server before the first pass was finished, `on_start` is due.
+    /// Schedules `on_start` if the finished job started the server before the end of the first pass.
     pub(crate) fn announce_first_start(&mut self, job: Option<&Job>, actions: &mut Vec<Action>) {
         self.callbacks.made_standby_cluster |=
             matches!(job, Some(Job::BootstrapStandbyLeader { .. }));
@@ -23,8 +22,8 @@ impl Machine {
         }
     }
 
-    /// The standby has become, or is no longer, the standby leader. The first leader of a new standby cluster is announced
-    /// by `on_start` when it is complete.
+    /// Announces that the standby became, or ceased to be, the standby leader. The first leader of a new standby cluster gets `on_start`
+    /// instead, after the bootstrap.
     pub(crate) fn announce_standby_role(&self, role: Role, actions: &mut Vec<Action>) {
         if self.memory.joined || !self.callbacks.made_standby_cluster {
             actions.push(Action::Callback(CallbackEvent::OnRoleChange, role));

@@ -1,4 +1,4 @@
-//! What the world reports to the machine.
+//! The events that the caller reports to the machine.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,26 +15,25 @@ use crate::seal::{Pulse, SealReport, SealRequest, Silence};
 use crate::situation::Local;
 use crate::time::Moment;
 
-/// What the world reports.
+/// An input of the machine.
 #[derive(Clone, Debug)]
 pub enum Event {
     /// Time has passed.
     Tick,
     /// The cluster was read, or could not be read.
     ClusterRead(Result<Cluster, String>),
-    /// The store says that the last view of the cluster still holds; only where that was asked for.
+    /// The store confirms that the last cluster view is current. Valid only if the read had `followed_within`.
     ClusterUnchanged,
-    /// The cluster as the watch of the store tells, which has told everything: members and `/status` may differ from the
-    /// last view, nothing else does. Only where that was asked for.
+    /// The cluster view from an up-to-date watch. Only member keys and `/status` may differ from the last view. Valid only if the read had
+    /// `followed_within`.
     ClusterFollowed(Cluster),
-    /// The server was looked at.
+    /// The server was observed.
     Observed {
-        /// When that look was asked for.
+        /// When the observation was requested.
         sent: Moment,
-        /// What was seen.
         observation: Box<Observation>,
     },
-    /// The members were asked.
+    /// The other members reported their status.
     PeersAnswered(Peers),
     /// The members reported how they see the leader.
     PulsesAnswered(BTreeMap<MemberName, Option<Pulse>>),
@@ -46,30 +45,24 @@ pub enum Event {
     LeaderResponds,
     /// Another member asks this one to seal.
     SealAsked {
-        /// For the response.
         id: u64,
-        /// What to seal.
         request: SealRequest,
     },
-    /// The lease was to be renewed.
+    /// A renewal attempt has finished.
     Renewed {
         /// When the request was sent.
         sent: Moment,
-        /// What came of it.
         result: RenewalResult,
     },
     /// The members were asked to accept this leader.
     FailsafeAnswered {
-        /// When.
+        /// When the requests were sent.
         sent: Moment,
-        /// Each member's answer.
         answers: BTreeMap<MemberName, FailsafeReply>,
     },
     /// A leader without a store asks this member to accept it.
     FailsafeAsked {
-        /// For the answer.
         id: u64,
-        /// Who asks.
         leader: FailsafeLeader,
     },
     /// The step was performed.
@@ -78,24 +71,22 @@ pub enum Event {
     CheckpointDone(Result<(), String>),
     /// The work on the logical slots of a database ended.
     LogicalSlotsChanged {
-        /// Which database.
         database: String,
-        /// What failed.
+        /// The error, if a change failed.
         failed: Option<String>,
         /// Slots whose WAL is gone.
         stuck: Vec<String>,
     },
-    /// The primary was asked what it holds back.
+    /// The `catalog_xmin` values were read from the primary.
     LogicalSlotsCompared(Result<PrimarySlots, String>),
-    /// News from the job.
     JobProgress(JobProgress),
     /// The job ended.
     JobDone(JobReport),
-    /// The postmaster died, or somebody started one, or it no longer answers, or answers again.
+    /// The postmaster died, was started externally, stopped responding, or responds again.
     PostmasterChanged,
     /// The connection to a synchronous standby was ended, because nothing happened on it.
     StandbyDisconnected,
-    /// What the fence says of itself, or that there is none.
+    /// The state of the fence has changed.
     Fence(FenceState),
     /// A key of the cluster changed.
     StoreChanged(StoreKey),
@@ -108,88 +99,81 @@ pub enum Event {
         /// Parameters that a restart changes.
         pending: Option<PendingRestart>,
     },
-    /// An operator asks.
     Operator(OperatorRequest),
-    /// The process was told to end.
+    /// The process received a signal to exit.
     Terminate,
 }
 
-/// What became of a renewal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RenewalResult {
-    /// The key is mine, for another ttl since the request was sent.
+    /// This member holds the key for another `ttl`, counted from when the request was sent.
     Renewed,
-    /// The key is not mine any more.
+    /// This member no longer holds the key.
     Lapsed,
-    /// Nobody knows.
+    /// The outcome is unknown.
     Failed(String),
 }
 
-/// What became of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StepOutcome {
-    /// Done.
     Done,
-    /// Refused for good: a condition did not hold.
+    /// The step was definitely not applied, because a precondition did not hold.
     Refused,
-    /// Following takes a restart.
+    /// The change of upstream needs a restart.
     NeedsRestart,
-    /// It failed, or nobody knows.
+    /// The step failed, or its outcome is unknown.
     Failed(String),
 }
 
-/// What a primary holds back: each slot's `catalog_xmin`, `None` where it has none.
+/// The `catalog_xmin` of slots on the primary, `None` for a slot that has none.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct PrimarySlots {
-    /// Of the physical slot of the standby that asks; `None` also when there is no such slot.
+    /// The value of this standby's physical slot. Also `None` if that slot does not exist.
     pub physical: Option<u64>,
-    /// Of the logical slots that exist, by name.
+    /// The values of the existing logical slots, by name.
     pub logical: BTreeMap<String, Option<u64>>,
 }
 
-/// News from the job in flight.
+/// A progress report of the running job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JobProgress {
-    /// The postmaster lives; it is not ready yet.
+    /// The postmaster is running but not ready yet.
     Spawned(PostmasterIdentity),
-    /// The shutdown checkpoint is written, while the postmaster still lives.
+    /// The shutdown checkpoint is written, but the postmaster is still running.
     ShutdownCheckpoint(Lsn),
-    /// No client is left to whom a commit could be acknowledged.
+    /// No client backend is left that could acknowledge a commit.
     NoBackends,
-    /// For people: how far it is.
+    /// A progress message for operators.
     Text(String),
 }
 
 /// How a job ended.
 #[derive(Clone, Debug, PartialEq)]
 pub enum JobReport {
-    /// Well.
     Done,
     /// PostgreSQL was started.
     Started {
-        /// It accepts connections.
+        /// The server accepts connections.
         ready: bool,
-        /// Parameters that had to be raised for it.
+        /// Parameters that had to be raised for the start.
         pending_restart: Option<PendingRestart>,
     },
     /// PostgreSQL was stopped.
     Stopped {
-        /// Where its WAL ended, if it ended in good order.
+        /// The final WAL position, if the shutdown was clean.
         shutdown_lsn: Option<Lsn>,
     },
-    /// The local WAL was compared: it left the leader's, or not, or nobody knows.
+    /// Whether the local WAL has diverged from the leader's, or `None` if the comparison was not possible.
     Compared(Option<bool>),
     /// pg_rewind could not be run now.
     RewindLater(String),
-    /// pg_rewind failed for good.
+    /// pg_rewind failed permanently.
     RewindFailed(String),
     /// PostgreSQL cannot start with its new settings, so it was not stopped.
     RestartRefused(String),
     /// The `pre_promote` hook forbade the promotion.
     PrePromoteFailed,
-    /// It failed.
     Failed(String),
-    /// It was cancelled.
     Cancelled,
 }
 
@@ -208,20 +192,19 @@ pub enum StoreKey {
     Initialize,
     /// `members/<name>`, with its new value.
     Member(String, Option<Box<MemberData>>),
-    /// Something may have been missed.
+    /// The watch may have missed a change.
     Unknown,
-    /// A key that nobody has to act on.
+    /// A key whose change needs no action.
     Other,
 }
 
-/// What an operator asks of this member.
+/// An operator's request to this member.
 #[derive(Clone, Debug, PartialEq)]
 pub enum OperatorRequest {
-    /// Look again now.
+    /// Start a pass now.
     WakeUp,
     /// Restart PostgreSQL.
     Restart {
-        /// For the answer.
         id: u64,
         /// Only in this role.
         role: Option<String>,
@@ -232,25 +215,20 @@ pub enum OperatorRequest {
         /// How long the start may take.
         timeout: Option<Duration>,
     },
-    /// Copy the data directory anew.
+    /// Replace the data directory with a new copy.
     Reinitialize {
-        /// For the answer.
         id: u64,
-        /// Cancel what is under way.
+        /// Cancel the running job.
         force: bool,
         /// Only from the leader.
         from_leader: bool,
     },
-    /// Schedule a restart.
     ScheduleRestart {
-        /// For the answer.
         id: u64,
-        /// Which.
         restart: ScheduledRestart,
     },
     /// Forget the scheduled restart.
     DeleteScheduledRestart {
-        /// For the answer.
         id: u64,
     },
 }

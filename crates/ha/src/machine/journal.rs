@@ -1,9 +1,7 @@
-//! What is told, and how often: every step, every time that none was taken and why, what came of both, and what
-//! happened beside them.
+//! Records steps, reasons for waiting, results, and events in the journal.
 //!
-//! The journal is bounded, and an hour of "not the healthiest", looked at each second, must not push out the night
-//! before it. So what says the same with other values is of one *kind*, and each kind has a ration per window of
-//! time. What it does not say is counted, and the count is told with the next one.
+//! The journal is bounded, and an hour of "not the healthiest" once a second must not evict older entries. Entries that differ only in
+//! their values are of one *kind*, and each kind is rate-limited. The next entry of a kind reports how many were omitted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,37 +15,34 @@ use crate::lease::state::Lease;
 use crate::race::limitation;
 use crate::time::Moment;
 
-/// A kind's ration is for so long. Six entries an hour tell that a state lasts.
+/// Window of the rate limit. Six entries an hour suffice to show that a state persists.
 const WINDOW: Duration = Duration::from_secs(600);
-/// Steps, results and events of one kind per window. A cluster that flaps does not do so more often than it can
-/// be told in whole, one that retries each second does.
+/// Maximum steps, results, or events of one kind per window. A flapping cluster stays within it; a retry every second does not.
 const MAX_PER_WINDOW: u32 = 5;
-/// Kinds that are remembered; more than a situation has.
+/// Maximum number of tracked kinds. No single situation produces as many.
 const KINDS_MAX: usize = 256;
 
 /// One entry of the journal.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JournalEntry {
-    /// When.
     pub at: Timestamp,
-    /// What it tells of.
     pub kind: JournalKind,
-    /// The pass, or what happened, in one sentence.
+    /// A one-sentence summary of the pass or event.
     pub outcome: String,
-    /// The step in words; empty where the entry is of none.
+    /// A description of the step, or empty if the entry has no step.
     pub step: String,
-    /// The rules that led to it.
+    /// The rules that led to the decision.
     pub reasons: Vec<Reason>,
-    /// Who holds the leader key, as far as this member knows.
+    /// The leader, as far as this member knows.
     pub leader: Option<MemberName>,
-    /// What the members that were asked answered.
+    /// The reports of the members that were asked.
     pub peers: BTreeMap<MemberName, Option<JournalPeer>>,
-    /// How often the same came up since it was last told.
+    /// The number of similar entries omitted before this one.
     pub repeated: u32,
 }
 
 impl JournalEntry {
-    /// As it is kept and served.
+    /// Converts the entry to the form that is stored and served.
     pub fn record(self, member: MemberName) -> JournalRecord {
         let reasons = self.reasons.into_iter();
         JournalRecord {
@@ -69,7 +64,7 @@ impl JournalEntry {
     }
 }
 
-/// What was told of late.
+/// Counts of the recent entries of each kind.
 #[derive(Debug, Default)]
 pub(crate) struct RateLimiter {
     kinds: BTreeMap<String, Told>,
@@ -88,7 +83,7 @@ struct Told {
 }
 
 impl RateLimiter {
-    /// Whether to tell it, and how often it was withheld before.
+    /// Returns `None` if the entry must be omitted, or else the number of entries omitted before it.
     fn admit(&mut self, kind: String, most: u32, rest: bool, now: Moment) -> Option<u32> {
         if self.kinds.len() >= KINDS_MAX {
             let oldest = self.kinds.iter().min_by_key(|(_, told)| told.since);
@@ -114,7 +109,7 @@ impl RateLimiter {
         Some(std::mem::take(&mut told.withheld))
     }
 
-    /// Another leader, or none: why nothing is done is news again.
+    /// Resets the limits for reasons to wait, after the leader or the store's reachability has changed.
     pub(crate) fn begin_episode(&mut self) {
         self.rest.clear();
         self.kinds.retain(|_, told| !told.rest);
@@ -122,7 +117,7 @@ impl RateLimiter {
 }
 
 impl Machine {
-    /// A pass came to this.
+    /// Logs and records a decision.
     pub(crate) fn journal(
         &mut self,
         decision: &Decision,
@@ -142,7 +137,7 @@ impl Machine {
         );
         let requested_lock = std::mem::replace(&mut self.log.limiter.requested_lock, requests_lock);
         if requested_lock && self.lease != Lease::None {
-            // Not earlier: another member may win the race.
+            // Log this only after the request succeeded: another member may win the race.
             let text = "acquired session lock as a leader".to_owned();
             actions.push(Action::Log(LogLevel::Info, text));
         }
@@ -160,7 +155,7 @@ impl Machine {
         }
         let kind = kind_of(decision);
         let repeated = if !resting {
-            // A slot that is moved along is no news, however often.
+            // Advancing slots is routine.
             let most = match decision.step {
                 Step::ChangeSlots(_)
                 | Step::ChangeLogicalSlots { .. }
@@ -169,13 +164,13 @@ impl Machine {
             };
             self.log.limiter.admit(kind, most, false, now)
         } else if self.log.limiter.rest != kind {
-            // The state changed. It may have been the same earlier, and another one in between.
+            // The state has changed, possibly back to an earlier one.
             self.log.limiter.rest.clone_from(&kind);
             self.log.limiter.admit(kind, MAX_PER_WINDOW, true, now)
         } else if !decision.reasons.is_empty() {
             self.log.limiter.admit(kind, 1, true, now)
         } else {
-            // No rule had anything to say: only a change is news.
+            // No rule applied, so only a change is recorded.
             None
         };
         let Some(repeated) = repeated else {
@@ -216,7 +211,7 @@ impl Machine {
         }));
     }
 
-    /// Something happened, or came of what was done.
+    /// Records an event or a result, subject to the rate limit.
     pub(crate) fn tell(
         &mut self,
         kind: JournalKind,
@@ -240,7 +235,7 @@ impl Machine {
         }
     }
 
-    /// A step that no pass decided on: the clock or the store left no choice.
+    /// Records a step that the clock or the store forced outside a pass.
     pub(crate) fn journal_forced(
         &self,
         step: &str,
@@ -261,7 +256,7 @@ impl Machine {
         }));
     }
 
-    /// Who holds the lock, as the pass found it: the log has it before what came of the pass.
+    /// Returns the "Lock owner" line, which precedes the summary of the pass in the log.
     fn lock_owner(&self) -> Action {
         let owner = self.known_leader();
         let owner = owner.as_ref().map_or("None", MemberName::as_str);
@@ -275,7 +270,7 @@ impl Machine {
     }
 }
 
-/// What two decisions have in common that say the same of other values.
+/// Returns a key that is equal for decisions that differ only in their values.
 fn kind_of(decision: &Decision) -> String {
     let mut kind = format!(
         "{} {}",
@@ -345,7 +340,7 @@ mod tests {
         }
         assert_eq!(told.len(), 6);
         assert_eq!(told[..2], [(0, 0), (600, 599)]);
-        // Another leader: the reasons are news again.
+        // After a leader change, the reasons are recorded again.
         rations.begin_episode();
         assert_eq!(
             rations.admit("not the healthiest".into(), 1, true, at(3600)),

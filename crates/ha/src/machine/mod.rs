@@ -1,16 +1,14 @@
-//! The loop as a machine without I/O: it owns the rhythm, the heartbeat and its deadlines, the job in flight
-//! and what must be looked at again.
+//! The HA loop as a state machine without I/O. It schedules passes and lease renewals, and tracks the running job.
 //!
-//! The caller's duties, in this order:
+//! The caller must:
 //!
-//! 1. Perform the actions of one [`Machine::step`] in their order, each without waiting for the one before,
-//!    except that a write to the store must not overtake an earlier one of the same step.
-//! 2. Report what came of each through an [`Event`]. Every action that has an answer must get one, by its
-//!    deadline, also when the answer is that nobody knows.
-//! 3. Call `step` with [`Event::Tick`] at the latest at [`Machine::wake_at`].
+//! 1. Perform the actions of one [`Machine::step`] in order, without waiting for each to finish. A write to the store must not overtake an
+//!    earlier write of the same step.
+//! 2. Report each result as an [`Event`]. An action that expects an answer must get one by its deadline, even if the outcome is unknown.
+//! 3. Call `step` with [`Event::Tick`] no later than [`Machine::wake_at`].
 //!
-//! The lease is kept apart from the passes: it is renewed by the clock, whatever a pass waits for. When its
-//! deadline comes near without a renewal, [`Action::KillNow`] is emitted, whatever else is going on.
+//! The lease is renewed on a timer, independently of the passes. If it is about to expire, the machine emits [`Action::KillNow`] regardless
+//! of other work.
 
 mod action;
 mod callbacks;
@@ -46,12 +44,12 @@ pub use event::{
 };
 pub use journal::JournalEntry;
 
-/// Members have two seconds to answer. A view of the cluster that is older than this when they have is read again.
+/// Maximum age of the cluster view when the members have responded, for which they have two seconds. An older view is read again.
 pub(crate) const RACE_VIEW_LIMIT: Duration = Duration::from_secs(4);
 
-/// After a step that could not be performed.
+/// Delay after a failed step.
 const RETRY: Duration = Duration::from_secs(1);
-/// Between two tries to renew a lease.
+/// Delay after a failed renewal.
 pub(crate) const RENEWAL_RETRY: Duration = Duration::from_millis(500);
 /// Time before lease expiry at which the agent kills a server that may still accept writes. SIGKILL takes milliseconds; the rest
 /// covers scheduling delays.
@@ -59,7 +57,7 @@ pub(crate) const KILL_MARGIN: Duration = Duration::from_millis(500);
 /// Maximum consecutive steps. Reaching it means that two rules undo each other.
 const STEPS_IN_A_ROW_MAX: u32 = 60;
 
-/// Where a pass is.
+/// The phase of the current pass.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Pass {
     /// Between passes.
@@ -72,7 +70,7 @@ pub(crate) enum Pass {
     Acting(Step),
 }
 
-/// The machine.
+/// The state machine of one agent.
 #[derive(Debug)]
 pub struct Machine {
     pub(crate) local: Local,
@@ -90,9 +88,9 @@ pub struct Machine {
     pub(crate) pass: Pass,
     /// Members that wait for this one to seal.
     pub(crate) seal_requests: Vec<(u64, SealRequest)>,
-    /// The leader and its timeline that the local WAL was last found fit for.
+    /// The leader and timeline with which the local WAL was last compared.
     pub(crate) compared_with: Option<observation::LeaderKey>,
-    /// When that was, or when it last streamed from there.
+    /// When the WAL was last compared with that leader's, or streamed from it.
     pub(crate) compared_at: Option<Moment>,
     pub(crate) restart_reply: Option<u64>,
     pub(crate) was_paused: bool,
@@ -111,7 +109,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// A machine that knows nothing yet.
+    /// Creates a machine that has observed nothing yet.
     pub fn new(local: Local, global: GlobalConfig, limits: TimingLimits, now: Moment) -> Self {
         Machine {
             local,
@@ -161,7 +159,7 @@ impl Machine {
         }
     }
 
-    /// Takes an event, returns what to do. Never blocks, never fails.
+    /// Processes an event and returns the actions to perform. Never blocks or fails.
     pub fn step(&mut self, event: Event, now: Moment, wall: Timestamp) -> Vec<Action> {
         let mut actions = Vec::new();
         self.take(event, now, wall, &mut actions);
@@ -177,8 +175,8 @@ impl Machine {
         actions
     }
 
-    /// When [`Event::Tick`] is due at the latest. `None`: nothing is due before the next event, since a pass waits
-    /// for an answer, and every answer comes by its deadline.
+    /// Returns the latest time for the next [`Event::Tick`]. `None` means that a pass is waiting for an answer, which arrives by its
+    /// deadline.
     pub fn wake_at(&self) -> Option<Moment> {
         let pass = (self.pass == Pass::Idle).then_some(self.passes.next);
         let lease = match self.lease {
@@ -195,7 +193,6 @@ impl Machine {
         &self.global
     }
 
-    /// What the machine remembers.
     pub fn memory(&self) -> &Memory {
         &self.memory
     }
@@ -205,7 +202,7 @@ impl Machine {
         member::tags(&self.local, &self.memory)
     }
 
-    /// What it knows of its leadership.
+    /// Returns this member's lease on the leader key.
     pub fn lease(&self) -> Lease {
         self.lease
     }
@@ -215,12 +212,11 @@ impl Machine {
         self.view.as_ref().map(|view| (view, self.read.received_at))
     }
 
-    /// The last look at the server, and when it was taken.
+    /// Returns the last observation and its time.
     pub fn server(&self) -> (&Observation, Moment) {
         (&self.server, self.observed_at)
     }
 
-    /// The job in flight.
     pub fn job(&self) -> Option<&JobInFlight> {
         self.job.as_ref()
     }
@@ -230,7 +226,7 @@ impl Machine {
         self.passes.next_regular
     }
 
-    /// What the last pass came to.
+    /// Returns the summary of the last pass.
     pub fn outcome(&self) -> &str {
         &self.log.outcome
     }
@@ -251,7 +247,7 @@ impl Machine {
             Event::ClusterUnchanged => self.has_view(now),
             Event::Observed { sent, .. } if sent < self.passes.observing_since => {}
             Event::Observed { observation, .. } => {
-                // Begun before a job ended, it would say that what the job did was undone.
+                // An observation that began before a job ended could show the state from before the job.
                 if !self.passes.job_ended {
                     self.absorb(*observation, now);
                     if self.server.wal.is_some() && self.job.is_none() {
@@ -265,8 +261,8 @@ impl Machine {
             Event::PeersAnswered(_) | Event::PulsesAnswered(_) | Event::SealsAnswered(_)
                 if self.pass == Pass::Asking && !self.answers_are_current(now) =>
             {
-                // Somebody led meanwhile, or may have while this machine was suspended: neither the view nor the
-                // answers tell how far the WAL got. Or the server is not what it was.
+                // The server has changed, or another member may have led meanwhile, for example while this host was suspended. The WAL
+                // positions in the view and in the reports are then stale.
                 self.restart_pass();
             }
             Event::PeersAnswered(peers) => {
@@ -414,7 +410,7 @@ impl Machine {
                 server: true,
             })
         {
-            // What is seen may be from before what was done.
+            // The view or the observation may predate the last step or job.
             match self.passes.job_ended || self.passes.acting_since > self.read.sent_at {
                 true => self.restart_pass(),
                 false => self.decide(now, wall, actions),

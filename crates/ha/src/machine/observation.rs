@@ -1,4 +1,4 @@
-//! What a pass sees, and what makes the next one look again.
+//! Updates the memory from observations, and detects changes that need a new pass or a WAL comparison.
 
 use primacy_config::SynchronousMode;
 use primacy_model::{
@@ -17,7 +17,7 @@ use crate::standby_cluster::machine::COMPARISON_INTERVAL;
 use crate::time::Moment;
 
 impl Machine {
-    /// Forgets what was true of another postmaster only.
+    /// Discards state that applied only to the previous postmaster.
     pub(crate) fn saw_process(&mut self, process: Process) {
         if process == self.server.process {
             return;
@@ -32,7 +32,7 @@ impl Machine {
         self.server.process = process;
         self.memory.sync.effective_names = None;
         if self.memory.role == Role::Promoted {
-            // The promotion did not come to its end in the postmaster that it was asked of.
+            // The postmaster that was asked to promote is gone and did not finish.
             self.memory.role = Role::Replica;
         }
     }
@@ -42,7 +42,7 @@ impl Machine {
             && observation.process == self.server.process
             && observation.control.is_none()
         {
-            // Neither the server nor its files told: it is whose it was.
+            // The control file was not read, but the same postmaster still has the same system identifier.
             let known = self.server.system_identifier.clone();
             observation.system_identifier = observation.system_identifier.or(known);
         }
@@ -66,7 +66,7 @@ impl Machine {
                             | State::StartingAfterCustomBootstrap
                             | State::Restarting
                     ) {
-                        // In pause people stop servers.
+                        // In pause, operators may stop the server themselves.
                         memory.state = match self.global.pause {
                             true => State::Stopped,
                             false => State::Crashed,
@@ -100,7 +100,7 @@ impl Machine {
                 None if memory.role == Role::Uninitialized
                     && observation.data_directory == DataDirectory::Valid =>
                 {
-                    // Found like this: a primary's data unless it says otherwise, and a primary if it runs and hangs.
+                    // Without signs of a standby, assume a primary's data, and a primary if the server runs but does not respond.
                     let standby = observation.recovery_signal || starting;
                     memory.role = match observation.process {
                         Process::Running(_) if !standby => Role::Primary,
@@ -150,8 +150,8 @@ impl Machine {
             }
             let wants_sync = self.global.synchronous_mode != SynchronousMode::Off;
             if wants_sync && wal.is_primary() && memory.sync.managed.is_none() {
-                // An agent that takes a primary over goes on from the names in force: files written without
-                // them would let commits through that nobody else has.
+                // An agent that adopts a running primary keeps the current names. Configuration files without them would allow unreplicated
+                // commits.
                 memory.sync.managed = Some(wal.synchronous_standby_names.clone());
             }
             let failed_at = memory.sync.names_failed_at;
@@ -170,7 +170,7 @@ impl Machine {
             && let Some(demotion) = &mut memory.demotion
             && !demotion.stopped
         {
-            // Killed by the fence, or gone by itself meanwhile.
+            // The fence killed the server, or it exited by itself.
             demotion.stopped = true;
             demotion.released_at = demotion
                 .released_at
@@ -182,7 +182,7 @@ impl Machine {
         self.observed_at = now;
     }
 
-    /// What makes the next decision look for divergence, and the edges of pause.
+    /// Detects the end of a pause, and the changes that require a divergence check.
     pub(crate) fn look_for_triggers(&mut self, now: Moment) {
         if self.was_paused && !self.global.pause {
             self.memory.rewind = RewindState::Initial;
@@ -203,7 +203,7 @@ impl Machine {
                 Some(PendingOperation::Reinitialize { .. })
             )
         {
-            // There is nobody to copy any more: what is here may be all that is left.
+            // No leader is left to copy, and the local data may be the last copy.
             self.memory.operation = None;
         }
         let Some(view) = &self.view else { return };
@@ -235,7 +235,7 @@ impl Machine {
             return;
         }
         let job = self.job.as_ref().map(|job| &job.job);
-        // What a comparison under way comes to is about the leader that it began with.
+        // The result of a running comparison applies to the leader with which it started.
         if leader.data.role != Some(Role::Primary)
             || matches!(job, Some(Job::CheckDivergence { .. }))
         {
@@ -248,7 +248,7 @@ impl Machine {
             .as_ref()
             .is_some_and(|with| answers_for(with, &key));
         let Some(wal) = wal else {
-            // In pause it stays as it is, and with it why it was stopped.
+            // In pause, keep the rewind state, which also shows why the server was stopped.
             let at_rest = job.is_none() && !self.server.process.is_alive() && !self.global.pause;
             if at_rest && self.is_copy_of(&key) {
                 self.compared_with = Some(key);
@@ -274,12 +274,12 @@ impl Machine {
                         .compared_at
                         .is_none_or(|at| now.since(at) >= COMPARISON_INTERVAL))
         {
-            // Initial: what was known was forgotten. What was found fit may have got more from its old upstream since.
+            // `Initial` means that the last result was discarded. Also, the old upstream may have sent more WAL since the last comparison.
             self.compare_again(key, now);
         }
     }
 
-    /// What the leader would not send to WAL that left its own.
+    /// Returns whether this standby streams the leader's timeline, which the leader would refuse to a diverged standby.
     fn streams_from(&self, leader: &Member, wal: &WalStatus) -> bool {
         let cascades = self.local.tags.replicatefrom().is_some();
         wal.receiver.as_ref().is_some_and(|receiver| {
@@ -290,8 +290,7 @@ impl Machine {
         })
     }
 
-    /// What an earlier agent knew of the WAL holds until more is known: it was compared anew or rewound, streams, or is a
-    /// primary's by now.
+    /// Keeps a previous agent's findings about the WAL until the server is compared again, is rewound, streams, or becomes a primary.
     pub(crate) fn remember_wal(&mut self, actions: &mut Vec<Action>) {
         if self.server.data_directory != DataDirectory::Valid {
             return;
@@ -342,7 +341,7 @@ impl Machine {
             && control.is_some_and(|control| control.checkpoint_timeline == *timeline)
     }
 
-    /// A copy that is begun now needs no comparison with the leader of now.
+    /// Records that the new copy needs no comparison with the current leader.
     pub(crate) fn begins_copy(&mut self) {
         let leader = self.view.as_ref().and_then(Cluster::leader_member);
         self.compared_with = leader.map(leader_key);
@@ -389,26 +388,26 @@ impl Machine {
     }
 }
 
-/// What a comparison with a leader is good for.
+/// The leader and timeline for which a comparison is valid.
 pub(crate) type LeaderKey = (MemberName, Option<Timeline>);
 
 fn leader_key(leader: &Member) -> LeaderKey {
     (leader.name.clone(), leader.data.timeline)
 }
 
-/// A leader that restarts publishes no timeline meanwhile. Whoever it is lost to then must not have forgotten that
-/// its WAL fits: it may be the one that can lead.
+/// Returns whether a comparison is still valid. A restarting leader publishes no timeline, which must not invalidate the comparison: if
+/// that leader fails, this member may be the only candidate.
 fn answers_for((name, timeline): &LeaderKey, (leader, now): &LeaderKey) -> bool {
     name == leader && (now.is_none() || timeline == now)
 }
 
-/// The data of a primary that does not run. A copy has the control file of what it was copied from.
+/// Returns whether the control file shows a primary's data. A base backup does not count, because it has its source's control file.
 fn is_a_primarys(observation: &Observation) -> bool {
     let control = observation.control.as_ref();
     control.is_some_and(|control| control.state.is_a_primarys()) && !observation.backup_label
 }
 
-/// Jobs that say themselves what is being done to the server.
+/// Returns whether the job, rather than the observation, determines the server's state.
 fn determines_state(job: &Job) -> bool {
     !matches!(
         job,
@@ -416,8 +415,8 @@ fn determines_state(job: &Job) -> bool {
     )
 }
 
-/// A receiver may still hang on the leader before, whose timeline may have the same number. Before PostgreSQL 11
-/// it does not tell.
+/// Returns whether the receiver is connected to `leader`, and not to a former leader whose timeline may have the same number. PostgreSQL
+/// before 11 does not report the sender.
 pub(crate) fn comes_from(receiver: &WalReceiver, leader: &Member) -> bool {
     let (Some(host), Some(port)) = (&receiver.sender_host, receiver.sender_port) else {
         return true;

@@ -1,4 +1,4 @@
-//! What came of steps and jobs.
+//! Applies the results of steps and jobs.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ impl Machine {
                 self.log.last_failure = Some((text.clone(), now));
                 actions.push(Action::Log(LogLevel::Warning, text));
             }
-            // These are tried again later; what to do without them is decided at once.
+            // These two steps are retried later, but the rules must decide immediately how to continue without them.
             if !matches!(
                 step,
                 Step::ActivateWatchdog { .. } | Step::SetSynchronousStandbyNames(_)
@@ -49,7 +49,7 @@ impl Machine {
             self.memory.seal.may_claim_sync = false;
         }
         if done && matches!(step, Step::Seal(_) | Step::SetSynchronousStandbyNames(_)) {
-            // The store has not changed by it.
+            // These steps do not change the store.
             self.passes.acting_since = self.read.sent_at;
         }
         match step {
@@ -106,7 +106,7 @@ impl Machine {
             Step::WriteInitialize { .. }
                 if outcome == StepOutcome::Refused && self.memory.bootstrapping.is_some() =>
             {
-                // Another member makes, or made, the cluster.
+                // Another member is creating the cluster, or has created it.
                 self.memory.bootstrapping = Some(Some(false));
             }
             Step::ForgetBootstrap if done => self.memory.bootstrapping = None,
@@ -115,7 +115,7 @@ impl Machine {
                 actions.push(Action::Exit(Exit { code: 1, reason }));
             }
             Step::SetSynchronousStandbyNames(value) => {
-                // Not done, it may still come into force.
+                // After a failure, the new value may still take effect.
                 self.memory.sync.effective_names = done.then(|| value.clone().unwrap_or_default());
                 self.memory.sync.names_failed_at = (!done).then_some(now);
                 let wal = self.server.wal.as_ref();
@@ -126,11 +126,11 @@ impl Machine {
                     self.memory.sync.managed = value;
                 }
             }
-            // Not at once again, whatever the reason: other work is waiting.
+            // Delay the retry after any failure, so that other work can proceed.
             Step::ChangeSlots(_) => {
                 self.memory.slots.retry_at = (!done).then(|| now + self.global.loop_wait);
                 if done && is_safe_on_cached_view(&step) {
-                    // The next pass goes on at once, and needs no other view than this one did.
+                    // The next pass starts immediately and may also use the cached view.
                     self.passes.rerun_requested = woken;
                     self.passes.next = now;
                 }
@@ -170,7 +170,7 @@ impl Machine {
             && let Some(cluster) = self.view.as_ref().or(self.last_healthy.as_ref())
             && (self.global.synchronous_mode != SynchronousMode::Off || cluster.sync.is_active())
         {
-            // An earlier agent set the names. Files without them let commits through that nobody else has.
+            // A previous agent set the names. Configuration files without them would allow unreplicated commits.
             let names = replication::names_by_sync(&self.global, &self.local.name, cluster);
             self.memory.sync.managed = Some(names);
         }
@@ -251,7 +251,7 @@ impl Machine {
                 let done = matches!(report, JobReport::Done | JobReport::Started { .. });
                 if !done {
                     self.memory.bootstrapping = Some(Some(false));
-                    // By how far it came.
+                    // The state shows which phase failed.
                     self.memory.state = match self.memory.state {
                         State::InitializingNewCluster => State::InitdbFailed,
                         State::RunningCustomBootstrap => State::CustomBootstrapFailed,
@@ -263,7 +263,7 @@ impl Machine {
                 }
             }
             Job::BootstrapStandbyLeader { .. } => {
-                // Its roles and databases are those of the remote cluster: nothing follows the start.
+                // Roles and databases come from the remote cluster, so no post-bootstrap job follows.
                 let copied = matches!(report, JobReport::Started { .. });
                 self.memory.bootstrapping = Some(Some(copied));
                 self.memory.rewind = RewindState::NotNeeded;
@@ -348,7 +348,7 @@ impl Machine {
         }
     }
 
-    /// A standby that does not run, by its control file.
+    /// Returns whether the server is stopped and its control file shows a standby.
     fn is_standby_at_rest(&self) -> bool {
         let control = self.server.control.as_ref();
         !self.server.process.is_alive()
@@ -434,7 +434,7 @@ impl Machine {
         }
     }
 
-    /// The callback of a start is called once the server accepts connections.
+    /// Runs the callback that was waiting for the server to accept connections.
     pub(crate) fn call_waiting(&mut self, actions: &mut Vec<Action>) {
         if let Some(event) = self.callbacks.when_ready.take() {
             actions.push(Action::Callback(event, self.memory.role.for_callbacks()));

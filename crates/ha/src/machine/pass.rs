@@ -22,7 +22,7 @@ use crate::{failsafe as failsafe_rules, slots as slot_rules};
 const FAILOVER_VIEW_MAX_AGE: Duration = Duration::from_secs(1);
 
 impl Machine {
-    /// What the pass under way saw is not what there is.
+    /// Abandons the current pass because its inputs are stale, and requests a new one.
     pub(crate) fn restart_pass(&mut self) {
         self.pass = Pass::Idle;
         self.passes.rerun_requested = true;
@@ -46,7 +46,7 @@ impl Machine {
             self.passes.next = self.passes.next.min(until);
             self.passes.rerun_requested = false;
         } else if self.read.is_pending {
-            // Where that may say that the last view holds, what happened since then asks for more.
+            // If the pending read may return the cached view, the requested rerun still needs a full read.
             self.passes.rerun_requested &= self.read.is_cached;
         } else {
             self.ask_for_view(now, actions);
@@ -93,7 +93,7 @@ impl Machine {
         self.read.sent_at = now;
         self.read.leader_changed = false;
         let patience = match self.lease {
-            // What is left of the lease is for acting on the store's silence as well.
+            // Leave half of the remaining lease for reacting if the store does not respond.
             Lease::Held {
                 until,
                 failing_since: Some(_),
@@ -131,7 +131,7 @@ impl Machine {
             Ok(cluster) => {
                 self.memory.store_seen = true;
                 self.remember_view(&cluster);
-                // In failsafe mode the lock may lapse; the heartbeat takes it again.
+                // In failsafe mode, the leader key may expire. The heartbeat creates it again.
                 let kept = cluster.is_unlocked()
                     && (self.failsafe_holds(now)
                         || self
@@ -231,7 +231,7 @@ impl Machine {
                 || memory != self.memory
                 || compared_with != self.compared_with)
         {
-            // Nothing is remembered on it, either.
+            // A cached view must not change the memory either.
             self.memory = memory;
             self.compared_with = compared_with;
             self.compared_at = compared_at;
@@ -242,7 +242,7 @@ impl Machine {
         if matches!(decision.step, Step::AcquireLeader { .. } | Step::AdoptLease)
             && asked > self.global.retry_timeout + RACE_VIEW_LIMIT
         {
-            // Only an agent that was frozen, or suspended, reads for so long: others may have led since.
+            // A read takes this long only if the agent was frozen or suspended. Other members may have led since.
             self.restart_pass();
             return;
         }
@@ -256,7 +256,7 @@ impl Machine {
         self.perform(decision.step, now, wall, actions);
     }
 
-    /// The picture to decide by; `view` takes the place of what the store said.
+    /// Builds the input of the rules. If given, `view` replaces the last cluster view.
     pub(crate) fn situation<'a>(
         &'a self,
         view: Option<&'a Cluster>,
@@ -447,8 +447,8 @@ impl Machine {
     }
 }
 
-/// What may be decided on a view that was not read for it: nothing, or to move slots forward, to where their holders
-/// and the leader said that they are. None of them goes back.
+/// Returns whether the step only waits or advances slots. Slots advance to positions that their consumers or the leader published, and
+/// those never decrease.
 pub(crate) fn is_safe_on_cached_view(step: &Step) -> bool {
     match step {
         Step::Wait | Step::WaitUntil(_) => true,

@@ -44,7 +44,7 @@ impl Machine {
         }
     }
 
-    /// At the end of every regular pass, and at once when something that others act on has changed.
+    /// Publishes the member key after every regular pass, and immediately if a field changes on which other members act.
     pub(crate) fn publish_member(&mut self, now: Moment, actions: &mut Vec<Action>) {
         let data = member::data(
             &self.local,

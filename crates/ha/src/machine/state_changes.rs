@@ -1,5 +1,4 @@
-//! What happened beside the passes: who leads, what the server is, whether the store answers, what an operator
-//! wants. Told when it changes.
+//! Records changes of the leader, the server's state, the store's reachability, and operator requests in the journal.
 
 use jiff::Timestamp;
 use primacy_model::{FailoverRequest, JournalKind, MemberName, Process, Role, State, Timeline};
@@ -8,7 +7,7 @@ use super::{Action, JobReport, Machine, OperatorRequest, StepOutcome};
 use crate::decision::Step;
 use crate::time::Moment;
 
-/// What was last told.
+/// The state that was last recorded.
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
     /// `None` until the cluster was read.
@@ -17,14 +16,14 @@ pub(crate) struct Seen {
     server: Option<(Role, State, Option<Timeline>)>,
     process: Option<i32>,
 
-    /// Where WAL streams from, where it does.
+    /// The upstream, if the server is streaming.
     streams: Option<String>,
     paused: bool,
     request: Option<FailoverRequest>,
 }
 
 impl Machine {
-    /// Tells what is not as it was when it was last looked at.
+    /// Records all changes since the last call.
     pub(crate) fn record_changes(
         &mut self,
         now: Moment,
@@ -141,9 +140,9 @@ impl Machine {
     }
 }
 
-/// What came of steps and jobs, and what is asked of this member.
+/// Journal entries for requests and for the results of steps and jobs.
 impl Machine {
-    /// A step that was done needs no word: what follows shows it.
+    /// Records an unsuccessful step. Success is evident from the entries that follow.
     pub(crate) fn tell_step(
         &mut self,
         step: &Step,

@@ -1,4 +1,4 @@
-//! What operators ask of this member alone.
+//! Accepts or refuses operator requests to this member.
 
 use primacy_model::{Cluster, DataDirectory};
 
@@ -9,7 +9,7 @@ impl Machine {
     pub(crate) fn operator(&mut self, request: OperatorRequest, actions: &mut Vec<Action>) {
         self.passes.rerun_requested = true;
         let job = self.job.as_ref().map(|job| job.job.name());
-        // What waits for its time is as good as under way, unless what is on the disk lets nothing begin but a new copy.
+        // A pending operation counts as running, unless the data directory is unusable and the operation is not a reinitialization.
         let waiting = self.memory.operation.as_ref().filter(|operation| {
             let usable = self.server.data_directory == DataDirectory::Valid
                 && self.server.system_identifier.is_some();
@@ -53,7 +53,7 @@ impl Machine {
                     if matches!(waiting, Some(PendingOperation::Restart { .. }))
                         && let Some(id) = self.restart_reply.take()
                     {
-                        // It was not begun, and will not be.
+                        // The reinitialization replaces the pending restart.
                         let answer = Answer::Failed;
                         actions.push(Action::Reply { id, answer });
                     }

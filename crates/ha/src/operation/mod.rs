@@ -1,4 +1,4 @@
-//! What an operator asked of this member alone: restart, reinitialize.
+//! Rules for operator requests to this member: restart and reinitialize.
 
 mod machine;
 mod schedule;
@@ -83,8 +83,8 @@ pub(crate) fn decide(
     }
 }
 
-/// An operator wants the data directory anew: whatever is wrong with it does not matter, but that it may hold something
-/// else than a cluster.
+/// Returns whether the operation replaces the data directory. Damage is no obstacle, unless the directory may hold something other than a
+/// cluster.
 pub(crate) fn replaces_data(s: &Situation<'_>, operation: &PendingOperation) -> bool {
     matches!(operation, PendingOperation::Reinitialize { .. })
         && matches!(
@@ -96,8 +96,7 @@ pub(crate) fn replaces_data(s: &Situation<'_>, operation: &PendingOperation) -> 
         )
 }
 
-/// How long a server that is restarted on purpose may take when nobody said. `primary_start_timeout: 0` says what
-/// happens after a crash; a restart is none.
+/// Returns the default timeout of a planned restart. `primary_start_timeout: 0` applies only after a crash.
 pub(crate) fn patience(s: &Situation<'_>) -> Duration {
     match s.global.primary_start_timeout {
         Duration::ZERO => RESTART_PATIENCE,
@@ -105,8 +104,8 @@ pub(crate) fn patience(s: &Situation<'_>) -> Duration {
     }
 }
 
-/// In pause a primary without the lock is one still after a restart. So is one that was stopped by hand, unless another
-/// member leads or has led since: nobody asked for a second primary.
+/// Returns whether the server restarts as a primary in pause. A running primary does, even without the lock. A manually stopped one does
+/// too, unless another member leads or has led since.
 fn is_primary_in_pause(s: &Situation<'_>, cluster: &Cluster) -> bool {
     let control = s.server.control.as_ref();
     let timeline = control.and_then(|control| control.checkpoint_timeline);
@@ -121,8 +120,7 @@ fn is_primary_in_pause(s: &Situation<'_>, cluster: &Cluster) -> bool {
     s.global.pause && (s.is_primary() || stopped_primary)
 }
 
-/// A synchronous standby that is about to stop asks to be released first, so that commits do not stall.
-/// It does not wait for ever.
+/// Makes a synchronous standby leave `/sync` before it stops, so that commits do not stall. The wait is limited.
 pub(crate) fn leave_sync(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     let concerned = s.sync_is_active(cluster)
         && cluster.leader.is_some()

@@ -1,4 +1,4 @@
-//! What is to happen at a time that people chose. Nothing sleeps until then: the machine wakes.
+//! Scheduled restarts and switchovers. No task sleeps for them: the machine sets its wake-up time.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use crate::machine::{Action, Answer, Machine};
 use crate::time::Moment;
 
 impl Machine {
-    /// One at a time, for the postmaster that runs now. Without an answer of the server nobody could tell later
-    /// whether it was restarted meanwhile.
+    /// Schedules a restart of the current postmaster, unless one is already scheduled. The server must respond, because its start time
+    /// later shows whether it was restarted meanwhile.
     pub(crate) fn schedule_restart(&mut self, mut restart: ScheduledRestart) -> Answer {
         if self.memory.scheduled_restart.is_some() {
             return Answer::NotMet;
@@ -27,8 +27,8 @@ impl Machine {
         Answer::Done
     }
 
-    /// A scheduled restart whose time has come: executed once, dropped when it is stale or when the server was
-    /// restarted meanwhile. It waits while the cluster is paused, nobody leads, or something else is done.
+    /// Runs a due restart once. Drops it if it is stale or the server was restarted meanwhile. Defers it while the cluster is paused, no
+    /// member leads, or another operation runs.
     pub(crate) fn due_restart(&mut self, now: Moment, wall: Timestamp, actions: &mut Vec<Action>) {
         let (Some(restart), Some(running)) = (&self.memory.scheduled_restart, &self.server.wal)
         else {
@@ -100,7 +100,7 @@ impl Machine {
         self.tell(JournalKind::Event, text, now, wall, actions);
     }
 
-    /// When a scheduled switchover or restart wants the next pass.
+    /// Returns when the next scheduled switchover or restart is due.
     pub(crate) fn next_schedule(
         &self,
         view: &Cluster,
@@ -115,7 +115,7 @@ impl Machine {
             }
         });
         let switchover = crate::switchover::next_schedule(view);
-        // What is due already was looked at in this pass.
+        // This pass has handled everything that is already due.
         let waits = [restart, switchover].into_iter().flatten();
         let waits = waits.map(|at| at.duration_since(wall));
         let wait = waits.filter(|wait| wait.is_positive()).min()?;

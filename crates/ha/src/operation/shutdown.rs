@@ -1,4 +1,4 @@
-//! The agent is to end. The lock is refreshed and the API answers until PostgreSQL has stopped.
+//! Shuts the agent down. The lease is renewed and the API responds until PostgreSQL has stopped.
 
 use primacy_model::Cluster;
 

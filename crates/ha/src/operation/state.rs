@@ -6,12 +6,11 @@ use primacy_model::Lsn;
 
 use crate::time::Moment;
 
-/// The end of the agent.
+/// The progress of the agent's shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shutdown {
-    /// Since when.
     pub since: Moment,
-    /// PostgreSQL has stopped by it, and where its WAL ended.
+    /// Set when the shutdown has stopped PostgreSQL. Contains the final WAL position, if known.
     pub stopped: Option<Option<Lsn>>,
     /// The stop failed: nothing more can be done.
     pub stop_failed: bool,
@@ -19,7 +18,7 @@ pub struct Shutdown {
     pub leave_server: Option<i32>,
 }
 
-/// What an operator asked for.
+/// An operator's request that has not started yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PendingOperation {
     /// Restart PostgreSQL.
@@ -27,17 +26,17 @@ pub enum PendingOperation {
         /// How long the start may take.
         timeout: Option<Duration>,
     },
-    /// Copy the data directory anew.
+    /// Replace the data directory with a new copy.
     Reinitialize {
         /// Only from the leader.
         from_leader: bool,
-        /// The long action under way is to be cancelled first.
+        /// Cancel the running job first.
         force: bool,
     },
 }
 
 impl PendingOperation {
-    /// As operators are told of it.
+    /// Returns the name that operators see.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             PendingOperation::Restart { .. } => "restart",

@@ -116,7 +116,7 @@ pub(super) fn compare_with_peers(
         };
         let priority = peer.tags.failover_priority();
         let own = s.local.tags.failover_priority();
-        // All others leave the lock to whom an operator chose, whatever their priority.
+        // All other members defer to the operator's candidate, regardless of priority.
         if !chosen
             && theirs.equals(mine)
             && mine.position != Lsn::ZERO
@@ -144,9 +144,8 @@ pub(super) fn compare_with_peers(
     Ok(votes.suffice(s, cluster, mine, why))
 }
 
-/// How far a standby goes that does not answer and is ahead of this one, from its member key: such a key lives
-/// for ttl after its agent wrote it last. Whoever is ahead can win itself, if its agent lives; it gets a ttl for
-/// that, since its key alone cannot tell that it may not.
+/// Returns the last published WAL position of an unresponsive standby if it is ahead of `mine`. Member keys live for `ttl` after their last
+/// write. That standby gets one `ttl` to take the lock, because its key does not show whether it can.
 fn ahead_by_its_key(
     s: &Situation<'_>,
     cluster: &Cluster,

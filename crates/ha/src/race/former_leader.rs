@@ -47,7 +47,7 @@ pub(super) fn primary_disqualification(
         ));
     }
     if !published {
-        // Another primary published itself after this one was last in charge.
+        // Another primary wrote `/sync` after this one last led.
         return Some((
             Rule::RaceReplacedPrimary,
             format!(
@@ -64,8 +64,9 @@ pub(super) fn primary_disqualification(
     ))
 }
 
-/// Returns whether this running primary is the one in `/sync`, and got another `name` since. Either the member of that name had the address
-/// of this one, or it is gone, and so many members of `/sync` stream from here that no other primary can have acknowledged a commit.
+/// Returns whether this running primary is the leader in `/sync` under an earlier `name`. That is true if the member of that name had this
+/// member's address. It is also true if that member is gone, and so many members of `/sync` stream from here that no other primary can have
+/// acknowledged a commit.
 fn is_renamed_leader(s: &Situation<'_>, cluster: &Cluster, wal: &WalStatus) -> bool {
     let Some(old_name) = &cluster.sync.leader else {
         return false;
@@ -83,10 +84,9 @@ fn is_renamed_leader(s: &Situation<'_>, cluster: &Cluster, wal: &WalStatus) -> b
     was_here || is_gone && followers.count() > cluster.sync.quorum as usize
 }
 
-/// The lock is mine, and no race for it is known: an acquisition without an answer arrived late, or the store was restored
-/// from a backup of the time when this member led. Others may have led in between, and committed what this member lacks. So
-/// it is given up and raced for again, where votes, positions and timelines are looked at anew. A primary that may lead by
-/// what is there keeps it.
+/// Releases a lock that names this member without a known race, so that the race is repeated. This happens if an acquisition with an
+/// unknown outcome was applied late, or if the store was restored from a backup. Other members may have led in between and made commits
+/// that this member lacks. A primary that is not disqualified keeps the lock.
 pub(crate) fn recheck_unconfirmed_lock(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -124,7 +124,7 @@ pub(crate) fn recheck_unconfirmed_lock(
     Some(Step::ReleaseLeader { optime: None })
 }
 
-/// The data is a standby's: it was not the primary's since it was last compared with that of another primary.
+/// Returns whether the server has only been a standby since its WAL was last compared with a primary's.
 fn has_only_followed(s: &Situation<'_>) -> bool {
     let is_known = match s.server.process {
         Process::Absent => s.server.data_directory == DataDirectory::Valid,
@@ -133,13 +133,13 @@ fn has_only_followed(s: &Situation<'_>) -> bool {
     is_known && !s.is_primary() && !s.memory.divergence.former_primary && !s.is_being_promoted()
 }
 
-/// The timeline of a primary that others went on from without it, and how far the cluster got by `/history`.
+/// Returns this primary's timeline and the latest one in `/history`, if the latter is newer.
 fn behind_the_cluster(cluster: &Cluster, wal: &WalStatus) -> Option<(Timeline, Timeline)> {
     let (mine, known) = (wal.timeline?, cluster.timeline()?);
     (mine < known).then_some((mine, known))
 }
 
-/// A member that publishes a newer timeline than this.
+/// Returns a member that publishes a newer timeline than `mine`.
 fn newer_timeline<'a>(
     s: &Situation<'a>,
     cluster: &'a Cluster,

@@ -7,8 +7,7 @@ use primacy_model::{Cluster, Member, MemberName};
 use super::state::PeerReport;
 use crate::situation::Situation;
 
-/// Everybody who may take part: the members of the last healthy view, who may be alive though their keys are
-/// gone, and the present ones.
+/// Returns the other members of the race. They include those of the last healthy view, which may be alive although their keys expired.
 pub(super) fn race_members(s: &Situation<'_>, cluster: &Cluster) -> BTreeMap<MemberName, String> {
     let mut members = BTreeMap::new();
     for (name, url) in cluster.failsafe.iter().filter(|_| s.global.failsafe_mode) {
@@ -27,7 +26,7 @@ pub(super) fn race_members(s: &Situation<'_>, cluster: &Cluster) -> BTreeMap<Mem
     members
 }
 
-/// All who may be asked in one go, so that a pass never has to ask twice.
+/// Returns all members whose reports a rule may need, so that a pass asks only once.
 pub(crate) fn everybody(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -42,7 +41,7 @@ fn member_url(member: &Member) -> Option<(MemberName, String)> {
     Some((member.name.clone(), member.data.api_url.clone()?))
 }
 
-/// Why a member's answer does not count in a race or as a candidate; `None` when it does.
+/// Returns why a member cannot be a candidate, based on its report.
 pub(crate) fn limitation(peer: &PeerReport) -> Option<&'static str> {
     if peer.tags.nofailover() {
         Some("not allowed to promote")
@@ -53,7 +52,7 @@ pub(crate) fn limitation(peer: &PeerReport) -> Option<&'static str> {
     }
 }
 
-/// Who is in `/sync`, for people: the primary first.
+/// Formats the members of `/sync`, the primary first.
 pub(super) fn in_sync(cluster: &Cluster) -> String {
     listed(cluster.sync.leader.iter().chain(&cluster.sync.standbys))
 }

@@ -31,7 +31,7 @@ use crate::{failsafe, follow, slots, watchdog};
 pub(crate) use former_leader::recheck_unconfirmed_lock;
 pub(crate) use members::{everybody, limitation};
 
-/// While nobody leads, the answer may change with any member that comes or goes.
+/// Time between races while no member leads. Any member that joins or leaves can change the result.
 pub(crate) const RACE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<Step> {
@@ -77,13 +77,13 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     }
     let step = follow::keep_following(s, cluster, why);
     if step == Step::Wait {
-        // Both as alerts match on them.
+        // Alerts match both texts.
         why.outcome(match s.local.tags.nofailover() {
             true => "following a different leader because I am not allowed to promote",
             false => "following a different leader because i am not the healthiest node",
         });
         if s.global.pause {
-            // Only a request of an operator's changes anything, and the store tells of those.
+            // Only an operator's request can change the result, and the watch reports those.
             return Ok(Step::Wait);
         }
         return Ok(Step::WaitUntil(s.now + RACE_INTERVAL));
@@ -91,8 +91,8 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     Ok(step)
 }
 
-/// `primary_race_backoff`: a replica that still gets WAL leaves the lock to the primary that sends it, for so long at
-/// most; the first `loop_wait` is always left to it. `None`: race now.
+/// Applies `primary_race_backoff`: up to that time, a standby that still receives WAL leaves the lock to its primary. During the first
+/// `loop_wait`, it does so even without new WAL. Returns `None` to race now.
 fn back_off(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -247,7 +247,7 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
             format!("watchdog.mode is required: {problem}"),
         );
     }
-    // Whatever the mode is now: who is not asked does not tell a leader without the store that it was switched off.
+    // This applies even if failsafe mode is now off. A leader without the store learns that only from the members in `/failsafe`.
     if !cluster.failsafe.is_empty()
         && !cluster.failsafe.contains_key(s.me())
         && !failsafe::nobody_leads_by_promises(s, cluster, || race_members(s, cluster))?
@@ -281,7 +281,7 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
         _ => true,
     };
     if s.needs_votes(cluster) && !cluster.sync.has_member(s.me()) && !compared {
-        // Voters tell positions, and two timelines of one number may have been begun apart.
+        // Voters report only positions, and two members may have created timelines with the same number.
         return no(
             Rule::RaceNotCompared,
             format!(

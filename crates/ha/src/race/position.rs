@@ -1,11 +1,10 @@
-//! How far a member's WAL goes, compared with another's.
+//! Compares the WAL positions of members.
 
 use primacy_model::{Lsn, Timeline, WalStatus};
 
 use super::state::PeerReport;
 
-/// Where WAL ends. A position alone says little of it: who was primary for a moment and lost the lock has WAL that
-/// nobody else has, however long it is.
+/// The end of a member's WAL. The LSN alone is not enough: a deposed primary may have any amount of WAL that no other member has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WalPosition {
     timeline: Option<Timeline>,
@@ -31,8 +30,8 @@ impl WalPosition {
         WalPosition { timeline, position }
     }
 
-    /// A new timeline begins with what a leader had when it took over, so the later timeline is further, as the later
-    /// term is in Raft; on one timeline, or when one is not known, the position decides.
+    /// Compares timelines first, like terms in Raft, because a new timeline starts with all WAL of its leader. The LSN decides if the
+    /// timelines are equal or one is unknown.
     pub(crate) fn is_ahead_of(self, other: WalPosition) -> bool {
         match (self.timeline, other.timeline) {
             (Some(mine), Some(theirs)) if mine != theirs => mine > theirs,
@@ -45,7 +44,7 @@ impl WalPosition {
         !self.is_ahead_of(other) && !other.is_ahead_of(self)
     }
 
-    /// For people; the timelines when it is them that decide.
+    /// Formats the comparison for operators, with the timelines if they decide it.
     pub(crate) fn compared_with(self, other: WalPosition) -> String {
         let relation = match self.is_ahead_of(other) {
             true => ">",

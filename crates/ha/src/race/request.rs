@@ -15,7 +15,7 @@ use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::switchover;
 
-/// A request without a living leader to carry it out. `None`: undecided.
+/// Returns whether this member wins under a request that no leader can carry out, or `None` if the other rules decide.
 pub(super) fn manual_failover(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -35,7 +35,7 @@ pub(super) fn manual_failover(
             if !needs_votes(s, cluster, request) {
                 return Ok(Some(true));
             }
-            // To be a voter is not to have every commit: the leader may have died before it handed over.
+            // A voter may lack commits, because the leader may have died before it completed the switchover.
             let voters = race_members(s, cluster)
                 .into_iter()
                 .filter(|(name, _)| cluster.sync.has_member(name))
@@ -132,14 +132,13 @@ pub(super) fn manual_failover(
         .filter(|member| !member.data.tags.nofailover())
         .filter_map(|member| Some((member.name.clone(), member.data.api_url.clone()?)))
         .collect();
-    // The leader of a switchover may have died before it handed anything over: nobody forces that.
+    // The leader may have died before it sent its WAL, and a switchover does not accept that loss.
     let check_lag = request.is_switchover();
     compare_with_peers(s, cluster, candidates, check_lag, None, why).map(Some)
 }
 
-/// Whether even the chosen candidate of a switchover must find a quorum: of one that waits for its time, or whose leader
-/// died before it handed over, nobody made sure that the candidate has everything. A failover without a leader is what
-/// the operator wants to force.
+/// Returns whether even the chosen candidate needs a quorum. If a switchover is not due yet or its leader died, nothing has verified that
+/// the candidate has all commits. In a failover, the operator forces the choice.
 fn needs_votes(s: &Situation<'_>, cluster: &Cluster, request: &FailoverRequest) -> bool {
     request.is_switchover() && s.needs_votes(cluster)
 }
@@ -155,9 +154,8 @@ fn may_win(
     !request.is_switchover() || !s.sync_is_active(cluster) || cluster.sync.has_member(candidate)
 }
 
-/// A switchover is scheduled for later, and the leader that it names is gone before. Its candidate has no claim to
-/// what happens now, and Patroni's members would wait for it: the winner drops the request anyway, so it is dropped
-/// before the race.
+/// Drops a future switchover whose leader is already gone. Its candidate has no precedence in this race, but Patroni members would wait for
+/// it. The winner would drop the request anyway.
 pub(super) fn drop_schedule(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -175,8 +173,7 @@ pub(super) fn drop_schedule(
     Some(Step::ClearFailover(request.version))
 }
 
-/// What the winner writes into `/failover`: in pause a request that names leader and candidate is kept
-/// for the candidate until it is primary.
+/// Returns the winner's update of `/failover`. In pause, the candidate stays in the request until it is the primary.
 pub(super) fn failover_after_winning(
     s: &Situation<'_>,
     cluster: &Cluster,

@@ -8,23 +8,21 @@ use serde_json::Value;
 
 use crate::time::Moment;
 
-/// What the members answered.
+/// The report of each member that was asked, or `None` if it did not respond.
 pub type Peers = BTreeMap<MemberName, Option<PeerReport>>;
 
 /// A member's answer to `GET /patroni`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PeerReport {
-    /// It does not accept writes.
+    /// The server does not accept writes.
     pub in_recovery: bool,
-    /// The further of received and replayed; on a primary, flushed.
+    /// The greater of the received and replayed positions, or the flush position of a primary.
     pub position: Lsn,
-    /// Its timeline.
     pub timeline: Option<Timeline>,
-    /// Its tags.
     pub tags: Tags,
-    /// Its watchdog is required and does not work.
+    /// The member's watchdog is required but does not work.
     pub watchdog_failed: bool,
-    /// It promised somebody not to take over, or stays primary by such promises.
+    /// The member has made a failsafe promise, or remains the primary because of such promises.
     pub failsafe_active: bool,
 }
 

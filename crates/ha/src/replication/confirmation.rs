@@ -1,16 +1,15 @@
-//! Who has confirmed everything that was committed before the names took effect.
+//! Tracks which standbys have confirmed all commits from before `synchronous_standby_names` took effect.
 
 use primacy_model::{Lsn, MemberName, WalSender, WalStatus};
 
 use super::names::SynchronousStandbys;
 use super::state::SyncProgress;
 
-/// Takes a look at the server into account: the position that standbys must confirm is taken only once commits
-/// wait and every walsender works with the names in effect; until then some backend may still be released by
-/// the old ones, or wait for nobody.
+/// Updates the confirmations from an observation. The position to confirm is taken only when all backends and walsenders use the new names.
+/// Until then, a commit may be released under the old names, or not wait at all.
 pub(crate) fn observe(progress: &mut SyncProgress, wal: &WalStatus) {
     if !wal.is_primary() {
-        // Whether a write of `/sync` may arrive yet has nothing to do with the server: that doubt stays.
+        // Keep `write_outcome_unknown`: a pending write of `/sync` does not depend on the server.
         progress.confirmed.clear();
         progress.names = None;
         progress.position = None;
@@ -105,14 +104,14 @@ mod tests {
     #[test]
     fn sync_not_in_effect_until_every_process_uses_the_names() {
         let mut progress = SyncProgress::default();
-        // Sessions show the new names; whether commits wait by them is not known.
+        // Sessions show the new names, but commits may not use them yet.
         look(&mut progress, "pg2", 100, &[sender("pg2", "sync", 100)]);
         assert_eq!((progress.position, confirmed(&progress)), (None, vec![]));
-        // They do, and the walsender of pg2 still shows that it works by the old ones.
+        // Commits use the new names, but the walsender of pg2 still uses the old ones.
         progress.effective_names = Some("pg2".into());
         look(&mut progress, "pg2", 150, &[sender("pg2", "async", 200)]);
         assert_eq!((progress.position, confirmed(&progress)), (None, vec![]));
-        // What was acknowledged until now went by the old names.
+        // All commits so far were acknowledged under the old names.
         look(&mut progress, "pg2", 200, &[sender("pg2", "sync", 150)]);
         assert_eq!(
             (progress.position, confirmed(&progress)),

@@ -1,10 +1,8 @@
-//! Synchronous standbys.
+//! Manages synchronous standbys.
 //!
-//! Two records say who is synchronous: `synchronous_standby_names`, which PostgreSQL obeys, and `/sync`, which
-//! a failover obeys. The danger is a moment in which `/sync` names somebody who does not have every acknowledged
-//! commit. So a standby is *added* to the names first, and to `/sync` only once it has confirmed everything
-//! that was committed before; and it is *removed* from `/sync` first. Every rule here is one step of that
-//! order, looked at afresh each time.
+//! Two records list them: `synchronous_standby_names` for PostgreSQL, and `/sync` for failovers. `/sync` must never name a standby that
+//! lacks an acknowledged commit. So a standby is *added* to the names first, and to `/sync` only after it has confirmed all earlier
+//! commits. It is *removed* from `/sync` first. Each rule derives one step of that order from the current state.
 
 pub(crate) mod confirmation;
 mod names;
@@ -30,10 +28,10 @@ use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
 
-/// A standby that was added is looked at again so soon, until it has confirmed.
+/// Time between checks whether an added standby has confirmed.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What the primary does next about its synchronous standbys; `None` when all is well.
+/// Returns the primary's next change to synchronous replication, if one is needed.
 pub(crate) fn maintain(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     let step = next_change(s, cluster, why)?;
     if matches!(step, Step::SetSynchronousStandbyNames(_)) && s.next_names_attempt().is_some() {
@@ -69,7 +67,7 @@ fn next_change(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Optio
         .filter(|name| active.contains(name))
         .collect();
 
-    // Removing: /sync first. Voters of a quorum are not taken over: each may lack what the others have.
+    // Remove from /sync first. Voters of a quorum are not kept, because each may lack commits that the others have.
     let kept: BTreeSet<MemberName> = match sync.quorum {
         0 => voters.intersection(&confirmed).cloned().collect(),
         _ => BTreeSet::new(),
@@ -104,7 +102,7 @@ fn next_change(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Optio
         );
         return Some(write(s, cluster, kept));
     }
-    // Adding: the names first.
+    // Add to the names first.
     let value = priority_names(&active);
     if listed.members != active.iter().map(listed_name).collect::<BTreeSet<_>>()
         || listed.count != active.len()
@@ -128,7 +126,7 @@ fn next_change(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Optio
     None
 }
 
-/// The same in quorum mode: one change at a time, each worked out from what is in force.
+/// Returns the next change in quorum mode, derived from the state in effect.
 fn maintain_quorum(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     let wal = s.wal()?;
     let sync = &cluster.sync;
@@ -198,8 +196,8 @@ fn maintain_quorum(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> O
     }
 }
 
-/// How many of the listed standbys have confirmed everything from before the names took effect. The resolver takes them
-/// for some of the active ones: whoever streams and is not to be synchronous any more does not count.
+/// Counts the listed standbys that have confirmed all commits from before the names took effect. Only active standbys count, because the
+/// resolver assumes that.
 fn quorum_confirmed(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -231,7 +229,7 @@ fn quorum_confirmed(
     members.count()
 }
 
-/// Names as their owners spell them.
+/// Maps lowercase application names back to member names.
 fn spell(lower: &Names, cluster: &Cluster) -> Vec<MemberName> {
     let members = cluster.members.iter().map(|member| &member.name);
     let known: Vec<&MemberName> = members
@@ -249,7 +247,7 @@ fn spell(lower: &Names, cluster: &Cluster) -> Vec<MemberName> {
         .collect()
 }
 
-/// When a pass with nothing left to do must be followed by another one early.
+/// Returns the wait that ends a pass. It is short while a change is incomplete.
 pub(crate) fn next_look(s: &Situation<'_>, cluster: &Cluster) -> Step {
     if let Some(at) = s.next_names_attempt() {
         return Step::WaitUntil(at);
@@ -262,7 +260,7 @@ pub(crate) fn next_look(s: &Situation<'_>, cluster: &Cluster) -> Step {
     let unsettled = s.global.synchronous_mode == SynchronousMode::Quorum
         && cluster.sync.quorum as usize != active.len().saturating_sub(node_count(s));
     if active.is_empty() && s.global.synchronous_mode_strict {
-        // Held on to: nothing changes before a standby is back.
+        // Strict mode keeps `/sync` unchanged until a standby returns.
         return Step::Wait;
     }
     if active != voters || unsettled {
@@ -272,11 +270,12 @@ pub(crate) fn next_look(s: &Situation<'_>, cluster: &Cluster) -> Step {
     }
 }
 
-/// Why `/sync` does not let a replica be promoted that holds the lock. The lock may have been acquired long after the race
-/// for it was judged, or by an agent before this one: others may have led since, removed this member from `/sync` and
-/// acknowledged commits without it. Whoever leads publishes itself there first, so nobody did while `/sync` is what the race
-/// was judged by, or names this member as the primary. Of an operator's choice the request tells until the lock is won,
-/// and in pause until the promotion.
+/// Returns why `/sync` forbids the promotion of a standby that holds the lock.
+///
+/// The lock may have been acquired long after the race, or by a previous agent. Another leader may have removed this member from `/sync`
+/// since, and acknowledged commits without it. Every leader writes `/sync` first, so there was none if `/sync` still has the version from
+/// the race or names this member as the primary. An operator's choice is visible in the request until the lock is won, and in pause until
+/// the promotion.
 pub(crate) fn outdated_race(s: &Situation<'_>, cluster: &Cluster) -> Option<String> {
     let sync = &cluster.sync;
     if !s.sync_is_active(cluster) || sync.has_leader(s.me()) {
@@ -292,7 +291,7 @@ pub(crate) fn outdated_race(s: &Situation<'_>, cluster: &Cluster) -> Option<Stri
     }
     let members = names(sync.leader.iter().chain(&sync.standbys));
     if s.needs_votes(cluster) {
-        // Members told how far they are when /sync was another one.
+        // The members reported their positions under a different /sync.
         return Some(format!(
             "the votes were not counted by this /sync, quorum {} of {members}",
             sync.quorum
@@ -302,17 +301,16 @@ pub(crate) fn outdated_race(s: &Situation<'_>, cluster: &Cluster) -> Option<Stri
     (!member).then(|| format!("synchronous mode, and I am not in /sync: {members}"))
 }
 
-/// Before a replica that holds the lock is promoted: `/sync` names it as the primary, with the primary before and
-/// the standbys that were synchronous with it, and its own `synchronous_standby_names` asks for the same ones. No
-/// commit can be acknowledged in between, and when the promotion does not come about, because of a crash or
-/// because `pre_promote` forbids it, any of them can lead.
+/// Prepares a promotion. First, `/sync` names this member as the primary, with the former primary and its synchronous standbys as standbys.
+/// Then `synchronous_standby_names` lists the same members. No commit is acknowledged in between, so any of them can lead if a crash or
+/// `pre_promote` prevents the promotion.
 pub(crate) fn before_promotion(
     s: &Situation<'_>,
     cluster: &Cluster,
     why: &mut Reasons,
 ) -> Option<Step> {
     if !s.wants_sync() {
-        // Its commits would wait for nobody, and whom /sync still names could be elected once the mode is back.
+        // Commits will not wait for standbys, so a stale /sync could elect a member without them when the mode is switched on again.
         return unpublish(cluster, why);
     }
     if s.global.synchronous_mode == SynchronousMode::Quorum && cluster.sync.is_active() {
@@ -378,8 +376,8 @@ fn names_before_promotion(s: &Situation<'_>, cluster: &Cluster, why: &mut Reason
     Some(write(s, cluster, BTreeSet::new()))
 }
 
-/// Whom the commits of a primary must wait for that goes by `/sync` alone: one that is about to be promoted, or one that
-/// is started and never knew, or forgot, what it had set.
+/// Derives `synchronous_standby_names` from `/sync` alone: before a promotion, or before the start of a primary whose earlier value is
+/// unknown.
 pub(crate) fn names_by_sync(global: &GlobalConfig, me: &MemberName, cluster: &Cluster) -> String {
     let sync = &cluster.sync;
     let members: Vec<&MemberName> = sync.standbys.iter().chain(&sync.leader).collect();
@@ -403,9 +401,9 @@ pub(crate) fn names_by_sync(global: &GlobalConfig, me: &MemberName, cluster: &Cl
     any_names(count, &others)
 }
 
-/// In quorum mode the members of `/sync` and the votes that it asks for stay as they are until the new primary has looked
-/// around; its own commits wait for enough of the same members. It names itself as the primary, though: whom `/sync`
-/// calls so may lead without votes, and the former one will lack what is committed now.
+/// Prepares a promotion in quorum mode. The members and the quorum in `/sync` stay until the new primary has observed its standbys, and
+/// commits wait for enough of those members. Only the leader changes: the leader in `/sync` may win without votes, and the former one will
+/// lack the new commits.
 fn before_quorum_promotion(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -433,7 +431,7 @@ fn before_quorum_promotion(
     names_before_promotion(s, cluster, why)
 }
 
-/// Synchronous mode is off: `/sync` goes first, then the names.
+/// Switches synchronous mode off: deletes `/sync` first, then resets the names.
 fn switch_off(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     if let Some(step) = unpublish(cluster, why) {
         return Some(step);
@@ -455,8 +453,7 @@ fn unpublish(cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     Some(Step::DeleteSync(version))
 }
 
-/// Strict mode without a candidate: `/sync` is left alone, and commits wait for those who are in it, or for a
-/// name that nobody has.
+/// Handles strict mode without an eligible standby. `/sync` stays unchanged, and commits wait for its standbys or for a placeholder.
 fn enforce_strict_mode(
     s: &Situation<'_>,
     voters: &BTreeSet<MemberName>,
@@ -513,7 +510,7 @@ fn write(s: &Situation<'_>, cluster: &Cluster, standbys: BTreeSet<MemberName>) -
     })
 }
 
-/// Who should be synchronous, in the order of preference.
+/// Returns the members that should be synchronous, in order of preference.
 fn wanted(s: &Situation<'_>, cluster: &Cluster) -> Vec<MemberName> {
     let Some(wal) = s.wal() else {
         return Vec::new();
@@ -581,7 +578,7 @@ fn node_count(s: &Situation<'_>) -> usize {
     s.global.synchronous_node_count.max(at_least) as usize
 }
 
-/// Those who are synchronous now stay preferred.
+/// Ranks a `sync_state`, so that the current synchronous standbys are preferred.
 fn preference(sync_state: &str) -> u8 {
     match sync_state {
         "sync" => 3,
@@ -591,7 +588,7 @@ fn preference(sync_state: &str) -> u8 {
     }
 }
 
-/// The member follows another one that is eligible itself, directly or through others.
+/// Returns whether the member cascades, directly or indirectly, from an eligible member.
 fn cascades_from(member: &Member, cluster: &Cluster, eligible: &BTreeSet<&str>) -> bool {
     let mut at = member;
     for _ in 0..cluster.members.len() {
@@ -643,8 +640,8 @@ fn removal_reason(s: &Situation<'_>, cluster: &Cluster, name: &MemberName) -> St
     }
 }
 
-/// Who has everything that was acknowledged: listed in the names in effect, synchronous by PostgreSQL's
-/// own account, and either in `/sync` already or past the position at which the names took effect.
+/// Returns the standbys that have all acknowledged commits. Each is listed in the current names and has `sync_state` "sync". It is also
+/// already in `/sync`, or past the position at which the names took effect.
 fn confirmed(s: &Situation<'_>, cluster: &Cluster) -> BTreeSet<MemberName> {
     let Some(wal) = s.wal() else {
         return BTreeSet::new();

@@ -5,22 +5,22 @@ use std::collections::BTreeSet;
 
 use primacy_model::MemberName;
 
-/// What strict mode waits for when there is nobody to wait for: no server may be called so.
+/// The name that strict mode waits for if there is no standby. No server may use it.
 pub(crate) const STRICT_PLACEHOLDER: &str = "__patroni_strict_sync_replica_placeholder__";
 
-/// `synchronous_standby_names`, as far as we write it: who, and how many of them.
+/// The subset of `synchronous_standby_names` that the agent writes.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(crate) struct SynchronousStandbys {
     /// Lower case: PostgreSQL ignores case here.
     pub(crate) members: BTreeSet<String>,
-    /// How many commits wait for.
+    /// The number of standbys that a commit waits for.
     pub(crate) count: usize,
-    /// Any so many of them, rather than the first ones.
+    /// The method is `ANY` rather than `FIRST`.
     pub(crate) any: bool,
 }
 
 impl SynchronousStandbys {
-    /// Reads a value. `*` and what cannot be read list nobody: nobody counts as synchronous then.
+    /// Parses a value. `*` and invalid values yield no members, so no standby counts as synchronous.
     pub(crate) fn parse(value: &str) -> Self {
         let tokens = tokens(value);
         let (method, count, names) = match tokens.as_slice() {

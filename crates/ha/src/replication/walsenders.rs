@@ -1,14 +1,14 @@
-//! Whose acknowledgement a walsender's is. PostgreSQL knows standbys by `application_name` alone: a member of a standby
-//! cluster that is called like a member of this one is taken for it, and a commit that only the other site has is
-//! acknowledged. While a name may mean two servers, nobody of that name is synchronous.
+//! Detects walsenders that may not belong to the member whose name they carry.
+//!
+//! PostgreSQL identifies standbys only by `application_name`. A member of a standby cluster with the same name could confirm a commit that
+//! only the other site has. So a member is not synchronous while its name is ambiguous.
 
 use primacy_model::{MemberName, WalSender, WalStatus, slot_name};
 
 use crate::situation::Situation;
 
-/// Whether somebody else may be acknowledging commits in that member's name: two servers stream by it, or the one
-/// that does came through another slot than the member's. A member that connects anew while its old connection has
-/// not ended yet is two for a while, and the older one acknowledges nothing any more.
+/// Returns whether another server may be confirming commits under this name: two servers stream with it, or one uses a slot that is not the
+/// member's. A reconnecting member also appears twice until its old connection, which confirms nothing, is closed.
 pub(crate) fn is_ambiguous(s: &Situation<'_>, wal: &WalStatus, name: &MemberName) -> bool {
     let own = slot_name(name);
     let is_foreign = |sender: &WalSender| {

@@ -1,4 +1,4 @@
-//! Whether the local WAL left the leader's, and what to do about it.
+//! Detects and repairs divergence from the leader's WAL.
 
 pub(crate) mod state;
 
@@ -13,17 +13,17 @@ use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::{bootstrap, standby_cluster};
 
-/// Between two comparisons that could not be made.
+/// Delay after a comparison that was not possible.
 const RETRY: Duration = Duration::from_millis(500);
-/// After so many of them a stopped server is started all the same: it streams from nobody, and is compared again
-/// while it runs. One that is a copy still has a control file that tells nothing of itself.
+/// Failed comparisons after which a stopped server starts anyway, without an upstream, and is compared while it runs. The control file of a
+/// new copy does not describe the copy itself.
 const TRIES_BEFORE_START: u32 = 20;
 
 /// The primary whose WAL this member's must be a prefix of.
 enum Primary<'a> {
     /// The leader of this cluster.
     Leader(&'a Member),
-    /// The one outside that all members of a standby cluster get their WAL from.
+    /// The remote primary of a standby cluster.
     Remote(Source),
 }
 
@@ -50,8 +50,8 @@ impl<'a> Primary<'a> {
         }
     }
 
-    /// How often it is asked, and how many times before a stopped server is started without an answer. A
-    /// remote primary may be away for long, or be a standby itself while two sites change their roles.
+    /// Returns the retry interval, and the number of attempts before a stopped server starts without a result. A remote primary may be down
+    /// for long, or be a standby while two sites swap roles.
     fn patience(&self, s: &Situation<'_>) -> (Duration, u32) {
         match self {
             Primary::Leader(_) => (RETRY, TRIES_BEFORE_START),
@@ -60,8 +60,8 @@ impl<'a> Primary<'a> {
     }
 }
 
-/// Where the local WAL may have left the leader's, and nobody has looked yet. A timeline of the same number need not be
-/// the same one: PostgreSQL would stream whatever comes next at its position.
+/// Returns whether the local WAL may have diverged and has not been compared. Two timelines can have the same number, and PostgreSQL would
+/// then stream incompatible WAL.
 pub(crate) fn is_to_be_compared(s: &Situation<'_>) -> bool {
     let streams = receives(s);
     let unknown = match s.memory.rewind {
@@ -72,14 +72,14 @@ pub(crate) fn is_to_be_compared(s: &Situation<'_>) -> bool {
     unknown && compares(s)
 }
 
-/// Whether WAL may still arrive. A receiver with nothing to do stays, and waits for orders that do not come.
+/// Returns whether WAL may still arrive. An idle receiver stays in the state "waiting" indefinitely.
 pub(crate) fn receives(s: &Situation<'_>) -> bool {
     let receiver = s.wal().and_then(|wal| wal.receiver.as_ref());
     receiver.is_some_and(|receiver| receiver.status != "waiting")
 }
 
-/// The leader is still a standby: what its new timeline will fork from is not known, and its number may be that of mine.
-/// It is followed once it was promoted and compared with.
+/// Returns whether the leader is still a standby. Its switch point is unknown, and its new timeline may get the number of the local one. So
+/// this member follows it only after the promotion and a comparison.
 pub(crate) fn is_to_be_promoted(s: &Situation<'_>, cluster: &Cluster) -> bool {
     let leader = cluster
         .leader_member()
@@ -101,7 +101,7 @@ fn position_is_unknown(s: &Situation<'_>) -> bool {
     })
 }
 
-/// The step that divergence needs, if it needs one.
+/// Returns the next step, if any, to detect or repair divergence.
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     let primary = Primary::of(s, cluster)?;
     let (retry, tries_before_start) = primary.patience(s);
@@ -159,7 +159,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     }
 }
 
-/// Why WAL that left the leader's stays as it is.
+/// Returns why the divergence cannot be repaired.
 fn cannot_repair(s: &Situation<'_>) -> &'static str {
     if s.local.use_pg_rewind {
         "the local WAL has diverged, and pg_rewind cannot run without wal_log_hints or data checksums; run `reinit` for \
@@ -229,7 +229,7 @@ fn repair(
         }
         why.record(Rule::DivergenceRewind, "the local WAL left the primary's");
         why.outcome(format!("running pg_rewind from {source}"));
-        // What a remote primary did since its promotion, nobody publishes here.
+        // A remote primary does not publish its checkpoint in this cluster's store.
         let checkpoint_confirmed = match primary {
             Primary::Leader(leader) => leader.data.version.is_some(),
             Primary::Remote(_) => false,
@@ -250,12 +250,12 @@ fn repair(
     None
 }
 
-/// A new copy in the place of what an interrupted pg_rewind left.
+/// Reinitializes the member after an interrupted pg_rewind.
 pub(crate) fn copy_anew(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     reinitialize(s, cluster, &Primary::of(s, cluster)?, why)
 }
 
-/// A new copy: of the leader; the leader of a standby cluster copies the remote primary.
+/// Replaces the data with a copy of the leader. A standby leader copies the remote primary.
 fn reinitialize(
     s: &Situation<'_>,
     cluster: &Cluster,

@@ -4,27 +4,26 @@ use primacy_model::{Lsn, MemberName, Timeline};
 
 use crate::time::Moment;
 
-/// Divergence and rewind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum RewindState {
-    /// Nothing to look at.
+    /// No comparison has been requested.
     #[default]
     Initial,
-    /// The local WAL must be compared with the leader's; the last look that could not tell was then.
+    /// The local WAL must be compared with the leader's.
     Check {
-        /// When the last comparison could not be made, and how many could not.
+        /// The time of the last failed comparison, and the number of failures.
         undecided: Option<(Moment, u32)>,
     },
-    /// What the control file of a stopped standby tells of is part of the leader's. Its WAL may go further: only replay
-    /// tells how far, and until then nobody sends it any.
+    /// The position in a stopped standby's control file is part of the leader's history. Only replay shows whether its WAL goes further, so
+    /// it must not stream until then.
     FitsSoFar,
-    /// It left the leader's.
+    /// The local WAL has diverged.
     Needed,
-    /// It did not.
+    /// The local WAL has not diverged.
     NotNeeded,
-    /// pg_rewind succeeded; the next start shows it.
+    /// pg_rewind succeeded, and the server has not started since.
     Succeeded,
-    /// pg_rewind failed for good.
+    /// pg_rewind failed permanently.
     Failed,
 }
 

@@ -34,7 +34,7 @@ pub(crate) fn data_directory(
         DataDirectory::Incomplete(text) => {
             return Some(bootstrap::incomplete_data_directory(s, cluster, text, why));
         }
-        // What holds a server that lives is for `hang` to judge.
+        // The rules in `hang` handle a running server.
         DataDirectory::Hanging(_) if s.server.process.is_alive() => return None,
         DataDirectory::Unreadable(text) | DataDirectory::Hanging(text) => Some(text),
         DataDirectory::Empty => None,
@@ -68,8 +68,8 @@ pub(crate) fn data_directory(
     Some(bootstrap::empty_data_directory(s, cluster, why))
 }
 
-/// Safety over availability: Patroni starts what an interrupted pg_rewind left, which PostgreSQL's documentation says cannot
-/// be recovered. A second pg_rewind does not help: the source's WAL is already where it looks for this server's.
+/// Handles the data after an interrupted pg_rewind. Unlike Patroni, the agent never starts it, because PostgreSQL documents it as
+/// unrecoverable. A second pg_rewind does not help: the source's WAL has already replaced the local WAL that it reads.
 pub(crate) fn half_rewound(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -96,7 +96,7 @@ pub(crate) fn half_rewound(
     Step::Wait
 }
 
-/// Whose data this is.
+/// Checks that the data belongs to this cluster.
 pub(crate) fn system_identifier(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -104,7 +104,7 @@ pub(crate) fn system_identifier(
 ) -> Option<Step> {
     let Some(mine) = &s.server.system_identifier else {
         if matches!(s.server.data_directory, DataDirectory::Hanging(_)) {
-            // It was known before the disk hung, and a server that runs is still subject to the rules.
+            // The identifier was known before the disk hung, and the other rules still apply to a running server.
             return None;
         }
         why.record(

@@ -1,5 +1,5 @@
-//! PostgreSQL runs and does not answer: its postmaster is stopped, its storage hangs, or it is stuck. A hang that
-//! lasts hands over, where somebody can take over.
+//! Handles a server that runs but does not respond, for example because of a frozen postmaster or hung storage. A persistent hang causes a
+//! failover if there is a candidate.
 
 use std::time::Duration;
 
@@ -12,20 +12,19 @@ use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::switchover;
 
-/// A lock owner whose server hangs looks for somebody to take over so often.
+/// Time between checks for a candidate while the leader's server hangs.
 const LOOK: Duration = Duration::from_secs(5);
-/// A killed server that lasts longer is held by its disk. One that does not is the lock owner's to start again.
+/// Maximum time for a killed server to exit before it counts as blocked on disk I/O. If it exits in time, the leader restarts it.
 const DYING: Duration = Duration::from_secs(1);
 
-/// What keeps the server from serving, and for how long: the probe without an answer for longest that says so by
-/// itself. A disk that does not answer says nothing while WAL is still being flushed: it is busy.
+/// Returns the probe that has shown a hang for longest, and that time. While WAL is still flushed, an unresponsive disk is only busy.
 fn verdict(probes: &Probes) -> Option<(&'static str, Duration)> {
     let mut verdict = *probes;
     verdict.disk = probes.disk.map(|disk| disk.min(probes.wal_still));
     verdict.unanswered().max_by_key(|(_, since)| *since)
 }
 
-/// The lock is mine. `Some`: nothing else is to be done now.
+/// Returns the leader's step if its server has hung for `primary_hang_timeout`.
 pub(crate) fn decide(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -65,13 +64,13 @@ pub(crate) fn decide(
     Ok(Some(give_up(s)))
 }
 
-/// Stops a server that may not hear the signal to stop: SIGKILL follows soon.
+/// Stops a server that may ignore the stop signal. SIGKILL follows after `retry_timeout`.
 pub(crate) fn give_up(s: &Situation<'_>) -> Step {
     demote_within(DemotionMode::Immediate, Some(s.global.retry_timeout))
 }
 
-/// Why a fast stop that is under way will not come to its end: the postmaster does not hear it. Only new connections tell;
-/// a server that is stopping answers them with a refusal, however long its last checkpoint takes.
+/// Returns a reason if the postmaster does not react to a fast stop. Only new connections show that: a stopping server rejects them,
+/// however long its checkpoint takes.
 pub(crate) fn stop_is_stuck(s: &Situation<'_>) -> Option<String> {
     let limit = s.global.primary_hang_timeout;
     let hung = s.server.probes.connection?;
@@ -84,7 +83,7 @@ pub(crate) fn stop_is_stuck(s: &Situation<'_>) -> Option<String> {
     })
 }
 
-/// A killed server has not ended yet: that takes milliseconds, unless its disk does not let it end.
+/// Handles a killed server that has not exited. Exiting takes milliseconds unless it is blocked on disk I/O.
 pub(crate) fn dying(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
     why.record(
         Rule::HangBlockedExit,
@@ -103,7 +102,7 @@ pub(crate) fn dying(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> 
     Step::Wait
 }
 
-/// Why this member's server may not take part in a race, if it hangs: it could not be promoted.
+/// Returns a reason not to race if the server hangs, because it could not be promoted.
 pub(crate) fn limitation(s: &Situation<'_>) -> Option<String> {
     let (probe, hung) = s
         .server

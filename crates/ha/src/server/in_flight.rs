@@ -1,5 +1,4 @@
-//! A long action is under way. The lock is refreshed by the heartbeat meanwhile; here only what must not
-//! wait for the action's end.
+//! Rules that cannot wait for the running job to finish. The heartbeat renews the lease meanwhile.
 
 use primacy_model::{Cluster, Role};
 
@@ -56,7 +55,7 @@ pub(crate) fn decide(
         && owner
         && let Some(problem) = hang::stop_is_stuck(s)
     {
-        // What follows is judged as any other hang.
+        // After the cancellation, the normal rules for a hang apply.
         why.record(Rule::HangStuckStop, problem);
         return Ok(Step::CancelJob);
     }

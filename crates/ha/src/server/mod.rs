@@ -24,8 +24,7 @@ pub(crate) fn limitation_of_self(s: &Situation<'_>) -> Option<String> {
         .or_else(|| watchdog::limitation(s))
 }
 
-/// The start that was under way has failed. A leader gives the lock up; everybody looks again after
-/// loop_wait.
+/// Handles a failed start. A leader releases the lock, and any member retries after `loop_wait`.
 pub(crate) fn failed_start(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -54,7 +53,7 @@ pub(crate) fn failed_start(
     Some(Step::WaitUntil(retry_at))
 }
 
-/// No postmaster.
+/// Decides the next step if no postmaster runs.
 pub(crate) fn process_absent(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -83,7 +82,7 @@ pub(crate) fn process_absent(
     Ok(Step::Wait)
 }
 
-/// A pause leaves alone what people do, not what the agent was asked to do and has half done.
+/// Returns whether the agent itself stopped the server for an unfinished operation. The agent completes those even in pause.
 pub(crate) fn was_stopped_here(s: &Situation<'_>) -> bool {
     let handed_over = s.memory.demotion.is_some_and(|demotion| demotion.stopped);
     handed_over

@@ -1,4 +1,4 @@
-//! No postmaster, not paused.
+//! Brings up a server that is not running.
 
 use std::time::Duration;
 
@@ -72,8 +72,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     Ok(Step::StartJob(Job::Start { upstream }))
 }
 
-/// A primary that did not stop in good order cannot become a standby, nor be rewound, before it has
-/// recovered.
+/// Runs crash recovery. A primary without a clean shutdown needs it before it can become a standby or be rewound.
 fn crash_recovery(
     s: &Situation<'_>,
     cluster: &Cluster,

@@ -1,4 +1,4 @@
-//! The postmaster lives and does not accept connections yet.
+//! Rules for a postmaster that runs but does not accept connections yet.
 
 use primacy_model::{Cluster, Process, Readiness};
 

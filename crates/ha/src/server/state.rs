@@ -7,22 +7,20 @@ use primacy_model::Lsn;
 use crate::decision::Job;
 use crate::time::Moment;
 
-/// The long action under way.
+/// The running job.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobInFlight {
-    /// Which.
     pub job: Job,
-    /// Since when.
     pub since: Moment,
     /// A restart that an operator or a schedule requested. The server can run without it, so it may be refused.
     pub is_optional: bool,
-    /// It was told to end.
+    /// Cancellation was requested.
     pub cancelling: bool,
-    /// Stop: no client is left to whom a commit could be acknowledged.
+    /// During a stop: no client backend is left that could acknowledge a commit.
     pub no_backends: bool,
-    /// Stop: the shutdown checkpoint is written, the postmaster still lives.
+    /// During a stop: the position of the shutdown checkpoint, while the postmaster is still running.
     pub shutdown_lsn: Option<Lsn>,
-    /// How far it is, for people.
+    /// A progress message for operators.
     pub progress: Option<String>,
 }
 

@@ -1,9 +1,8 @@
-//! Permanent logical slots.
+//! Maintains permanent logical slots.
 //!
-//! PostgreSQL before 17 has them on the primary alone. Here a standby has a copy of each, made from the
-//! primary's file, and moves it after the primary's. A copy is good for decoding once the catalog rows
-//! that it needs are held back for it: when the primary's physical slot of this standby, by way of
-//! `hot_standby_feedback`, holds at least what the primary's logical slot held at that time.
+//! Before PostgreSQL 17, they exist only on the primary. The agent copies each slot's file to the standbys and advances the copies. A copy
+//! is safe for decoding once the primary retains the catalog rows that it needs. That is true when the `catalog_xmin` of the
+//! standby's physical slot, set by `hot_standby_feedback`, has reached that of the primary's logical slot and not passed the copy's.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +36,7 @@ pub(super) fn decide(
     copy(s, cluster, existing, wanted, &source, why).or_else(|| compare(s, cluster, source, why))
 }
 
-/// Creates and moves logical slots, the databases in turn.
+/// Creates and advances logical slots, one database per step.
 fn in_background(
     s: &Situation<'_>,
     existing: &[ReplicationSlot],
@@ -76,7 +75,7 @@ fn in_background(
     })
 }
 
-/// Moves a slot of a standby after the primary's, as far as this standby is.
+/// Advances a standby's slot to the primary's position, but not beyond the local replay position.
 fn advance(
     s: &Situation<'_>,
     slot: &ReplicationSlot,
@@ -93,7 +92,7 @@ fn advance(
     })
 }
 
-/// Copies what is missing, and what cannot be moved because WAL that it needs is gone. Stops the server.
+/// Copies slots that are missing or whose WAL is gone. This restarts the server.
 fn copy(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -118,7 +117,7 @@ fn copy(
             let SlotKind::Logical { database, plugin } = &wanted.kind else {
                 return None;
             };
-            // The primary has it, or had it a moment ago.
+            // A published position shows that the primary has the slot, or recently had it.
             wanted.position?;
             let last = s.memory.slots.copy_at.get(name);
             if last.is_some_and(|again| s.now < *again) {
@@ -156,7 +155,7 @@ fn copy(
     }))
 }
 
-/// Asks the primary what it holds back, for slots that are not known to be good.
+/// Requests the primary's `catalog_xmin` values for slots that are not known to be safe.
 fn compare(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -184,21 +183,21 @@ fn compare(
     })
 }
 
-/// The logical slots of a standby that were made by hand or copied: not those that the server itself keeps.
+/// Returns the logical slots, except those that PostgreSQL synchronizes itself.
 pub(crate) fn logical_slots(slots: &[ReplicationSlot]) -> impl Iterator<Item = &ReplicationSlot> {
     slots
         .iter()
         .filter(|slot| slot.kind != SlotKind::Physical && !slot.synced)
 }
 
-/// Whether a copy may be used after a promotion: the catalog rows that it needs are held back by the physical
-/// slot, and that holds what the primary's own logical slot held when the physical one began to.
+/// Returns whether a copy is safe after a promotion. The physical slot must retain the catalog rows that the copy needs, and have reached
+/// the `catalog_xmin` that the primary's logical slot had when the retention began.
 pub(crate) fn is_ready(primary_logical: u64, primary_physical: u64, local: u64) -> bool {
     precedes_or_equals(primary_logical, primary_physical)
         && precedes_or_equals(primary_physical, local)
 }
 
-/// Transaction numbers go round in 32 bits.
+/// Compares transaction IDs with 32-bit wraparound.
 fn precedes_or_equals(a: u64, b: u64) -> bool {
     (a as u32).wrapping_sub(b as u32) as i32 <= 0
 }

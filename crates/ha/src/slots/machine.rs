@@ -10,12 +10,10 @@ use crate::machine::{Action, CallbackEvent, JobReport, Machine, PrimarySlots};
 use crate::slots as rules;
 use crate::time::Moment;
 
-/// Between two copies of a logical slot: each is a restart, and one that does not help must not be repeated
-/// without end.
+/// Minimum time between two copies of a logical slot. Each needs a restart, so an ineffective copy must not repeat in a tight loop.
 const COPY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// After every start of a standby its slots must be compared with the primary's again: what was held back for
-/// it before was not while it was down.
+/// Marks a standby's logical slots as unverified after each start, because the primary may have removed catalog rows while it was down.
 pub(crate) fn observe(slots: &mut SlotsProgress, observation: &Observation) {
     let (Some(wal), Process::Running(identity)) = (&observation.wal, observation.process) else {
         return;
@@ -137,7 +135,7 @@ impl Machine {
         }
     }
 
-    /// `wanted` is `None` while the store is out of reach: what was forced stays.
+    /// `wanted` is `None` while the store is unreachable, which keeps the current setting.
     pub(crate) fn force_feedback(&mut self, wanted: Option<bool>, actions: &mut Vec<Action>) {
         if let Some(wanted) = wanted
             && wanted != self.memory.slots.hot_standby_feedback
@@ -157,7 +155,7 @@ impl Machine {
         }
     }
 
-    /// A promotion begins: those who use slots that are not as the former leader had them must be told.
+    /// Warns at the start of a promotion about slots that may lack data that they had on the former leader.
     pub(crate) fn warn_of_unready_slots(&self, actions: &mut Vec<Action>) {
         let unready = &self.memory.slots.unready;
         if !unready.is_empty() {

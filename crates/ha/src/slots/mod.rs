@@ -1,10 +1,8 @@
-//! Replication slots: those of members, so that no standby loses WAL that it still needs, and the permanent
-//! ones, physical and logical, which every member that may become the primary has, so that their consumers
-//! go on after a failover.
+//! Maintains replication slots. Member slots retain the WAL that standbys need. Permanent slots, physical and logical, exist on every
+//! member that may become the primary, so their consumers can continue after a failover.
 //!
-//! What takes no time is one step: create, drop and move physical slots. Creating a logical slot waits for
-//! transactions, moving one reads WAL: both run in the background, one piece of work per database at a
-//! time. A logical slot that a standby does not have is copied from the primary, which takes a restart.
+//! Changes to physical slots are fast and form one step. Creating a logical slot waits for transactions, and advancing one reads WAL, so
+//! both run in the background, one task per database. A standby copies a missing logical slot from the primary, which needs a restart.
 
 mod foreign;
 mod logical;
@@ -32,70 +30,48 @@ pub(crate) use publication::published;
 pub(crate) use race::defer_to_better_slots;
 pub(crate) use wanted::problems;
 
-/// One change to the slots of the local server that takes no time.
+/// A fast change to a slot of the local server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SlotChange {
     /// Create a physical slot that reserves WAL at once.
-    CreatePhysical {
-        /// Its name.
-        name: String,
-    },
+    CreatePhysical { name: String },
     /// Treat a slot that existed before the agent managed the server like one that the agent created.
-    Adopt {
-        /// Its name.
-        name: String,
-    },
-    /// Drop a slot that nobody uses.
-    Drop {
-        /// Its name.
-        name: String,
-    },
+    Adopt { name: String },
+    /// Drop an inactive slot.
+    Drop { name: String },
     /// Move a physical slot forward.
-    Advance {
-        /// Its name.
-        name: String,
-        /// Where to.
-        to: Lsn,
-    },
+    Advance { name: String, to: Lsn },
 }
 
 /// One change to the logical slots of one database, which may take long.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogicalSlotChange {
-    /// Create it on a primary.
+    /// Create the slot on a primary.
     Create {
-        /// Its name.
         name: String,
         /// Output plugin.
         plugin: String,
     },
-    /// Move it forward on a standby.
-    Advance {
-        /// Its name.
-        name: String,
-        /// Where to.
-        to: Lsn,
-    },
+    /// Advance the slot on a standby.
+    Advance { name: String, to: Lsn },
 }
 
-/// A logical slot as it should be.
+/// A logical slot to copy from the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogicalSlot {
-    /// Its name.
     pub name: String,
     /// Database that it decodes.
     pub database: String,
     /// Output plugin.
     pub plugin: String,
-    /// It is here, without the WAL that it needs. Another copy helps once the primary's needs no older WAL than
-    /// there is here.
+    /// The slot exists but its WAL is gone. A new copy helps once the primary's slot needs only WAL that this standby has.
     pub stuck: bool,
 }
 
-/// What must change; `None` when the slots are as they should be or were not looked at.
+/// Returns the next change, or `None` if the slots are correct or were not observed.
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     let existing = s.wal()?.slots.as_ref()?;
-    // Without /config nobody knows what is wanted.
+    // Without /config, the desired slots are unknown.
     cluster.config.as_ref()?;
     let wanted = wanted::slots(s, cluster);
     let may_change = s.memory.slots.retry_at.is_none_or(|at| s.now >= at);
@@ -115,7 +91,6 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     logical::decide(s, cluster, existing, &wanted, why)
 }
 
-/// The changes in words.
 pub(crate) fn describe(changes: &[SlotChange]) -> String {
     let words: Vec<String> = changes
         .iter()
@@ -129,7 +104,6 @@ pub(crate) fn describe(changes: &[SlotChange]) -> String {
     words.join(", ")
 }
 
-/// The same of logical slots.
 pub(crate) fn describe_logical(changes: &[LogicalSlotChange]) -> String {
     let words: Vec<String> = changes
         .iter()
@@ -141,7 +115,7 @@ pub(crate) fn describe_logical(changes: &[LogicalSlotChange]) -> String {
     words.join(", ")
 }
 
-/// The administrator said that nobody may touch it, or Citus made it on this primary.
+/// Returns whether the slot matches `ignore_slots`, or Citus created it on this primary.
 fn is_ignored(s: &Situation<'_>, slot: &ReplicationSlot) -> bool {
     let configured = &s.global.ignore_slots;
     let is_primary = s.wal().is_some_and(|wal| wal.is_primary());

@@ -1,11 +1,11 @@
-//! How a member's WAL comes from the primary: what it passes through must hold back what logical slots need.
+//! The replication path from the primary to a member. Every server on it must retain the catalog rows that logical slots need.
 
 use primacy_model::{Cluster, Member, MemberName, SlotKind, Tags, slot_name};
 
 use crate::situation::Situation;
 
-/// The slot on the primary that holds back vacuum for this member: its own, or that of the member through
-/// which it cascades. `None` where somebody on the way does not stream.
+/// Returns the slot on the primary that holds back vacuum for this member: its own, or that of the member through which it cascades.
+/// Returns `None` if a member on the path does not stream.
 pub(super) fn slot_on_primary(cluster: &Cluster, name: &MemberName, tags: &Tags) -> Option<String> {
     let (mut name, mut tags) = (name, tags);
     let mut seen = vec![name];
@@ -28,8 +28,7 @@ pub(super) fn slot_on_primary(cluster: &Cluster, name: &MemberName, tags: &Tags)
     }
 }
 
-/// Whether this standby must tell its upstream what it still reads: its own logical slots, or those of a
-/// member that cascades through it, decode with catalog rows that the primary must not remove.
+/// Returns whether this standby needs `hot_standby_feedback` to protect catalog rows for its logical slots or those of a cascading member.
 pub(crate) fn hot_standby_feedback(s: &Situation<'_>, cluster: &Cluster) -> bool {
     let has_logical = s
         .global

@@ -1,4 +1,4 @@
-//! What to create, drop and move at once.
+//! Plans the fast changes: dropping slots, and creating and advancing physical ones.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ pub(super) fn plan(
         .collect();
     changes.extend(foreign::adoptions(s, existing, wanted));
     for (name, wanted) in wanted {
-        // A foreign slot is moved, or made again, once it is adopted.
+        // A foreign slot is advanced or recreated only after it is adopted.
         if wanted.kind != SlotKind::Physical || foreign::is_foreign(s, name) {
             continue;
         }
@@ -43,7 +43,7 @@ pub(super) fn plan(
     changes
 }
 
-/// Whether a slot that nobody uses may not stay.
+/// Returns whether to drop an inactive slot.
 fn should_drop(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -54,8 +54,7 @@ fn should_drop(
         .leader_name()
         .is_some_and(|leader| *leader != *s.me());
     if slot.failover && !s.is_primary() {
-        // The server itself keeps those that it has from the primary; one that was made here, before a
-        // demotion, stands in its way (17 and later).
+        // PostgreSQL 17 and later synchronize failover slots themselves. A slot created here before a demotion blocks that.
         return !slot.synced && others_lead && !s.global.pause;
     }
     if foreign::is_foreign(s, &slot.name) {
@@ -63,9 +62,9 @@ fn should_drop(
     }
     match wanted {
         Some(wanted) if wanted.kind != slot.kind => true,
-        // All that it was kept for is gone.
+        // A lost slot no longer retains anything.
         Some(_) => slot.lost && !s.global.pause,
-        // Somebody outside the cluster relies on it, whatever this member's tags say.
+        // An external consumer relies on the slot, regardless of this member's tags.
         None if s.is_primary() && is_configured(s, slot) => false,
         None => !s.global.pause && !slot.failover,
     }
@@ -78,7 +77,7 @@ fn is_configured(s: &Situation<'_>, slot: &ReplicationSlot) -> bool {
         .is_some_and(|configured| configured.kind == slot.kind)
 }
 
-/// A physical slot that is wanted and there.
+/// Returns the change, if any, that an existing and desired physical slot needs.
 fn reconcile(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -94,8 +93,8 @@ fn reconcile(
     }
     let name = slot.name.clone();
     let in_charge = cluster.leader.is_some() && (!cluster.is_led_by(s.me()) || s.is_primary());
-    // An xmin that nobody moves any more holds back vacuum for ever. The slot of somebody who may come back
-    // here, within member_slots_ttl or at any time, keeps it.
+    // An xmin that no consumer advances blocks vacuum forever. Keep it only for a consumer that may return to this server: an absent member
+    // within member_slots_ttl, or an external one at any time.
     let stale_xmin = slot.has_xmin
         && in_charge
         && match wanted.holder {
@@ -104,16 +103,14 @@ fn reconcile(
             SlotConsumer::Permanent => !s.is_primary(),
         };
     let Some(at) = slot.restart_lsn.filter(|_| !stale_xmin) else {
-        // Made again, it reserves WAL at once.
+        // The recreated slot reserves WAL immediately.
         return Some(SlotChange::Drop { name });
     };
-    // No further than the server itself is.
     let to = wanted.position?.min(reached(s));
     (to > at).then_some(SlotChange::Advance { name, to })
 }
 
-/// Slots that begin after where their holders are, as the leader said last: WAL from before may not be
-/// here.
+/// Returns the slots that start after the position that the leader last published for them. The WAL in between may be missing here.
 pub(crate) fn ahead_of_holders(
     cluster: &Cluster,
     global: &GlobalConfig,
@@ -135,7 +132,7 @@ pub(crate) fn ahead_of_holders(
         .collect()
 }
 
-/// How far a slot of this server can be moved.
+/// Returns the furthest position to which a local slot can advance.
 pub(super) fn reached(s: &Situation<'_>) -> Lsn {
     match s.wal() {
         Some(wal) if wal.is_primary() => wal.flush_lsn,

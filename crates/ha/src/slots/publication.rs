@@ -1,4 +1,4 @@
-//! What the leader tells of its slots in `/status`.
+//! The slot positions that the leader publishes in `/status`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,8 +9,8 @@ use primacy_model::{Cluster, SlotKind, Status, WalStatus, slot_name};
 use crate::situation::Local;
 use crate::time::Moment;
 
-/// Every slot's position, the leader's own under its own slot name, and which slots of absent members are
-/// still to be kept. `seen` remembers when which member was.
+/// Builds `/status` with the slot positions, the leader's position under its own slot name, and the member slots to retain. `seen` tracks
+/// when each member was last present.
 pub(crate) fn published(
     local: &Local,
     wal: &WalStatus,
@@ -45,7 +45,7 @@ pub(crate) fn published(
     }
     seen.extend(streaming.into_iter().map(|name| (name, now)));
     if cluster.member(&local.name).is_none() {
-        // Its key may be gone for a moment; it is here.
+        // The leader's own member key may be briefly missing.
         seen.insert(own, now);
     }
     let ttl = global.member_slots_ttl.unwrap_or(Duration::ZERO);
@@ -58,7 +58,7 @@ pub(crate) fn published(
     }
 }
 
-/// A physical slot that is kept for ever in this kind of cluster.
+/// Returns whether this is a permanent physical slot for this type of cluster.
 fn is_permanent(global: &GlobalConfig, name: &str) -> bool {
     global.permanent_slots.get(name).is_some_and(|slot| {
         let elsewhere =

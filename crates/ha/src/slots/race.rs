@@ -1,4 +1,4 @@
-//! A member whose slots lack what consumers need leaves the lock to one that is as far and may have better ones.
+//! Lets a member with incomplete slots defer to an equally advanced candidate that may have better ones.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::time::Moment;
 
-/// A race in which some member does not answer takes two seconds: whoever wants the lock and may have it, has it by then.
+/// Time left to the other candidates. A race with an unresponsive member takes two seconds, so a winner has the lock by then.
 const BETTER_SLOTS_DELAY: Duration = Duration::from_secs(3);
 
-/// `Some`: this member would win, and does not take the lock before then.
+/// Returns until when this member, which would win the race, leaves the lock to others.
 pub(crate) fn defer_to_better_slots(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -43,7 +43,7 @@ pub(crate) fn defer_to_better_slots(
     Some(until)
 }
 
-/// Slots that are not what they were on the former leader, or are not here.
+/// Returns the slots that are missing here, or may lack data that they had on the former leader.
 fn lacking(s: &Situation<'_>, cluster: &Cluster) -> BTreeSet<String> {
     let Some(existing) = s.wal().and_then(|wal| wal.slots.as_ref()) else {
         return BTreeSet::new();
@@ -61,7 +61,7 @@ fn lacking(s: &Situation<'_>, cluster: &Cluster) -> BTreeSet<String> {
     lacking
 }
 
-/// Another member that may win as well.
+/// Returns another member that could also win.
 fn as_good<'a>(s: &Situation<'a>, cluster: &Cluster) -> Option<&'a MemberName> {
     let (mine, priority) = (WalPosition::of(s.wal()?), s.local.tags.failover_priority());
     let found = s.peers?.iter().find(|(name, peer)| {

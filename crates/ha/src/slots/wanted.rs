@@ -1,4 +1,4 @@
-//! Which slots there should be on this member.
+//! Computes the slots that should exist on this member.
 
 use std::collections::BTreeMap;
 
@@ -12,21 +12,19 @@ use crate::situation::Situation;
 pub(super) struct DesiredSlot {
     pub(super) kind: SlotKind,
     pub(super) holder: SlotConsumer,
-    /// Where it should be when nobody here moves it; `None` when nobody knows.
+    /// The position to advance to if no consumer uses the slot here, or `None` if it is unknown.
     pub(super) position: Option<Lsn>,
 }
 
-/// For whom a slot is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SlotConsumer {
-    /// A member.
     Member {
-        /// It streams from here now, as far as the configuration tells.
+        /// According to the configuration, the member streams from this server.
         expected_active: bool,
     },
-    /// A member that was seen lately.
+    /// A member that left recently.
     Absent,
-    /// Somebody outside the cluster.
+    /// A consumer outside the cluster.
     Permanent,
 }
 
@@ -77,7 +75,7 @@ pub(super) fn slots(s: &Situation<'_>, cluster: &Cluster) -> BTreeMap<String, De
     wanted
 }
 
-/// Two members whose names make one slot name share it: nobody's WAL may go.
+/// Adds a member's slot. Members whose names map to the same slot share it, and it retains WAL for all of them.
 fn add_member(
     wanted: &mut BTreeMap<String, DesiredSlot>,
     name: String,
@@ -108,7 +106,7 @@ fn add_member(
     );
 }
 
-/// The members that stream at all.
+/// Returns the other members without the tag `nostream`.
 fn others<'a>(s: &Situation<'a>, cluster: &'a Cluster) -> impl Iterator<Item = &'a Member> {
     s.others(cluster)
         .filter(|member| !member.data.tags.nostream())
@@ -124,8 +122,8 @@ fn is_expected(s: &Situation<'_>, cluster: &Cluster, member: &Member) -> bool {
     }
 }
 
-/// How far the slot of a member may be moved where the member does not stream. The leader says so, unless
-/// the member streams from another one, or the leader is too old to say.
+/// Returns how far to advance the slot of a member that streams elsewhere: to the position that the leader publishes. The member's own
+/// position also counts if it cascades, or if the leader is older than Patroni 4.
 fn position(cluster: &Cluster, member: &Member, slot: &str) -> Option<Lsn> {
     let published = cluster.status.slots.get(slot).copied();
     let leader_is_old = cluster
@@ -140,7 +138,7 @@ fn position(cluster: &Cluster, member: &Member, slot: &str) -> Option<Lsn> {
     }
 }
 
-/// `cluster_type` of a permanent slot, where it counts.
+/// Returns whether the slot's `cluster_type` matches this cluster.
 fn is_for_this_cluster(s: &Situation<'_>, slot: &PermanentSlot) -> bool {
     slot.cluster_type
         .is_none_or(|wanted| (wanted == ClusterType::Standby) == s.global.standby_cluster.is_some())
@@ -153,7 +151,7 @@ fn belongs_to_member(cluster: &Cluster, name: &str) -> bool {
         .any(|member| !member.data.tags.nostream() && slot_name(&member.name) == *name)
 }
 
-/// What is wrong with the names, for people.
+/// Returns messages about conflicting slot names.
 pub(crate) fn problems(cluster: &Cluster, global: &GlobalConfig) -> Vec<String> {
     if !global.use_slots {
         return Vec::new();

@@ -1,5 +1,4 @@
-//! What the machine remembers of a standby cluster: who is its leader in name, and when its WAL was last
-//! compared with the remote primary's.
+//! Tracks the standby leader role, and schedules WAL comparisons with the remote primary.
 
 use std::time::Duration;
 
@@ -11,11 +10,11 @@ use crate::machine::{Action, CallbackEvent, Machine};
 use crate::rewind::state::RewindState;
 use crate::time::Moment;
 
-/// A member that gets no WAL compares itself with the primary so often at most.
+/// Minimum time between comparisons with the primary while a member receives no WAL.
 pub(crate) const COMPARISON_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Machine {
-    /// This is a standby cluster, and the lock is mine.
+    /// Returns whether this member holds the lock of a standby cluster.
     pub(crate) fn leads_standby_cluster(&self) -> bool {
         self.global.standby_cluster.is_some()
             && self.lease != Lease::None
@@ -25,8 +24,8 @@ impl Machine {
                 .is_some_and(|view| view.is_led_by(&self.local.name))
     }
 
-    /// A server in recovery is called standby leader as long as it leads a standby cluster. While the store
-    /// is away everybody stays what they are.
+    /// Gives a server in recovery the standby leader role while it leads a standby cluster. Roles do not change while the store is
+    /// unreachable.
     pub(crate) fn name_standby_leader(&mut self, actions: &mut Vec<Action>) {
         let recovering = self
             .server
@@ -40,7 +39,7 @@ impl Machine {
         let settled = self.view.is_some() && self.job.is_none() && !own_demotion;
         let role = match self.memory.role {
             Role::Replica if self.leads_standby_cluster() => Role::StandbyLeader,
-            // One that is about to be promoted is told as a primary, when it is one.
+            // A standby leader that is about to be promoted keeps its role until it is the primary.
             Role::StandbyLeader if !self.leads() => Role::Replica,
             _ => return,
         };
@@ -57,7 +56,7 @@ impl Machine {
             .is_some_and(|view| view.is_led_by(&self.local.name))
     }
 
-    /// A leader whose server cannot be started is none any more.
+    /// Marks a leader as demoted if its server fails to start.
     pub(crate) fn lost_by_a_failed_start(&mut self, actions: &mut Vec<Action>) {
         if self.leads() && matches!(self.memory.role, Role::Primary | Role::StandbyLeader) {
             self.memory.role = Role::Demoted;
@@ -65,8 +64,8 @@ impl Machine {
         }
     }
 
-    /// The remote primary may have been promoted past the WAL that this member has, and nobody in this cluster
-    /// can tell: a member that does not stream looks for itself.
+    /// Schedules a comparison if this member does not stream. The remote cluster may have switched to a timeline that excludes the local
+    /// WAL, and nothing in this cluster's store would show it.
     pub(crate) fn compare_with_remote(&mut self, now: Moment) {
         let Some(section) = &self.global.standby_cluster else {
             self.memory.divergence.remote_compared_at = None;
@@ -105,7 +104,7 @@ impl Machine {
         }
     }
 
-    /// The last position as a primary is where those who follow must get to.
+    /// Publishes the primary's final WAL position when the cluster becomes a standby cluster. Its standbys must reach that position.
     pub(crate) fn tell_last_position(&mut self, job: &Job, actions: &mut Vec<Action>) {
         let Some(demotion) = &self.memory.demotion else {
             return;

@@ -1,9 +1,8 @@
-//! A standby cluster follows a primary outside of it. Its leader streams from that primary, or reads its
-//! archive, and is never promoted; the other members stream from the leader.
+//! Rules for a standby cluster. Its leader streams from a remote primary or reads its archive, and is never promoted. The other members
+//! stream from the leader.
 //!
-//! A whole cluster changes sides on line: with `standby_cluster` added to the dynamic configuration its
-//! primary stops in good order and comes back as standby leader, with the section removed its standby
-//! leader is promoted. Neither moves the leader key.
+//! A cluster can change its type online. If `standby_cluster` is added to the dynamic configuration, the primary shuts down cleanly and
+//! restarts as the standby leader. If the section is removed, the standby leader is promoted. Neither moves the leader key.
 
 pub(crate) mod machine;
 
@@ -17,12 +16,11 @@ use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
 
-/// What libpq takes for a host that is not given.
+/// libpq's default host.
 const DEFAULT_HOST: &str = "localhost";
-/// PostgreSQL's port.
 const DEFAULT_PORT: &str = "5432";
 
-/// I own the lock of a standby cluster, and PostgreSQL runs.
+/// Decides the next step of a standby cluster's leader while PostgreSQL runs.
 pub(crate) fn lead(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
     if s.is_primary() {
         if s.global.pause {
@@ -47,14 +45,13 @@ pub(crate) fn lead(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> S
     step
 }
 
-/// Whether this member follows the remote primary itself: the leader does, and everybody while nobody
-/// leads.
+/// Returns whether this member follows the remote primary directly. The leader does, and so do all members while none leads.
 pub(crate) fn follows_remote(s: &Situation<'_>, cluster: &Cluster) -> bool {
     s.global.standby_cluster.is_some()
         && (cluster.is_led_by(s.me()) || cluster.is_unlocked() && !s.global.pause)
 }
 
-/// The remote primary as this member follows it. Only one can use the slot: the lock owner.
+/// Returns the remote primary as an upstream. A slot serves one consumer, so only the leader uses it.
 pub(crate) fn remote(global: &GlobalConfig, leads: bool) -> Upstream {
     let Some(section) = &global.standby_cluster else {
         return Upstream::Nobody;
@@ -88,7 +85,7 @@ fn connection(global: &GlobalConfig) -> Option<Address> {
     })
 }
 
-/// A replica can be made without a source: by the methods of the standby cluster where this is one.
+/// Returns whether a configured replica method needs no source. A standby cluster has its own list of methods.
 pub(crate) fn has_method_without_source(s: &Situation<'_>) -> bool {
     let methods = match &s.global.standby_cluster {
         Some(section) => &section.create_replica_methods,

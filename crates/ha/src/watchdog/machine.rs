@@ -1,4 +1,4 @@
-//! The watchdog device follows the lease, beside the passes.
+//! Keeps the watchdog device in step with the lease, independently of the passes.
 
 use primacy_config::WatchdogMode;
 
@@ -9,8 +9,8 @@ use crate::time::Moment;
 use crate::watchdog;
 
 impl Machine {
-    /// Pings the device when the lease was prolonged, and only then; closes it once no server here can accept writes,
-    /// or nobody wants it. Without either it goes on counting: that is what it is for.
+    /// Pings the device only when the lease was extended. Closes it when the server cannot accept writes, in pause, or if the mode is off.
+    /// In all other cases, the countdown deliberately continues.
     pub(crate) fn keep_watchdog(&mut self, now: Moment, actions: &mut Vec<Action>) {
         if !self.memory.watchdog.active {
             return;
@@ -28,7 +28,7 @@ impl Machine {
             && self.heartbeat.watched_until != Some(until)
         {
             self.heartbeat.watched_until = Some(until);
-            // An answer that came late leaves less of the lease than the device would count.
+            // After a late response, the remaining lease may be shorter than the device's timeout.
             let left = until.since(now);
             let timeout = watchdog::timeout(&self.local.watchdog, &self.global)
                 .map_or(left, |timeout| timeout.min(left));
@@ -60,7 +60,7 @@ impl Machine {
             .is_some()
     }
 
-    /// Nobody's commit is acknowledged by this server any more, or yet.
+    /// Returns whether the server is currently unable to acknowledge commits.
     fn accepts_no_commits(&self, now: Moment) -> bool {
         let stopping = self
             .job

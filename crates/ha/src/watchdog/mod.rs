@@ -1,5 +1,4 @@
-//! The watchdog device: it is set before the server may accept writes, and a member that needs one and has none does not
-//! lead.
+//! Activates the watchdog device before the server may accept writes. A member whose required device is unusable does not lead.
 
 mod machine;
 pub(crate) mod state;
@@ -16,10 +15,10 @@ use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::time::Moment;
 
-/// One whose lease is about to be renewed looks again so soon.
+/// Time between checks while the activation waits for a lease renewal.
 const RENEWAL_LOOK: Duration = Duration::from_millis(500);
 
-/// The device's timeout; `None` when the configured times leave none that is at least as long as a loop.
+/// Returns the device's timeout, or `None` if it would be zero or shorter than `loop_wait`.
 pub(crate) fn timeout(config: &Watchdog, global: &GlobalConfig) -> Option<Duration> {
     let timeout = match u64::try_from(config.safety_margin) {
         Ok(margin) => global.ttl.checked_sub(Duration::from_secs(margin))?,
@@ -28,7 +27,7 @@ pub(crate) fn timeout(config: &Watchdog, global: &GlobalConfig) -> Option<Durati
     (timeout >= global.loop_wait && !timeout.is_zero()).then_some(timeout)
 }
 
-/// Before this member is, or goes on being, the primary. `Some`: that comes first.
+/// Returns the step, if any, that must come before this member becomes or remains the primary.
 pub(crate) fn before_leading(s: &Situation<'_>, why: &mut Reasons) -> Option<Step> {
     let config = &s.local.watchdog;
     if s.global.pause || config.mode == WatchdogMode::Off || s.memory.watchdog.active {
@@ -90,7 +89,7 @@ fn problem(s: &Situation<'_>) -> Option<String> {
     )
 }
 
-/// What keeps the device from being used.
+/// Returns why the device cannot be used.
 pub(crate) fn problem_of(
     config: &Watchdog,
     global: &GlobalConfig,

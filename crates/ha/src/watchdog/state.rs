@@ -2,11 +2,10 @@
 
 use crate::time::Moment;
 
-/// The watchdog device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct WatchdogProgress {
-    /// It is open and counts.
+    /// The device is open and counting down.
     pub active: bool,
-    /// When it was last tried in vain.
+    /// When the last activation failed.
     pub failed_at: Option<Moment>,
 }

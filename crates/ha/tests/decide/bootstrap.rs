@@ -207,7 +207,7 @@ fn bootstrap_existing_data_becomes_the_cluster() {
     );
 }
 
-/// What a dead bootstrapper left looks like a cluster, and is none.
+/// The data of an interrupted bootstrap only looks like a cluster.
 #[test]
 fn bootstrap_interrupted_data_is_moved_aside() {
     let restarted = |initialize| {
@@ -246,7 +246,7 @@ fn bootstrap_interrupted_data_is_moved_aside() {
     assert_eq!(under_way.step(), Step::CancelBootstrap);
 }
 
-/// Its maker never heard that it is published, and was demoted: nobody could make another one.
+/// The response to the write of `/initialize` was lost, and the member was demoted. No other member can bootstrap now.
 #[test]
 fn bootstrap_interrupted_after_publication_is_complete() {
     let worlds = [
@@ -262,7 +262,7 @@ fn bootstrap_interrupted_after_publication_is_complete() {
     }
 }
 
-/// A claim that lapsed may be another member's now.
+/// Another member may hold a claim that has expired.
 #[test]
 fn bootstrap_publish_replaces_only_its_own_claim() {
     let done = |initialize| {

@@ -1,4 +1,4 @@
-//! Whoever does not fail over, hand over or repair says by which rule, and the values that it compared.
+//! A member that does not fail over, switch over, or repair records the rule and the compared values.
 
 use std::time::Duration;
 

@@ -100,7 +100,7 @@ fn race_failsafe_applies_to_a_member_that_was_not_asked() {
     assert!(!acquires(&told.because(Rule::RaceFailsafe)));
     let primary = world().peers(&[("pg1", None), ("pg3", Some(HERE))]);
     assert!(!acquires(&primary.because(Rule::RaceFailsafe)));
-    // The old leader is dead; pg3 promised nobody anything.
+    // The old leader is dead, and pg3 has made no promise.
     let free = world().peers(&[("pg3", Some(HERE))]);
     assert!(acquires(&free.because(Rule::SwitchoverChosen)));
 }
@@ -114,7 +114,7 @@ fn race_failsafe_applies_until_the_key_is_empty() {
             w.memory.failsafe.off_since = Some(NOW - Duration::from_secs(3600));
         })
     };
-    // Those that a leader without the store asks may not have the store, either.
+    // The members that a leader without the store asks may have lost the store too.
     let leads = off().peers(&[("pg1", None), ("pg3", Some(HERE))]);
     assert!(!acquires(&leads.because(Rule::RaceFailsafe)));
     let silent = || off().peers(&[("pg3", Some(HERE))]);
@@ -129,7 +129,7 @@ fn race_failsafe_applies_until_the_key_is_empty() {
     assert!(acquires(&emptied.step()));
     let chosen = off().silence().failover(None, Some("pg2"));
     assert!(acquires(&chosen.step()), "an operator's way out");
-    // Who leads without the store may learn only now that the mode is off.
+    // A leader without the store may learn only now that the mode is off.
     let too_early = off().silence().failover(None, Some("pg2")).with(|w| {
         w.memory.failsafe.off_since = Some(NOW - Duration::from_secs(29));
     });
@@ -200,7 +200,7 @@ fn advances(step: Step, name: &str, to: u64) -> bool {
 fn failsafe_mode_advances_slots_by_the_responses() {
     let world = failsafe(World::of("pg1")).with(|w| {
         w.global.use_slots = true;
-        // pg3 streams from pg2: nobody uses its slot here.
+        // pg3 streams from pg2, so its slot here is inactive.
         w.cluster.members[2].data.tags = Tags::from_json(&json!({"replicatefrom": "pg2"}));
         w.last_healthy = Some(w.cluster.clone());
         w.reachable = false;

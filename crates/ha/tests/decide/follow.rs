@@ -1,4 +1,4 @@
-//! Somebody else holds the lock.
+//! Another member holds the lock.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ fn follow_upstream_changes_with_the_leader() {
     };
     let promoted = led_by_pg3(Role::Primary);
     assert_eq!(follows(&promoted.because(Rule::FollowUpstream)), "pg3");
-    // What one that is still to be promoted has may be another timeline of the same number.
+    // A leader that is not promoted yet may create a different timeline with the same number.
     assert_eq!(
         led_by_pg3(Role::Replica).because(Rule::DivergenceWaitPromotion),
         Step::Wait
@@ -118,7 +118,7 @@ fn follow_parameters_restarts_one_standby_at_a_time() {
 fn follow_upstream_is_kept_without_a_leader() {
     let world = World::unlocked("pg2").peers(&[("pg3", Some(u64::MAX))]);
     assert!(!matches!(world.step(), Step::Follow(Upstream::Nobody)));
-    // A leader that took its lapsed lock again has a leader key before it has a member key.
+    // A leader that retakes its expired lock has a leader key before it has a member key.
     let unpublished = World::of("pg2").with(|w| {
         w.cluster.members.remove(0);
     });
@@ -211,7 +211,7 @@ fn divergence_wait_receiver_before_the_comparison() {
     assert_eq!(ended(tried).because(Rule::DivergenceCompare), Step::Wait);
     let same = ended(RewindState::NotNeeded);
     assert_eq!(follows(&same.because(Rule::FollowUpstream)), "pg3");
-    // What pg1 itself sends is what it is compared with.
+    // WAL from the leader pg1 does not disturb the comparison with pg1.
     let from_leader = World::of("pg2").with(|w| w.memory.rewind = unknown);
     assert!(matches!(
         from_leader.step(),

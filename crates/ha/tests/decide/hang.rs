@@ -20,7 +20,7 @@ fn connection(since: Duration) -> Probes {
     }
 }
 
-/// Everybody answers, and nobody lags.
+/// All members respond, and none lags.
 fn answered(world: World) -> World {
     world.peers(&[("pg2", Some(POSITION.0)), ("pg3", Some(POSITION.0))])
 }
@@ -201,7 +201,7 @@ fn hang_blocked_exit_starts_nothing() {
         "nobody can write there"
     );
     assert_eq!(dying("pg2", 1000).step(), Step::Wait);
-    // Every killed process is seen so for a moment: that alone moves no lead.
+    // Every killed process is briefly in this state, which alone must not cause a failover.
     for member in ["pg1", "pg2"] {
         let soon = NOW + Duration::from_millis(990);
         assert_eq!(

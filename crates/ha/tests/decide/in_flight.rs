@@ -1,4 +1,4 @@
-//! A long action is under way.
+//! A job is running.
 
 use std::time::Duration;
 
@@ -90,8 +90,7 @@ fn demotion_modes() {
     assert!(checkpoint && reason == StopReason::Demotion(Graceful));
 }
 
-/// The demotion of a leader whose store is away waits for the action under way, as everything else does; what ends the
-/// server meanwhile is the lease.
+/// The demotion of a leader without the store waits for the running job. Meanwhile, the lease expiry kills the server if necessary.
 #[test]
 fn demotion_waits_for_the_current_operation() {
     let away = || {

@@ -1,4 +1,4 @@
-//! A lock that came late, or to an agent that does not know how, is judged by what is there now.
+//! A lock that was acquired late, or by an unknown race, is checked against the current state.
 
 use primacy_config::{StandbyCluster, SynchronousMode};
 use primacy_ha::{DemotionMode, Job, Lease, Rule, Step, StopReason};
@@ -144,7 +144,7 @@ fn leader_sync_changed_prevents_the_promotion() {
     }
 }
 
-/// Another member may have led, committed and released the lock between the question and its late arrival.
+/// Another member may have led, committed, and released the lock before the delayed request arrived.
 #[test]
 fn race_unconfirmed_lock_is_released() {
     let unheard = |world: World| {

@@ -1,4 +1,4 @@
-//! The lock is mine.
+//! This member holds the lock.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ fn leader_promote_a_replica_with_the_lock() {
     assert!(matches!(promoted.step(), Step::WaitUntil(_)));
 }
 
-/// Whether it came to be asked is not known, and it does no harm to be asked twice.
+/// The earlier request may not have reached the server, and a second one is harmless.
 #[test]
 fn leader_promote_repeats_the_request_of_an_earlier_agent() {
     let asked = || winner().with(|w| w.server.promoting = true);
@@ -100,8 +100,8 @@ fn data_repair_keys_of_the_cluster() {
     assert_eq!(empty.step(), Step::WriteConfig(Some(Version(1))));
 }
 
-/// Of a write of `/sync` whose answer did not come, its own or that of an agent that led before, nobody knows whether it is
-/// over: one more write makes sure that it is, before anything relies on what `/sync` holds.
+/// A write of `/sync` by this agent or an earlier leader may still be pending. Another write invalidates it before any rule relies on
+/// `/sync`.
 #[test]
 fn sync_unknown_write_is_repeated() {
     let doubtful = |leader: &str| {
@@ -112,13 +112,13 @@ fn sync_unknown_write_is_repeated() {
     assert_eq!(doubtful("pg1").because(Rule::SyncUnknownWrite), once_more);
     let settled = doubtful("pg1").with(|w| w.memory.sync.write_outcome_unknown = false);
     assert_ne!(settled.step(), once_more);
-    // Where another is named, it is written anyway.
+    // If /sync names another leader, it is rewritten anyway.
     let other = Step::WriteSync(doubtful("pg2").cluster.sync);
     assert_ne!(doubtful("pg2").step(), other);
 }
 
-/// Nobody could lead if the primary were lost between the two: some would be on a timeline that was left, the others too
-/// far behind a position on it.
+/// In the other order, losing the primary between the writes would leave no candidate. Some members would be on an abandoned timeline, and
+/// the others too far behind a position on it.
 #[test]
 fn history_write_comes_after_the_new_status() {
     let promoted = |status: u64| {

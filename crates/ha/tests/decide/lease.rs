@@ -1,4 +1,4 @@
-//! The lock, and the store out of reach.
+//! The leader lease, and an unreachable store.
 
 use std::time::Duration;
 
@@ -69,7 +69,7 @@ fn lease_store_unreachable_when_an_agent_starts() {
             w.memory.began = NOW - Duration::from_secs(seconds);
         })
     };
-    // Less what the server has to stop in good order.
+    // The limit is ttl minus the time for a clean shutdown.
     assert_eq!(beginning(19).step(), Step::Wait);
     assert!(demotes(&beginning(20).step(), DemotionMode::Offline));
 }
@@ -132,7 +132,7 @@ fn lease_store_unreachable_applies_right_after_a_promotion() {
     assert!(demotes(&world.step(), DemotionMode::ImmediateNoLock));
 }
 
-/// Others may have led since it was asked to promote, and may lead by the time that it has.
+/// Other members may have led since the promotion was requested, and may lead when it completes.
 #[test]
 fn leader_promotion_without_lock_is_stopped() {
     for earlier_agent in [true, false] {

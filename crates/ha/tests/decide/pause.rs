@@ -56,7 +56,7 @@ fn leader_paused_keeps_the_lock_during_a_promotion() {
             w.lease = held();
         }))
     };
-    // Hung in the middle of a promotion that an agent before this one asked for.
+    // The server hangs during a promotion that the previous agent requested.
     let silent = owner().with(|w| {
         w.server.wal = None;
         w.server.recovery_signal = true;

@@ -1,4 +1,4 @@
-//! Nobody holds the lock.
+//! No member holds the lock.
 
 use std::time::Duration;
 
@@ -79,7 +79,7 @@ fn race_replaced_primary_does_not_take_the_lock() {
     ));
 }
 
-/// Another one has led since, and named it in /sync as one of its standbys; their new timelines may have one number.
+/// A later leader listed this member as a standby in /sync. Their timelines may have the same number.
 #[test]
 fn race_replaced_primary_is_no_candidate_before_a_comparison() {
     let world = |superseded_by: Option<&'static str>| {
@@ -121,7 +121,7 @@ fn race_failsafe_excludes_members_outside_the_key() {
         w.cluster.failsafe.insert("pg1".into(), "u".into());
     });
     assert!(!acquires(&world.because(Rule::RaceFailsafe)));
-    // The leader that wrote the key is one of those in it: when all of them tell that they do not lead, nobody does.
+    // /failsafe includes the leader that wrote it. If all its members report that they do not lead, no member does.
     let answered = |change: fn(&mut PeerReport)| {
         let mut world = World::unlocked("pg2")
             .peers(&[("pg1", Some(HERE))])
@@ -217,7 +217,7 @@ fn race_peer_ahead_wins_unless_it_is_ineligible() {
             }
         });
     assert!(acquires(&unable.step()));
-    // The former synchronous primary may be ahead by what nobody acknowledged.
+    // The former primary may be ahead by unacknowledged WAL.
     let former = World::unlocked("pg2")
         .sync("pg1", &["pg2"])
         .peers(&[("pg1", Some(HERE + 1))]);
@@ -266,7 +266,7 @@ fn race_votes_are_counted_in_quorum_mode() {
     assert!(!acquires(&race(&[], 1).because(Rule::RaceVotes)));
     assert!(!acquires(&race(&[("pg3", Some(HERE + 1))], 1).step()));
     assert!(acquires(&race(&[], 0).step()));
-    // Whoever is no voter needs one vote more.
+    // A member that is not a voter needs one more vote.
     let outsider = World::unlocked("pg2")
         .sync("pg1", &["pg3"])
         .peers(&[("pg3", Some(HERE))]);
@@ -277,7 +277,7 @@ fn race_votes_are_counted_in_quorum_mode() {
     assert!(!acquires(&outsider.because(Rule::RaceVotes)));
 }
 
-/// Voters tell how far their WAL goes, not whose it is: two timelines of one number may have been begun apart.
+/// Voters report only positions, and two members may have created timelines with the same number.
 #[test]
 fn race_not_compared_excludes_a_member_outside_sync() {
     let race = |standbys: &[&str], state| {
@@ -295,7 +295,7 @@ fn race_not_compared_excludes_a_member_outside_sync() {
     ));
     assert!(acquires(&race(&[], RewindState::NotNeeded).step()));
     assert!(acquires(&race(&["pg2"], pending).step()));
-    // Nobody has led since the agent began.
+    // No member has led since the agent started.
     let begun = |standbys: &[&str]| {
         let world = race(standbys, RewindState::Initial);
         world.with(|w| w.last_healthy.as_mut().expect("a view").leader = None)
@@ -303,7 +303,7 @@ fn race_not_compared_excludes_a_member_outside_sync() {
     assert!(!acquires(&begun(&[]).because(Rule::RaceNotCompared)));
     assert!(acquires(&begun(&["pg2"]).step()));
     assert!(acquires(&race(&[], RewindState::Initial).step()));
-    // It was a primary, and has followed nobody since.
+    // The member was a primary and has had no upstream since.
     let former =
         race(&[], RewindState::Initial).with(|w| w.memory.divergence.former_primary = true);
     assert!(!acquires(&former.because(Rule::RaceNotCompared)));
@@ -322,7 +322,7 @@ fn race_votes_are_needed_while_sync_has_a_quorum() {
     assert!(acquires(&race(&[("pg3", Some(HERE))]).step()));
 }
 
-/// An agent that was restarted sees nobody but itself: that is no election.
+/// A restarted agent that sees only itself has no quorum.
 #[test]
 fn race_votes_are_missing_without_other_members() {
     let alone = |quorum| {
@@ -375,7 +375,7 @@ fn switchover_other_chosen_candidate_gets_the_lock() {
     assert!(acquires(&dead.because(Rule::SwitchoverChosenUnavailable)));
 }
 
-/// It publishes `nofailover` until it has seen the request.
+/// The candidate publishes `nofailover` until it has seen the request.
 #[test]
 fn switchover_other_chosen_candidate_may_have_diverged() {
     let request = |leader: Option<&str>, withdrawn: bool| {
@@ -396,7 +396,7 @@ fn switchover_other_chosen_candidate_may_have_diverged() {
     assert!(acquires(&request(Some("pg1"), true)), "a switchover");
 }
 
-/// Such a candidate never takes the lock: who waited for it would wait for ever.
+/// Such a candidate never takes the lock, so the others must not wait for it.
 #[test]
 fn switchover_chosen_unavailable_outside_sync() {
     let request = |candidate| {
@@ -410,7 +410,7 @@ fn switchover_chosen_unavailable_outside_sync() {
     assert!(!acquires(&by_hand.because(Rule::SwitchoverOtherChosen)));
 }
 
-/// The leader died before it handed over: to be a voter is not to have every commit.
+/// The leader died before it completed the switchover, so a voter may lack commits.
 #[test]
 fn switchover_chosen_candidate_needs_the_votes() {
     let race = |me, answers: &[(&str, Option<u64>)]| {
@@ -429,7 +429,7 @@ fn switchover_chosen_candidate_needs_the_votes() {
     // Nor do others leave the lock to one that is behind them.
     assert!(acquires(&race("pg3", &[("pg2", Some(HERE - 1))]).step()));
     assert!(!acquires(&race("pg3", &[("pg2", Some(HERE))]).step()));
-    // Everybody waits for it, also who has a higher priority.
+    // Even members with a higher priority wait for the candidate.
     let preferred = race("pg2", &[("pg3", Some(HERE))]).with(|w| {
         for peer in w.peers.iter_mut().flat_map(|peers| peers.values_mut()) {
             peer.as_mut().expect("an answer").tags =
@@ -437,10 +437,10 @@ fn switchover_chosen_candidate_needs_the_votes() {
         }
     });
     assert!(acquires(&preferred.step()));
-    // The mode was switched meanwhile; what was committed by a quorum was committed by one.
+    // After a change of mode, the earlier quorum commits still need votes.
     let switched = race("pg2", &[]).with(|w| w.global.synchronous_mode = SynchronousMode::On);
     assert!(!acquires(&switched.step()));
-    // Whoever wants to lose commits asks for a failover, in pause, too.
+    // Only a failover may lose commits, also in pause.
     let paused =
         |answers: &[(&str, Option<u64>)]| race("pg2", answers).with(|w| w.global.pause = true);
     assert!(!acquires(&paused(&[]).step()));
@@ -449,7 +449,7 @@ fn switchover_chosen_candidate_needs_the_votes() {
     assert!(!acquires(&stranger.because(Rule::RaceNotSynchronous)));
 }
 
-/// Who was the primary for a moment has WAL of its own, however long, and the others went on with the next leader.
+/// A deposed primary may have any amount of unshared WAL, while the others continued with the next leader.
 #[test]
 fn race_peer_ahead_by_its_timeline() {
     let race = |mine: u32, theirs: u32, position| {
@@ -478,7 +478,7 @@ fn race_peer_ahead_by_its_timeline() {
     );
 }
 
-/// Another led since.
+/// Another member has led since.
 #[test]
 fn race_votes_are_needed_by_an_earlier_primary() {
     let race = |last: &str| {
@@ -499,7 +499,7 @@ fn race_votes_are_needed_by_an_earlier_primary() {
     assert!(!race("pg2"));
 }
 
-/// However far its WAL goes, it is not what clients were told.
+/// Diverged WAL may lack acknowledged commits, regardless of its length.
 #[test]
 fn race_diverged_excludes_the_member() {
     for state in [RewindState::Needed, RewindState::Failed] {
@@ -508,13 +508,13 @@ fn race_diverged_excludes_the_member() {
     }
     let earlier_agent = World::unlocked("pg2").with(|w| w.memory.divergence.found_earlier = true);
     assert!(!acquires(&earlier_agent.because(Rule::RaceDiverged)));
-    // Nobody could compare it, but /history tells.
+    // No comparison was possible, but /history shows the divergence.
     let world = || {
         World::unlocked("pg2")
             .with(|w| w.memory.divergence.left_history = Some((Timeline(1), Lsn(100))))
     };
     assert!(!acquires(&world().because(Rule::RaceDiverged)));
-    // It may be all that is left, and an operator who says so has it.
+    // An operator may still choose the member, which may have the last copy.
     let chosen = world()
         .failover(None, Some("pg2"))
         .with(|w| w.memory.race.is_operator_candidate = true);
@@ -550,7 +550,7 @@ fn race_lost_demotes_a_primary_and_a_replica_keeps_following() {
     );
 }
 
-/// A request decides for everybody who came so far; what lag, `/failsafe` and `/sync` say comes after it.
+/// A request takes precedence over the rules for lag, `/failsafe`, and `/sync`.
 #[test]
 fn switchover_chosen_comes_before_other_rules() {
     let barred = |me: &str| {
@@ -581,7 +581,7 @@ fn race_asks_only_candidates() {
     let names = |names: &[&str]| -> Vec<String> { names.iter().map(|it| (*it).into()).collect() };
     let more = |world: World| {
         world.with(|w| {
-            // In the last view with a leader, and in /failsafe alone.
+            // pg3 is only in the last view with a leader, and pg5 only in /failsafe.
             w.cluster.members.retain(|member| member.name != "pg3");
             w.cluster.members.push(crate::world::member("pg4"));
             w.global.failsafe_mode = true;

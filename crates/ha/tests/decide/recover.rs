@@ -118,7 +118,7 @@ fn data_not_postgresql_is_never_changed() {
     assert_eq!(world.because(Rule::DataNotPostgresql), Step::Wait);
 }
 
-/// What an interrupted pg_rewind left is neither started nor promoted nor rewound, and replaced only where that is asked for.
+/// The data of an interrupted pg_rewind is never started, promoted, or rewound. It is replaced only if configured or requested.
 #[test]
 fn divergence_rewind_interrupted_data_is_not_used() {
     let world = |me: &str, change: fn(&mut World)| {

@@ -50,7 +50,7 @@ fn start_timeout_hands_over() {
             .because(Rule::SwitchoverPeerUnreachable),
         Step::Wait
     );
-    // What an operator said of this restart counts instead.
+    // The operator's timeout for this restart takes precedence.
     assert!(fails_over(&candidate(asked(starting(5), 5)).step()));
     assert_eq!(candidate(asked(starting(400), 900)).step(), Step::Wait);
     let follower = candidate(starting(900)).with(|w| {
@@ -93,7 +93,8 @@ fn demotion_is_limited_by_primary_stop_timeout() {
     assert_eq!(bounded(ending(SynchronousMode::On)), limit);
 }
 
-/// 10 s of back-off with passes each 4 s, nobody leads for `unlocked`, WAL last moved `moved` ago.
+/// Builds a race with 10 s of backoff and a `loop_wait` of 4 s. The lock was freed `unlocked` seconds ago, and WAL arrived `moved` seconds
+/// ago.
 fn backing_off(unlocked: u64, moved: Option<u64>) -> World {
     World::unlocked("pg2").silence().with(|w| {
         w.global.primary_race_backoff = Duration::from_secs(10);
@@ -107,12 +108,12 @@ fn backing_off(unlocked: u64, moved: Option<u64>) -> World {
 #[test]
 fn race_backoff_leaves_the_lock_to_the_old_primary() {
     let races = |world: &World| matches!(world.step(), Step::AcquireLeader { .. });
-    // The first loop_wait is left to it whatever arrives.
+    // The old primary gets the first loop_wait even if no WAL arrives.
     assert!(!races(&backing_off(3, None)));
     backing_off(3, None).because(Rule::RaceBackoff);
     assert!(races(&backing_off(4, None)));
     assert!(races(&backing_off(5, Some(4))));
-    // WAL arrives: until the back-off is over.
+    // While WAL arrives, the member waits for the whole backoff.
     assert!(!races(&backing_off(9, Some(1))));
     assert_eq!(
         backing_off(9, Some(1)).decide().outcome,
@@ -121,7 +122,7 @@ fn race_backoff_leaves_the_lock_to_the_old_primary() {
     assert!(races(&backing_off(10, Some(1))));
     let silent = backing_off(9, Some(1)).with(|w| w.wal().receiver = None);
     assert!(races(&silent));
-    // It does not apply.
+    // Cases without a backoff.
     assert!(races(
         &backing_off(1, None).with(|w| w.global.primary_race_backoff = Duration::ZERO)
     ));
@@ -218,14 +219,14 @@ fn operator_restart_follows_no_upstream_before_a_comparison() {
         matches!(streams, Some(Upstream::Member { .. })),
         "{streams:?}"
     );
-    // A primary of before, which had stopped when another one was promoted: nobody has compared them yet.
+    // A stopped former primary that has not been compared with its successor.
     let stopped = || World::of("pg2").stopped(ControlState::ShutDown);
     assert_eq!(upstream(stopped()), Some(Upstream::Nobody));
     let diverged = World::of("pg2").with(|w| w.memory.rewind = RewindState::Needed);
     assert_eq!(upstream(diverged), Some(Upstream::Nobody));
     let compared = stopped().with(|w| w.memory.rewind = RewindState::NotNeeded);
     assert!(matches!(upstream(compared), Some(Upstream::Member { .. })));
-    // What its new timeline forks from is not known before it has begun.
+    // The leader's switch point is unknown until it is promoted.
     let promoting = World::of("pg2").with(|w| w.cluster.members[0].data.role = Some(Role::Replica));
     assert_eq!(upstream(promoting), Some(Upstream::Nobody));
 }

@@ -21,7 +21,7 @@ fn standby_cluster() -> StandbyCluster {
     }
 }
 
-/// `me` with slots in use, its server having these.
+/// Builds the member `me` with `use_slots` and these existing slots.
 fn world(me: &str, slots: &[ReplicationSlot]) -> World {
     World::of(me).with(|w| {
         w.global.use_slots = true;
@@ -485,7 +485,7 @@ fn slots_foreign_are_kept_until_a_member_needs_them() {
         let world = world("pg1", &existing).with(foreign(unknown)).with(setup);
         assert_eq!(changes(&world), expected, "{what}");
     }
-    // That of a standby which was not part of the cluster yet.
+    // The slot of a standby that joined the cluster later.
     let world = world("pg1", &existing).with(foreign(&["pg2", "former_member"]));
     assert_eq!(changes(&world), ["-backup", "-subscription", "=pg2"]);
 }
@@ -678,8 +678,6 @@ fn slots_change_waits_after_a_failure() {
         world("pg1", &[]).with(|w| w.memory.slots.retry_at = Some(NOW + Duration::from_secs(1)));
     assert_eq!(world.step(), Step::Wait);
 }
-
-// ---- logical slots ----------------------------------------------------------------------------------------
 
 /// `me` with the permanent logical slot `cdc`, the members' slots in place.
 fn with_logical(me: &str, existing: &[ReplicationSlot]) -> World {
@@ -914,7 +912,7 @@ fn race_better_slots_get_the_lock() {
             race(POSITION.0, 1).because(Rule::RaceBetterSlots),
             Step::WaitUntil(until)
         );
-        // It had its time; or nobody else would win.
+        // The delay is over, or no other member would win.
         assert!(acquires(race(POSITION.0, 3)));
         assert!(acquires(race(POSITION.0 - 1, 1)));
         assert!(acquires(race(POSITION.0, 1).silence()));
@@ -930,9 +928,9 @@ fn race_better_slots_get_the_lock() {
             answer.expect("an answer").watchdog_failed = true;
         });
         assert!(acquires(incapable));
-        // An operator's choice waits for nobody.
+        // The operator's candidate does not wait.
         assert!(acquires(race(POSITION.0, 1).failover(None, Some("pg2"))));
-        // A server that accepts writes already has what its consumers were told.
+        // A running primary has everything that its consumers received.
         let primary = World::unlocked("pg1")
             .peers(&[("pg2", Some(POSITION.0)), ("pg3", Some(POSITION.0))])
             .with(|w| {
@@ -941,7 +939,7 @@ fn race_better_slots_get_the_lock() {
                 change(w);
             });
         assert!(acquires(primary));
-        // A standby cluster has no logical ones, and its physical ones are the remote primary's affair.
+        // A standby cluster has no logical slots, and the remote primary is responsible for the physical ones.
         let standby_leader = race(POSITION.0, 1).with(|w| {
             w.global.standby_cluster = Some(standby_cluster());
         });
@@ -964,7 +962,7 @@ fn race_better_slots_are_not_awaited_by_complete_ones() {
         permanent(w, "cdc", logical_kind());
         here(w, &[]);
     };
-    // A physical one can be made anywhere.
+    // A physical slot can be created on any member.
     let physical = |w: &mut World| {
         permanent(w, "backup", SlotKind::Physical);
         w.cluster.status.slots.insert("backup".into(), Lsn(1));

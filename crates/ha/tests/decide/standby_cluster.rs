@@ -112,7 +112,7 @@ fn standby_cluster_members_follow_their_leader() {
     assert_eq!(*target(&archive_only.step()), Upstream::Nobody);
 }
 
-/// The slot is for one: a loser of the race that took it would keep the winner from streaming.
+/// A slot serves one consumer. If a loser of the race used it, the winner could not stream.
 #[test]
 fn follow_upstream_without_a_standby_leader_uses_no_slot() {
     let world = unlocked("pg2")
@@ -173,7 +173,7 @@ fn standby_cluster_demote_keeps_the_leader_key() {
     assert_eq!(paused.step(), Step::Wait);
 }
 
-/// Safety first: a primary that does not own the lock may not take its time.
+/// A primary without the lock must stop immediately.
 #[test]
 fn follow_demote_a_primary_in_a_standby_cluster() {
     let world = standby("pg2").with(|w| {
@@ -256,7 +256,7 @@ fn divergence_unrepairable_in_a_standby_cluster() {
     ));
 }
 
-/// While two sites change roles the other one is a standby, too: nobody can be compared with yet.
+/// While two sites swap roles, the remote server is also a standby, so no comparison is possible.
 #[test]
 fn divergence_start_first_if_the_remote_server_is_not_a_primary() {
     let world = leading().stopped(ControlState::ShutDown).with(|w| {

@@ -1,4 +1,4 @@
-//! An operator wants the leadership to move.
+//! Switchovers and failovers that an operator requests.
 
 use jiff::{SignedDuration, Timestamp};
 use primacy_config::SynchronousMode;

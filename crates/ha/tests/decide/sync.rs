@@ -1,4 +1,4 @@
-//! `synchronous_standby_names` and `/sync`, one in front of the other.
+//! The order of changes to `synchronous_standby_names` and `/sync`.
 
 use primacy_config::SynchronousMode;
 use primacy_ha::{Job, Rule, Step};
@@ -90,7 +90,7 @@ fn sync_at_rest() {
 
 #[test]
 fn sync_remove_a_standby_that_the_names_lack() {
-    // Somebody reset the parameter behind our back.
+    // The parameter was reset outside the agent.
     let world = World::of("pg1")
         .sync("pg1", &["pg2"])
         .names("", &[("pg2", "async")]);
@@ -305,7 +305,7 @@ fn sync_before_promotion_removes_voters_of_a_quorum() {
     );
 }
 
-/// The reverse needs no such step: who is synchronous in `on` has every commit.
+/// The switch from `on` to `quorum` removes no standby, because each synchronous standby has every commit.
 #[test]
 fn sync_quorum_keeps_the_synchronous_standbys() {
     let world = World::of("pg1")
@@ -319,8 +319,8 @@ fn sync_quorum_keeps_the_synchronous_standbys() {
     );
 }
 
-/// A session shows names that commits do not obey yet, for instance because the checkpointer was too busy to read
-/// them: nothing is relied upon before they are known to be in force.
+/// Sessions can show names that commits do not use yet, for example if the checkpointer is busy. No rule relies on the names until they are
+/// in effect.
 #[test]
 fn sync_not_in_effect_names_are_set_again() {
     let unsure = |mode, names: &str, state: &str| {

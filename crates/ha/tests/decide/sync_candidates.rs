@@ -1,4 +1,4 @@
-//! Who should be synchronous, in which order, and how many of them; the same in quorum mode.
+//! The choice, order, and number of synchronous standbys, also in quorum mode.
 
 use primacy_config::SynchronousMode;
 use primacy_ha::{Rule, Step};
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::world::{POSITION, World, member};
 
-/// The primary with nobody synchronous yet, these members streaming, and what their tags are.
+/// Builds a primary without synchronous standbys, from which members with these tags stream.
 fn streaming(members: &[(&str, Value)]) -> World {
     let senders: Vec<(&str, &str)> = members.iter().map(|(name, _)| (*name, "async")).collect();
     World::of("pg1")
@@ -23,7 +23,7 @@ fn streaming(members: &[(&str, Value)]) -> World {
         .names("", &senders)
 }
 
-/// `synchronous_standby_names` as it becomes.
+/// Returns the new `synchronous_standby_names`.
 fn chosen(world: &World) -> String {
     match world.step() {
         Step::SetSynchronousStandbyNames(Some(names)) => names,
@@ -127,13 +127,13 @@ fn sync_candidates_exclude_cascading_members() {
     for (tags, expected) in [
         // Directly, and through another one that does not stream from here.
         ([json!({}), follows("pg2"), follows("pg3")], "pg2"),
-        // What it follows is not there, or nothing that can be synchronous: it streams from here itself.
+        // The configured upstream is missing or ineligible, and the member streams from the primary.
         ([json!({}), follows("gone"), follows("pg2")], "2 (pg2,pg3)"),
         (
             [json!({"nosync": true}), follows("pg2"), json!({})],
             "2 (pg3,pg4)",
         ),
-        // Itself, which is nobody.
+        // A member that names itself does not cascade.
         (
             [follows("pg2"), follows("pg2"), json!({"nosync": true})],
             "pg2",
@@ -227,8 +227,8 @@ fn sync_quorum_candidates() {
     assert_eq!(chosen(&nosync), "ANY 1 (pg3)");
 }
 
-/// Of all who confirmed, the resolver takes so many for active ones: `pg3` does not vouch for `pg2`, which may lack what was
-/// committed before.
+/// The resolver assumes that confirmed standbys are active. The confirmation of `pg3` must not count for `pg2`, which may lack earlier
+/// commits.
 #[test]
 fn sync_quorum_counts_only_wanted_standbys() {
     let world = |without_pg3: bool| {

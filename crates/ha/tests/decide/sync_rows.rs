@@ -1,4 +1,4 @@
-//! The rows that say when nothing is to be done, what strictness means, and who leaves how.
+//! Synchronous replication: steady states, strict mode, and the removal of standbys.
 
 use primacy_config::SynchronousMode;
 use primacy_ha::{Job, PendingOperation, Rule, Shutdown, Step};
@@ -45,7 +45,7 @@ fn sync_writes_are_conditional() {
     assert_eq!(off.step(), Step::DeleteSync(Version(5)));
 }
 
-/// The mode was switched off while nobody led; once it is back, whom `/sync` names could be elected.
+/// The mode was switched off while no member led. If it is switched on again, a stale `/sync` would determine the candidates.
 #[test]
 fn sync_off_deletes_sync_before_a_promotion() {
     let winner = World::of("pg2").sync("pg1", &["pg2", "pg3"]).with(|w| {
@@ -251,7 +251,7 @@ fn sync_quorum_keeps_the_voters_after_a_failover() {
 
 #[test]
 fn sync_before_promotion_counts_the_standbys_to_wait_for() {
-    // |M| - q - 1, one more for whoever is no member, at least one when strict.
+    // |M| - q - 1, plus one if the new leader is not in /sync, and at least one in strict mode.
     for (me, voters, quorum_of, is_strict, expected) in [
         ("pg2", &["pg2", "pg3"][..], 1, false, "ANY 1 (pg1,pg3)"),
         ("pg2", &["pg2", "pg3"], 0, false, "ANY 2 (pg1,pg3)"),
@@ -268,7 +268,7 @@ fn sync_before_promotion_counts_the_standbys_to_wait_for() {
             w.global.synchronous_mode_strict = is_strict;
         });
         let world = quorum(world, quorum_of);
-        // Whom /sync names as the primary may lead without votes: not the former one any more.
+        // The leader in /sync may win without votes, so it must no longer be the former primary.
         let Step::WriteSync(sync) = world.because(Rule::SyncBeforePromotion) else {
             panic!("{:?}", world.step());
         };

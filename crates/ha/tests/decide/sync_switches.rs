@@ -1,5 +1,5 @@
-//! From every mode and count to every other one on a live cluster, with standbys that come and go, step by step. After each
-//! step, whoever `/sync` lets lead has every commit that was acknowledged, whenever it was.
+//! Switches between all modes and counts while standbys come and go. After each step, every member that `/sync` allows to win has all
+//! acknowledged commits.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ const STANDBYS: [&str; 3] = ["pg2", "pg3", "pg4"];
 
 type Names = BTreeSet<String>;
 
-/// What is asked of the primary, and who streams from it.
+/// The primary's settings, and the standbys that stream from it.
 #[derive(Clone, Debug)]
 struct Setting {
     mode: SynchronousMode,
@@ -41,7 +41,7 @@ struct Live {
     /// One set for each commit that may have been acknowledged: the standbys that had it then, and those that caught up
     /// since.
     commits: Vec<Names>,
-    /// What was done, for the reader of a failure.
+    /// A log of the steps, for failure messages.
     told: Vec<String>,
 }
 
@@ -63,7 +63,7 @@ impl Live {
         live
     }
 
-    /// PostgreSQL obeys these names from now on, and acknowledges commits by them.
+    /// Puts these names into effect, and adds the commits that they allow.
     fn names(&mut self, names: &str) {
         self.senders(names);
         self.world.memory.sync.confirmed.clear();
@@ -95,7 +95,7 @@ impl Live {
         self.world = world.names(names, &senders);
     }
 
-    /// Goes on until there is nothing left to do, or for so many steps. Whether it came to rest.
+    /// Performs at most `steps` steps. Returns whether nothing is left to do.
     fn settle(&mut self, setting: &Setting, steps: usize) -> bool {
         self.told.push(format!("--- {setting:?}"));
         self.world.global.synchronous_mode = setting.mode;
@@ -133,7 +133,7 @@ impl Live {
         false
     }
 
-    /// One more standby has everything that was committed up to now, if there is one that had not.
+    /// Lets one unconfirmed standby catch up. Returns false if there is none.
     fn confirm(&mut self) -> bool {
         let listed = listed(&self.world.wal().synchronous_standby_names);
         let confirmed = &mut self.world.memory.sync.confirmed;
@@ -148,7 +148,7 @@ impl Live {
         true
     }
 
-    /// The primary is lost now: a candidate and the voters that are not ahead of it are so many of those in `/sync`.
+    /// Asserts that losing the primary now is safe: any `quorum + 1` standbys in `/sync` together have every commit.
     fn check(&self) {
         let sync = &self.world.cluster.sync;
         let voters: Names = sync.standbys.iter().map(ToString::to_string).collect();
@@ -164,7 +164,7 @@ impl Live {
     }
 }
 
-/// The names in any form that is written.
+/// Parses the members of `synchronous_standby_names`.
 fn listed(names: &str) -> Names {
     let list = names.split_once('(').map_or(names, |(_, list)| list);
     let names = list.trim_end_matches(')').split(',');
@@ -174,7 +174,6 @@ fn listed(names: &str) -> Names {
         .collect()
 }
 
-/// All of that size.
 fn subsets(of: &Names, size: usize) -> Vec<Names> {
     let of: Vec<&String> = of.iter().collect();
     (0u32..1 << of.len())
@@ -186,7 +185,7 @@ fn subsets(of: &Names, size: usize) -> Vec<Names> {
         .collect()
 }
 
-/// What `/sync` has at rest: how many voters, and how many of them a candidate needs.
+/// Returns the number of voters and the quorum in the steady state.
 fn at_rest(setting: &Setting) -> (usize, usize) {
     let count = setting.count as usize;
     match setting.mode {
@@ -247,7 +246,7 @@ fn settings() -> impl Strategy<Value = (Setting, usize)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
-    /// Standbys come and go at any moment, too, and strictness is asked for and given up.
+    /// Standbys also come and go at any time, and strict mode is switched on and off.
     #[test]
     fn no_history_loses_a_commit(history in prop::collection::vec(settings(), 1..8)) {
         let mut live = Live::new();

@@ -1,4 +1,4 @@
-//! Known weaknesses of the algorithm, closed by the decision. More of them are where their subject is.
+//! Known weaknesses of the algorithm that the rules fix. Others are tested with their topic.
 
 use std::time::Duration;
 
@@ -45,12 +45,12 @@ fn switchover_stale_schedule_is_removed() {
             Step::ClearFailover(Version(9))
         );
     }
-    // The candidate then races like everybody: a lag, or a member ahead, keeps it from winning.
+    // The candidate then races like any member, and loses if it lags or another member is ahead.
     let raced = World::unlocked("pg2").peers(&[("pg3", Some(HERE + 1))]);
     assert!(!acquires(&raced.step()));
     let due = scheduled(World::unlocked("pg2"), "1970-01-01T00:00:00+00:00");
     assert!(acquires(&due.because(Rule::SwitchoverChosen)));
-    // A primary that only lost its lock takes it again, and the request goes with that.
+    // A primary that only lost its lock takes it again and clears the request.
     let primary = scheduled(World::unlocked("pg1"), "1970-01-01T01:00:00+00:00").with(|w| {
         w.server.wal = Some(primary_wal());
         w.memory.role = Role::Primary;
@@ -79,10 +79,10 @@ fn race_ahead_but_silent_standby_is_awaited() {
         &silent(HERE + 1).because(Rule::RaceAheadButSilent)
     ));
     assert!(acquires(&silent(HERE).step()));
-    // It had its time.
+    // The silent member has had one ttl.
     let late = silent(HERE + 1).with(|w| w.memory.race.unlocked_since = Some(NOW - w.global.ttl));
     assert!(acquires(&late.step()));
-    // It may not, or cannot, take the lock.
+    // The silent member may not, or cannot, take the lock.
     let tagged = silent(HERE + 1).with(|w| {
         w.cluster.members[2].data.tags =
             primacy_model::Tags::from_json(&json!({"nofailover": true}));
@@ -90,12 +90,12 @@ fn race_ahead_but_silent_standby_is_awaited() {
     assert!(acquires(&tagged.step()));
     let down = silent(HERE + 1).with(|w| w.cluster.members[2].data.state = Some(State::Stopped));
     assert!(acquires(&down.step()));
-    // The key is gone: that was the leader's time to live, too.
+    // The member key has expired, after the same ttl as the leader key.
     let gone = silent(HERE + 1).with(|w| {
         w.cluster.members.remove(2);
     });
     assert!(acquires(&gone.step()));
-    // The old leader's own key says that it was ahead, of course.
+    // The old leader's key is expected to be ahead, and is ignored.
     let old_leader = silent(HERE).with(|w| {
         w.cluster.members[0].data.xlog_location = Some(Lsn(HERE + 5));
     });
@@ -159,7 +159,7 @@ fn sync_duplicate_name_is_not_synchronous() {
     assert_eq!(foreign(false).step(), Step::Wait);
     let own = foreign(true).with(|w| w.wal().senders[0].slot = Some("pg2".into()));
     assert_eq!(own.step(), Step::Wait);
-    // Strictly: out of /sync first, then commits wait for a name that nobody has.
+    // In strict mode, the member leaves /sync first. Then commits wait for the placeholder.
     let strict = |voters: &[&str]| {
         World::of("pg1")
             .sync("pg1", voters)
@@ -181,7 +181,7 @@ fn sync_duplicate_name_is_not_synchronous() {
     sync_becomes(&quorum, &[]);
 }
 
-/// Of what the primary acknowledged alone nobody else may have anything: by itself the lead goes to nobody but it.
+/// Only the primary has the commits that it acknowledged alone, so no other member leads automatically.
 #[test]
 fn race_not_synchronous_after_all_standbys_left() {
     let left = |me: &str| World::unlocked(me).sync("pg1", &[]).silence();
@@ -189,10 +189,10 @@ fn race_not_synchronous_after_all_standbys_left() {
         assert!(!acquires(&left(me).because(Rule::RaceNotSynchronous)));
     }
     assert!(acquires(&left("pg1").step()));
-    // An operator may give that up.
+    // An operator may accept the loss.
     let chosen = left("pg2").failover(None, Some("pg2"));
     assert!(acquires(&chosen.because(Rule::SwitchoverChosen)));
-    // Strictly, they stay in /sync, and nothing is acknowledged without them.
+    // In strict mode, the standbys stay in /sync, and no commit is acknowledged without them.
     let strict = World::of("pg1")
         .sync("pg1", &["pg2"])
         .names("pg2", &[])

@@ -120,7 +120,7 @@ impl World {
         }
     }
 
-    /// Nobody holds the lock; this member is a replica.
+    /// Like [`World::of`], but no member holds the lock.
     pub(crate) fn unlocked(me: &str) -> World {
         let mut world = World::of(me);
         world.cluster.leader = None;
@@ -144,7 +144,7 @@ impl World {
         self
     }
 
-    /// Every member answered: name, position; a primary has none.
+    /// Sets the members' reports from names and positions. `None` stands for a primary.
     pub(crate) fn peers(mut self, answers: &[(&str, Option<u64>)]) -> World {
         let report = |position: Option<u64>| PeerReport {
             in_recovery: position.is_some(),
@@ -161,7 +161,7 @@ impl World {
         self
     }
 
-    /// Nobody answered.
+    /// No member responded.
     pub(crate) fn silence(mut self) -> World {
         self.peers = Some(BTreeMap::new());
         self
@@ -240,7 +240,7 @@ impl World {
             peers: self.peers.as_ref(),
             answers: &self.answers,
         });
-        // Whoever does something says by which rule.
+        // Every step must have a reason.
         let rests = matches!(
             decision.step,
             Step::Wait
@@ -257,7 +257,7 @@ impl World {
         self.decide().step
     }
 
-    /// Whether the decision names this rule among its reasons.
+    /// Asserts that the decision cites this rule, and returns its step.
     #[track_caller]
     pub(crate) fn because(&self, rule: Rule) -> Step {
         let decision = self.decide();

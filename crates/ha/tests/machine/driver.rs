@@ -22,21 +22,21 @@ pub(crate) struct Driver {
     pub(crate) cluster: Cluster,
     pub(crate) server: Observation,
     pub(crate) reachable: bool,
-    /// The watch tells what changed, when that is enough.
+    /// Reads are answered from the watch when the machine allows it.
     pub(crate) follows: bool,
     /// What members answer a leader in failsafe mode, unless they accept it.
     pub(crate) replies: BTreeMap<MemberName, FailsafeReply>,
-    /// What members tell of themselves; the others do not answer.
+    /// The members' reports. Members without an entry do not respond.
     pub(crate) peers: BTreeMap<MemberName, Option<PeerReport>>,
-    /// A promotion that is asked for comes to its end at once.
+    /// A requested promotion completes immediately.
     pub(crate) promotes: bool,
-    /// What a comparison with the leader comes to.
+    /// The result of a comparison with the leader.
     pub(crate) diverged: Option<bool>,
     pub(crate) seen: Vec<Action>,
 }
 
 impl Driver {
-    /// The agent of that member has just started; what it will find is what `world` says.
+    /// Creates a newly started agent that will observe `world`.
     pub(crate) fn starting(world: World) -> Driver {
         let now = Moment(Duration::from_secs(5_000));
         let global = GlobalConfig {
@@ -73,12 +73,12 @@ impl Driver {
         actions
     }
 
-    /// The wall clock, which goes with the other one.
+    /// Returns the wall-clock time, which advances with `now`.
     pub(crate) fn wall(&self) -> Timestamp {
         Timestamp::UNIX_EPOCH + self.now.0
     }
 
-    /// Answers everything at once until nothing is asked any more.
+    /// Sends a tick, and answers all actions until the machine is idle.
     pub(crate) fn rest(&mut self) {
         let actions = self.step(Event::Tick);
         self.finish(actions);
@@ -236,7 +236,7 @@ impl Driver {
         self.server.control = Some(world::control(primacy_model::ControlState::ShutDown));
     }
 
-    /// Time passes; the machine is woken whenever it asked for it. Stops at the first action that `until` likes.
+    /// Advances time and wakes the machine when it is due. Returns true as soon as an action matches `until`.
     pub(crate) fn pass_time(&mut self, time: Duration, until: impl Fn(&Action) -> bool) -> bool {
         let end = self.now + time;
         while self.now < end {

@@ -232,7 +232,7 @@ fn failsafe_ask_without_responses_kills_the_server_in_time() {
     driver.reachable = false;
     driver.pass_time(TTL, asks);
     let end = until(&driver);
-    // From now on nobody answers anything.
+    // From now on, no request gets a response.
     while driver.now < end && !driver.saw(kills) {
         driver.now = driver
             .machine
@@ -245,8 +245,8 @@ fn failsafe_ask_without_responses_kills_the_server_in_time() {
     assert!(driver.now < end, "too late");
 }
 
-/// Its answer is for the next pass. Of two reads under way, nobody could tell which one was answered, and a view from before
-/// a pass would count as what it saw.
+/// The pending read serves the next pass. Responses to two concurrent reads could not be distinguished, so an old view could count as
+/// current.
 #[test]
 fn failsafe_refused_while_the_store_is_read() {
     let mut driver = leading();
@@ -315,7 +315,7 @@ fn failsafe_ask_needs_an_entry_in_the_key() {
         if known {
             world.cluster.failsafe.insert("pg2".into(), "u".into());
         }
-        // Nobody knows whether the write of the map arrives: it binds nobody until it was seen.
+        // The write of /failsafe may be lost, so the leader cannot rely on it before it has read it back.
         let mut driver = Driver::starting(world);
         let map = driver.cluster.failsafe.clone();
         driver.rest();
@@ -497,13 +497,13 @@ fn failsafe_refused_for_these_reasons() {
 
 #[test]
 fn failsafe_refused_by_a_member_that_knows_another_leader() {
-    // The store says that somebody else leads.
+    // The store names another leader.
     let mut driver = following();
     assert_eq!(
         post(&mut driver, asking("pg3")),
         FailsafeAnswer::OtherLeader("pg1".into())
     );
-    // The store is away; a promise was given to another one.
+    // The store is unreachable, and the member has made a promise to another leader.
     driver.reachable = false;
     driver.pass_time(Duration::from_secs(21), |_| false);
     assert!(matches!(
@@ -514,7 +514,7 @@ fn failsafe_refused_by_a_member_that_knows_another_leader() {
         post(&mut driver, asking("pg3")),
         FailsafeAnswer::OtherLeader("pg1".into())
     );
-    // pg1 leads on timeline 2 and I follow it there; pg3 was last seen on timeline 1.
+    // This member follows pg1 on timeline 2. pg3 was last seen on timeline 1.
     let mut world = failsafe(World::of("pg2"));
     let receiver = world.wal().receiver.as_mut().expect("a receiver");
     receiver.timeline = Some(Timeline(2));
@@ -566,7 +566,7 @@ fn failsafe_refused_by_a_member_that_may_hold_the_lock() {
         FailsafeAnswer::RunningAsLeader,
         "its write may have arrived"
     );
-    // Now it is known that it did not.
+    // The store shows that the lock request was not applied.
     driver.reachable = true;
     driver.cluster.leader = Some(world::leader("pg1"));
     driver.pass_time(2 * SECOND, |_| false);
@@ -574,7 +574,7 @@ fn failsafe_refused_by_a_member_that_may_hold_the_lock() {
         post(&mut driver, asking("pg1")),
         FailsafeAnswer::Accepted(_)
     ));
-    // It arrives after all.
+    // The request is applied late.
     driver.cluster.leader = Some(world::leader("pg2"));
     driver.seen.clear();
     let releases = |action: &Action| {
@@ -592,7 +592,7 @@ fn failsafe_refused_by_a_member_that_may_hold_the_lock() {
 
 #[test]
 fn race_failsafe_applies_after_a_restart_of_the_agent() {
-    // Nobody answers: the leader of before may be alive.
+    // No member responds, so the former leader may be alive.
     let mut driver = Driver::starting(failsafe(World::unlocked("pg2")));
     let promotes = |action: &Action| matches!(action, Action::StartJob(Job::Promote));
     assert!(!driver.pass_time(TTL - SECOND, promotes));
@@ -646,7 +646,7 @@ fn failsafe_key_is_emptied_when_the_mode_is_off() {
     let empties = |action: &Action| matches!(action, Action::WriteFailsafe(map) if map.is_empty());
     assert!(driver.pass_time(TTL, empties));
 
-    // It may not have arrived yet when the mode is on again, and arrive when the leader has lost the store.
+    // That write may still be pending when the mode is on again, and be applied after the leader has lost the store.
     driver.cluster.failsafe = map;
     switch(&mut driver, true);
     driver.pass_time(11 * SECOND, |_| false);

@@ -1,4 +1,4 @@
-//! What the end of a job does to the pass that is under way.
+//! The effect of a job's end on the current pass.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use primacy_model::{
 use crate::driver::{Driver, TTL};
 use crate::world::{self, World};
 
-/// Answers these actions and all that follow from them, but not the job that begins: it is under way then.
+/// Answers these actions and all that follow, but leaves the matching job running.
 fn begin_job(driver: &mut Driver, mut queue: Vec<Action>, begins: impl Fn(&Job) -> bool) {
     while !queue.is_empty() {
         let action = queue.remove(0);
@@ -25,8 +25,7 @@ fn begin_job(driver: &mut Driver, mut queue: Vec<Action>, begins: impl Fn(&Job) 
     assert!(job.is_some_and(begins), "{job:?}");
 }
 
-/// The job ends with the server as it is afterwards, while a pass waits for the store and for a look at the server that
-/// was begun before.
+/// Ends the job while a pass waits for a read and an observation that began earlier. `afterwards` is the server's new state.
 fn end_during_a_pass(driver: &mut Driver, afterwards: Observation) -> Vec<Action> {
     driver.seen.clear();
     driver.now = driver.machine.wake_at().expect("something is due");
@@ -46,7 +45,7 @@ fn looks(action: &Action) -> bool {
     matches!(action, Action::Observe { .. })
 }
 
-/// A member that makes the cluster, and the server that will be there.
+/// Returns a member that is bootstrapping, and the observation of its future server.
 fn bootstrapping() -> (Driver, Observation) {
     bootstrapping_by(false)
 }
@@ -93,7 +92,7 @@ fn bootstrap_copy_reports_its_progress() {
     }
 }
 
-/// It may have to recover for long, and tells nothing meanwhile.
+/// Recovery may take long, and the server does not respond meanwhile.
 #[test]
 fn bootstrap_state_lasts_until_recovery_ends() {
     let (mut driver, there) = bootstrapping_by(true);
@@ -119,7 +118,7 @@ fn bootstrap_state_lasts_until_recovery_ends() {
     assert_eq!(driver.machine.memory().state, State::Running);
 }
 
-/// Taken for what it is, the earlier look would say that the new cluster did not come up.
+/// The stale observation would suggest that the new cluster did not start.
 #[test]
 fn bootstrap_roles_need_a_new_observation() {
     let (mut driver, there) = bootstrapping();
@@ -136,14 +135,14 @@ fn bootstrap_failed_after_a_demotion() {
     assert_eq!(demoted_in_bootstrap(None), Step::CancelBootstrap);
 }
 
-/// Unless the cluster is the one that was made here: the answer to that write was lost.
+/// `/initialize` names this member's cluster, although the response to that write was lost.
 #[test]
 fn bootstrap_publish_survives_a_demotion() {
     let leads = demoted_in_bootstrap(Some(Initialize::Done(world::system())));
     assert_eq!(leads, Step::AcquireLeader { failover: None });
 }
 
-/// What is done when the store is back, and says that of the cluster.
+/// Returns the step after the store is back with this `/initialize`.
 fn demoted_in_bootstrap(initialize: Option<Initialize>) -> Step {
     let (mut driver, there) = bootstrapping();
 
@@ -191,7 +190,7 @@ fn a_standby_that_was_started_is_not_taken_for_crashed_by_a_look_from_before() {
     );
 }
 
-/// Somebody had asked for that look, and no pass waited for it.
+/// The stale observation was requested outside a pass.
 #[test]
 fn a_standby_that_was_started_is_not_taken_for_crashed_by_the_look_of_somebody_else() {
     let world = World::of("pg2").stopped(ControlState::ShutDownInRecovery);

@@ -1,4 +1,4 @@
-//! What is told.
+//! The journal and the log.
 
 use std::time::Duration;
 
@@ -17,8 +17,7 @@ fn journaled(driver: &Driver) -> Vec<JournalEntry> {
     entries.collect()
 }
 
-/// A failover that was not done is told with the values compared; again when somebody else leads, not each
-/// second.
+/// An omitted failover is recorded with the compared values. The entry repeats after a leader change, not every second.
 #[test]
 fn journal_explains_a_missing_failover() {
     let mut world = World::unlocked("pg2");
@@ -127,7 +126,7 @@ fn the_log_names_a_new_lock_owner_once_the_store_has_confirmed() {
     }
 }
 
-/// What happened, every step, and what came of it.
+/// The journal has events, steps, and their results.
 #[test]
 fn journal_records_events_and_results() {
     let mut driver = Driver::starting(World::unlocked("pg2"));
@@ -162,7 +161,7 @@ fn logged(driver: &Driver, level: LogLevel, begins: &str) -> usize {
     driver.seen.iter().filter(matches).count()
 }
 
-/// What alerts are matched on has its level, and is there again with every line of a pass at rest.
+/// Lines that alerts match keep their level, and repeat with every logged idle pass.
 #[test]
 fn sentences_that_alerts_are_matched_on_are_logged_at_their_level() {
     let mut driver = Driver::leading();

@@ -1,4 +1,4 @@
-//! The lock, where others may have led between the race for it and its arrival.
+//! Lock requests that are applied late, possibly after another member has led.
 
 use std::time::Duration;
 
@@ -78,7 +78,7 @@ fn race_unconfirmed_lock_promotes_only_members_of_sync() {
     }
 }
 
-/// An agent that was restarted does not know what its predecessor won the lock by.
+/// A restarted agent does not know on which `/sync` its predecessor won the race.
 #[test]
 fn leader_sync_changed_before_the_agent_started() {
     let mut driver = synchronous(unlocked());
@@ -88,7 +88,7 @@ fn leader_sync_changed_before_the_agent_started() {
     assert_eq!(driver.cluster.leader, None);
 }
 
-/// Without synchronous mode it is the position that decides: it was compared before the other one led.
+/// Without synchronous mode, the position decides, and the first race compared it before the other member led.
 #[test]
 fn race_unconfirmed_lock_repeats_the_race() {
     let late = |optime: u64| {
@@ -97,7 +97,7 @@ fn race_unconfirmed_lock_repeats_the_race() {
             &mut driver,
             StepOutcome::Failed("no answer".into()),
             |driver| {
-                // Seen without a leader once, so that it is not in doubt any more whether it was carried out.
+                // One view without a leader suggests that the request was not applied.
                 driver.cluster.leader = None;
             },
         );
@@ -110,7 +110,7 @@ fn race_unconfirmed_lock_repeats_the_race() {
     assert!(!late(1 << 30), "it lags behind what was written since");
 }
 
-/// Whom an operator chose may be outside of `/sync`, and the request is cleared once the lock is won.
+/// The operator's candidate may be outside `/sync`, and the request is cleared once the lock is won.
 #[test]
 fn switchover_chosen_member_may_be_outside_sync() {
     let world = World::unlocked("pg2")

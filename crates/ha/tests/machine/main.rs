@@ -1,4 +1,4 @@
-//! The machine's own duties: the lease by the clock, the fence, one thing after the other.
+//! Tests of the machine: lease renewal, fencing, and the order of actions.
 
 mod callbacks;
 mod driver;
@@ -64,7 +64,7 @@ fn the_lease_is_renewed_although_a_pass_waits_for_the_store() {
         sent: sent.expect("a renewal"),
         result: RenewalResult::Renewed,
     });
-    // Nobody answers ReadCluster and Observe.
+    // ReadCluster and Observe get no response.
     driver.now = driver.now + Duration::from_secs(10);
     let actions = driver.step(Event::Tick);
     assert!(
@@ -81,7 +81,7 @@ fn lease_expired_kills_postgresql_whatever_a_pass_waits_for() {
     let Lease::Held { until, .. } = driver.machine.lease() else {
         panic!("no lease")
     };
-    // Neither the store nor the server answers any more.
+    // Neither the store nor the server responds from now on.
     while driver.now < until {
         driver.now = driver
             .machine
@@ -184,8 +184,8 @@ fn a_returning_agent_adopts_server_and_lease_without_touching_the_server() {
     assert!(!driver.saw(|action| matches!(action, Action::StartJob(_) | Action::KillNow)));
 }
 
-/// Nobody else would stop it, should this agent be frozen before it has the lease, and an agent before this one may have
-/// told the fence less: it ran on through a pause, for example.
+/// If this agent froze before it had the lease, nothing else would stop the server. The previous agent may have left the fence disarmed,
+/// for example in a pause.
 #[test]
 fn a_primary_that_is_found_without_a_lease_is_under_the_fence_before_the_lease_is_asked_for() {
     let mut driver = Driver::starting(World::of("pg1"));
@@ -203,13 +203,13 @@ fn a_primary_that_is_found_without_a_lease_is_under_the_fence_before_the_lease_i
     let limit = driver.now + TTL;
     let limited = |action: &Action| matches!(action, Action::SetFence(FenceOrder::AtMost(deadline)) if *deadline <= limit);
     assert!(driver.saw(limited));
-    // Told once: nothing puts it off but the lease.
+    // The deadline is set once. Only a lease extends it.
     driver.seen.clear();
     driver.step(Event::Tick);
     assert!(!driver.saw(|action| matches!(action, Action::SetFence(_))));
 }
 
-/// An agent that led before may have sent one, and of its own it may not have heard.
+/// An earlier leader's write may be pending, and the response to this agent's own write may be lost.
 #[test]
 fn sync_unknown_write_until_a_response_arrives() {
     let mut world = World::of("pg1").sync("pg1", &["pg2"]);
@@ -263,8 +263,8 @@ fn sync_unknown_write_until_a_response_arrives() {
     assert_eq!(writes, [published.clone(), published], "nothing new, twice");
 }
 
-/// What a server that is no primary shows ends no doubt: `/sync` would name again, once it is promoted, whom its commits do
-/// not wait for.
+/// Observing a standby must not clear the unknown outcome. After the promotion, a late write could name standbys for which commits do not
+/// wait.
 #[test]
 fn sync_unknown_write_is_settled_before_a_promotion() {
     let mut world = World::of("pg1").sync("pg1", &[]);
@@ -287,7 +287,7 @@ fn sync_unknown_write_is_settled_before_a_promotion() {
     assert_eq!(steps, [Some(&published), None], "written, then promoted");
 }
 
-/// On a machine that is short of everything, the server does not answer and its files are not read in time.
+/// On an overloaded host, the server does not respond and its files are not read in time.
 #[test]
 fn data_system_identifier_is_kept_while_the_server_runs() {
     let mut driver = Driver::leading();
@@ -299,7 +299,7 @@ fn data_system_identifier_is_kept_while_the_server_runs() {
     assert!(outcome.contains("PostgreSQL does not answer"), "{outcome}");
 }
 
-/// It led before its agent was restarted, and hangs: unknown is not no.
+/// The server led before its agent restarted, and now hangs. It may still be a primary.
 #[test]
 fn a_server_that_says_nothing_and_is_no_standby_by_its_files_is_stopped_where_another_leads() {
     let stopped = |standby: bool| {
@@ -355,7 +355,7 @@ fn an_acquisition_whose_answer_is_lost_is_looked_up_not_assumed() {
                 step: Step::AcquireLeader { .. },
                 ..
             } => {
-                // It was carried out, and nobody heard.
+                // The request was applied, but its response was lost.
                 driver.cluster.leader = Some(world::leader("pg2"));
                 Some(Event::StepDone(StepOutcome::Failed(
                     "the answer was lost".into(),
@@ -422,7 +422,7 @@ fn demotion_release_after_postgresql_has_stopped() {
     );
 }
 
-/// Those who follow the demoted cluster must know how far its WAL goes.
+/// The standbys of the demoted cluster need its final WAL position.
 #[test]
 fn standby_cluster_demote_publishes_the_last_position() {
     let mut driver = Driver::leading();
@@ -486,7 +486,7 @@ fn acquires(action: &Action) -> bool {
     )
 }
 
-/// The members take their time to answer, and meanwhile somebody takes the lock, writes, and gives it up.
+/// While the members are slow to respond, another member takes the lock, writes, and releases it.
 #[test]
 fn a_race_that_somebody_else_won_and_left_meanwhile_is_begun_anew() {
     begins_anew(|driver| {
@@ -496,13 +496,13 @@ fn a_race_that_somebody_else_won_and_left_meanwhile_is_begun_anew() {
     });
 }
 
-/// The same, while this machine was suspended: nothing of it was heard.
+/// Another member may have led unnoticed while this host was suspended.
 #[test]
 fn a_race_that_a_suspension_interrupted_is_begun_anew() {
     begins_anew(|driver| driver.now = driver.now + TTL);
 }
 
-/// The answer to a read that was asked for before the suspension: nobody has to be asked, for nobody else is known.
+/// The read was requested before the suspension. No other member is known, so the race needs no reports.
 #[test]
 fn a_race_on_a_view_from_before_a_suspension_is_begun_anew() {
     let mut driver = Driver::starting(World::unlocked("pg2"));
@@ -527,8 +527,8 @@ fn a_race_on_a_view_from_before_a_suspension_is_begun_anew() {
     assert!(!driver.saw(acquires), "it lags behind what was written");
 }
 
-/// An agent finds its server leading, and is frozen until another member has led and is gone. A renewal would create the
-/// key that names nobody any more, without a race.
+/// An agent finds its name in the leader key, and freezes until another member has led and left. A renewal would then create the key
+/// without a race.
 #[test]
 fn lease_adopt_needs_a_new_cluster_view() {
     let mut driver = Driver::starting(World::of("pg1"));
@@ -600,7 +600,7 @@ fn begins_anew(meanwhile: impl FnOnce(&mut Driver)) {
     assert!(!driver.saw(acquires), "it lags behind what was written");
 }
 
-/// A restart that waits until its standby is released from `/sync` is under way for whoever asked for it.
+/// A restart that waits for the standby's removal from `/sync` counts as running.
 #[test]
 fn operator_restart_that_waits_is_not_replaced() {
     let waiting = || {
@@ -636,12 +636,12 @@ fn operator_restart_that_waits_is_not_replaced() {
     driver.finish(actions);
     let restarts = |action: &Action| matches!(action, Action::StartJob(Job::Restart { .. }));
     assert!(driver.pass_time(TTL, restarts), "the restart stands");
-    // Who wants it by force ends what waits.
+    // A forced reinitialization cancels the waiting restart.
     let mut driver = waiting();
     reinitialize(&mut driver, true);
     assert_eq!(told(&driver, 1), Some(Answer::Failed));
     assert_eq!(told(&driver, 2), Some(Answer::Done));
-    // The other way round.
+    // A pending reinitialization also blocks a restart.
     let again = driver.step(Event::Operator(OperatorRequest::Restart {
         id: 3,
         role: None,
@@ -651,7 +651,7 @@ fn operator_restart_that_waits_is_not_replaced() {
     }));
     assert_eq!(told(&driver, 3), Some(Answer::Busy("reinitialize".into())));
     driver.finish(again);
-    // What a broken pg_rewind left is never restarted: it must not keep a new copy waiting.
+    // The data of an interrupted pg_rewind is never restarted, so the pending restart must not block a new copy.
     let mut driver = waiting();
     driver.server.data_directory = DataDirectory::HalfRewound("no end".into());
     let actions = driver.step(Event::PostmasterChanged);
@@ -667,7 +667,7 @@ fn who_cannot_be_reinitialized_is_told_why() {
         let mut driver = Driver::starting(World::of(member));
         driver.rest();
         if unlocked {
-            // Nobody may take the lock: this is about what is answered meanwhile.
+            // Keep the lock free, to test the response while no member leads.
             driver.cluster.leader = None;
             driver.peers.clear();
             let look = driver.machine.wake_at().expect("something is due");
@@ -816,7 +816,7 @@ fn a_promotion_that_a_restart_interrupted_is_asked_for_again() {
     assert!(driver.saw(promotes), "{:?}", driver.seen);
 }
 
-/// The receiver hangs on the leader before, whose timeline has the same number as the new one's: that says nothing.
+/// The receiver is still connected to the former leader, whose timeline has the same number as the new leader's.
 #[test]
 fn divergence_compare_though_wal_streams_from_another_server() {
     let compares = |sender: &str| {
@@ -835,7 +835,7 @@ fn divergence_compare_though_wal_streams_from_another_server() {
     assert!(compares("somewhere.else"));
 }
 
-/// In pause an operator restarts a primary that an earlier agent ran: its commits wait for whom `/sync` names.
+/// In pause, an operator restarts a primary that an earlier agent ran. Its commits must wait for the standbys in `/sync`.
 #[test]
 fn sync_names_of_a_restarted_primary_come_from_sync() {
     let mut world = World::of("pg1").stopped(ControlState::ShutDown);
@@ -866,8 +866,7 @@ fn sync_names_of_a_restarted_primary_come_from_sync() {
     assert_eq!(names, Some("pg2"));
 }
 
-/// A primary hangs, and its agent is restarted: the new one sees a postmaster that says nothing. It takes the leader key
-/// over, and loses it.
+/// A primary hangs, and its agent is restarted. The new agent adopts the leader key and then loses it.
 #[test]
 fn a_server_that_says_nothing_is_killed_with_the_lease_unless_it_is_a_standby_that_starts() {
     let loses = |standby: bool, readiness: Readiness| {

@@ -1,4 +1,4 @@
-//! What the machine itself does differently in pause, and at its edges.
+//! The machine's behavior during a pause, and when one starts or ends.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ fn a_ttl_that_is_no_number_leaves_the_one_in_force() {
     set(&mut driver, "40s".into());
     set_pause(&mut driver, true);
     assert_eq!(driver.machine.global().ttl, Duration::from_secs(60));
-    // What is no business of the refused part is what the store says.
+    // Settings unrelated to the rejected one still apply.
     assert!(driver.machine.global().pause);
 }
 
@@ -72,7 +72,7 @@ fn lease_lost_in_a_paused_cluster_stops_nothing() {
     let armed =
         |action: &Action| matches!(action, Action::SetFence(order) if *order != FenceOrder::Disarm);
     assert!(!driver.saw(armed));
-    // Resumed, it is one primary too many, and an agent that is frozen now does not stop it.
+    // After the pause, this is a second primary. The fence must stop it if the agent freezes.
     let config = driver.cluster.config.as_mut().expect("a configuration");
     config.value.insert("pause".into(), false.into());
     config.version = Version(500);
@@ -81,7 +81,7 @@ fn lease_lost_in_a_paused_cluster_stops_nothing() {
     assert!(driver.saw(armed));
 }
 
-/// In pause a primary runs on without the lock; none comes to be without it.
+/// In pause, a primary keeps running without the lock, but no promotion may complete without it.
 #[test]
 fn a_promotion_under_way_is_under_the_fence_in_pause_and_goes_with_the_lease() {
     let mut driver = Driver::starting(World::unlocked("pg2").silence());
@@ -96,7 +96,7 @@ fn a_promotion_under_way_is_under_the_fence_in_pause_and_goes_with_the_lease() {
     driver.reachable = false;
     assert!(driver.pass_time(2 * TTL, kills));
 
-    // The next agent, which finds what was asked of the server.
+    // The next agent finds the pending promotion.
     let mut world = World::of("pg2");
     world.server.promoting = true;
     world
@@ -189,7 +189,7 @@ fn divergence_compare_after_a_pause() {
 #[test]
 fn divergence_is_forgotten_after_a_pause() {
     let mut driver = Driver::starting(World::of("pg2").with(|w| {
-        // Does not stream, and nobody can compare it.
+        // The standby does not stream and cannot be compared.
         w.wal().receiver = None;
         w.local.use_pg_rewind = true;
     }));

@@ -1,4 +1,4 @@
-//! Restarts, and what is to happen at a chosen time.
+//! Restarts and scheduled operations.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::world::{self, World};
 const RESTARTS: fn(&Action) -> bool =
     |action| matches!(action, Action::StartJob(Job::Restart { .. }));
 
-/// At rest, with a server that says when it was started.
+/// Returns an idle leader whose server reports its start time.
 fn leading() -> Driver {
     let mut world = World::of("pg1");
     world.wal().postmaster_start_time_text = "2026-11-21 02:00:00+00".into();
@@ -66,7 +66,7 @@ fn told(driver: &Driver, text: &str) -> bool {
     driver.saw(|action| matches!(action, Action::Journal(entry) if entry.outcome.contains(text)))
 }
 
-/// What the member key says of the schedule.
+/// Returns the scheduled restart in the member key.
 fn published(driver: &Driver) -> Option<ScheduledRestart> {
     let data = driver.seen.iter().rev().find_map(|action| match action {
         Action::PublishMember(data) => Some(data),
@@ -103,7 +103,7 @@ fn operator_restart_has_conditions() {
     assert!(pending.machine.memory().pending_restart.is_none());
 }
 
-/// A server of which a restart changes a parameter.
+/// Returns an event that reports a pending restart.
 fn compared(postmaster: PostmasterIdentity) -> Event {
     Event::PendingRestart {
         postmaster: Some(postmaster),
@@ -276,8 +276,7 @@ fn operator_restart_by_schedule_can_be_removed() {
     assert!(!driver.pass_time(Duration::from_secs(100), RESTARTS));
 }
 
-/// The callback of a restart comes when the server accepts connections, also when that is later than the
-/// restart's own patience.
+/// The callback runs when the server accepts connections, even after the restart has timed out.
 #[test]
 fn callbacks_wait_for_a_slow_start() {
     let mut driver = leading();
@@ -317,7 +316,7 @@ fn callbacks_wait_for_a_slow_start() {
     assert_eq!(driver.machine.memory().start.timeout, None);
 }
 
-/// Nobody waits for the next pass of the rhythm when the postmaster dies.
+/// The machine does not wait for the next regular pass.
 #[test]
 fn crash_of_the_postmaster_starts_a_pass() {
     let mut driver = leading();
@@ -357,8 +356,7 @@ fn agent_shutdown_renews_the_lease_until_postgresql_has_stopped() {
     assert!(driver.saw(|action| matches!(action, Action::Exit(_))));
 }
 
-/// A view that is said to hold, or that the watch made, is enough to find that there is nothing to do. What is done is
-/// decided on one that was read for it, and so is what somebody woke the loop for.
+/// A cached view suffices only to find that there is nothing to do. A step or an explicit wake-up needs a full read.
 #[test]
 fn nothing_is_done_on_a_view_that_was_not_read() {
     let mut driver = Driver::leading();
@@ -393,7 +391,7 @@ fn nothing_is_done_on_a_view_that_was_not_read() {
     assert_eq!(view.members[1].data.xlog_location, position);
     assert!(!driver.saw(reads) && driver.now.since(read) < Duration::from_secs(11));
 
-    // The primary is gone: what is done about it needs to know who leads now.
+    // The primary is gone, and the reaction depends on the current leader.
     driver.seen.clear();
     driver.die();
     driver.pass_time(Duration::from_secs(20), |action| {

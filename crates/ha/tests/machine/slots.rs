@@ -15,7 +15,7 @@ struct Driver {
     now: Moment,
     cluster: Cluster,
     server: Observation,
-    /// The watch of the store tells everything.
+    /// Reads are answered from the watch when the machine allows it.
     follows: bool,
 }
 
@@ -67,7 +67,7 @@ impl Driver {
         self.machine.step(event, self.now, Timestamp::UNIX_EPOCH)
     }
 
-    /// Passes until there is nothing to do; work in the background does not end. All that was asked for.
+    /// Runs passes until the machine is idle, and returns all actions. Background work does not finish.
     fn rest(&mut self) -> Vec<Action> {
         let mut queue = self.step(Event::Tick);
         let mut seen = Vec::new();
@@ -226,7 +226,7 @@ fn slots_that_are_incomplete_are_logged_at_a_promotion() {
     driver.rest();
     driver.cluster.leader = Some(world::leader("pg2"));
     driver.server.former_primary = true;
-    // Made here after its member went away, so it begins later than the former leader's.
+    // The slot was created here after its member left, so it starts later than the former leader's.
     driver
         .cluster
         .members
@@ -366,7 +366,7 @@ fn slots_with_the_same_name_are_logged_once() {
     assert_eq!(told(driver.another_loop()), Vec::<String>::new());
 }
 
-/// Slots are moved forward by what the watch told, in every loop; to make or to drop one the cluster is read.
+/// Advancing a slot uses the view from the watch. Creating or dropping one needs a full read.
 #[test]
 fn slots_change_needs_no_new_cluster_view() {
     let mut driver = Driver::new();

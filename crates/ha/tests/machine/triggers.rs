@@ -1,4 +1,4 @@
-//! What makes a member compare its WAL with the leader's, and what answers that without a comparison.
+//! The events that trigger a WAL comparison with the leader, and those that make it unnecessary.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ fn divergence_compare_once_for_each_timeline() {
     assert!(driver.pass_time(CYCLE, compares));
 }
 
-/// It may be lost before it runs again, and the replica must be able to follow it then.
+/// The leader may fail before it runs again, and the replica must then be able to take over.
 #[test]
 fn divergence_compare_is_not_repeated_after_a_restart_of_the_leader() {
     let mut driver = replica();
@@ -81,11 +81,11 @@ fn divergence_compare_is_not_repeated_after_a_restart_of_the_leader() {
     assert!(driver.pass_time(CYCLE, compares), "another one");
 }
 
-/// What was found fit may have received more from its old upstream before it was pointed at the leader, or may have had
-/// more than the control file of a standby that was killed tells.
+/// After the comparison, more WAL may have arrived from the old upstream. A killed standby may also have more WAL than its control file
+/// shows.
 #[test]
 fn divergence_compare_again_if_no_wal_streams() {
-    // By what the store says, or by what it said last: nothing is done on that, and nothing is forgotten.
+    // With full reads and with cached views. A cached view must neither start the comparison nor lose its trigger.
     for follows in [false, true] {
         let mut driver = replica();
         driver.follows = follows;
@@ -133,7 +133,7 @@ fn divergence_start_first_though_the_control_file_fits() {
     }
 }
 
-/// Until then whom /sync names as a standby alone is no candidate, and in nobody's way.
+/// Until then, a former primary that /sync lists only as a standby is not a candidate and blocks no other member.
 #[test]
 fn race_replaced_primary_until_its_wal_was_compared() {
     let is_former = |driver: &Driver| driver.machine.memory().divergence.former_primary;
@@ -172,7 +172,7 @@ fn race_replaced_primary_until_its_wal_was_compared() {
     assert!(!is_former(&driver), "it streams");
 }
 
-/// A former primary, found as a standby; nobody leads, and `/sync` names the one after it.
+/// Returns a former primary that runs as a standby. No member leads, and `/sync` names its successor.
 fn superseded() -> Driver {
     let mut world = World::unlocked("pg2");
     world.server.former_primary = true;
@@ -187,7 +187,7 @@ fn superseded() -> Driver {
     driver
 }
 
-/// The agent that saw it as a primary ended, and who led after it was lost before anything was compared.
+/// The agent that saw the server as a primary has exited, and the next leader failed before a comparison.
 #[test]
 fn race_replaced_primary_is_known_to_the_next_agent() {
     let forgets = |action: &Action| *action == Action::ForgetFormerPrimary;
@@ -248,7 +248,7 @@ fn race_replaced_primary_can_be_chosen() {
     assert_eq!(published(&driver).withdrawn, None);
 }
 
-/// Its control file is still that of the server it was copied from.
+/// A copy still has the control file of its source.
 #[test]
 fn divergence_start_first_for_a_copy() {
     let mut driver = replica();
@@ -279,7 +279,7 @@ fn divergence_compare_with_another_leader() {
     assert!(!driver.pass_time(10 * CYCLE, compares));
 }
 
-/// What was found fit for one leader is started as a standby of another one.
+/// The WAL was compared with one leader's, but the standby starts under another leader.
 #[test]
 fn divergence_compare_before_the_start() {
     let mut driver = replica();
@@ -358,7 +358,7 @@ fn divergence_compare_though_repair_is_impossible() {
     assert!(driver.pass_time(CYCLE, compares));
 }
 
-/// The leader was lost before anybody could compare with it.
+/// The leader failed before a comparison was possible.
 #[test]
 fn race_diverged_by_the_history_of_the_cluster() {
     let history = |switch: u64| {
@@ -377,7 +377,7 @@ fn race_diverged_by_the_history_of_the_cluster() {
     assert!(!history(here));
 }
 
-/// The agent that found it ended, and so did the leader: nobody can compare anew.
+/// The agent that found the divergence has exited, and no leader is left for a new comparison.
 #[test]
 fn race_diverged_is_known_to_the_next_agent() {
     let forgets = |action: &Action| *action == Action::ForgetDivergence;

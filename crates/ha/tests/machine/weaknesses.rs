@@ -1,4 +1,4 @@
-//! Known weaknesses of the algorithm, closed by the machine.
+//! Known weaknesses of the algorithm that the machine fixes.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ fn remembered_members_are_bounded() {
     driver.cluster.leader = None;
     driver.cluster.status.optime = Lsn(u64::MAX / 2);
     driver.pass_time(Duration::from_secs(2), |_| false);
-    // Whatever it is that remembers a member, it says so.
+    // The Debug output covers every field that could hold a member.
     let remembered = |driver: &Driver| format!("{:?}", driver.machine).matches("pg3:8008").count();
     let before = remembered(&driver);
     assert!(before > 1, "in the view, and in the last one with a leader");

@@ -1,20 +1,20 @@
-//! Quorum commit: a commit waits for any `n` of the set S, and a candidate must find itself not behind `q` of
-//! the voters V. Which of them changes first, and by how much, is the whole art.
+//! Orders the changes of quorum commit. A commit waits for any `n` of the standbys S. A candidate needs `q` of the voters V that are not
+//! ahead of it.
 //!
-//! With L the published leader and P the wanted one, and whenever V is not empty:
+//! Let L be the leader in `/sync` and P the desired primary. Whenever V is not empty:
 //!
-//! 1. |V ∪ {L} ∪ S ∪ {P}| ≤ q + n + 1, so that any set of nodes that may elect a leader meets any set that may
-//!    have acknowledged a commit;
-//! 2. one of V ∪ {L} and S ∪ {P} contains the other.
+//! 1. |V ∪ {L} ∪ S ∪ {P}| ≤ q + n + 1, so every set of nodes that can elect a leader intersects every set that can have acknowledged a
+//!    commit.
+//! 2. One of V ∪ {L} and S ∪ {P} contains the other.
 //!
-//! Whichever of `n` and `q` grows is written first, whichever shrinks is written last.
+//! An increase of `n` or `q` is written first, a decrease last.
 
 use std::collections::BTreeSet;
 
 /// Names, lower case: PostgreSQL ignores case in them.
 pub(crate) type Names = BTreeSet<String>;
 
-/// What is in force.
+/// The current `/sync` and `synchronous_standby_names`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct State {
     /// The leader that `/sync` names.
@@ -25,16 +25,16 @@ pub(crate) struct State {
     pub(crate) voters: Names,
     /// How many standbys a commit waits for.
     pub(crate) count: usize,
-    /// Out of whom.
+    /// The standbys in `synchronous_standby_names`.
     pub(crate) standbys: Names,
 }
 
-/// What is wanted, and what is known.
+/// The desired state, and the confirmations so far.
 #[derive(Clone, Debug)]
 pub(crate) struct Goal {
     /// The primary.
     pub(crate) me: String,
-    /// Who should be synchronous.
+    /// The standbys that should be synchronous.
     pub(crate) active: Names,
     /// How many of the standbys have confirmed everything from before the last change.
     pub(crate) confirmed: usize,
@@ -53,7 +53,7 @@ pub(crate) enum Transition {
         quorum: usize,
         voters: Names,
     },
-    /// Look again: the confirmations must be counted anew.
+    /// Observe again and recount the confirmations.
     Restart,
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn transitions(state: State, goal: &Goal) -> Vec<Transition> {
         goal,
         transitions: Vec::new(),
     };
-    // A rejected value ends the attempt; what was found before it stands.
+    // A rejected value ends the attempt, but the earlier transitions remain valid.
     let _ = resolver.resolve();
     merged(resolver.transitions)
 }
@@ -93,7 +93,7 @@ impl Resolver<'_> {
         self.change_count()
     }
 
-    /// Step 1. `false`: nothing more can be done in this pass.
+    /// Makes this member the leader in `/sync` and restores the invariant. Returns false if nothing more can be done in this pass.
     fn take_over(&mut self) -> Result<bool, Rejected> {
         let me = &self.goal.me;
         if self.state.leader == *me {
@@ -127,9 +127,9 @@ impl Resolver<'_> {
         Ok(!self.state.standbys.is_disjoint(&self.goal.active))
     }
 
-    /// How many of these members have every commit: those that confirmed it, and by what `/sync` says all of its voters but
-    /// `quorum`, who may be those that are left out here. (Patroni takes standbys for complete that were so
-    /// under other names, and loses the commits that only the one confirmed which goes.)
+    /// Returns a lower bound on the number of `members` that have every commit. Confirmed standbys have them, and so do all voters except
+    /// `quorum`. The bound assumes that as many of those as possible are outside `members`. Confirmations under earlier names do not count
+    /// (unlike in Patroni): that would lose commits that only a departing standby has.
     fn known_complete(&self, members: &Names) -> usize {
         let listed = self.state.standbys.intersection(&self.goal.active);
         let elsewhere = listed.filter(|name| !members.contains(*name)).count();
@@ -138,7 +138,7 @@ impl Resolver<'_> {
         self.confirmed.saturating_sub(elsewhere).max(by_sync)
     }
 
-    /// Step 3: a change that was begun is brought to its end first.
+    /// Completes an interrupted change, after which the voters and the standbys differ.
     fn finish_changes(&mut self) -> Result<(), Rejected> {
         let active = &self.goal.active;
         let (voters, standbys) = (self.state.voters.clone(), self.state.standbys.clone());
@@ -222,7 +222,7 @@ impl Resolver<'_> {
         Ok(())
     }
 
-    /// Step 4.
+    /// Removes the standbys that are no longer active.
     fn remove_gone(&mut self) -> Result<(), Rejected> {
         let active = &self.goal.active;
         let mut gone: Names = self.state.standbys.difference(active).cloned().collect();
@@ -260,7 +260,7 @@ impl Resolver<'_> {
         self.sync(count, standbys)
     }
 
-    /// Step 5.
+    /// Adds the active standbys that are not listed yet.
     fn add_new(&mut self) -> Result<(), Rejected> {
         let mut new: Names = self
             .goal
@@ -299,7 +299,7 @@ impl Resolver<'_> {
         self.sync(wanted, standbys)
     }
 
-    /// Step 6.
+    /// Changes the number of standbys that a commit waits for.
     fn change_count(&mut self) -> Result<(), Rejected> {
         let State {
             quorum,
@@ -325,8 +325,7 @@ impl Resolver<'_> {
         }
     }
 
-    /// The write of `/sync`. When it must count on standbys that have not confirmed yet, the quorum is larger
-    /// by as many (`adjust`).
+    /// Emits a write of `/sync`. With `adjust`, the quorum grows by the number of required standbys that have not confirmed yet.
     fn quorum(&mut self, quorum: usize, voters: Names, adjust: bool) -> Result<(), Rejected> {
         if quorum > 0 && quorum >= voters.len() {
             return Err(Rejected);
@@ -343,7 +342,7 @@ impl Resolver<'_> {
         };
         let quorum = quorum.max(voters.len() - self.known_complete(&voters).min(voters.len()));
         if self.state.is_winnable() && !voters.is_empty() && quorum >= voters.len() {
-            // Who is left has yet to confirm. Until then, the vote of who goes may be all that is to be had.
+            // The remaining voters have not confirmed yet. Until then, the departing voter may be the only one that can give a vote.
             return Ok(());
         }
         if quorum == self.state.quorum && voters == self.state.voters {
@@ -565,13 +564,13 @@ mod tests {
                 "c",
                 1,
                 "b",
-                // The algorithm's own table ends in `quorum b 0 c`: c is elected by itself though it has confirmed
-                // nothing, when the commits of before may be a's alone. Until it has, a's vote may help it.
+                // Ending in `quorum b 0 c` would let c elect itself before it has confirmed anything, while only a may have the earlier
+                // commits. Until c confirms, it needs a's vote.
                 "quorum b 1 ac; sync 1 c",
             ),
             (1, "bc", 0, "", 0, "", 1, "b", "sync 1 ac; quorum b 1 ac"),
             (1, "bc", 1, "de", 1, "de", 1, "a", "quorum 1 de"),
-            // Not in that table, which has `quorum 1 c` in between: by its own vote c cannot be elected, by b's it can.
+            // No `quorum 1 c` in between: c could then not be elected, whereas now it can with b's vote.
             (1, "bc", 1, "bc", 0, "c", 1, "a", "sync 1 c"),
             (1, "bc", 1, "c", 0, "c", 1, "a", ""),
             (1, "bc", 1, "c", 1, "c", 1, "a", "quorum 0 c"),
@@ -595,9 +594,8 @@ mod tests {
         }
     }
 
-    /// Any set of nodes that may elect a leader meets any set that may have acknowledged a commit: a winner
-    /// counts `quorum` voters besides itself that are not ahead of it, out of V ∪ {L}; a commit is on the
-    /// primary and on `count` of S.
+    /// Returns whether every set that can elect a leader intersects every set that can have acknowledged a commit. An election takes the
+    /// winner and `quorum` others from V ∪ {L}. A commit is on the primary and on `count` of S.
     fn every_election_meets_every_commit(state: &State, primary: &str) -> bool {
         if state.voters.is_empty() {
             return true;
@@ -634,9 +632,8 @@ mod tests {
             .collect()
     }
 
-    /// From every steady state of up to six nodes, towards every set of active nodes and every wanted count:
-    /// the invariant holds after each change, elections meet commits throughout, and applying the changes
-    /// again and again comes to rest at n = min(wanted, |active|), V = S = active, q = |active| - n.
+    /// Covers every steady state of up to six nodes, every set of active nodes, and every count. After each change, the invariant holds and
+    /// elections intersect commits. The changes converge to n = min(wanted, |active|), V = S = active, q = |active| - n.
     #[test]
     fn every_change_of_membership_is_safe_and_comes_to_rest() {
         for from in 0u32..32 {
@@ -654,7 +651,7 @@ mod tests {
                         let active = subset(to);
                         let mut rounds = 0;
                         loop {
-                            // Whoever is listed and active has confirmed.
+                            // Every listed, active standby has confirmed.
                             let confirmed = state.standbys.intersection(&active).count();
                             let goal = Goal {
                                 me: "a".into(),

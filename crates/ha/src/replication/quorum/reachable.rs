@@ -1,11 +1,10 @@
-//! Every pair of `synchronous_standby_names` and `/sync` that a quorum cluster can get to, whatever happens after every single
-//! change: standbys come, go and confirm in any order, the wanted count is another one, a write has no answer, and any
-//! member takes over. In each of them any set of nodes that may elect a leader meets any set that may have acknowledged a
-//! commit, now or ever before.
+//! Explores every reachable pair of `synchronous_standby_names` and `/sync` in quorum mode.
 //!
-//! Nodes are bits. The last one is the primary; the others are interchangeable, so of all states that differ in their
-//! numbers alone one is looked at. The resolver picks by name where it needs some of several, so it is asked under every
-//! order of the names that can matter.
+//! After any change, standbys may join, leave, or confirm, the desired count may change, a response may be lost, or any member may take
+//! over. In every state, each set that can elect a leader must intersect each set that can ever have acknowledged a commit.
+//!
+//! Nodes are bits, and the last one is the primary. The others are interchangeable, so only one numbering of each state is visited. The
+//! resolver breaks ties by name, so it runs under every order of names that can matter.
 
 #![expect(
     clippy::disallowed_types,
@@ -18,22 +17,22 @@ use super::{Goal, Names, State as Resolved, Transition, transitions};
 
 /// Nodes, a bit each.
 type Set = u8;
-/// Sets of nodes besides the primary, a bit each, with every set that contains one of them.
+/// A family of sets of standbys, one bit per set. It includes all their supersets.
 type Holders = u32;
 
-/// A cluster of so many nodes.
+/// Lookup tables for one cluster size.
 struct Nodes {
-    /// How many there are besides the primary, which is the node of this number.
+    /// The number of standbys, which is also the index of the primary.
     others: usize,
-    /// For every order of the others, what becomes of a set.
+    /// The image of each set under each permutation of the standbys.
     orders: Vec<Vec<Set>>,
     /// The sets that contain a node.
     containing: Vec<Holders>,
-    /// What the resolver may do first, by what it looks at.
+    /// A cache of the resolver's possible first changes for each input.
     known: HashMap<Question, Vec<Change>>,
 }
 
-/// What is in force.
+/// One state of the search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 struct Cluster {
     leader: usize,
@@ -41,13 +40,13 @@ struct Cluster {
     voters: Set,
     count: usize,
     standbys: Set,
-    /// Those that have everything from before the names took effect.
+    /// The standbys that have all commits from before the names took effect.
     confirmed: Set,
-    /// Who may be all that have a commit from before the names took effect, besides the primary.
+    /// The sets of standbys that may be the only ones with a commit from before the names took effect.
     past: Holders,
 }
 
-/// What the resolver is asked.
+/// The input of the resolver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Question {
     leader: usize,
@@ -123,7 +122,7 @@ impl Nodes {
         0..1u8 << self.others
     }
 
-    /// Who may be all that have a commit of these names, besides the primary.
+    /// Returns the sets of standbys that may be the only ones with a commit made under these names.
     fn acknowledging(&self, count: usize, standbys: Set) -> Holders {
         let enough = self
             .sets()
@@ -131,7 +130,7 @@ impl Nodes {
         enough.fold(0, |all, set| all | 1 << set)
     }
 
-    /// Whether one number more than `quorum` of `/sync`'s members always have every commit among them.
+    /// Returns whether any `quorum + 1` members of `/sync` together have every commit.
     fn is_safe(&self, s: &Cluster) -> bool {
         let electing = (s.voters | 1 << s.leader) & !self.primary();
         let holders = s.past | self.acknowledging(s.count, s.standbys);
@@ -140,7 +139,7 @@ impl Nodes {
             .all(|set| size(electing & !set) <= s.quorum)
     }
 
-    /// The one of all states that differ in the numbers of nodes alone.
+    /// Returns the representative of all states that differ only in the numbering of nodes.
     fn canonical(&self, s: Cluster) -> Cluster {
         let renumbered = self.orders.iter().map(|order| {
             let past = self.sets().filter(|set| s.past >> set & 1 == 1);
@@ -208,7 +207,7 @@ impl Nodes {
         let mut changes = BTreeSet::new();
         for gone_order in orders_of(&gone) {
             for new_order in orders_of(&new) {
-                // The others' order does not matter: some of them are never picked.
+                // The order of the remaining nodes does not matter, because the resolver never chooses among them.
                 let mut names = vec!["p".to_owned(); self.others + 1];
                 let ordered = gone_order.iter().chain(&new_order);
                 let rest =
@@ -259,7 +258,7 @@ impl Nodes {
         changes.into_iter().collect()
     }
 
-    /// What may come next.
+    /// Appends all successors of a state to `next`.
     fn after(&mut self, s: &Cluster, next: &mut Vec<Cluster>) {
         let acknowledged = s.past | self.acknowledging(s.count, s.standbys);
         let mut changes = HashSet::new();
@@ -279,7 +278,7 @@ impl Nodes {
                 }
             }
         }
-        // Strict mode, and nobody is left.
+        // Strict mode with no standby left.
         if s.leader == self.others && s.voters != 0 {
             let count = (size(s.voters).saturating_sub(s.quorum)).max(1);
             let standbys = s.voters;
@@ -295,14 +294,14 @@ impl Nodes {
                         past: acknowledged,
                         ..*s
                     });
-                    // Without an answer: some sessions obeyed the new names before the old ones were set again.
+                    // Unknown outcome: some sessions used the new names before the old ones were restored.
                     next.push(Cluster {
                         confirmed: 0,
                         past: acknowledged | self.acknowledging(count, standbys),
                         ..*s
                     });
                 }
-                // Without an answer it is done, or not, before the next one is made.
+                // A write with an unknown outcome is applied before the next write or never.
                 Change::Sync { quorum, voters } => next.push(Cluster {
                     leader: self.others,
                     quorum,
@@ -323,7 +322,7 @@ impl Nodes {
             if size(members) <= s.quorum && winner != s.leader {
                 continue;
             }
-            // Whoever wins has what any of its voters has. It takes the primary's number, and the primary its.
+            // The winner has every commit that any of its voters has. It swaps indexes with the primary.
             let swapped = |set: Set| match has(set, winner) == has(set, self.others) {
                 true => set,
                 false => set ^ (1 << winner | self.primary()),
@@ -361,7 +360,7 @@ impl Nodes {
     }
 }
 
-/// All that a cluster of so many nodes can get to from its beginning. How many states that are.
+/// Checks all reachable states of a cluster of `all` nodes, and returns their number.
 fn walk(all: usize) -> usize {
     let mut nodes = Nodes::new(all);
     let begin = Cluster {
