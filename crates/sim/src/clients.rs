@@ -1,4 +1,4 @@
-//! Clients that write all the time, to every server that lets them, and what they were promised.
+//! Simulates clients that write continuously to every writable server, and tracks which commits are guaranteed.
 
 use std::collections::BTreeMap;
 
@@ -9,29 +9,28 @@ use crate::invariants;
 use crate::postgres::Level;
 use crate::world::{Instant, NodeId, World};
 
-/// Between two tries of one client, on average.
+/// Average time between two commit attempts of a client.
 const PAUSE_MS: u64 = 3_000;
-/// Around a change of leadership they try this often, for a while.
+/// Average time between attempts during a burst around a leader change.
 const EAGER_PAUSE_MS: u64 = 150;
 const EAGER_TRIES: u32 = 120;
 
-/// What the clients know.
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
-    /// Commits without an answer.
+    /// The number of commits with an unknown outcome.
     pub(crate) unknown: u64,
-    /// Which were acknowledged, by node and position, where a script says who commits; nobody else does then.
+    /// In a scripted run, the node and position of each acknowledged commit. Only the script commits then.
     pub(crate) scripted: Option<Vec<(NodeId, u64)>>,
     /// The branch of the newest acknowledged commit.
     pub(crate) newest: Option<Branch>,
     /// Time of the last acknowledged commit with `synchronous_commit: on`.
     pub(crate) confirmed_at: Instant,
-    /// Up to where commits are promised to survive, by branch.
+    /// The position on each branch up to which commits must survive.
     pub(crate) guaranteed: BTreeMap<Branch, u64>,
 }
 
 impl Clients {
-    /// The operator ended synchronous mode: what was promised under it was for as long as it lasts.
+    /// Drops the guarantees, which end when the operator switches synchronous mode off.
     pub(crate) fn forget_guarantees(&mut self) {
         self.guaranteed.clear();
     }
@@ -78,8 +77,8 @@ impl World {
         self.commit(node, bytes, level);
     }
 
-    /// Whether synchronous replication is promised: the operator wants it, and `/sync` says who leads by it. A new primary
-    /// is bound from its first commit on, whether `/sync` names it already or not.
+    /// Returns whether commits are guaranteed: synchronous mode is on and `/sync` names a leader. This binds a new primary from its first
+    /// commit, even before `/sync` names it.
     fn promises(&self) -> bool {
         self.synchronous_mode() != SynchronousMode::Off
             && self
@@ -118,7 +117,7 @@ impl World {
         }
         let waited = (level == Level::On).then_some(position);
         invariants::single_writer::acknowledged(self, node, branch, waited);
-        // What a second primary does in pause is up to people.
+        // In pause, the operator is responsible for a second primary.
         let second = self.takes_for_paused(node) && !self.store.is_led_by(node);
         if level == Level::On && self.promises() && !second {
             let end = self.clients.guaranteed.entry(branch).or_default();
@@ -127,9 +126,8 @@ impl World {
         }
     }
 
-    /// The wait for standbys was ended from outside. The transaction is committed and visible, and may be lost with its primary:
-    /// the client was warned of that (or heard of nothing), so neither I2 nor I3 counts it. That it was answered at all does
-    /// count: two primaries that do so both write.
+    /// Handles a commit whose wait for standbys was interrupted. It is visible but may be lost with its primary. The client got a warning
+    /// or no response, so I2 and I3 ignore it. A response still counts as a write for the single-writer check.
     pub(crate) fn interrupted(&mut self, node: NodeId, position: u64, terminated: bool) {
         let branch = self.branch_of(node);
         self.trace(
@@ -164,7 +162,7 @@ impl World {
         }
     }
 
-    /// Whether the server's WAL has everything that was promised.
+    /// Returns whether the server's WAL contains all guaranteed commits.
     pub(crate) fn has_promised(&self, node: NodeId) -> bool {
         self.first_missing(node).is_none()
     }
@@ -183,7 +181,7 @@ impl World {
             .map(|(branch, end)| (*branch, *end))
     }
 
-    /// What was promised and would be gone from here if the other's data took the place of this node's.
+    /// Returns a guaranteed commit that `node` would lose if its data were replaced with that of `other`.
     pub(crate) fn first_given_up(&self, node: NodeId, other: NodeId) -> Option<(Branch, u64)> {
         let (mine, theirs) = (&self.servers[node].disk, &self.servers[other].disk);
         let given_up = |(branch, end): (&Branch, &u64)| {

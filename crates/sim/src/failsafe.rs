@@ -11,11 +11,11 @@ use crate::network::End;
 use crate::node::AgentTask;
 use crate::world::{Instant, World};
 
-/// What is done with a member's answer.
+/// The callback for a member's response.
 pub(crate) type Answered = Box<dyn FnOnce(&mut World, FailsafeAnswer)>;
 
 impl World {
-    /// Asks them all; whoever has not answered by the deadline is silent.
+    /// Asks all members. A member that has not responded by the deadline counts as silent.
     pub(crate) fn ask_failsafe(
         &mut self,
         task: AgentTask,

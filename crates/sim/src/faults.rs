@@ -1,4 +1,4 @@
-//! What goes wrong, as data: a plan is drawn from a seed, can be printed, replayed, and made smaller.
+//! Fault plans. A plan is generated from a seed, and can be printed, replayed, and minimized.
 
 use std::time::Duration;
 
@@ -13,28 +13,28 @@ use crate::network::{End, Network};
 use crate::themes;
 use crate::world::{NodeId, World};
 
-/// Everything that a run is made of.
+/// The complete input of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Plan {
-    /// Of the random numbers during the run.
+    /// The seed of the random numbers during the run.
     pub seed: u64,
-    /// How many members.
+    /// The number of members.
     pub nodes: usize,
-    /// How long faults happen; the cluster then has time to heal.
+    /// The period in which faults occur. The cluster gets time to recover afterwards.
     #[serde(with = "millis", rename = "length_ms")]
     pub length: Duration,
     /// The cluster's dynamic configuration at the start.
     pub dynamic: Map<String, Value>,
-    /// `remove_data_directory_on_diverged_timelines`; else operators reinitialize such members in the end.
+    /// `remove_data_directory_on_diverged_timelines`. Without it, an operator reinitializes such members at the end.
     #[serde(default)]
     pub remove_diverged: bool,
-    /// `use_pg_rewind` is off: members whose WAL left the leader's are copied anew.
+    /// `use_pg_rewind` is off, so diverged members are reinitialized.
     #[serde(default)]
     pub without_rewind: bool,
     /// `fencing.mode` is `required`.
     #[serde(default)]
     pub fence_required: bool,
-    /// pg_rewind is a process that breaks off with its agent or its source, and leaves what nobody can use.
+    /// pg_rewind is interrupted if its agent or its source fails, and leaves unusable data.
     #[serde(default)]
     pub rewinds_break: bool,
     /// Some commits are cancelled while they wait for standbys, or their backends are terminated.
@@ -52,22 +52,20 @@ pub struct Plan {
     /// The tags of a member, if one has any.
     #[serde(default)]
     pub tags: Option<(usize, Value)>,
-    /// In the order of their beginning.
+    /// Sorted by start time.
     pub faults: Vec<Fault>,
 }
 
-/// One fault.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Fault {
-    /// When it begins.
+    /// The start time.
     #[serde(with = "millis", rename = "at_ms")]
     pub at: Duration,
-    /// How long it lasts; means nothing for what only happens.
+    /// The duration, ignored for instantaneous faults.
     #[serde(with = "millis", rename = "for_ms")]
     pub lasts: Duration,
-    /// To whom.
+    /// The affected node.
     pub whom: Whom,
-    /// What.
     pub what: What,
 }
 
@@ -75,17 +73,17 @@ pub struct Fault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Whom {
-    /// The one that holds the lock; any if nobody does.
+    /// The leader, or any node if none leads.
     Leader,
-    /// One that does not, by its number among those.
+    /// An index into the nodes that do not lead.
     Other(usize),
-    /// By number.
+    /// An index into all nodes.
     Node(usize),
-    /// Whom a fault of the leader's hit last, whether it still leads or not.
+    /// The node that the last `Leader` fault hit, even if it no longer leads.
     LastLeader,
 }
 
-/// What goes wrong, or what an operator does.
+/// A failure or an operator's action.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[allow(missing_docs)]
@@ -98,12 +96,12 @@ pub enum What {
     SuspendNode,
     HangServer,
     FillDisk,
-    /// The WAL is on a disk of its own: clients write until PostgreSQL panics.
+    /// The separate WAL disk is full. Clients write until PostgreSQL panics.
     FillWal,
     SlowDisk,
-    /// Recovery and promotions do not come to an end.
+    /// Recovery and promotions stall.
     SlowStart,
-    /// A backend crashes, and the postmaster with all others recovers.
+    /// A backend crashes, and the postmaster runs crash recovery.
     CrashBackend,
     CutFromStore,
     CutToStore,
@@ -111,13 +109,13 @@ pub enum What {
     CutFromMembers,
     CutFromOne(usize),
     CutOneWay(usize),
-    /// Everything takes long on all its links, those to the store among them.
+    /// All links of the node are slow, including those to the store.
     SlowNetwork,
-    /// All its links lose packets.
+    /// All links of the node lose packets.
     LossyNetwork,
     SlowLink(usize),
     LossyLink(usize),
-    /// Its API answers nobody; it asks and is answered.
+    /// The node's API does not respond, but its own requests work.
     SilenceApi,
     Isolate,
     MissWatches,
@@ -131,12 +129,12 @@ pub enum What {
     Switchover {
         candidate: Option<usize>,
     },
-    /// As long after it was asked for as the fault lasts.
+    /// A switchover that is scheduled for the end of the fault's duration.
     ScheduledSwitchover,
     Pause,
     Restart,
     Reinitialize,
-    /// Whatever long action is under way.
+    /// A forced reinitialization, which cancels the running job.
     ReinitializeAtOnce,
     Configure(String, Value),
 }
@@ -156,7 +154,7 @@ mod millis {
 }
 
 impl Plan {
-    /// Draws a plan.
+    /// Generates the plan of a seed.
     pub fn draw(seed: u64, length: Duration) -> Plan {
         let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed_0f91_a25e_ed00);
         let nodes = [3, 3, 3, 3, 2, 5, 4][rng.random_range(0..7)];
@@ -178,7 +176,7 @@ impl Plan {
         });
         let remove_diverged = rng.random_bool(0.5);
         let mut dynamic = dynamic.as_object().cloned().unwrap_or_default();
-        // Drawn apart, so that the faults of a seed stay what they were.
+        // A separate generator keeps the faults of existing seeds unchanged.
         let mut apart = ChaCha8Rng::seed_from_u64(seed ^ 0x0dd5_e771_a65b_a11e);
         let without_rewind = remove_diverged && apart.random_bool(0.2);
         let tags = [
@@ -210,7 +208,7 @@ impl Plan {
             if Duration::from_secs_f64(at) >= length {
                 break;
             }
-            // Every second fault comes on top of another one.
+            // Some faults overlap with others.
             let together = if rng.random_bool(0.4) {
                 rng.random_range(1..3)
             } else {
@@ -233,7 +231,7 @@ impl Plan {
                 faults.push(Fault { what, ..fault });
             }
         }
-        // A link that fills up, and then is of no use at all.
+        // A link becomes congested and then fails completely.
         for _ in 0..apart.random_range(0..3) {
             let at = apart.random_range(0.0..length.as_secs_f64());
             let late = draw_fault(&mut apart, whole_millis(at), nodes);
@@ -272,13 +270,13 @@ impl Plan {
     }
 }
 
-/// Seeds before this one keep what was drawn for them when there were fewer faults: what they found is written down.
+/// The first seed with the faults of [`add_later`]. Earlier seeds keep their plans, so that their recorded findings stay reproducible.
 pub(crate) const LATER: u64 = 990_000;
 
 /// The first seed with takeovers in two writes, silent standbys, and the themes for them.
 pub(crate) const TAKEOVERS: u64 = 10_000_000;
 
-/// What came into the model later.
+/// Adds the faults that only seeds from [`LATER`] on have.
 fn add_later(plan: &mut Plan) {
     let mut rng = ChaCha8Rng::seed_from_u64(plan.seed ^ 0x1a7e_2fa0_1750_0b0e);
     plan.rewinds_break = true;
@@ -302,7 +300,7 @@ fn add_later(plan: &mut Plan) {
             };
             let fault = draw_fault(&mut rng, whole_millis(at), plan.nodes);
             let lasts = match what {
-                // primary_start_timeout, of 300 s at most, ends meanwhile at times.
+                // Sometimes longer than primary_start_timeout, which is at most 300 s.
                 What::SlowStart => whole_millis(5.0 * 80f64.powf(rng.random::<f64>())),
                 _ => fault.lasts,
             };
@@ -317,7 +315,7 @@ fn add_later(plan: &mut Plan) {
     plan.faults.sort_by_key(|fault| fault.at);
 }
 
-/// As a plan's file has it, so that a plan read back is the same plan.
+/// Truncates to the precision of plan files, so that a saved plan replays identically.
 pub(crate) fn whole_millis(seconds: f64) -> Duration {
     Duration::from_millis((seconds * 1000.0) as u64)
 }
@@ -328,7 +326,7 @@ fn draw_fault(rng: &mut ChaCha8Rng, at: Duration, nodes: usize) -> Fault {
         6..9 => Whom::Other(rng.random_range(0..nodes)),
         _ => Whom::Node(rng.random_range(0..nodes)),
     };
-    // From half a second to three minutes, as often short as long.
+    // Log-uniform between half a second and three minutes.
     let lasts = whole_millis(0.5 * 360f64.powf(rng.random::<f64>()));
     let other = rng.random_range(0..nodes);
     let what = match rng.random_range(0..100) {
@@ -417,7 +415,7 @@ fn begin(world: &mut World, index: usize) {
     world.after(fault.lasts, move |world| end(world, index));
 }
 
-/// Numbers of other nodes become such.
+/// Maps the peer number of a fault to an existing node other than `node`.
 fn resolve(what: What, node: NodeId, count: usize) -> What {
     let other = |number: usize| {
         let number = number % count;
@@ -451,7 +449,7 @@ fn end(world: &mut World, index: usize) {
     }
 }
 
-/// No fault lasts longer.
+/// Ends all active faults.
 pub(crate) fn end_all(world: &mut World) {
     world.disturbed_at = world.now();
     for (_, node, what) in std::mem::take(&mut world.active) {
@@ -658,7 +656,7 @@ fn everybody(world: &World, but: NodeId) -> Vec<End> {
     nodes.map(End::Node).chain([End::Store]).collect()
 }
 
-/// The links between a node and these ends, in both directions.
+/// Starts or ends a fault on the links between a node and `ends`, in both directions.
 fn weaken(
     world: &mut World,
     node: NodeId,
@@ -744,7 +742,7 @@ fn reinitialize(world: &mut World, node: NodeId, force: bool) {
     world.operate(node, request);
 }
 
-/// What operators do about members that say that they need it.
+/// Reinitializes the members whose rewind failed, as an operator would.
 pub(crate) fn reinitialize_diverged(world: &mut World) {
     for node in 0..world.nodes.len() {
         let failed = |machine: &Machine| machine.memory().rewind == RewindState::Failed;

@@ -1,5 +1,5 @@
-//! The WAL that was ever written, as a tree: each promotion begins a branch. Branches have numbers of their own, since
-//! two servers that are promoted apart give their timelines the same number.
+//! All WAL ever written, as a tree in which each promotion starts a branch. Branches have their own numbers, because independent promotions
+//! can create timelines with the same number.
 
 use primacy_model::Timeline;
 
@@ -28,7 +28,7 @@ impl History {
         self.branches.len() - 1
     }
 
-    /// A promotion at this position: the next timeline of its parent.
+    /// Creates the branch of a promotion at `at`, with the next timeline after its parent's.
     pub(crate) fn fork(&mut self, parent: Branch, at: u64) -> Branch {
         let timeline = self.branches[parent].timeline + 1;
         self.branches.push(Begun {
@@ -38,12 +38,12 @@ impl History {
         self.branches.len() - 1
     }
 
-    /// The timeline that PostgreSQL calls it.
+    /// Returns PostgreSQL's timeline number for the branch.
     pub(crate) fn timeline(&self, branch: Branch) -> Timeline {
         Timeline(self.branches[branch].timeline)
     }
 
-    /// The branch that has this position in the WAL of another.
+    /// Returns the branch on which `position` was written: `branch` or one of its ancestors.
     pub(crate) fn branch_at(&self, mut branch: Branch, position: u64) -> Branch {
         while let Some((parent, fork)) = self.branches[branch].parent
             && position <= fork
@@ -59,7 +59,7 @@ impl History {
         reach.is_some_and(|reach| position <= reach)
     }
 
-    /// How far WAL that ends there goes on another branch; `None`: it was never on that one.
+    /// Returns how much of the branch `of` the given WAL contains, or `None` if it was never on that branch.
     pub(crate) fn reach(&self, branch: Branch, end: u64, of: Branch) -> Option<u64> {
         let (mut branch, mut end) = (branch, end);
         while branch != of {
@@ -69,7 +69,7 @@ impl History {
         Some(end)
     }
 
-    /// The branch that this WAL has of a timeline, as PostgreSQL numbers it, and how far it goes on that one.
+    /// Returns the branch that has this timeline number in the given WAL, and where the WAL ends on that branch.
     pub(crate) fn on_timeline(
         &self,
         (mut branch, mut end): (Branch, u64),
@@ -82,7 +82,7 @@ impl History {
         Some((branch, end))
     }
 
-    /// Up to where two pieces of WAL are the same, by branch and end of each.
+    /// Returns the end of the common prefix of two WALs, each given as a branch and an end.
     pub(crate) fn shared(&self, one: (Branch, u64), other: (Branch, u64)) -> u64 {
         let (mut branch, mut end) = other;
         loop {
@@ -96,7 +96,7 @@ impl History {
         }
     }
 
-    /// The lines of the history file of a branch: timeline and where it was left.
+    /// Returns the lines of the branch's history file: timeline and switch point.
     pub(crate) fn lines(&self, branch: Branch) -> Vec<(Timeline, u64)> {
         let mut lines = Vec::new();
         let mut at = branch;

@@ -1,4 +1,4 @@
-//! The long actions (`jobs.rs` of the agent).
+//! Simulates jobs (`jobs.rs` of the agent).
 
 use std::time::Duration;
 
@@ -9,19 +9,19 @@ use crate::node::{AgentTask, upstream_of};
 use crate::postgres::Phase;
 use crate::world::{Instant, NodeId, World};
 
-/// Between two looks at what a job waits for.
+/// Time between checks of the condition that a job waits for.
 const POLL: Duration = Duration::from_millis(100);
-/// A start without a deadline of its own is given so long (`pg_ctl_timeout`).
+/// Default timeout of a start (`pg_ctl_timeout`).
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// A job under way: its agent, and its number there.
+/// Identifies a running job by its agent and its sequence number.
 #[derive(Clone, Copy)]
 struct Run {
     task: AgentTask,
     number: u64,
 }
 
-/// What a base backup or a rewind is taken from. It breaks off with that server's processes, and when a standby is promoted meanwhile.
+/// The source of a base backup or a rewind. The transfer fails if the source's processes restart or the source is promoted.
 #[derive(Clone, Copy, PartialEq)]
 struct Source {
     node: NodeId,
@@ -153,7 +153,7 @@ impl World {
         }
     }
 
-    /// `Shell::start_job` has the files written anew: with the names that the agent manages, or the user's own, none.
+    /// Starts the server with the managed names, or with none, as `Shell::start_job` writes them to the configuration.
     fn start_with_names(&mut self, node: NodeId, standby: Option<Option<NodeId>>) {
         let managed = self
             .machine(node)
@@ -163,7 +163,7 @@ impl World {
         self.spawned(node);
     }
 
-    /// Goes on with the job later, unless its agent is gone.
+    /// Continues the job after `delay`, unless its agent is gone.
     fn later(&mut self, run: Run, delay: Duration, what: impl FnOnce(&mut World) + 'static) {
         self.agent_after(run.task, delay, what);
     }
@@ -335,8 +335,8 @@ impl World {
         });
     }
 
-    /// pg_rewind as a process that something may happen to: first it looks for what differs, then it writes. The marker is
-    /// there from before it begins until it has ended well, or has written nothing (`Server::rewind` of the agent's PostgreSQL).
+    /// Simulates an interruptible pg_rewind, which first finds the differences and then writes. As in `Server::rewind`, the marker exists
+    /// from before the start until pg_rewind succeeds or exits without writing.
     fn rewind(&mut self, run: Run, source: Option<NodeId>, takes: Duration) {
         let node = run.node();
         let begun = source.and_then(|source| self.source(node, source));
@@ -379,14 +379,14 @@ impl World {
         self.done(run, JobReport::RewindFailed(text.into()));
     }
 
-    /// `jobs::stop`: rougher after the timeout.
+    /// Models `jobs::stop`, which escalates after the timeout.
     fn stop(&mut self, run: Run, mode: StopMode, checkpoint: bool, timeout: Option<Duration>) {
         let node = run.node();
         if checkpoint && self.servers[node].writable() {
             self.checkpoint(node);
         }
         let until = timeout.map(|timeout| self.now() + timeout);
-        // The checkpoint before the stop takes a while, in which clients go on.
+        // Clients keep writing during the checkpoint before the stop.
         let delay = if checkpoint {
             self.millis(20, 2_000)
         } else {

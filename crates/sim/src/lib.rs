@@ -1,8 +1,8 @@
-//! A simulated world around the real [`primacy_ha::Machine`]: members with agents, fences and servers, a store, a
-//! network, clients, and everything that can go wrong with them, in virtual time. One seed is one run, to the letter.
+//! Runs the real [`primacy_ha::Machine`] in virtual time, with simulated agents, fences, servers, store, network, clients, and faults. A
+//! seed determines a run exactly.
 //!
-//! The machine and `decide` are the agent's own. Everything around them is a model: PostgreSQL in `postgres`, the store
-//! in `store`, the agent's shell in `node` and `jobs`. After what matters, the invariants are checked (`invariants`).
+//! The machine and `decide` are production code. Everything else is a model: PostgreSQL in `postgres`, the store in `store`, and the
+//! agent's shell in `node` and `jobs`. The `invariants` are checked after each relevant event.
 
 mod clients;
 mod failsafe;

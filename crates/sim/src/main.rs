@@ -1,4 +1,4 @@
-//! `primacy-sim`: runs the simulator by the hour, replays a seed, makes a failing one smaller.
+//! `primacy-sim`: runs many seeds, replays one, or minimizes a failing one.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -126,7 +126,7 @@ fn hours(hours: f64) -> Duration {
     Duration::from_secs_f64(hours * 3600.0)
 }
 
-/// All seeds from the first on, side by side.
+/// Runs consecutive seeds in parallel, starting at `first`.
 fn run_many(first: u64, total: f64, length: f64, jobs: Option<usize>, failures: usize) -> ExitCode {
     let jobs = jobs
         .or_else(|| std::thread::available_parallelism().ok().map(usize::from))

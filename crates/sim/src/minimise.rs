@@ -3,7 +3,7 @@
 use crate::faults::Plan;
 use crate::world::{Outcome, run};
 
-/// The smallest plan found, and what it violates. `None`: it does not fail.
+/// Returns the smallest failing plan found and its outcome, or `None` if `plan` does not fail.
 pub fn minimise(plan: &Plan, mut told: impl FnMut(&Plan)) -> Option<(Plan, Outcome)> {
     let mut best = plan.clone();
     let mut outcome = run(best.clone(), false);

@@ -1,4 +1,4 @@
-//! The modelled PostgreSQL by itself, without agents, store and faults: what is compared with real servers.
+//! The PostgreSQL model without agents, store, or faults, for comparison with real servers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,10 +11,10 @@ use crate::history::Branch;
 use crate::postgres::{Level, Phase};
 use crate::world::{NodeId, World};
 
-/// Longer than anything takes that is going to happen by itself.
+/// Longer than any pending activity of the model takes.
 const SETTLED: Duration = Duration::from_secs(30);
 
-/// Servers that do what they are told, numbered from zero and called `n1` and so on.
+/// Servers that a script controls, numbered from zero and named `n1` and so on.
 pub struct ModelledServers {
     world: World,
     commits: BTreeMap<String, Commit>,
@@ -30,11 +30,9 @@ struct Commit {
 /// What a client knows of its commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientAnswer {
-    /// It was told that it is done.
     Acknowledged,
-    /// It still waits.
     Waits,
-    /// Its connection ended before it was told anything.
+    /// The connection closed without a response.
     Unanswered,
 }
 
@@ -81,7 +79,7 @@ impl ModelledServers {
         self.settle();
     }
 
-    /// Another upstream, with a reload.
+    /// Changes the upstream with a reload.
     pub fn follow(&mut self, node: usize, upstream: usize) {
         self.world.follow(node, Some(upstream));
         self.settle();
@@ -115,7 +113,7 @@ impl ModelledServers {
         self.settle();
     }
 
-    /// A transaction of that name.
+    /// Commits a transaction and tracks it under `name`.
     pub fn commit(&mut self, node: usize, name: &str, level: Level) {
         self.world.commit(node, 200, level);
         let position = self.world.servers[node]
@@ -149,7 +147,7 @@ impl ModelledServers {
         self.world.recover_single_user(node);
     }
 
-    /// Lets everything happen that happens by itself.
+    /// Advances time until all pending activity has finished.
     fn settle(&mut self) {
         self.world.let_pass(SETTLED);
         let acknowledged = self.world.clients.scripted.replace(Vec::new());
@@ -172,18 +170,18 @@ impl ModelledServers {
         }
     }
 
-    /// One look, as an agent takes it.
+    /// Returns what an agent would observe.
     pub fn observe(&self, node: usize) -> Observation {
         self.world.observe(node)
     }
 
-    /// What came of each commit.
+    /// Returns the result of each commit.
     pub fn answers(&self) -> impl Iterator<Item = (&str, ClientAnswer)> {
         let commits = self.commits.iter();
         commits.map(|(name, commit)| (name.as_str(), commit.answer))
     }
 
-    /// The transactions that a query on a server that answers sees: those that wait for standbys are not among them.
+    /// Returns the transactions that a query sees. Commits that wait for standbys are not visible.
     pub fn visible(&self, node: usize) -> Vec<String> {
         let server = &self.world.servers[node];
         let Some(running) = &server.running else {
@@ -223,7 +221,7 @@ impl ModelledServers {
             .collect()
     }
 
-    /// Whether a server's WAL left a primary's; `None`: that cannot be told now.
+    /// Returns whether the server's WAL has diverged from the primary's, or `None` if they cannot be compared now.
     pub fn diverged(&self, node: usize, primary: usize) -> Option<bool> {
         self.world.diverged(node, primary)
     }
@@ -261,7 +259,7 @@ mod tests {
         assert_eq!(servers.world.report.interrupted, 1);
         assert_eq!(servers.world.report.acknowledged, 0);
         assert!(servers.world.clients.guaranteed.is_empty());
-        // It is an answer nevertheless: nobody may give one on an earlier branch.
+        // The response still counts for the single-writer check.
         assert!(servers.world.clients.newest.is_some());
     }
 

@@ -1,14 +1,14 @@
-//! Who reaches whom. A message that meets a broken link is lost; what is built on connections sends again.
+//! Simulates links. A message on a cut link is lost, and connections retransmit lost packets.
 
 use std::time::Duration;
 
 use crate::world::{NodeId, World};
 
-/// TCP sends again what nobody acknowledged after this long, then after twice as long each time, in Linux.
+/// Linux's initial TCP retransmission timeout, which doubles with each attempt.
 const FIRST_RETRANSMISSION: Duration = Duration::from_millis(200);
-/// A message that is lost this often has been given up by everybody who waits for it.
+/// Retransmission stops at this timeout, because every caller has given up by then.
 const LAST_RETRANSMISSION: Duration = Duration::from_secs(30);
-/// Packets that a lossy link loses, in a thousand.
+/// Packet loss of a lossy link, per thousand.
 const LOSS: u32 = 400;
 
 /// One end of a message: a node, or the store.
@@ -18,24 +18,24 @@ pub(crate) enum End {
     Store,
 }
 
-/// The links, each in both directions apart.
+/// The state of all links, separately for each direction.
 #[derive(Debug)]
 pub(crate) struct Network {
     ends: usize,
-    /// How many faults cut it, from row to column.
+    /// The number of faults that cut each link, from row to column.
     cut: Vec<u32>,
-    /// How many faults delay what takes a link, and how many lose of it, by the same index.
+    /// The number of faults that slow each link, indexed like `cut`. `lossy` counts those that drop packets.
     slow: Vec<u32>,
     lossy: Vec<u32>,
     /// The store answers slowly.
     pub(crate) slow_store: u32,
-    /// How many faults make its answers to a node late, by node.
+    /// The number of faults that delay the store's responses, by node.
     pub(crate) late_store: Vec<u32>,
-    /// How many faults make its requests to the store late, by node.
+    /// The number of faults that delay requests to the store, by node.
     pub(crate) late_requests: Vec<u32>,
-    /// How many faults keep its API from answering members, by node.
+    /// The number of faults that silence the API, by node.
     pub(crate) silent_api: Vec<u32>,
-    /// Answers of the store get lost, in a thousand.
+    /// Lost responses of the store, per thousand.
     pub(crate) lossy_store: u32,
 }
 
@@ -69,7 +69,7 @@ impl Network {
         self.cut[index] += 1;
     }
 
-    /// One fault less cuts it.
+    /// Undoes one `cut`.
     pub(crate) fn mend(&mut self, from: End, to: End) {
         let index = self.index(from, to);
         self.cut[index] = self.cut[index].saturating_sub(1);
@@ -86,13 +86,13 @@ impl Network {
         self.lossy_store = 0;
     }
 
-    /// How many faults delay what goes from one to the other.
+    /// Returns the counter of faults that slow the link.
     pub(crate) fn slow(&mut self, from: End, to: End) -> &mut u32 {
         let index = self.index(from, to);
         &mut self.slow[index]
     }
 
-    /// How many faults lose packets of what goes from one to the other.
+    /// Returns the counter of faults that drop packets on the link.
     pub(crate) fn lossy(&mut self, from: End, to: End) -> &mut u32 {
         let index = self.index(from, to);
         &mut self.lossy[index]
@@ -102,12 +102,12 @@ impl Network {
         self.cut[self.index(from, to)] == 0
     }
 
-    /// A member's question to another one's API gets there.
+    /// Returns whether a request of `from` reaches the API of `of`.
     pub(crate) fn reaches_api(&self, from: NodeId, of: NodeId) -> bool {
         self.silent_api[of] == 0 && self.passes(End::Node(from), End::Node(of))
     }
 
-    /// Both directions.
+    /// Returns whether messages pass in both directions.
     pub(crate) fn connects(&self, one: NodeId, other: NodeId) -> bool {
         self.passes(End::Node(one), End::Node(other))
             && self.passes(End::Node(other), End::Node(one))
@@ -123,13 +123,13 @@ impl World {
         }
     }
 
-    /// How long it takes from one member to the other.
+    /// Returns the latency from one member to another.
     pub(crate) fn delay_between(&mut self, from: NodeId, to: NodeId) -> Duration {
         let delay = self.delay();
         delay + self.held_up(End::Node(from), End::Node(to))
     }
 
-    /// What its link adds. Every message is part of a connection: what is lost is sent again, later each time.
+    /// Returns the delay that faults add on a link. Lost packets are retransmitted with exponential backoff.
     fn held_up(&mut self, from: End, to: End) -> Duration {
         let mut delay = Duration::ZERO;
         if *self.network.slow(from, to) > 0 {
@@ -145,7 +145,7 @@ impl World {
         delay
     }
 
-    /// How long the store takes for its part, one way.
+    /// Returns the one-way latency of the store.
     pub(crate) fn store_delay(&mut self) -> Duration {
         if self.network.slow_store > 0 {
             self.millis(100, 4_000)
@@ -154,8 +154,8 @@ impl World {
         }
     }
 
-    /// How long a node's request takes to it: one that was lost is sent again, long after it was given up perhaps, and later
-    /// ones on other connections overtake it.
+    /// Returns the latency of a request to the store. A retransmitted request may arrive after its timeout, and after later requests on
+    /// other connections.
     pub(crate) fn store_request_delay(&mut self, node: NodeId) -> Duration {
         let held_up = self.held_up(End::Node(node), End::Store);
         held_up
@@ -166,13 +166,13 @@ impl World {
             }
     }
 
-    /// How long a watch takes to tell a node.
+    /// Returns the latency of a watch event.
     pub(crate) fn watch_delay(&mut self, node: NodeId) -> Duration {
         let delay = self.store_delay();
         delay + self.held_up(End::Store, End::Node(node))
     }
 
-    /// How long its answer takes to a node.
+    /// Returns the latency of the store's response.
     pub(crate) fn store_answer_delay(&mut self, node: NodeId) -> Duration {
         let held_up = self.held_up(End::Store, End::Node(node));
         held_up

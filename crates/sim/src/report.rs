@@ -1,4 +1,4 @@
-//! What a run, or many, amounted to.
+//! Statistics of one or more runs.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,18 +6,17 @@ use std::time::Duration;
 
 use primacy_ha::{JournalEntry, Rule};
 
-/// Counters.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// Simulated time of one cluster.
     pub simulated: Duration,
-    /// Things that happened.
+    /// Processed events.
     pub events: u64,
-    /// Commits that clients were told of.
+    /// Acknowledged commits.
     pub acknowledged: u64,
     /// Commits whose wait for standbys was cancelled, or ended with their backend.
     pub interrupted: u64,
-    /// How often the store came back to a leader that lived by promises.
+    /// How often the store responded again to a leader that relied on failsafe promises.
     pub returns: u64,
     /// The longest time from the end of the faults to a primary.
     pub longest_return: Duration,

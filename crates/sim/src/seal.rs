@@ -15,15 +15,15 @@ use crate::node::AgentTask;
 use crate::store::{LeaseId, Unknown};
 use crate::world::{Instant, NodeId, World};
 
-/// Time between two looks while there is nobody to send messages to.
+/// Time between checks while there is no leader to send messages to.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for the other members to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// What is done with the response of a member that was asked to seal.
+/// The callback for the response to a seal request.
 pub(crate) type SealAnswered = Box<dyn FnOnce(&mut World, Result<SealReport, String>)>;
 
-/// The responses of several members, and who waits for them.
+/// The responses collected so far.
 struct Collected<T> {
     answers: BTreeMap<MemberName, T>,
     missing: usize,
@@ -170,7 +170,7 @@ impl World {
         }
     }
 
-    /// Has the machine told when all have answered, or the time is over.
+    /// Collects responses, and passes them to the machine when all have arrived or the timeout expires.
     fn collect<T: Clone + 'static>(
         &mut self,
         task: AgentTask,
@@ -196,7 +196,7 @@ impl World {
         collected
     }
 
-    /// Returns what takes one answer back to the member that asked.
+    /// Returns a callback that delivers one response to the requesting member.
     fn answer_to<T: Clone + 'static>(
         &mut self,
         task: AgentTask,

@@ -1,5 +1,5 @@
-//! The store: linearizable keys with versions and leases. It never lies; what goes wrong is that it is slow, cannot be
-//! reached, has no majority, or that an answer gets lost after the write was applied.
+//! Models the store: linearizable keys with versions and leases. It never returns wrong data, but it can be slow or unreachable, lose its
+//! majority, or lose the response to an applied write.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -26,9 +26,9 @@ pub(crate) type LeaseId = u64;
 /// A request that waits for a majority this long is dropped by the store.
 const PARKED: Duration = Duration::from_secs(8);
 
-/// A server of the store that tells of its revision may have missed what was written within this time, in milliseconds.
+/// Maximum staleness, in milliseconds, of the revision that a store server reports.
 const LAG: u64 = 1000;
-/// Older changes were heard of everywhere.
+/// The number of revisions kept. All store servers know the older ones.
 const REVISIONS: usize = 64;
 
 #[derive(Debug)]
@@ -45,7 +45,7 @@ pub(crate) struct Keyed<T> {
     lease: Option<LeaseId>,
 }
 
-/// What must be there for a write to be done.
+/// The precondition of a write.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Expected {
     Absent,
@@ -61,7 +61,7 @@ pub(crate) struct Store {
     pub(crate) leader: Option<Keyed<NodeId>>,
     members: BTreeMap<String, Keyed<MemberData>>,
     pub(crate) status: Status,
-    /// Which WAL the position in `/status` is of.
+    /// The branch of the position in `/status`.
     pub(crate) status_of: Branch,
     failover: Option<Keyed<String>>,
     pub(crate) sync: Option<SyncState>,
@@ -69,9 +69,9 @@ pub(crate) struct Store {
     failsafe: BTreeMap<MemberName, String>,
     leases: BTreeMap<LeaseId, Lease>,
     next: u64,
-    /// When keys were written or removed last, each change with its number.
+    /// The time and revision of each recent change.
     revisions: VecDeque<(Instant, u64)>,
-    /// The last change of something else than members and `/status`.
+    /// The revision of the last change other than to member keys or `/status`.
     settled: u64,
     /// How many faults took the majority away.
     pub(crate) down: u32,
@@ -86,7 +86,7 @@ impl std::fmt::Debug for Parked {
     }
 }
 
-/// No answer: it may have been applied or not.
+/// An unknown outcome: the request had no response and may have been applied.
 #[derive(Debug)]
 pub(crate) struct Unknown;
 
@@ -100,7 +100,7 @@ impl Store {
         Version(self.next)
     }
 
-    /// Everything, as a read at this instant shows it.
+    /// Returns the current cluster view.
     pub(crate) fn read(&self) -> Cluster {
         Cluster {
             initialize: self
@@ -156,8 +156,8 @@ impl Store {
 }
 
 impl World {
-    /// Asks the store from a node: `apply` happens there, then `answered` here; by the deadline at the latest, with
-    /// [`Unknown`] if no answer has come. `task` is the agent that asks: gone, nobody is answered.
+    /// Sends a request: `apply` runs in the store, then `answered` in the agent `task`, unless that agent is gone. Without a response by
+    /// the deadline, `answered` gets [`Unknown`].
     pub(crate) fn ask_store<R: 'static>(
         &mut self,
         task: AgentTask,
@@ -221,7 +221,7 @@ impl World {
         }
     }
 
-    /// Another member of the store leads it: it knows of no lease how much of it has passed.
+    /// Restarts every lease, because a new leader of the store cannot know how much of it has elapsed.
     pub(crate) fn renew_all_leases(&mut self) {
         let now = self.now();
         let leases: Vec<LeaseId> = self.store.leases.keys().copied().collect();
@@ -243,7 +243,7 @@ impl World {
         id
     }
 
-    /// Keeps a lease alive; `false`: it is gone.
+    /// Renews a lease. Returns false if it is gone.
     pub(crate) fn keep_alive(&mut self, id: LeaseId) -> bool {
         let now = self.now();
         let Some(lease) = self.store.leases.get_mut(&id) else {
@@ -315,8 +315,6 @@ impl World {
         self.notify(StoreKey::Leader(name));
     }
 
-    // ---- the requests, each as it is applied -----------------------------------------------------------
-
     /// Creates the leader key. `None`: the lease is gone.
     pub(crate) fn create_leader(&mut self, node: NodeId, lease: LeaseId) -> Option<bool> {
         if !self.store.alive(lease) {
@@ -328,15 +326,15 @@ impl World {
         invariants::bounded_loss::leader_taken(self, node);
         invariants::last_copy::used(self, node, "a leader's");
         if self.servers[node].is_primary() && self.takes_for_paused(node) {
-            // Whichever primary takes a free lock in pause leads: people see to it that it is the right one.
+            // In pause, any primary may take a free lock. The operator must make sure that it is the right one.
             self.history_of_commits().forget_guarantees();
         }
         self.set_leader(Some((node, lease)));
         Some(true)
     }
 
-    /// Keeps the leader key, or takes one that names the node over to this lease. `false`: it is not the node's. Who
-    /// only found it, `adopting`, creates none.
+    /// Renews the leader key, or attaches a key that names the node to this lease. Returns false if the node does not hold the key. With
+    /// `adopting`, a missing key is never created.
     pub(crate) fn renew_leader(
         &mut self,
         node: NodeId,
@@ -465,7 +463,7 @@ impl World {
         self.store.history.clone()
     }
 
-    /// The claim to the bootstrap: an empty key that goes with its lease. `None`: somebody else's is there.
+    /// Claims the bootstrap with an empty `/initialize` on this lease. Returns `None` if the key exists or the lease is gone.
     pub(crate) fn create_claim(&mut self, lease: LeaseId) -> Option<Version> {
         if self.store.initialize.is_some() || !self.store.alive(lease) {
             return None;
@@ -499,7 +497,7 @@ impl World {
         met
     }
 
-    /// The end of a bootstrap that failed.
+    /// Deletes the claim of a failed bootstrap.
     pub(crate) fn cancel_initialize(&mut self, claim: Version) {
         if self
             .store
@@ -512,7 +510,7 @@ impl World {
         }
     }
 
-    /// An agent's, which has looked before. `None`: there was no key.
+    /// Writes `/config` if it has the expected version, or is absent for `None`.
     pub(crate) fn write_config_at(
         &mut self,
         expected: Option<Version>,
@@ -585,7 +583,7 @@ impl World {
         true
     }
 
-    /// What the store as a whole is, as far as one of its servers has heard.
+    /// Returns the possibly stale revision that one store server reports.
     pub(crate) fn heard_revision(&mut self) -> u64 {
         let lag = self.millis(0, LAG);
         let then = self.now().saturating_sub(lag);
@@ -596,13 +594,13 @@ impl World {
             .unwrap_or(0)
     }
 
-    /// The store as of this revision, for who has followed it until now since that one, and may go by it.
+    /// Returns the view that a watch provides if `heard` is current, and only member keys and `/status` have changed since `read`.
     pub(crate) fn followed(&self, read: u64, heard: u64) -> Option<Cluster> {
         let follows = self.store.settled <= read && heard == self.store.revision();
         follows.then(|| self.store.read())
     }
 
-    /// `settles`: something else than members and `/status`.
+    /// Starts a new revision. `settles` is true for a change other than to member keys or `/status`.
     fn revise(&mut self, settles: bool) {
         let next = self.store.revision() + 1;
         if settles {
@@ -615,7 +613,7 @@ impl World {
         }
     }
 
-    /// Tells every agent that is connected; some do not hear of it.
+    /// Sends a watch event to every connected agent, unless a fault drops it.
     fn notify(&mut self, key: StoreKey) {
         self.revise(!matches!(key, StoreKey::Member(..)));
         for node in 0..self.nodes.len() {

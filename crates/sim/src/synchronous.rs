@@ -42,7 +42,7 @@ impl Names {
             .position(|name| name == "*" || name.eq_ignore_ascii_case(standby))
     }
 
-    /// Up to where commits are confirmed by as many standbys as they must; `None`: nobody has to confirm anything.
+    /// Returns the position that enough standbys have confirmed, or `None` if no confirmation is required.
     pub(crate) fn released(&self, standbys: impl Iterator<Item = (String, u64)>) -> Option<u64> {
         if self.is_empty() {
             return None;

@@ -1,7 +1,7 @@
-//! Faults that belong together, in the order that hurts.
+//! Sequences of related faults ("storms") in a harmful order.
 //!
-//! What is drawn one by one meets a mistake that takes three faults in one order, within seconds, once in thousands of
-//! hours. Every second seed has a theme: the same storm again and again, each time with other delays, and little else.
+//! Independent random faults take thousands of hours to hit a bug that needs three faults in order within seconds. So half of the seeds
+//! have a theme: one storm that repeats with different delays, and few other faults.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use serde_json::{Value, json};
 use crate::faults::{Fault, LATER, Plan, TAKEOVERS, What, Whom, whole_millis};
 use crate::invariants::short_outage::SETTLING;
 
-/// The seeds up to here are those of every test run. They keep the faults that they had before there were themes.
+/// The last seed that never has a theme. Every test run uses the seeds up to this one, so their faults must not change.
 const WITHOUT_THEME: u64 = 120;
-/// Of the faults that were drawn one by one, a seed with a theme keeps so many.
+/// The share of independent faults that a seed with a theme keeps.
 const KEPT: f64 = 0.1;
-/// The cluster comes to rest between two storms.
+/// Minimum seconds between two storms, in which the cluster recovers.
 const REST: f64 = 45.0;
 
-/// One storm, as it is drawn; times are seconds.
+/// The builder of one storm. Times are in seconds.
 struct Storm<'a> {
     rng: &'a mut ChaCha8Rng,
     /// The cluster's `ttl`.
@@ -29,7 +29,7 @@ struct Storm<'a> {
     faults: Vec<Fault>,
 }
 
-/// What a theme asks of the cluster, and its storm.
+/// The settings that a theme needs, and its storm.
 struct Theme {
     prepare: fn(&mut Plan, &mut ChaCha8Rng),
     storm: fn(&mut Storm<'_>),
@@ -66,7 +66,7 @@ const THEMES: &[Theme] = &[
     },
 ];
 
-/// Those of the seeds from [`LATER`] on, in addition.
+/// Additional themes for the seeds from [`LATER`] on.
 const LATER_THEMES: &[Theme] = &[
     Theme {
         prepare: |_, _| {},
@@ -180,7 +180,7 @@ fn set(plan: &mut Plan, key: &str, value: Value) {
     plan.dynamic.insert(key.into(), value);
 }
 
-/// Synchronous replication, and little patience with the store.
+/// Configures synchronous replication and short store timeouts.
 fn synchronous(plan: &mut Plan, rng: &mut ChaCha8Rng) {
     let (ttl, loop_wait, retry_timeout) = [(8, 2, 2), (20, 5, 5)][rng.random_range(0..2)];
     set(plan, "ttl", json!(ttl));
@@ -190,7 +190,7 @@ fn synchronous(plan: &mut Plan, rng: &mut ChaCha8Rng) {
     set(plan, "synchronous_mode", mode);
 }
 
-/// The store may take longer for an answer than another member for taking over.
+/// Configures long timeouts, so that a store response can take longer than a failover.
 fn patient(plan: &mut Plan, rng: &mut ChaCha8Rng) {
     let (ttl, retry_timeout) = [(30, 10), (60, 20)][rng.random_range(0..2)];
     set(plan, "ttl", json!(ttl));
@@ -218,7 +218,7 @@ impl Storm<'_> {
         Whom::Other(self.rng.random_range(0..self.nodes))
     }
 
-    /// So long after the storm began.
+    /// Adds a fault that starts `after` seconds into the storm.
     fn add(&mut self, after: f64, lasts: f64, whom: Whom, what: What) {
         let at = whole_millis(self.begin + after);
         let lasts = whole_millis(lasts);
@@ -231,8 +231,8 @@ impl Storm<'_> {
     }
 }
 
-/// Nobody is there when a pause ends, and its fence is off: whoever comes back finds a primary without a lease, and something
-/// happens to him before he has one.
+/// The agent is down and the fence disarmed when a pause ends. The next agent finds a primary without a lease, and fails before it gets
+/// one.
 fn agent_away_when_a_pause_ends(storm: &mut Storm<'_>) {
     let pause = storm.between(10.0, 40.0);
     let away = pause - storm.between(0.0, 10.0);
@@ -259,7 +259,7 @@ fn agent_away_when_a_pause_ends(storm: &mut Storm<'_>) {
     storm.add(back + soon, lasts, Whom::LastLeader, blow);
 }
 
-/// Writes of the leader's arrive long after they were given up, and standbys come and go meanwhile.
+/// The leader's writes arrive long after their timeout, while standbys come and go.
 fn late_writes_of_sync(storm: &mut Storm<'_>) {
     let lasts = storm.between(10.0, 60.0);
     let late = storm.one_of(&[
@@ -297,8 +297,7 @@ fn late_writes_of_sync(storm: &mut Storm<'_>) {
     }
 }
 
-/// A primary runs on through a pause without an agent. Another one leads after the pause, and is lost when the first one's agent
-/// is back.
+/// A primary keeps running through a pause without an agent. Another member leads afterwards, and fails when that agent returns.
 fn former_primary_of_a_pause(storm: &mut Storm<'_>) {
     let pause = storm.between(10.0, 20.0);
     let away = pause - storm.between(0.0, 8.0);
@@ -359,7 +358,7 @@ fn standbys_come_and_go(storm: &mut Storm<'_>) {
     }
 }
 
-/// In failsafe mode the leader that lives by promises says nothing any more, and those who promised are restarted.
+/// A leader that relies on failsafe promises goes silent, and the agents that promised are restarted.
 fn promises_that_end(storm: &mut Storm<'_>) {
     let silent = storm.ttl * storm.between(0.7, 3.0);
     let lasts = storm.ttl * 1.5 + storm.between(5.0, 20.0);
@@ -381,7 +380,7 @@ fn promises_that_end(storm: &mut Storm<'_>) {
     }
 }
 
-/// Who promised does so no more, or forgets it, and cannot ask the leader, which does not know that the mode is off.
+/// Members stop promising or forget their promises, and cannot reach the leader, which does not know that failsafe mode is off.
 fn mode_is_switched_off(storm: &mut Storm<'_>, after: f64, lasts: f64) {
     let switched = |on: bool| What::Configure("failsafe_mode".into(), json!(on));
     if storm.rng.random_bool(0.5) {
@@ -395,7 +394,7 @@ fn mode_is_switched_off(storm: &mut Storm<'_>, after: f64, lasts: f64) {
     storm.add(after + lasts, 1.0, Whom::Leader, switched(true));
 }
 
-/// A primary that wrote what nobody else has returns when another one leads, which is lost before the first one was rewound.
+/// A former primary returns with diverged WAL, and the new leader fails before the rewind.
 fn nobody_left_but_a_diverged_one(storm: &mut Storm<'_>) {
     let apart = storm.between(0.0, 20.0);
     let cut = storm.ttl + storm.between(2.0, 10.0);
@@ -412,7 +411,7 @@ fn nobody_left_but_a_diverged_one(storm: &mut Storm<'_>) {
     }
 }
 
-/// A primary, or who takes its place, takes longer to come up than `primary_start_timeout`, or than anybody would wait.
+/// A primary or its successor starts very slowly, sometimes exceeding `primary_start_timeout`.
 fn slow_recovery(storm: &mut Storm<'_>) {
     let slow = 10.0 * 40f64.powf(storm.between(0.0, 1.0));
     storm.add(0.0, slow, Whom::Leader, What::SlowStart);
@@ -427,7 +426,7 @@ fn slow_recovery(storm: &mut Storm<'_>) {
     let (soon, lasts) = (storm.between(0.0, 5.0), storm.between(0.5, 20.0));
     storm.add(soon, lasts, Whom::LastLeader, blow);
     if storm.rng.random_bool(0.5) {
-        // Whoever is promoted then.
+        // Also slow down a possible successor.
         let (soon, lasts) = (storm.between(0.0, 10.0), storm.between(10.0, 120.0));
         let whom = storm.other();
         storm.add(soon, lasts, whom, What::SlowStart);
@@ -445,7 +444,7 @@ fn slow_recovery(storm: &mut Storm<'_>) {
     storm.add(later, lasts, whom, next);
 }
 
-/// Links that delay and lose, while leadership changes.
+/// The leader changes while links are slow and lossy.
 fn weak_network(storm: &mut Storm<'_>) {
     let lasts = storm.between(20.0, 180.0);
     for _ in 0..storm.rng.random_range(1..=3) {
@@ -480,7 +479,7 @@ fn weak_network(storm: &mut Storm<'_>) {
     }
 }
 
-/// The disk of the WAL fills up, here or on several members, and has space again.
+/// The WAL disk of the leader, and possibly of other members, is temporarily full.
 fn no_space_for_wal(storm: &mut Storm<'_>) {
     let full = storm.between(1.0, 120.0);
     storm.add(0.0, full, Whom::Leader, What::FillWal);
@@ -528,7 +527,7 @@ fn commits_that_are_not_waited_for(storm: &mut Storm<'_>) {
     storm.add(after, away, Whom::Leader, what);
 }
 
-/// A former primary is rewound, and loses its agent, its machine, its source or its space meanwhile.
+/// A former primary loses its agent, its host, its source, or its disk space during a rewind.
 fn rewinds_that_break_off(storm: &mut Storm<'_>) {
     let away = storm.ttl * storm.between(1.2, 2.0) + 5.0;
     let what = storm.one_of(&[What::Isolate, What::Isolate, What::KillNode]);
@@ -549,7 +548,7 @@ fn rewinds_that_break_off(storm: &mut Storm<'_>) {
     }
 }
 
-/// The leader loses the store for a while or for long, lives by promises, and finds its key or none.
+/// The leader loses the store and relies on promises. Its key may have expired when the store returns.
 fn promises_that_hold(storm: &mut Storm<'_>) {
     let lasts = storm.ttl * storm.between(0.3, 3.0);
     let what = storm.one_of(&[
@@ -572,8 +571,7 @@ fn promises_that_hold(storm: &mut Storm<'_>) {
     }
 }
 
-/// Whoever takes over is a standby for minutes yet, and his agent is away, perhaps in a pause, for long enough that others
-/// lead meanwhile.
+/// A promotion takes minutes, possibly in a pause, and its agent is away long enough for another member to lead.
 fn promotions_that_outlive_their_agent(storm: &mut Storm<'_>) {
     let slow = storm.between(30.0, 300.0);
     for node in 0..storm.nodes {

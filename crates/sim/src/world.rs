@@ -1,7 +1,7 @@
-//! The world: one queue of what happens next, one random number generator, and everything that the run is made of.
+//! The event queue, the random number generator, and all state of a run.
 //!
-//! A run is a function of its [`Plan`]. Nothing in it looks at a clock, starts a thread or iterates over something
-//! without an order, so the same plan gives the same run, event by event.
+//! A run is a function of its [`Plan`]. It reads no clock, starts no thread, and iterates over no unordered collection, so the same plan
+//! gives the same events.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -28,7 +28,7 @@ pub(crate) type NodeId = usize;
 /// True time since the run began. Nodes have clocks of their own.
 pub(crate) type Instant = Duration;
 
-/// Something that happens at its time.
+/// A scheduled event.
 pub(crate) type Happening = Box<dyn FnOnce(&mut World)>;
 
 struct Scheduled {
@@ -54,7 +54,7 @@ impl Ord for Scheduled {
     }
 }
 
-/// Everything.
+/// The complete state of a run.
 pub(crate) struct World {
     now: Instant,
     queue: BinaryHeap<Reverse<Scheduled>>,
@@ -69,7 +69,7 @@ pub(crate) struct World {
     pub(crate) clients: Clients,
     pub(crate) report: Report,
     pub(crate) violation: Option<Violation>,
-    /// Faults that last: number, node, what.
+    /// The active faults, each with its index in the plan and its node.
     pub(crate) active: Vec<(usize, NodeId, What)>,
     /// When a fault began or ended last.
     pub(crate) disturbed_at: Instant,
@@ -81,19 +81,17 @@ pub(crate) struct World {
     pub(crate) deposed: Option<Deposed>,
     /// When a member took over from a silent leader last.
     pub(crate) taken_over_at: Option<Instant>,
-    /// Whom a fault of the leader's hit last.
+    /// The node that the last fault aimed at the leader hit.
     pub(crate) last_hit: NodeId,
     trace: Option<Vec<String>>,
-    /// Of everything that was traced, or would have been.
+    /// A hash of all trace events, computed even if tracing is off.
     hash: u64,
 }
 
 /// How a run ended.
 #[derive(Debug)]
 pub struct Outcome {
-    /// What was violated, if anything was.
     pub violation: Option<Violation>,
-    /// Counters.
     pub report: Report,
     /// Equal for equal runs.
     pub hash: u64,
@@ -101,10 +99,10 @@ pub struct Outcome {
     pub trace: Vec<String>,
 }
 
-/// After the faults the cluster gets so long to heal.
+/// Time that the cluster gets to recover after the faults.
 const HEALING: Duration = Duration::from_secs(900);
 
-/// So often it is looked at who leads after the faults.
+/// Time between checks for a leader after the faults.
 const LOOK: Duration = Duration::from_millis(500);
 
 /// Runs the plan to its end, or to the first violation.
@@ -163,7 +161,7 @@ impl World {
         self.run_until(end);
         if self.violation.is_none() {
             faults::end_all(self);
-            // What came on top of a late fault may begin after the end.
+            // A fault that overlaps a late one may start after `end`.
             let late = self.plan.faults.iter().filter(|fault| fault.at > end);
             let late = late.map(|fault| fault.at + fault.lasts).max();
             self.await_primary(late.unwrap_or(end));
@@ -177,7 +175,7 @@ impl World {
         self.report.simulated = self.now;
     }
 
-    /// Until somebody leads after the faults.
+    /// Runs until a member leads after the faults.
     fn await_primary(&mut self, end: Instant) {
         self.run_until(end);
         let latest = end + invariants::liveness::allowed(self);
@@ -208,7 +206,7 @@ impl World {
         }
     }
 
-    /// What happens in that time, whatever it violates: servers without agents do as they are told.
+    /// Advances time and ignores violations, which do not apply to scripted servers without agents.
     pub(crate) fn let_pass(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end {
@@ -228,7 +226,7 @@ impl World {
         start + self.now
     }
 
-    /// Has something happen later.
+    /// Schedules an event.
     pub(crate) fn after(&mut self, delay: Duration, what: impl FnOnce(&mut World) + 'static) {
         self.next_number += 1;
         self.queue.push(Reverse(Scheduled {
@@ -238,7 +236,7 @@ impl World {
         }));
     }
 
-    /// A time between these many milliseconds, evenly, to the microsecond.
+    /// Returns a uniformly random duration between `from` and `to` milliseconds, with microsecond precision.
     pub(crate) fn millis(&mut self, from: u64, to: u64) -> Duration {
         Duration::from_micros(self.rng.random_range(from * 1000..=to * 1000))
     }
@@ -248,12 +246,12 @@ impl World {
         self.rng.random_range(0..end)
     }
 
-    /// True so many times in a thousand.
+    /// Returns true with the given probability.
     pub(crate) fn chance(&mut self, in_a_thousand: u32) -> bool {
         self.rng.random_range(0..1000) < in_a_thousand
     }
 
-    /// Notes what happened: into the hash always, into the trace if it was asked for.
+    /// Adds an event to the hash, and to the trace if tracing is on.
     pub(crate) fn trace(&mut self, text: impl FnOnce(&World) -> String, key: [u64; 3]) {
         for value in [u64::try_from(self.now.as_micros()).unwrap_or(0)]
             .iter()
@@ -269,7 +267,7 @@ impl World {
         }
     }
 
-    /// The run ends here.
+    /// Records the first violation, which ends the run.
     pub(crate) fn violate(&mut self, invariant: &'static str, text: String) {
         if self.violation.is_none() {
             self.trace(|_| format!("VIOLATION of {invariant}: {text}"), [99, 0, 0]);
@@ -281,7 +279,7 @@ impl World {
         }
     }
 
-    /// A name for people and keys.
+    /// Returns the node's member name.
     pub(crate) fn name(node: NodeId) -> String {
         format!("n{}", node + 1)
     }

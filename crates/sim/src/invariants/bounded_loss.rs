@@ -1,5 +1,5 @@
-//! I4: without synchronous mode, who takes a free lock lacks no more of the WAL up to the last published position than
-//! `maximum_lag_on_failover` allows, however far its own WAL goes.
+//! I4: without synchronous mode, a member that takes a free lock lacks at most `maximum_lag_on_failover` of the leader's WAL up to the last
+//! published position. Its own diverged WAL does not count.
 
 use primacy_config::SynchronousMode;
 
@@ -19,7 +19,7 @@ pub(crate) fn leader_taken(world: &mut World, node: NodeId) {
         .unwrap_or(1_048_576);
     let disk = &server.disk;
     let history = &world.history;
-    // Of a timeline that the cluster has left only what it went on from counts: the rest was lost when that was decided.
+    // On an abandoned timeline, only WAL up to the switch point counts. The earlier failover already lost the rest.
     let cluster = world.store.read();
     let status = world.store.status.optime;
     let timeline = history.timeline(world.store.status_of);
@@ -27,8 +27,8 @@ pub(crate) fn leader_taken(world: &mut World, node: NodeId) {
     let published = left.map_or(status, |(_, at)| at).0;
     let own = (disk.branch, disk.flushed);
     let same = history.shared(own, (world.store.status_of, published));
-    // Timelines of one number that were begun apart look the same to who was not compared, and so does what came after
-    // them: only the position tells who goes on (docs/develop/simulator.md).
+    // Without a comparison, independent timelines with the same number look identical, and so do their descendants. Only the position
+    // decides then (docs/develop/simulator.md).
     let of_theirs = history.on_timeline(own, timeline);
     let of_mine = history.on_timeline(
         (world.store.status_of, published),

@@ -1,15 +1,15 @@
-//! I7: every step has its reason in the journal, and so has every failover that is not taken: a replica that sees no leader
-//! and does not race tells by which rule, and with which values.
+//! I7: the journal has a reason for every step and for every omitted failover. A standby that sees no leader and does not race records the
+//! rule and the compared values.
 
 use primacy_ha::{Event, JournalEntry};
 
 use crate::world::{NodeId, World};
 
-/// So often in a row an agent may look at a cluster without a leader before it has told why it does nothing about that. The journal
-/// tells it at the first look; an agent that asks members first decides after their answers.
+/// Maximum consecutive views without a leader before an agent must have recorded why it does nothing. One usually suffices, but the agent
+/// may first have to ask the other members.
 const LOOKS: u32 = 3;
 
-/// What an agent has told since it sees no leader.
+/// Tracks whether an agent has recorded a reason since it last saw a leader.
 #[derive(Debug, Default)]
 pub(crate) struct Leaderless {
     looks: u32,
@@ -18,19 +18,19 @@ pub(crate) struct Leaderless {
 }
 
 impl Leaderless {
-    /// The agent did not move for a while: what it looked at before is out of date, and it looks anew before it decides.
+    /// Restarts the count after an interruption, because the agent discards its stale view before it decides.
     pub(crate) fn interrupted(&mut self) {
         self.looks = 0;
     }
 
-    /// It races: that is no failover which is not taken, and the journal tells a step only so often.
+    /// Records that the agent races, which needs no explanation. The rate limit may omit that step from the journal.
     pub(crate) fn races(&mut self) {
         self.told = true;
     }
 }
 
 pub(crate) fn journaled(world: &mut World, node: NodeId, entry: &JournalEntry) {
-    // Entries without a step tell of what happened, or why nothing was done.
+    // Entries without a step record events or reasons for waiting.
     if !entry.step.is_empty() && entry.reasons.is_empty() {
         let text = format!("{}: {} without a reason", World::name(node), entry.step);
         world.violate("I7 explainable", text);
@@ -44,7 +44,7 @@ pub(crate) fn journaled(world: &mut World, node: NodeId, entry: &JournalEntry) {
     }
 }
 
-/// The agent hears of the cluster, and decides after that.
+/// Checks the invariant when an agent receives a cluster view, before it decides.
 pub(crate) fn heard(world: &mut World, node: NodeId, event: &Event) {
     let promised = world.failsafe_is_active(node);
     let server = &world.servers[node];
@@ -62,13 +62,13 @@ pub(crate) fn heard(world: &mut World, node: NodeId, event: &Event) {
             return;
         }
         Event::ClusterRead(Ok(_)) | Event::ClusterFollowed(_) => leaderless.seen = true,
-        // What it looked at before that is out of date as well.
+        // A failed read also invalidates the earlier views.
         Event::ClusterRead(Err(_)) => return leaderless.interrupted(),
         Event::ClusterUnchanged if leaderless.seen => {}
         _ => return,
     }
-    // Who promised not to take over takes the leader in failsafe mode for the cluster's: what it was about to decide before
-    // is out of date, and what it told before counts after.
+    // A member with a failsafe promise treats that leader as the cluster's. Its pending decision is stale, but a recorded reason still
+    // counts.
     if promised {
         leaderless.interrupted();
     } else if replica && !busy {

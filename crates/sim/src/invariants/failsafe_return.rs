@@ -1,25 +1,25 @@
-//! I5, in failsafe mode: a leader that lived by promises goes on when the store answers again, whether its key is still there or
-//! gone. Whoever else might have taken the key has promised not to.
+//! I5 in failsafe mode: a leader that relied on promises keeps leading when the store returns, even if its key has expired. All members
+//! that could have taken the key have promised not to.
 //!
-//! Judged where nothing else happens meanwhile: from the store's first answer on for a `ttl`, without any fault, among agents that
-//! have been there for a while. One that is being started makes no promise, and a request that the fault held up may fail yet.
+//! The check covers one `ttl` after the store's first response, and only if no fault occurs and all agents have run for a `ttl`. A starting
+//! agent makes no promise, and a request that a fault delayed may still fail.
 
 use primacy_ha::{Event, FailsafeReply, FailsafeVerdict, RenewalResult};
 
 use crate::world::{Instant, NodeId, World};
 
-/// When the store answered a leader that lived by promises.
+/// When the store responded again to a leader that relied on promises.
 #[derive(Debug, Default)]
 pub(crate) struct Returned(Option<Instant>);
 
-/// The store answers an agent, or does not.
+/// Tracks whether the store responds to an agent.
 pub(crate) fn heard(world: &mut World, node: NodeId, event: &Event) {
     let answers = match event {
         Event::ClusterRead(Ok(cluster)) | Event::ClusterFollowed(cluster) => {
             let leads = cluster.leader_name().map(|name| World::node_of(name));
             cluster.failover.is_none() && leads.is_none_or(|leads| leads == Some(node))
         }
-        // A member that does not promise any more, or answers too late, ends it.
+        // A refused or late promise ends the check.
         Event::FailsafeAnswered { answers, .. } => {
             let mut answers = answers.values();
             if answers.all(|answer| matches!(answer, FailsafeReply::Accepted(_))) {
@@ -46,7 +46,7 @@ pub(crate) fn heard(world: &mut World, node: NodeId, event: &Event) {
     }
 }
 
-/// The leadership of a node ends.
+/// Checks the invariant when a node stops leading.
 pub(crate) fn demoted(world: &mut World, node: NodeId, how: &str) {
     let Some(agent) = &world.nodes[node].agent else {
         return;

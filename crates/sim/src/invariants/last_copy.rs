@@ -1,5 +1,5 @@
-//! I6: no data directory is wiped, and none is rewound, unless an operator asked for it or the member that it copies has what it
-//! had of what was promised. What an interrupted pg_rewind left is used for nothing.
+//! I6: a data directory is deleted or rewound only if an operator requested it, or the source has all its guaranteed commits. The data of
+//! an interrupted pg_rewind is never used.
 
 use crate::world::{NodeId, World};
 
@@ -27,7 +27,7 @@ pub(crate) fn rewound(world: &mut World, node: NodeId, source: NodeId) {
     }
 }
 
-/// The data is used: a server is started on it, it is compared, or goes by what it has into a race.
+/// Checks the invariant when the data is used for a start, a comparison, or a race.
 pub(crate) fn used(world: &mut World, node: NodeId, how: &str) {
     if world.servers[node].disk.half_rewound {
         let text = format!(

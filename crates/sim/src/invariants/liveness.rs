@@ -1,16 +1,15 @@
-//! I5: when the faults are over, somebody leads within `ttl`, `loop_wait` and a promotion; some time later there is one primary, it
-//! has the lock, and all others stream from it.
+//! I5: after the last fault, a member leads within `ttl`, `loop_wait`, and the time for a promotion. Eventually there is one primary, which
+//! holds the lock and from which all other members stream.
 
 use std::time::Duration;
 
 use crate::world::{Instant, NodeId, World};
 
-/// A promotion and what comes before it: a server that is being stopped waits for its standbys for up to
-/// `wal_sender_timeout`, others recover or are compared, which takes seconds. The longest time that 500 cluster-hours
-/// needed in all was 23 s.
+/// Time allowed for a promotion and its preparation. A stopping server waits up to `wal_sender_timeout` for its standbys, and recovery and
+/// comparisons take seconds. The longest total in 500 cluster-hours was 23 s.
 const PROMOTION: Duration = Duration::from_secs(60);
 
-/// So soon after the faults somebody leads: the lease of who is lost ends, the others look, and one is promoted.
+/// Returns the maximum time until a member leads: the old lease expires, the others run a pass, and one is promoted.
 pub(crate) fn allowed(world: &World) -> Duration {
     let value = |key: &str, default: u64| {
         let config = world.store.config.as_ref();
@@ -26,7 +25,7 @@ pub(crate) fn somebody_leads(world: &World) -> bool {
     leader.is_some_and(|leader| world.servers[leader].writable())
 }
 
-/// Nobody led in time.
+/// Reports that no member led in time.
 pub(crate) fn late(world: &mut World, since: Instant) {
     let waited = world.now() - since;
     let text = format!(

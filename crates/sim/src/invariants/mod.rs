@@ -1,4 +1,4 @@
-//! What must hold, one property per file, named as in the list of invariants (I1 to I7).
+//! The invariants I1 to I7, with one property per file.
 
 pub(crate) mod bounded_loss;
 pub(crate) mod explained;
@@ -16,10 +16,9 @@ use crate::world::Instant;
 /// A property that did not hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which.
     pub invariant: &'static str,
     /// When, in true time.
     pub at: Instant,
-    /// What was seen.
+    /// A description of the violation.
     pub text: String,
 }

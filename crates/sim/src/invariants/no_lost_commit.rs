@@ -5,7 +5,7 @@ use crate::world::{NodeId, World};
 
 pub(crate) fn became_primary(world: &mut World, node: NodeId) {
     if world.takes_for_paused(node) {
-        // What a second primary does in pause is up to people.
+        // In pause, the operator is responsible for a second primary.
         return;
     }
     if single_writer::is_deposed(world, node) {

@@ -1,7 +1,7 @@
-//! I3: a standby counts for a failover only once it has confirmed what was acknowledged.
+//! I3: a standby counts for a failover only after it has confirmed all acknowledged commits.
 //!
-//! Stronger than the order of two writes: at every instant, of the members that `/sync` lets be elected, so few lack
-//! something acknowledged that any set which may elect one has a member that lacks nothing.
+//! The check is stronger than the order of two writes: at every instant, every set of `/sync` members that can elect a leader contains a
+//! member with all acknowledged commits.
 
 use crate::world::World;
 

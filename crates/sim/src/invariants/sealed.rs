@@ -11,7 +11,7 @@ use crate::world::{NodeId, World};
 /// After a fault, members may still suspect each other for this time.
 const AFTERMATH: Duration = Duration::from_secs(10);
 
-/// The member has told another one that it refuses WAL.
+/// Records that the member has promised to refuse WAL.
 pub(crate) fn promised(world: &mut World, node: NodeId, version: Version) {
     world.nodes[node].refuses_until_after = Some(version);
 }

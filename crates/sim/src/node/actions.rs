@@ -30,7 +30,7 @@ impl World {
                 let budget = self.nodes[node]
                     .true_time(deadline)
                     .saturating_sub(self.now());
-                // A server that hangs is waited for.
+                // Observing a hung server takes until the deadline.
                 let delay = if self.servers[node].hung > 0 {
                     budget
                 } else {
@@ -82,7 +82,7 @@ impl World {
                 self.perform_step(task, step, deadline);
             }
             Action::StartJob(job) => {
-                // An operator asks for a graceful one.
+                // A graceful demotion is an operator's request, not a violation.
                 if let Job::Stop {
                     reason: StopReason::Demotion(mode),
                     ..
@@ -117,7 +117,7 @@ impl World {
                     agent.fence_order = order;
                 }
                 self.tell_fence(node);
-                // Elsewhere nothing depends on what it says.
+                // The fence's response matters only if the fence is required.
                 if self.nodes[node].fence_required {
                     self.agent_after(task, FENCE_ANSWER, move |world| world.fence_answers(task));
                 }
@@ -184,14 +184,14 @@ impl World {
         self.nodes[node].agent.as_ref().map(|agent| &agent.machine)
     }
 
-    /// Whether the agent, or the last one, takes the cluster for paused: then it demotes nobody and has no fence,
-    /// and if it dies or is cut off before it hears of the end, nobody does (what operators are told).
+    /// Returns whether the current or last agent considers the cluster paused. Such an agent neither demotes nor fences. If it dies or is
+    /// cut off before it sees the pause end, nothing stops its server. This is a documented limitation.
     pub(crate) fn takes_for_paused(&self, node: NodeId) -> bool {
         let left_at = self.nodes[node].pause_left_at;
         self.believes_in_pause(node) || self.now() < left_at + STOP_AFTER_PAUSE
     }
 
-    /// An agent that has just begun, and could not look at its server yet, is no better than the last one.
+    /// A new agent counts as paused like its predecessor until it has observed its server.
     pub(super) fn believes_in_pause(&self, node: NodeId) -> bool {
         let last = self.nodes[node].last_paused;
         self.machine(node).map_or(last, |machine| {
@@ -205,9 +205,9 @@ impl World {
         until.is_some_and(|until| now < until)
     }
 
-    /// Whether an agent is there that can keep its server from streaming from there: it has been for a while, can act, knows
-    /// who leads, and has known it for long enough, unless that is whom it follows. A server that hangs reads no settings, so
-    /// it may still connect to its former upstream.
+    /// Returns whether an agent could have kept its server from streaming from `upstream`. It must have run for a while, be able to act,
+    /// and know the leader. Unless `upstream` leads, it must also have had time to react. A hung server reads no settings, so it may still
+    /// connect to its former upstream.
     pub(crate) fn is_attended(&self, node: NodeId, upstream: NodeId) -> bool {
         let Some(agent) = &self.nodes[node].agent else {
             return false;
@@ -240,7 +240,7 @@ impl World {
         });
     }
 
-    /// `peers::ask_members`: all at once, each with a look of its own, the dead one not waited for any longer.
+    /// Models `peers::ask_members`: asks all members in parallel with a timeout. Each makes a new observation.
     fn ask_peers(&mut self, task: AgentTask, members: Vec<primacy_model::MemberName>) {
         use std::cell::RefCell;
         use std::rc::Rc;

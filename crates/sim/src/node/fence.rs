@@ -68,7 +68,7 @@ impl World {
         }
     }
 
-    /// The machine is lost, its fence with it.
+    /// Disarms the fence, for example because its host is lost.
     pub(crate) fn lose_fence(&mut self, node: NodeId) {
         self.nodes[node].fence.armed = None;
         self.nodes[node].fence.number += 1;

@@ -10,7 +10,7 @@ use crate::store::{LeaseId, Unknown};
 use crate::world::{Instant, NodeId, World};
 
 impl World {
-    /// Takes the lock around the leader key's lease; whoever does calls [`World::lease_done`].
+    /// Runs `what` under the mutex of the leader lease. `what` must eventually call [`World::lease_done`].
     pub(super) fn with_lease(&mut self, task: AgentTask, what: impl FnOnce(&mut World) + 'static) {
         let Some(agent) = self.nodes[task.node].agent.as_mut() else {
             return;
@@ -103,7 +103,7 @@ impl World {
         );
     }
 
-    /// The store told its revision: nothing is read where the watch has told everything since the last read.
+    /// Handles the revision that the store reported. Skips the read if the watch has delivered all changes since the last one.
     fn told_revision(
         &mut self,
         task: AgentTask,

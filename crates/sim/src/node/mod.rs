@@ -1,4 +1,4 @@
-//! One machine with its agent and its fence: what `primacy-agent`'s shell does, done to the models.
+//! One host with its agent and its fence. Mirrors the shell of `primacy-agent` on the models.
 
 mod actions;
 mod fence;
@@ -26,50 +26,50 @@ use crate::seal::SealAnswered;
 use crate::store::LeaseId;
 use crate::world::{Happening, Instant, NodeId, World};
 
-/// The fence acts so long before the deadline (`fencing.rs` of the agent).
+/// Time before the deadline at which the fence acts (`fencing.rs` of the agent).
 const FENCE_MARGIN: Duration = Duration::from_millis(250);
-/// It takes so long to be told.
+/// Time that the fence takes to confirm an order.
 const FENCE_ANSWER: Duration = Duration::from_millis(3);
-/// For a member's answer to another.
+/// Maximum time to wait for another member's response.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The member key and `/status` are not worth waiting for longer.
+/// Maximum time for a write of the member key or `/status`.
 const PUBLISH_BUDGET: Duration = Duration::from_secs(5);
-/// A primary that a pause tolerated is stopped in so long after it.
+/// Maximum time after a pause until a second primary is stopped.
 const STOP_AFTER_PAUSE: Duration = Duration::from_secs(60);
-/// After so long an agent knows its server.
+/// Time that a new agent gets to learn the state of its server.
 const SETTLING: Duration = Duration::from_secs(60);
-/// So soon after it learned of another leader it has its server follow nobody else.
+/// Time that an agent gets to disconnect from the old upstream after it learns of a new leader.
 const REPOINTING: Duration = Duration::from_secs(2);
-/// A supervisor starts an agent that ended by itself again.
+/// Delay before the service manager restarts an agent that exited.
 const SUPERVISOR: Duration = Duration::from_secs(5);
 
-/// Which agent a task belongs to: one that is started later is another.
+/// Identifies one agent process. A restarted agent has a new number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AgentTask {
     pub(crate) node: NodeId,
     number: u64,
 }
 
-/// A machine.
+/// A host.
 pub(crate) struct Node {
     id: NodeId,
     pub(crate) agent: Option<Agent>,
-    /// How many faults freeze the agent, and the whole machine.
+    /// The number of faults that freeze the agent. `suspended` counts those that freeze the whole host.
     pub(crate) frozen: u32,
     pub(crate) suspended: u32,
     /// How many faults keep the agent from being started.
     pub(crate) out: u32,
-    /// How many faults keep watch events away.
+    /// The number of faults that drop watch events.
     pub(crate) deaf: u32,
-    /// What the agent finds when it goes on.
+    /// Events that wait for the frozen agent to resume.
     inbox: VecDeque<(AgentTask, Happening)>,
-    /// What the server does when it goes on, by the life of the server's processes.
+    /// Events that wait for the hung server to resume, each with the `life` to which it belongs.
     pub(crate) stalled: Vec<(u64, Happening)>,
     agents: u64,
     fence: Fence,
-    /// Parts per million that its clocks run too fast.
+    /// Clock drift in parts per million. Positive is fast.
     drift: i64,
-    /// What its wall clock is off.
+    /// Error of the wall clock in seconds.
     pub(crate) wall_offset: i64,
     /// `patroni.dynamic.json`.
     dynamic: Map<String, Value>,
@@ -81,30 +81,30 @@ pub(crate) struct Node {
     /// `use_pg_rewind` is off.
     without_rewind: bool,
     takeover_method: TakeoverMethod,
-    /// The agent that was last here took the cluster for paused.
+    /// The previous agent considered the cluster paused.
     last_paused: bool,
     /// When an agent here last learned that a pause is over.
     pause_left_at: Instant,
     /// An operator asked for a new copy.
     pub(crate) reinitialize_asked: bool,
-    /// It has promised to refuse WAL before `/sync` has a later version than this.
+    /// The member has promised to refuse WAL until `/sync` has a later version than this.
     pub(crate) refuses_until_after: Option<Version>,
 }
 
-/// The process apart. It survives the agent.
+/// The fence process, which survives the agent.
 #[derive(Debug, Default)]
 struct Fence {
     armed: Option<(Moment, PostmasterIdentity)>,
-    /// Every change has its number: an alarm of an earlier one is nobody's.
+    /// Incremented at every change, so that earlier alarms are ignored.
     number: u64,
 }
 
-/// What the answer to a renewal told.
+/// The store revision from the response to a renewal.
 #[derive(Clone)]
 struct Heard {
     revision: u64,
     at: Instant,
-    /// The store as of then, for who has followed it.
+    /// The cluster view at that revision, if the watch can provide it.
     view: Option<Cluster>,
 }
 
@@ -112,20 +112,20 @@ struct Heard {
 pub(crate) struct Agent {
     task: AgentTask,
     pub(crate) machine: Machine,
-    /// What the invariants know of it.
+    /// State of the invariant checks.
     pub(crate) leaderless: Leaderless,
     pub(crate) returned: Returned,
     tick_at: Option<Instant>,
     writes: VecDeque<Write>,
     writing: bool,
-    /// The lock around the leader key's lease, and who waits for it.
+    /// The mutex of the leader lease. `lease_queue` holds its waiters.
     lease_busy: bool,
     lease_queue: VecDeque<Happening>,
     leader_lease: Option<(LeaseId, Duration)>,
     member_lease: Option<(LeaseId, Duration)>,
-    /// The store's revision that was read or followed last; `None`: it has to be read again.
+    /// The revision of the last cluster view, or `None` if a full read is needed.
     read: Option<u64>,
-    /// What the heartbeat heard of last.
+    /// The revision that the last renewal reported.
     heard: Option<Heard>,
     /// The right to bootstrap the cluster.
     claim: Option<(LeaseId, Version)>,
@@ -136,7 +136,7 @@ pub(crate) struct Agent {
     pub(crate) cancelled: bool,
     pub(crate) job_number: u64,
     pub(crate) since: Instant,
-    /// Who leads as far as it knows, and since when it takes that one for the leader.
+    /// The leader that the agent knows, and when it learned of it.
     leader: Option<(NodeId, Instant)>,
     questions: u64,
     failsafe_questions: BTreeMap<u64, Answered>,
@@ -149,7 +149,7 @@ impl Agent {
         self.task
     }
 
-    /// Another member asks it to seal.
+    /// Registers another member's seal request and returns its id.
     pub(crate) fn ask(&mut self, answered: SealAnswered) -> u64 {
         self.questions += 1;
         self.seal_questions.insert(self.questions, answered);
@@ -224,18 +224,18 @@ impl Node {
         }
     }
 
-    /// Its clock at that true time.
+    /// Converts true time to the node's clock.
     pub(crate) fn moment(&self, at: Instant) -> Moment {
         let nanos = i128::try_from(at.as_nanos()).unwrap_or(0);
         let mine = nanos + nanos * i128::from(self.drift) / 1_000_000;
-        // Clocks of different machines began at different times.
+        // Each host's clock has a different origin.
         Moment(
             Duration::from_secs(1_000 * (self.id as u64 + 1))
                 + Duration::from_nanos(u64::try_from(mine).unwrap_or(0)),
         )
     }
 
-    /// The true time at which its clock shows that.
+    /// Converts the node's clock to true time.
     fn true_time(&self, moment: Moment) -> Instant {
         let mine = moment
             .0

@@ -73,7 +73,7 @@ impl World {
         }
     }
 
-    /// SIGKILL of the agent. The fence and the server go on.
+    /// Kills the agent with SIGKILL. The fence and the server keep running.
     pub(crate) fn kill_agent(&mut self, node: NodeId) {
         let paused = self.believes_in_pause(node);
         if self.nodes[node].agent.take().is_some() {
@@ -97,7 +97,7 @@ impl World {
         self.nodes[node].agent.as_ref().map(|agent| agent.task)
     }
 
-    /// Has the agent do something: now, when it goes on, or never if it is gone.
+    /// Runs `what` in the agent: now, after it resumes, or never if it is gone.
     pub(crate) fn for_agent(&mut self, task: AgentTask, what: impl FnOnce(&mut World) + 'static) {
         if self.task(task.node) != Some(task) {
             return;
@@ -120,7 +120,7 @@ impl World {
         self.after(delay, move |world| world.for_agent(task, what));
     }
 
-    /// The machine, or its agent, goes on: clocks first, as the fence's alarm is the kernel's.
+    /// Resumes the host or its agent. The fence comes first, because its alarm is a kernel timer.
     pub(crate) fn thaw(&mut self, node: NodeId) {
         if self.nodes[node].suspended == 0 {
             self.check_fence(node);
@@ -133,7 +133,7 @@ impl World {
         }
         let number = self.nodes[node].agents;
         let waiting = std::mem::take(&mut self.nodes[node].inbox);
-        // What the kernel had for it comes in no particular order, timers among it.
+        // Pending events and timers arrive in no particular order.
         self.tick(AgentTask { node, number });
         for (task, what) in waiting {
             self.for_agent(task, what);
@@ -223,7 +223,7 @@ impl World {
         self.step(task, Event::Tick);
     }
 
-    /// `Shell::saw`: remembers the look, aims the fence, has the postmaster watched.
+    /// Models `Shell::saw`: watches the observed postmaster and registers it with the fence.
     fn saw(&mut self, task: AgentTask, observation: &Observation) {
         let Some(agent) = self.nodes[task.node].agent.as_mut() else {
             return;
@@ -235,7 +235,7 @@ impl World {
             if agent.fence_order != FenceOrder::Disarm {
                 self.tell_fence(task.node);
             }
-            // It may have died between the look and now.
+            // The postmaster may have died since the observation.
             let alive = self.servers[task.node]
                 .running
                 .as_ref()
@@ -248,7 +248,7 @@ impl World {
         }
     }
 
-    /// The job tells which process it began; the fence is aimed at it (`Shell::watch`).
+    /// Models `Shell::watch`: reports the new postmaster and registers it with the fence.
     pub(crate) fn spawned(&mut self, node: NodeId) {
         let running = self.servers[node].running.as_ref();
         let identity = running.map(|running| running.identity);
@@ -263,7 +263,7 @@ impl World {
         }
     }
 
-    /// The kernel tells of a postmaster's end.
+    /// Notifies the agent that the postmaster has exited.
     pub(crate) fn postmaster_gone(&mut self, node: NodeId, pid: i32) {
         let watched = self.nodes[node]
             .agent

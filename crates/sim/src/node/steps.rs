@@ -106,7 +106,7 @@ impl World {
         }
     }
 
-    /// `steps::set_names`: files and a reload, and it is waited for that sessions show it and commits obey it.
+    /// Models `steps::set_names`: writes the value, reloads, and waits until it is in effect.
     fn set_names(&mut self, task: AgentTask, value: String, deadline: Instant) {
         let node = task.node;
         let delay = self.millis(2, 30);
@@ -344,7 +344,7 @@ impl World {
         self.servers[node].disk.unfinished = false;
     }
 
-    /// `Leases::acquire`, and the request that is answered by it.
+    /// Models `Leases::acquire` and the update of `/failover` that follows it.
     fn acquire(
         &mut self,
         task: AgentTask,

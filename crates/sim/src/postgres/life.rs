@@ -74,7 +74,6 @@ impl World {
                 server.disk.upstream = upstream;
                 server.disk.former_primary |=
                     server.disk.state.is_some_and(ControlState::is_a_primarys);
-                // A standby's commits wait for nobody; the names of its time as a primary are taken out.
             }
             None => server.disk.standby_signal = false,
         }
@@ -118,7 +117,7 @@ impl World {
         self.server_after(node, recovery, move |world| world.server_ready(node));
     }
 
-    /// Something that the running server does later, if it still runs; what hangs goes on when it does.
+    /// Runs `what` after `delay` if the server still runs. A hung server runs it when it resumes.
     pub(super) fn server_after(
         &mut self,
         node: NodeId,
@@ -138,7 +137,7 @@ impl World {
         });
     }
 
-    /// What the server did not get to while it hung.
+    /// Runs the events that were deferred while the server hung.
     pub(crate) fn unstall(&mut self, node: NodeId) {
         for (life, what) in std::mem::take(&mut self.nodes[node].stalled) {
             if self.life(node) == life {
@@ -182,12 +181,12 @@ impl World {
         }
     }
 
-    /// SIGKILL, a crash: what is not flushed is gone, who waits is told nothing.
+    /// Simulates SIGKILL or a crash. Unflushed WAL is lost, and waiting clients get no response.
     pub(crate) fn kill_server(&mut self, node: NodeId, why: &'static str) {
         let Some(running) = self.servers[node].running.take() else {
             return;
         };
-        // A standby's last restartpoint may be long ago. No dice: other things would happen with the same seed.
+        // A standby's last restartpoint may be old. Drawing a random number here would change the runs of existing seeds.
         let disk = &mut self.servers[node].disk;
         if disk.was_standby() && disk.flushed.is_multiple_of(3) {
             disk.min_recovery = disk.flushed;
@@ -202,8 +201,8 @@ impl World {
         self.postmaster_gone(node, running.identity.pid);
     }
 
-    /// A process of the server crashed: the postmaster ends all others and recovers (`restart_after_crash`). Commits that
-    /// waited for standbys are there for everybody afterwards.
+    /// Simulates `restart_after_crash`: the postmaster terminates all other processes and recovers. Commits that were waiting for standbys
+    /// become visible.
     pub(crate) fn crash_restart(&mut self, node: NodeId, why: &'static str) {
         let recovery = self.millis(200, 3_000);
         let server = &mut self.servers[node];
@@ -211,7 +210,7 @@ impl World {
             return;
         };
         if running.phase != Phase::Ready || running.promoting {
-            // The startup process may not crash, and nothing is recovered when a stop is under way.
+            // A crash of the startup process or during a shutdown ends the postmaster.
             return self.kill_server(node, why);
         }
         server.lives += 1;
@@ -243,7 +242,7 @@ impl World {
         self.server_after(node, recovery, move |world| world.server_ready(node));
     }
 
-    /// The ends of the connections of a server that is gone. A machine that is gone says nothing to anybody.
+    /// Closes the connections of a server that is gone. If its host was lost (`silently`), peers notice only after a timeout.
     fn hang_up(&mut self, running: &Running, node: NodeId, silently: bool) {
         for standby in running.senders.keys().copied().collect::<Vec<_>>() {
             let delay = if silently {
@@ -265,10 +264,10 @@ impl World {
         }
     }
 
-    /// A fast or immediate stop. Returns at once; the server is gone when it is gone.
+    /// Starts a fast or immediate stop, without waiting for it.
     pub(crate) fn stop_server(&mut self, node: NodeId, fast: bool) {
         if self.servers[node].hung > 0 && self.servers[node].running.is_some() {
-            // The signal is there when it goes on.
+            // The signal stays pending until the server resumes.
             let stop: Happening = Box::new(move |world| world.stop_server(node, fast));
             let life = self.life(node);
             self.nodes[node].stalled.push((life, stop));
@@ -323,7 +322,7 @@ impl World {
         self.end_if_sent(node);
     }
 
-    /// A fast shutdown ends when every standby that streams has everything; each walsender ends as soon as its own has.
+    /// Ends each walsender whose standby has all WAL, and completes the fast shutdown after the last one.
     pub(super) fn end_if_sent(&mut self, node: NodeId) {
         let Some(running) = &mut self.servers[node].running else {
             return;
@@ -352,7 +351,7 @@ impl World {
         }
     }
 
-    /// The end of the shutdown checkpoint, while the server may still be sending.
+    /// Returns the start of the shutdown checkpoint record once it is written, even if the server is still sending WAL.
     pub(crate) fn shutdown_position(&self, node: NodeId) -> Option<Lsn> {
         let server = &self.servers[node];
         let written = match &server.running {
@@ -440,7 +439,7 @@ impl World {
         }
     }
 
-    /// Single-user mode replays what is there and stops in good order.
+    /// Replays the WAL in single-user mode and shuts down cleanly.
     pub(crate) fn recover_single_user(&mut self, node: NodeId) -> bool {
         invariants::last_copy::used(self, node, "recovered");
         let timeline = self.history.timeline(self.servers[node].disk.branch).0;

@@ -1,7 +1,7 @@
-//! PostgreSQL, as far as decisions about high availability depend on it: where WAL is written, flushed, sent and
-//! confirmed; which commits wait for whom; what survives a crash; what a start, a stop and a promotion do.
+//! Models the parts of PostgreSQL that HA decisions depend on: WAL flushing and streaming, synchronous commits, crashes, starts, stops, and
+//! promotions.
 //!
-//! What is durable is in [`Disk`], what ends with the postmaster in [`Running`]. Positions are bytes on a branch of
+//! [`Disk`] holds the durable state, and [`Running`] the state of a postmaster. Positions are bytes on a branch of
 //! [`crate::history::History`].
 
 mod life;
@@ -19,25 +19,25 @@ use crate::world::{Instant, NodeId, World};
 
 /// Where the WAL of a new cluster begins.
 const FIRST_POSITION: u64 = 0x0100_0000;
-/// A checkpoint's record.
+/// Size of a checkpoint record in bytes.
 const CHECKPOINT_RECORD: u64 = 120;
 /// `wal_retrieve_retry_interval`.
 const RETRIEVE_RETRY: Duration = Duration::from_secs(5);
-/// `wal_receiver_status_interval`: a standby tells its position at least so often.
+/// `wal_receiver_status_interval`: maximum time between position reports of a standby.
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
-/// `wal_sender_timeout` and `wal_receiver_timeout`: a connection that says nothing for so long is given up.
+/// `wal_sender_timeout` and `wal_receiver_timeout`: time after which a silent connection is closed.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 /// From a failed write to the end of all processes but the postmaster.
 const PANIC_DELAY: Duration = Duration::from_millis(30);
 
-/// Of the commits of impatient clients so many in a thousand are not waited for any longer than a while.
+/// Commits per thousand that impatient clients interrupt if they wait too long.
 const IMPATIENT: u32 = 300;
 /// Interrupts are held off while WAL is flushed.
 const UNINTERRUPTIBLE: Duration = Duration::from_millis(20);
-/// Between two looks at whether slow recovery has come to its end.
+/// Time between checks whether a slow recovery has finished.
 const STILL_RECOVERING: Duration = Duration::from_secs(1);
 
-/// A server is probed so often (`probe.rs` of the agent's PostgreSQL).
+/// Time between probes of a server (`probe.rs` of the `postgres` crate).
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// One data directory and the server on it, if one runs.
@@ -53,9 +53,9 @@ pub(crate) struct Server {
     pub(crate) full: u32,
     /// No WAL can be written.
     pub(crate) wal_full: u32,
-    /// Recovery and promotions do not come to an end.
+    /// Recovery and promotions stall.
     pub(crate) slow_start: u32,
-    /// Nothing moves: SIGSTOP, or storage that hangs.
+    /// The server is frozen by SIGSTOP or hung storage.
     pub(crate) hung: u32,
     hung_since: Option<Instant>,
     /// The end of the last hang.
@@ -70,19 +70,19 @@ pub(crate) struct Disk {
     pub(crate) branch: Branch,
     pub(crate) flushed: u64,
     state: Option<ControlState>,
-    /// How far a standby's control file knows that it must be replayed: its WAL may go further.
+    /// The minimum recovery point in a standby's control file. Its WAL may go further.
     min_recovery: u64,
     /// Where the record of the latest checkpoint begins.
     checkpoint: u64,
     checkpoint_timeline: u32,
     standby_signal: bool,
-    /// The marker beside the data directory: what is in it is not a cluster yet.
+    /// The marker beside the data directory for an unfinished bootstrap.
     pub(crate) unfinished: bool,
-    /// The marker in the data directory: its WAL left the leader's.
+    /// The marker in the data directory for diverged WAL.
     pub(crate) diverged: bool,
-    /// The marker in it: a standby was started over a primary's WAL.
+    /// The marker in the data directory for a standby that runs on a former primary's data.
     pub(crate) former_primary: bool,
-    /// The marker beside it: pg_rewind began to work on it, and has not come to its end.
+    /// The marker beside the data directory for an unfinished pg_rewind.
     pub(crate) half_rewound: bool,
     upstream: Option<NodeId>,
     /// `synchronous_standby_names` in the configuration.
@@ -90,7 +90,7 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// By its control file.
+    /// Returns whether the control file shows a standby.
     fn was_standby(&self) -> bool {
         matches!(
             self.state,
@@ -103,7 +103,7 @@ impl Disk {
 #[derive(Debug)]
 pub(crate) struct Running {
     pub(crate) identity: PostmasterIdentity,
-    /// Its processes but the postmaster: those after a crash are others.
+    /// The generation of the postmaster's child processes, which changes after a crash.
     pub(crate) life: u64,
     since: Instant,
     pub(crate) phase: Phase,
@@ -111,16 +111,16 @@ pub(crate) struct Running {
     promoting: bool,
     pub(crate) inserted: u64,
     flushing: bool,
-    /// As sessions show it.
+    /// `synchronous_standby_names` as sessions show it.
     session_names: String,
-    /// As walsenders obey it.
+    /// `synchronous_standby_names` as walsenders use it.
     sender_names: String,
-    /// Commits wait at all: what the checkpointer has made of the names.
+    /// Whether commits wait for standbys at all. The checkpointer derives this from the names.
     commits_wait: bool,
     pub(crate) waiting: Vec<Waiting>,
     pub(crate) senders: BTreeMap<NodeId, Sender>,
     receiver: Option<Receiver>,
-    /// Number of the connection that is being tried or stands.
+    /// The number of the current connection or connection attempt.
     connection: u64,
     shutdown: Option<Shutdown>,
 }
@@ -132,7 +132,7 @@ pub(crate) enum Phase {
     Stopping,
 }
 
-/// A fast shutdown under way.
+/// A fast shutdown in progress.
 #[derive(Debug)]
 struct Shutdown {
     /// The end of the shutdown checkpoint, once it is written.
@@ -144,14 +144,14 @@ struct Shutdown {
 pub(crate) struct Waiting {
     pub(crate) position: u64,
     pub(crate) level: Level,
-    /// It must be confirmed by standbys as well; not known before it is flushed here (`SyncRepWaitForLSN`).
+    /// Whether standbys must confirm the commit. Unknown until it is flushed locally (`SyncRepWaitForLSN`).
     pub(crate) remote: Option<bool>,
 }
 
 /// `synchronous_commit`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
-    /// Flushed here and where `synchronous_standby_names` says.
+    /// Flushed locally and on the synchronous standbys.
     On,
     /// Flushed here.
     Local,
@@ -185,7 +185,7 @@ impl Server {
                 .is_some_and(|running| running.primary && running.phase == Phase::Ready)
     }
 
-    /// One more reason for it not to move, or one fewer.
+    /// Adds or removes one cause of a hang.
     pub(crate) fn hang(&mut self, begins: bool, now: Instant) {
         self.hung = match begins {
             true => self.hung + 1,
@@ -195,12 +195,11 @@ impl Server {
         self.moves_since = (self.hung == 0).then_some(now);
     }
 
-    /// Whatever has to be written can be.
     pub(crate) fn has_space(&self) -> bool {
         self.full == 0 && self.wal_full == 0
     }
 
-    /// It answers queries.
+    /// Returns whether the server responds to queries.
     pub(crate) fn answers(&self) -> bool {
         self.hung == 0
             && self
@@ -213,12 +212,11 @@ impl Server {
         self.running.as_ref().is_some_and(|running| running.primary)
     }
 
-    /// Its postmaster responds.
+    /// Returns whether the postmaster responds.
     pub(crate) fn accepts_connections(&self) -> bool {
         self.hung == 0 && self.running.is_some()
     }
 
-    /// The upstream that it streams from.
     pub(crate) fn streams_from(&self) -> Option<NodeId> {
         Some(self.running.as_ref()?.receiver.as_ref()?.from)
     }

@@ -12,7 +12,7 @@ use crate::synchronous::Names;
 use crate::world::{NodeId, World};
 
 impl World {
-    /// One look, as the agent takes it.
+    /// Returns what an agent would observe.
     pub(crate) fn observe(&self, node: NodeId) -> Observation {
         let server = &self.servers[node];
         let disk = &server.disk;
@@ -85,7 +85,7 @@ impl World {
             slots: Some(Vec::new()),
             ..WalStatus::default()
         };
-        // Nobody is synchronous to a standby.
+        // A standby has no synchronous standbys.
         let names = Names::parse(if running.primary {
             &running.sender_names
         } else {
@@ -124,7 +124,7 @@ impl World {
         wal
     }
 
-    /// What the comparison with the leader comes to, by the numbers that a real one has.
+    /// Compares the WAL with the leader's, using only the information that a real comparison has.
     pub(crate) fn diverged(&self, node: NodeId, leader: NodeId) -> Option<bool> {
         if !self.network.connects(node, leader) || !self.servers[leader].writable() {
             return None;
@@ -160,7 +160,7 @@ impl World {
                 false => mine.flushed != at,
             }),
         };
-        // The bytes themselves, where timelines have the same number (`Server::has_same_wal`).
+        // Compare the contents, because different timelines can have the same number (`Server::has_same_wal`).
         Some(
             ahead
                 || !self
@@ -169,8 +169,7 @@ impl World {
         )
     }
 
-    /// Where its WAL is known to end, and whether it was a standby (`Server::local_position`). Nothing is known of a
-    /// primary that crashed.
+    /// Returns the known end of the WAL and whether the server was a standby (`Server::local_position`), or `None` for a crashed primary.
     fn local_position(&self, node: NodeId) -> Option<(Branch, u64, bool)> {
         let server = &self.servers[node];
         let disk = &server.disk;
@@ -191,8 +190,7 @@ impl World {
         }
     }
 
-    /// Whether pg_rewind finds something to do. It looks for the last timeline that both histories have: one of the same
-    /// number is the same to it.
+    /// Returns whether pg_rewind finds a divergence. It looks for the last common timeline, and treats equal numbers as the same timeline.
     pub(crate) fn pg_rewind_finds(&self, node: NodeId, source: NodeId) -> bool {
         let (mine, theirs) = (&self.servers[node].disk, &self.servers[source].disk);
         let complete = |branch| {
@@ -213,7 +211,7 @@ impl World {
         !last || mine.flushed > left.1.min(followed.1)
     }
 
-    /// All of its WAL is the other one's as well.
+    /// Returns whether the WAL of `node` is a prefix of that of `other`.
     pub(crate) fn is_part_of(&self, node: NodeId, other: NodeId) -> bool {
         let (mine, theirs) = (&self.servers[node].disk, &self.servers[other].disk);
         self.history

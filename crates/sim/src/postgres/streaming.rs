@@ -9,7 +9,7 @@ use crate::invariants;
 use crate::world::{NodeId, World};
 
 impl World {
-    /// Another upstream, taken over with a reload.
+    /// Changes the upstream with a reload.
     pub(crate) fn follow(&mut self, node: NodeId, upstream: Option<NodeId>) {
         let server = &mut self.servers[node];
         if server.disk.upstream == upstream && server.streams_from() == upstream {
@@ -85,14 +85,14 @@ impl World {
             .contains(theirs.branch, theirs.flushed, mine.branch, mine.flushed);
         let same_number =
             self.history.timeline(mine.branch) == self.history.timeline(theirs.branch);
-        // Nobody points it elsewhere without an agent that knows who leads: the records that come do not fit, and it says so.
+        // Only an agent that knows the leader can prevent this. Without one, PostgreSQL receives incompatible records and reports errors.
         if reached
             && !fits
             && same_number
             && mine.flushed <= theirs.flushed
             && self.is_attended(node, upstream)
         {
-            // PostgreSQL sees the same timeline and a position that the upstream has: it would stream what does not fit.
+            // PostgreSQL sees the same timeline number and a valid position, so it would stream incompatible WAL.
             let text = format!(
                 "{} streams from {}, whose timeline only has the same number",
                 Self::name(node),
@@ -216,7 +216,7 @@ impl World {
 
     fn confirmed(&mut self, node: NodeId, standby: NodeId, connection: u64, end: u64) {
         if !self.network.connects(node, standby) || self.servers[node].hung > 0 {
-            // The connection repeats it once it passes again.
+            // TCP retransmits the confirmation when the link is back.
             return self.after(Duration::from_secs(1), move |world| {
                 if world.is_connected(standby, node, connection) {
                     world.confirmed(node, standby, connection, end);
@@ -335,7 +335,7 @@ impl World {
         }
     }
 
-    /// Links were mended: what is behind is sent.
+    /// Sends all pending WAL after links were restored.
     pub(crate) fn pump_all(&mut self) {
         for node in 0..self.servers.len() {
             self.pump(node);

@@ -7,7 +7,7 @@ use crate::synchronous::Names;
 use crate::world::{NodeId, World};
 
 impl World {
-    /// A client commits. What came of it is told to [`crate::clients`].
+    /// Starts a client's commit. The result is reported to [`crate::clients`].
     pub(crate) fn commit(&mut self, node: NodeId, bytes: u64, level: Level) {
         let Some(position) = self.append(node, bytes) else {
             return;
@@ -32,8 +32,8 @@ impl World {
         }
     }
 
-    /// A client cancels its commit, or its backend is terminated. Only the wait for standbys can be interrupted; the
-    /// transaction is committed here by then, and seen by everybody (`SyncRepWaitForLSN`).
+    /// Cancels a commit or terminates its backend. Only the wait for standbys is interruptible, so the transaction is committed locally and
+    /// becomes visible (`SyncRepWaitForLSN`).
     pub(crate) fn interrupt_commit(&mut self, node: NodeId, position: u64, terminated: bool) {
         let Some(running) = self.servers[node].running.as_mut() else {
             return;
@@ -91,7 +91,7 @@ impl World {
         self.pump(node);
     }
 
-    /// Acknowledges the commits that are flushed here and where else they must be.
+    /// Acknowledges the commits that are flushed locally and on the required standbys.
     pub(super) fn release(&mut self, node: NodeId) {
         let server = &mut self.servers[node];
         let flushed = server.disk.flushed;
@@ -131,7 +131,7 @@ impl World {
         }
     }
 
-    /// The configuration changed and the server was told to read it: sessions see it soon, walsenders a little later.
+    /// Reloads the configuration. Sessions, walsenders, and the checkpointer see it after separate delays.
     pub(crate) fn reload(&mut self, node: NodeId) {
         if self.servers[node].running.is_none() {
             return;
@@ -155,7 +155,7 @@ impl World {
             if let Some(running) = server.running.as_mut() {
                 running.commits_wait = !server.disk.names.is_empty();
                 if !running.commits_wait {
-                    // SyncRepUpdateSyncStandbysDefined wakes whoever waits.
+                    // SyncRepUpdateSyncStandbysDefined wakes all waiting backends.
                     running
                         .waiting
                         .iter_mut()
@@ -173,7 +173,7 @@ impl World {
         });
     }
 
-    /// A walsender acts on other names, or on the end of another one, at its standby's next reply.
+    /// Schedules the next reply of each standby. Only then does its walsender react to new names or to the exit of another walsender.
     pub(super) fn expect_replies(&mut self, node: NodeId) {
         let Some(running) = &self.servers[node].running else {
             return;
@@ -203,7 +203,7 @@ impl World {
         });
     }
 
-    /// Whether sessions already show what the configuration says, and commits obey it if they have to wait.
+    /// Returns whether sessions show the configured names and, unless those are empty, commits use them.
     pub(crate) fn names_in_force(&self, node: NodeId) -> bool {
         let server = &self.servers[node];
         server.running.as_ref().is_some_and(|running| {
