@@ -1,4 +1,4 @@
-# `make demo` and `make test` each do everything that they need, on a fresh Debian 12 machine with Rust.
+# `make demo` and `make test` install their own prerequisites on a fresh Debian 12 machine with Rust.
 
 CARGO := scripts/cargo.sh
 
@@ -32,7 +32,7 @@ build: setup
 deb: setup
 	@scripts/deb.sh
 
-# A debug build: it is the one that tests and development have made already.
+# Uses the debug build, which usually exists already.
 demo: build
 	@exec $(CARGO) run --locked --quiet -- demo $(ARGS)
 
@@ -41,8 +41,7 @@ test:
 	$(MAKE) lint
 	$(CARGO) nextest run --workspace --locked
 
-# On what this system's PostgreSQL is too old for as well. The servers come from later Debians, see scripts/pg-root.sh. This
-# system's pgBackRest is too old for them.
+# Tests PostgreSQL versions from other Debian releases (see scripts/pg-root.sh). This system's pgBackRest is too old for 17 and 18.
 test-versions:
 	@scripts/setup.sh --with-tests
 	@set -e; for major in 17 18; do \
@@ -58,13 +57,13 @@ test-versions:
 	@set -e; etcd=$$(scripts/program.sh etcd); PATH=$$(dirname $$etcd):$$PATH $(CARGO) nextest run --locked -p primacy-dcs \
 	    --test etcd3 --test etcd3_secured --run-ignored all -E 'not test(other_users_change)'
 
-# `make test` runs each scenario on one store, this what a store can change on every one. It writes the table in docs/stores.md.
-# PARTS="contract faults scenarios mixed": some of it.
+# Runs the store-dependent scenarios on every store, and writes the table in docs/stores.md. `make test` runs each on one store only.
+# To run a subset, choose from PARTS="contract faults scenarios mixed".
 test-stores:
 	@scripts/setup.sh --with-tests
 	@scripts/test-stores.py $(PARTS)
 
-# Built as whoever calls it, tested as root.
+# Builds as the calling user, and tests as root.
 test-deb:
 	@scripts/setup.sh --with-tests
 	@package=$$(scripts/deb.sh); as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; $$as_root scripts/test-deb.sh "$$package"
@@ -82,29 +81,29 @@ test-all: test test-stores test-versions test-deb test-container
 # A third of the simulator's time is spent in malloc, unless each thread keeps its freed blocks.
 sim sim-mutants: export GLIBC_TUNABLES = glibc.malloc.tcache_count=4096
 
-# Seeds that were never used, unless `--seed` says otherwise; `primacy-sim minimise SEED` makes a failing one smaller.
+# Uses new seeds unless `--seed` is given. `primacy-sim minimise SEED` shrinks a failing run.
 sim:
 	@scripts/setup.sh
 	@exec $(CARGO) run --profile sim --locked --quiet -p primacy-sim -- run $(ARGS)
 
-# docs/develop/simulator.md explains it. MUTANTS="NAME ..." for some of them.
+# See docs/develop/simulator.md. MUTANTS="NAME ..." selects a subset.
 sim-mutants:
 	@scripts/sim-mutants.sh $(MUTANTS)
 
-# Feeds every parser of what comes from outside with spoiled inputs, EXECUTIONS for each target (docs/develop/testing.md).
+# Fuzzes every parser of external input, with EXECUTIONS inputs per target (docs/develop/testing.md).
 EXECUTIONS ?= 1000000
 fuzz:
 	@scripts/setup.sh --with-tests
 	PRIMACY_FUZZ_EXECUTIONS=$(EXECUTIONS) $(CARGO) nextest run --profile fuzz --cargo-profile fuzz --workspace --locked --lib --test fuzz \
 	    --run-ignored only --no-fail-fast -E 'test(/(^|::)fuzz::/) | binary(fuzz) | test(protocol::tests::packets)'
 
-# Optimized builds of both: the measuring client must not be what is measured.
+# The benchmark client is optimized too, so that it does not distort the results.
 bench:
 	@scripts/setup.sh --with-tests
 	$(CARGO) build --release --locked -p primacy -p primacy-bench
 	@exec "$${CARGO_TARGET_DIR:-target}/release/primacy-bench" $(ARGS)
 
-# The tests that compare these pages with the code write them.
+# With PRIMACY_WRITE_DOCS, the tests that check the generated pages rewrite them.
 docs:
 	@scripts/setup.sh
 	PRIMACY_WRITE_DOCS=1 $(CARGO) nextest run --workspace --locked --test settings --test rules --test problems --bin primacy

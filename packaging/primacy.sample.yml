@@ -1,9 +1,9 @@
-# A member of a cluster with the embedded store. On every member: its own name and addresses.
+# A member of a cluster with the embedded store. Set the name and the addresses separately for each member.
 #
 #     install -o postgres -g postgres -m 600 /usr/share/primacy/primacy.sample.yml /etc/primacy/primacy.yml
 #     systemctl enable --now primacy
 #
-# A configuration of Patroni's works as it is, as /etc/patroni/config.yml with the service `patroni`.
+# An existing Patroni configuration works unchanged as /etc/patroni/config.yml with the `patroni` service.
 scope: demo
 name: pg1
 
@@ -11,14 +11,14 @@ restapi:
   listen: 10.0.0.11:8008
   connect_address: 10.0.0.11:8008
 
-# The third may be a witness, without PostgreSQL: witness.sample.yml. With etcd instead: `etcd3: {hosts: [...]}`.
+# The third member may be a witness without PostgreSQL: see witness.sample.yml. To use etcd instead, write `etcd3: {hosts: [...]}`.
 raft:
   self_addr: 10.0.0.11:2380
   partner_addrs: [10.0.0.12:2380, 10.0.0.13:2380]
   data_dir: /var/lib/postgresql/primacy
   password: CHANGE-ME-the-same-on-all-members
 
-# What a new cluster begins with; later `primacy edit-config` changes it.
+# The initial settings of a new cluster. Change them later with `primacy edit-config`.
 bootstrap:
   dcs:
     ttl: 30
@@ -46,6 +46,6 @@ postgresql:
   - local all postgres peer
   - host all all 127.0.0.1/32 scram-sha-256
   - host all all 10.0.0.0/24 scram-sha-256
-  # The agent also asks its own server for its timeline in this way.
+  # The agent reads its own server's timeline through a replication connection.
   - host replication replicator 127.0.0.1/32 scram-sha-256
   - host replication replicator 10.0.0.0/24 scram-sha-256

@@ -1,4 +1,4 @@
-# The member of the embedded store that has no PostgreSQL, beside two agents.
+# A witness: the third member of the embedded store, without PostgreSQL.
 #
 #     install -g primacy -m 640 /usr/share/primacy/witness.sample.yml /etc/primacy/witness.yml
 #     systemctl enable --now primacy-witness

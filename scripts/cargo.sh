@@ -1,6 +1,5 @@
 #!/bin/bash
-# Runs cargo. Under sudo as the person who called it, since root has neither that person's toolchain nor any business
-# in that person's target directory; and also where ~/.cargo/bin is not in the PATH.
+# Runs cargo, even if ~/.cargo/bin is not in PATH. Under sudo, runs it as the calling user, who owns the toolchain and the target directory.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 if [[ $(id -u) == 0 && -n ${SUDO_USER:-} && $SUDO_USER != root && $(stat -c %U "$here") == "$SUDO_USER" ]]; then

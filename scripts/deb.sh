@@ -3,8 +3,7 @@
 #
 #     scripts/deb.sh [DIRECTORY]
 #
-# It is for the Debian, or a later one, that it is built on. Prints the package's path, by default below target/deb. The same
-# sources and tools give the same package.
+# Prints the package's path, by default below target/deb. The build is reproducible. The package runs on this Debian release and later ones.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 directory=${1:-target/deb}
@@ -20,7 +19,7 @@ install -d "$root"/usr/{bin,lib/systemd/system} "$root"/usr/share/{man/man1,doc/
 install --strip target/release/primacy "$root/usr/bin/primacy"
 primacy=$root/usr/bin/primacy
 "$primacy" man "$root/usr/share/man/man1"
-# A name has a manual page of its own, and its commands have one each, with a dash.
+# Derive the program names from the manual pages. Pages of subcommands have a dash in their names.
 programs=()
 for page in "$root"/usr/share/man/man1/*.1; do
     program=$(basename "$page" .1)
@@ -52,7 +51,7 @@ printf 'primacy (%s) unstable; urgency=medium\n\n  * See CHANGELOG.md.gz.\n\n --
     "$(LC_ALL=C date --utc --rfc-email --date "@$SOURCE_DATE_EPOCH")" |
     gzip -9n > "$root/usr/share/doc/primacy/changelog.gz"
 architecture=$(dpkg --print-architecture)
-# It wants to see the sources of a package.
+# dpkg-shlibdeps requires debian/control.
 mkdir "$work/debian"
 printf 'Source: primacy\n\nPackage: primacy\nArchitecture: any\n' > "$work/debian/control"
 depends=$(cd "$work" && dpkg-shlibdeps -O "$primacy" | sed -n 's/^shlibs:Depends=//p')

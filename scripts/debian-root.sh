@@ -1,9 +1,9 @@
 #!/bin/bash
-# A Debian 12 of its own, with PostgreSQL and systemd, to install packages into:
+# Creates a Debian 12 root file system with PostgreSQL and systemd, for package tests:
 #
 #     scripts/debian-root.sh [DIRECTORY]
 #
-# Prints the directory. What is there already is used again, and must not be written to; remove it to be rid of it. Needs root.
+# Prints the directory. Later runs reuse it, so do not write to it. Needs root.
 set -euo pipefail
 
 root=${1:-/var/tmp/primacy-test-debian-12}
@@ -21,7 +21,7 @@ trap 'rm -rf --one-file-system "$work"' EXIT
 {
     debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,procps,iproute2,postgresql-common \
         bookworm "$work" "$mirror"
-    # Debian's own cluster would be in the way.
+    # Prevent the creation of Debian's default cluster.
     mkdir -p "$work/etc/postgresql-common/createcluster.d"
     echo 'create_main_cluster = false' > "$work/etc/postgresql-common/createcluster.d/primacy.conf"
     chroot "$work" env DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends postgresql-15

@@ -39,8 +39,7 @@ TIMEOUT = 90
 # Holds the files of all hosts, in memory.
 WORK = Path("/mnt")
 
-# Starts a host. Arguments: the directory for files that it changes, and that of the stand-ins. As process 1, the last loop collects orphaned
-# processes.
+# Starts a host, then reaps orphans as its process 1. Arguments: the directory for changed files, and the directory of the stand-ins.
 BOOT = r"""
 set -e
 mount --make-rprivate /

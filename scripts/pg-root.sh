@@ -1,11 +1,10 @@
 #!/bin/bash
-# PostgreSQL of another Debian, to test with, beside this system's and without touching it:
+# Unpacks PostgreSQL from another Debian release for tests, without changing this system's installation:
 #
 #     scripts/pg-root.sh 17 [DIRECTORY]
 #
-# downloads the packages with all that they need, down to the C library, unpacks them into DIRECTORY, and makes the
-# programs use what lies there. Prints the directory of the programs, for PRIMACY_TEST_PG_BIN. What is there already
-# is used again; remove DIRECTORY to be rid of it.
+# Downloads the packages and their dependencies, including the C library, into DIRECTORY, and patches the programs to use those libraries.
+# Prints the directory for PRIMACY_TEST_PG_BIN. Later runs reuse DIRECTORY.
 set -euo pipefail
 
 major=${1:?which major version?}
@@ -32,7 +31,7 @@ trap 'rm -rf "$work"' EXIT
 mkdir -p "$work"/{lists/partial,archives/partial,own}
 : > "$work/status"
 echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $suite main" > "$work/sources"
-# An apt of its own, to which nothing is installed yet.
+# Use an empty apt state, so that apt downloads all dependencies.
 apt=(apt-get -q -o "Dir::State::Lists=$work/lists" -o "Dir::State::Status=$work/status"
     -o "Dir::Etc::SourceList=$work/sources" -o Dir::Etc::SourceParts=- -o Dir::Etc::Preferences=- -o Dir::Etc::PreferencesParts=-
     -o "Dir::Cache::Archives=$work/archives" -o Dir::Cache::pkgcache= -o Dir::Cache::srcpkgcache=
@@ -40,11 +39,11 @@ apt=(apt-get -q -o "Dir::State::Lists=$work/lists" -o "Dir::State::Status=$work/
 {
     "${apt[@]}" update
     "${apt[@]}" --yes --no-install-recommends --download-only install "postgresql-$major"
-    # The tool that edits the programs must run on this system: it is taken from its own release.
+    # patchelf must run on this system, so it comes from this system's release.
     (cd "$work/own" && apt-get -q -o APT::Sandbox::User=root download patchelf)
 } >&2
 
-# Beside its place, so that what is in place is whole.
+# Unpack into a temporary directory, so that a failure leaves no partial installation.
 mkdir -p "$work/root"
 for package in "$work"/archives/*.deb; do
     # Debian's / has lib as a link into usr; some packages still ship files below lib.

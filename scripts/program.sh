@@ -1,10 +1,10 @@
 #!/bin/bash
-# A program that this Debian does not have, to test with, from another release and without installing it:
+# Unpacks a program for tests from another Debian release, without installing it:
 #
 #     scripts/program.sh NAME [DIRECTORY]
 #
-# Prints its path. The programs need nothing but the C library of any Debian since 12. What is there already is used again;
-# remove DIRECTORY to be rid of it. No Debian has Kubernetes; its control plane comes from conda-forge, by micromamba.
+# Prints the program's path. The programs need only the C library of Debian 12 or later. Later runs reuse DIRECTORY.
+# Debian lacks the Kubernetes control plane, so micromamba fetches it from conda-forge.
 set -euo pipefail
 
 name=${1:?which program?}
@@ -13,7 +13,7 @@ case $name in
     consul) suite=bullseye package=consul ;;
     # 3.3.25, the release in Ubuntu 22.04.
     etcd) suite=bullseye package=etcd-server ;;
-    # Debian 12's own speaks etcd's second API only, and knows nothing of the agents' REST API.
+    # The version in Debian 12 supports neither etcd's v3 API nor the agents' REST API.
     vip-manager) suite=trixie package=vip-manager2 ;;
     kube-apiserver | kube-controller-manager) suite='' package=kubernetes-server version=1.34.3 ;;
     *) echo "no Debian suite is known to have $name" >&2; exit 1 ;;
@@ -40,14 +40,14 @@ elif [[ ! -x $program ]]; then
     mkdir -p "$work"/lists/partial
     echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $suite main" > "$work/sources"
     : > "$work/status"
-    # An apt of its own, which leaves this system's lists alone.
+    # Use a separate apt state, so that this system's package lists do not change.
     apt=(apt-get -q -o "Dir::State::Lists=$work/lists" -o "Dir::State::Status=$work/status"
         -o "Dir::Etc::SourceList=$work/sources" -o Dir::Etc::SourceParts=/dev/null
         -o Dir::Cache::pkgcache= -o Dir::Cache::srcpkgcache= -o APT::Sandbox::User=root -o Debug::NoLocking=1)
     (cd "$work" && "${apt[@]}" update && "${apt[@]}" download "$package") >&2
     dpkg-deb --extract "$work/$package"_*.deb "$work/root"
     chmod -R a+rX "$work/root"
-    # In one step, so that what is in place is whole.
+    # Rename last, so that a failure leaves no partial installation.
     rm -rf "$root"
     mv "$work/root" "$root"
 fi

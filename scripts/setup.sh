@@ -1,12 +1,11 @@
 #!/bin/bash
-# Installs what building, testing and the demo need, and only what is missing. Quick when nothing is.
+# Installs the missing prerequisites of the build, the tests, and the demo.
 #
-# As root it installs Debian packages itself, as anybody else through sudo. The Rust toolchain is not among them where
-# Debian's is too old: then this says what to install.
+# Uses sudo unless it runs as root. It does not install Rust, but reports a missing or outdated toolchain.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-# What must be there, and the Debian package that brings it.
+# Each entry is a check, followed by the Debian package that satisfies it.
 needed=(
     "command gcc build-essential"
     "command make make"
@@ -25,7 +24,7 @@ needed=(
     "command dpkg-shlibdeps dpkg-dev"
     "file /usr/share/doc/python3-venv python3-venv"
 )
-# The clients that the end-to-end tests put in front of a cluster, and what tests the packages.
+# Programs for the end-to-end tests and the package tests.
 if [[ ${1:-} == --with-tests ]]; then
     needed+=(
         "command pgbouncer pgbouncer"
@@ -88,8 +87,7 @@ if ((${#missing[@]})); then
             "${as_root[@]}" tee /etc/postgresql-common/createcluster.d/primacy.conf >/dev/null
     fi
     "${as_root[@]}" apt-get update -q
-    # Services that come with a package stay off, now and after the next boot: the tests start their own, on their own
-    # ports. Debian's scripts ask this file whether they may start one.
+    # Keep the packages' services off, because the tests start their own. Debian's scripts consult this file before they start a service.
     policy=/usr/sbin/policy-rc.d
     if [[ ! -e $policy ]]; then
         trap '"${as_root[@]}" rm -f "$policy"' EXIT
@@ -101,7 +99,7 @@ if ((${#missing[@]})); then
         [[ " ${missing[*]} " == *" $service"* ]] && services+=("$service")
     done
     [[ " ${missing[*]} " == *" podman "* ]] && services+=(podman{,-restart}.service podman.socket podman-auto-update.timer)
-    # Nor does Barman's job of each minute come with it.
+    # Exclude Barman's cron job too.
     "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends \
         -o Dpkg::Options::=--path-exclude=/etc/cron.d/barman "${missing[@]}"
     if ((${#services[@]})) && command -v systemctl >/dev/null; then
@@ -112,7 +110,7 @@ fi
 if [[ ${1:-} == --with-tests ]]; then
     scripts/program.sh consul >/dev/null
     scripts/program.sh vip-manager >/dev/null
-    # Without it, all other tests can run.
+    # Only the Kubernetes tests need this.
     scripts/program.sh kube-apiserver >/dev/null || true
 fi
 

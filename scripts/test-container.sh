@@ -3,9 +3,8 @@
 #
 #     scripts/test-container.sh TOOLCHAIN REGISTRY [DIRECTORY]
 #
-# Nothing is pulled: stand-ins for the two images that it begins with are made of Debian's packages and of a Rust TOOLCHAIN (rustc's
-# sysroot); cargo finds what it needs in REGISTRY (`cargo fetch` puts it there). The images and what cargo built stay in DIRECTORY and are
-# used again; remove it to be rid of them. Needs root.
+# Pulls no images: it builds substitutes for the two base images from Debian packages and TOOLCHAIN (rustc's sysroot). REGISTRY holds the
+# crates from `cargo fetch`. DIRECTORY caches the images and cargo's output. Needs root.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 if [[ $(id -u) != 0 ]]; then
@@ -21,7 +20,7 @@ if ! flock --nonblock 9; then
     echo "somebody else works in $directory" >&2
     exit 1
 fi
-# Podman remembers where it keeps what a reboot ends.
+# Podman records its runtime directory, so the path must be the same in every run.
 running=/run/$(basename "$directory")
 work=$(mktemp -d)
 network=$(basename "$work")
@@ -70,7 +69,7 @@ wait_for() {
     done
 }
 
-# Of a run that was killed.
+# Remove the leftovers of a killed run.
 clean
 debian=$(awk '$1 == "FROM" && $2 ~ /debian/ { print $2 }' packaging/Containerfile)
 rust=$(awk '$1 == "FROM" && $2 ~ /rust/ { print $2 }' packaging/Containerfile)
@@ -103,16 +102,16 @@ pod build --isolation chroot --pull=never --volume "$registry:/usr/local/cargo/r
     tail -n 40 "$work/build" >&2
     fail "the build"
 }
-# What it replaced.
+# Remove the previous image.
 pod image prune --force > /dev/null
 
-# One network for all, and nothing else in it: the addresses are those of the samples.
+# All containers share an isolated network namespace with the samples' addresses.
 ip netns add "$network"
 ip -n "$network" link set lo up
 for host in 11 12 13; do
     ip -n "$network" address add "10.0.0.$host/24" dev lo
 done
-# start NAME FILE [OPTION...] [-- WORD...]: a container with a volume of its name. Limits must not be above those of this machine.
+# start NAME FILE [OPTION...] [-- WORD...]: starts a container with the volume NAME. Its limits must not exceed the host's.
 start() {
     local name=$1 file=$2
     shift 2
@@ -120,7 +119,7 @@ start() {
     pod run --detach --name "$name" --network "ns:/run/netns/$network" --ulimit nofile=1024:1024 --ulimit nproc=4096:4096 \
         --volume "$name:/var/lib/postgresql" --volume "$file:/etc/patroni/config.yml:ro" "$@" > /dev/null
 }
-# member NUMBER PARTNERS: the sample, for one of two.
+# member NUMBER PARTNERS: writes a member's configuration from the sample.
 member() {
     sed -e "s/^name: .*/name: pg$1/" -e "s/CHANGE-ME[a-z-]*/secret/" -e "s/partner_addrs: .*/partner_addrs: [$2]/" \
         -e '/partner_addrs\|host all\|host replication/!s/10\.0\.0\.11/10.0.0.1'"$1/" -e '/listen:.*127/s/127.0.0.1/127.0.0.1'"$1/" \
@@ -136,7 +135,7 @@ start witness "$work/witness.yml" --entrypoint patroni_raft_controller primacy /
 start pg1 "$work/pg1.yml" primacy
 start pg2 "$work/pg2.yml" primacy
 [[ $(pod exec pg1 patroni --version) == patroni\ 4.1.* ]] || fail "patroni is not called by its name"
-# listed MEMBER: what it sees.
+# listed MEMBER: runs `list` in the member's container.
 listed() {
     pod exec "$1" patronictl -c /etc/patroni/config.yml list -f tsv
 }
@@ -146,7 +145,7 @@ healthy() {
     echo "$seen"
     [[ $(grep -c $'\t\\(Leader\trunning\\|Sync Standby\tstreaming\\)\t' <<< "$seen") == 2 ]]
 }
-# leads MEMBER: by its own word.
+# leads MEMBER: succeeds if the member lists itself as the leader.
 leads() {
     local seen
     seen=$(listed "$1") || return

@@ -1,11 +1,9 @@
 #!/bin/bash
-# Installs the Debian package into a Debian 12 of its own, under a systemd of its own, and runs a cluster from it: two
-# agents and a witness on three addresses, from the samples that the package brings.
+# Installs the package into an isolated Debian 12 with systemd, and runs two agents and a witness from the packaged samples.
 #
 #     scripts/test-deb.sh "$(scripts/deb.sh)"
 #
-# Needs root, namespaces and a cgroup hierarchy of version 2; touches nothing outside of a
-# temporary directory.
+# Needs root, namespaces, and cgroup v2. The installation affects only a temporary directory.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 if [[ $(id -u) != 0 ]]; then
@@ -42,7 +40,7 @@ trap end EXIT
 trap 'exit 1' INT TERM
 mount -t overlay overlay -o "lowerdir=$base,upperdir=$work/upper,workdir=$work/work" "$root"
 
-# The mounts and the network of a machine, then "$@" as its first process.
+# Sets up a machine's mounts and network, then runs "$@" as its process 1.
 enter='
 root=$1
 shift
@@ -70,7 +68,7 @@ pivot_root . mnt
 umount -l /mnt
 exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin container=primacy "$@"
 '
-# boot COMMAND...: a machine with that as its first process.
+# boot COMMAND...: starts a machine with COMMAND as process 1.
 boot() {
     (
         echo "$BASHPID" > "$group/cgroup.procs"
@@ -123,12 +121,12 @@ systemd-analyze verify --man=no /usr/lib/systemd/system/pri*.service /usr/lib/sy
 test -z "$(systemctl list-units --all --plain --no-legend "primacy*" "patroni*")"'
 
 say "a cluster is started: one member by Patroni's names, one by ours"
-# member NUMBER FILE
+# member NUMBER FILE PARTNERS
 member() {
     sed -e "s/^name: .*/name: pg$1/" -e "s/CHANGE-ME[a-z-]*/secret/" -e "s|15/demo|15/pg$1|" -e "s|postgresql/primacy|postgresql/raft$1|" \
         -e "s/partner_addrs: .*/partner_addrs: [$3]/" -e '/partner_addrs\|host all\|host replication/!s/10\.0\.0\.11/10.0.0.1'"$1/" \
         -e '/listen:.*127/s/127.0.0.1/127.0.0.1'"$1/" "$root/usr/share/primacy/primacy.sample.yml" > "$root$2"
-    # Two servers on one machine.
+    # Two servers on one machine need separate socket directories.
     echo "  parameters: {unix_socket_directories: /var/lib/postgresql/raft$1}" >> "$root$2"
     inside chown postgres:postgres "$2"
     inside chmod 600 "$2"
@@ -139,7 +137,7 @@ member 2 /etc/primacy/two.yml "10.0.0.11:2380, 10.0.0.13:2380"
 sed "s/CHANGE-ME[a-z-]*/secret/" "$root/usr/share/primacy/witness.sample.yml" > "$root/etc/primacy/witness.yml"
 inside chown root:primacy /etc/primacy/witness.yml
 inside chmod 640 /etc/primacy/witness.yml
-# One after the other: the first waits for the others when it counts as started.
+# A sequential start must work: the first agent reports readiness before the store has a quorum.
 inside systemctl start patroni
 inside systemctl start primacy-witness
 inside systemctl start primacy@two
@@ -226,7 +224,7 @@ sed -i 's/partner_addrs: .*/partner_addrs: []/; s/ttl: 30/ttl: 8/; s/loop_wait: 
     "$root/etc/patroni/config.yml"
 boot setpriv --reuid postgres --regid postgres --init-groups patroni /etc/patroni/config.yml
 wait_for 60 "a primary" leads pg1
-# An orphan, as archive commands leave them: process 1 is its parent now, and must collect it.
+# Create an orphan, as an archive command might. Process 1 must reap it.
 inside sh -c 'setsid sh -c "sleep 0.1 & exit" & wait'
 collected() {
     ! inside ps -eo stat= | grep Z

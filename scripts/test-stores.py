@@ -28,7 +28,7 @@ STORES = {
     "raft": "primacy-raft",
 }
 
-# What a store can change about a cluster.
+# The scenarios whose results depend on the store.
 SCENARIOS = "failsafe|freeze_agent|freeze_node|kill_agent|kill_node|partition|pause|quorum_loss|switchover|sync_loss"
 
 # Column: the tests that must have passed. {program} and {store} stand for those of the row.

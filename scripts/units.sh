@@ -3,7 +3,7 @@
 #
 #     scripts/units.sh DIRECTORY [BIN]
 #
-# BIN is where the programs are, /usr/bin unless something else is to be checked than what is installed.
+# BIN is the directory of the programs (default: /usr/bin).
 set -euo pipefail
 cd "$(dirname "$0")/../packaging/systemd"
 directory=${1:?into which directory?}
@@ -16,7 +16,7 @@ agent() {
 }
 agent primacy.service "primacy agent" /etc/primacy/primacy.yml /etc/primacy/env.conf hardening.conf
 agent primacy@.service "primacy agent" /etc/primacy/%i.yml /etc/primacy/env.conf hardening.conf
-# Who comes from Patroni has scripts that nobody tried with less than all rights of their user.
+# The patroni units are not hardened, because existing scripts may depend on the user's full privileges.
 agent patroni.service patroni /etc/patroni/config.yml /etc/patroni/env.conf /dev/null
 agent patroni@.service patroni /etc/patroni/%i.yml /etc/patroni/env.conf /dev/null
 sed "s|/usr/bin/|$bin/|" primacy-witness.service > "$directory/primacy-witness.service"

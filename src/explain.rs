@@ -1,4 +1,4 @@
-//! `primacy explain`: what a name that Primacy prints means. It needs neither a cluster nor a configuration file.
+//! `primacy explain`: describes a rule, problem, or setting. It needs neither a cluster nor a configuration file.
 
 use primacy_config::settings;
 use primacy_ha::Rule;
@@ -7,7 +7,7 @@ use primacy_model::ProblemKind;
 /// Width of the printed text, in characters.
 const WIDTH: usize = 100;
 
-/// Looks up a name. Whatever else Primacy prints and users may ask about belongs here and in [`names`].
+/// Looks up a name. Add new kinds of names both here and in [`names`].
 fn explanation(name: &str) -> Option<String> {
     Rule::find(name)
         .map(rule)
@@ -57,7 +57,7 @@ fn problem(kind: ProblemKind) -> String {
 /// # Errors
 /// The name is unknown; the text suggests similar ones.
 pub(crate) fn explain(name: &str) -> Result<String, String> {
-    // As copied from the output of `primacy why`.
+    // `primacy why` prints rule ids in brackets.
     let name = name.trim_matches(['[', ']']);
     explanation(name).ok_or_else(|| {
         format!(

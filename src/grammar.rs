@@ -1,5 +1,4 @@
-//! The command lines of all names that the executable has, as trees: for help, completions and manual pages. What
-//! comes after a command of an operator's is read by its own room.
+//! Defines the command lines of all program names, also for help, completions, and manual pages. `primacy_ctl` parses operator commands.
 
 use std::path::PathBuf;
 
@@ -11,13 +10,9 @@ use primacy_auxiliary::Program as Auxiliary;
 use primacy_ctl::Program;
 use primacy_demo::DemoArgs;
 
-/// The name of our own command line.
 pub(crate) const PRIMACY: &str = "primacy";
-/// Patroni's agent.
 pub(crate) const PATRONI: &str = "patroni";
-/// Patroni's member of the embedded store without PostgreSQL.
 pub(crate) const RAFT_CONTROLLER: &str = "patroni_raft_controller";
-/// Patroni's operator's commands.
 pub(crate) const PATRONICTL: &str = "patronictl";
 
 /// All names by which the executable may be called.
@@ -27,7 +22,7 @@ pub(crate) fn names() -> impl Iterator<Item = &'static str> {
         .chain(Auxiliary::ALL.map(Auxiliary::name))
 }
 
-/// The command line of a name.
+/// Returns the command-line definition for a program name.
 pub(crate) fn of(name: &str) -> Option<Command> {
     Some(match name {
         PRIMACY => primacy(),
@@ -38,7 +33,6 @@ pub(crate) fn of(name: &str) -> Option<Command> {
     })
 }
 
-/// Everything that `primacy` can do.
 pub(crate) fn primacy() -> Command {
     Command::new(PRIMACY)
         .about("High availability for PostgreSQL")
@@ -63,7 +57,6 @@ pub(crate) fn agent(name: &'static str) -> Command {
         .infer_long_args(true)
 }
 
-/// The member of the embedded store without PostgreSQL.
 pub(crate) fn witness(name: &'static str) -> Command {
     Command::new(name)
         .about("Be a member of the embedded store, without PostgreSQL")
@@ -81,12 +74,10 @@ pub(crate) fn witness(name: &'static str) -> Command {
         )
 }
 
-/// The cluster that shows what happens.
 pub(crate) fn demo() -> Command {
     DemoArgs::augment_args(Command::new("demo"))
 }
 
-/// Explains the names that the other commands print.
 pub(crate) fn explain() -> Command {
     Command::new("explain")
         .about("Explain a setting, or a rule that `primacy why` names, or list all rules")
@@ -96,7 +87,6 @@ pub(crate) fn explain() -> Command {
         )
 }
 
-/// Prints a completion script.
 pub(crate) fn completions() -> Command {
     Command::new("completions")
         .about("Print a script that completes command lines")
@@ -114,7 +104,6 @@ pub(crate) fn completions() -> Command {
         )
 }
 
-/// Writes the manual.
 pub(crate) fn man() -> Command {
     Command::new("man")
         .about("Write the manual pages into a directory")

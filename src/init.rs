@@ -1,5 +1,5 @@
-//! Process 1 of a container: whatever loses its parent becomes its child and must be collected, and signals without a
-//! handler are lost. So the daemon runs as a child of a process that does these two things, and nothing else.
+//! A minimal init for containers. Process 1 must reap orphans, and it loses signals that have no handler. It therefore runs the actual
+//! program as a child, and only reaps processes and forwards signals.
 
 use std::ffi::OsString;
 use std::io;
@@ -10,12 +10,12 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process, wait};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Whether this process is the first of its container.
+/// Returns true if this is process 1.
 pub(crate) fn is_first() -> bool {
     std::process::id() == 1
 }
 
-/// Runs this executable again, as `called` and with the same arguments, hands signals on to it, and ends as it does.
+/// Runs this executable as a child with the same name and arguments, forwards signals to it, and returns its exit code.
 pub(crate) async fn supervise(called: OsString, arguments: Vec<OsString>) -> ExitCode {
     let mut program = primacy_fence::own_program();
     program.arg0(called).args(arguments);
@@ -29,7 +29,7 @@ pub(crate) async fn supervise(called: OsString, arguments: Vec<OsString>) -> Exi
 }
 
 async fn run(mut program: Command) -> io::Result<u8> {
-    // Before there is a child, so that no signal is missed.
+    // Install the handlers before spawning the child, so that no signal is missed.
     let mut ended = signal(SignalKind::child())?;
     let mut hangup = signal(SignalKind::hangup())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -63,7 +63,7 @@ async fn run(mut program: Command) -> io::Result<u8> {
     }
 }
 
-/// Collects everything that has ended; one signal may stand for many. Returns how `child` ended, if it did.
+/// Reaps all exited children, because one SIGCHLD may stand for several. Returns the status of `child` if it has exited.
 fn collect(child: Pid) -> io::Result<Option<WaitStatus>> {
     let mut ended = None;
     loop {
@@ -76,7 +76,7 @@ fn collect(child: Pid) -> io::Result<Option<WaitStatus>> {
     }
 }
 
-/// As a shell tells it.
+/// Returns the exit status, or 128 plus the signal number, as shells do.
 fn exit_code(status: WaitStatus) -> u8 {
     let signal = status.terminating_signal().map(|signal| 128 + signal);
     let code = status.exit_status().or(signal);

@@ -1,5 +1,5 @@
-//! The one executable. Called as `patroni`, `patronictl` or one of the programs beside them it takes exactly their command
-//! lines; as `primacy` it offers the agent, the demo and the operator's commands as subcommands.
+//! The multi-call executable. Under the name of a Patroni program, such as `patroni` or `patronictl`, it accepts that program's command
+//! line. As `primacy`, it offers the agent, the demo, and the operator commands as subcommands.
 
 mod explain;
 mod grammar;
@@ -24,10 +24,10 @@ use tokio::runtime::{Builder, Runtime};
 
 use grammar::{PATRONI, PATRONICTL, PRIMACY, RAFT_CONTROLLER};
 
-/// The variable by which start-up files of shells ask Patroni's command for its completion script.
+/// The environment variable that shell startup files set to get the completion script from `patronictl`.
 const COMPLETE: &str = "_PATRONICTL_COMPLETE";
 
-/// Looks at a server's files are further apart, so between them the agent has no more threads than it needs.
+/// Maximum idle time of a blocking thread. The agent reads the server's files less often, so these threads exit in between.
 const DISK_THREAD_IDLE: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
@@ -40,7 +40,7 @@ fn main() -> ExitCode {
             init::supervise(called, arguments),
         );
     }
-    // Under every name: an agent of an earlier release starts its fence by the name that the agent was called by.
+    // Accept `fence` under every program name: agents of earlier releases start the fence under their own name.
     if let [command, address] = &arguments[..]
         && command == "fence"
         && primacy_fence::is_address(address)
@@ -74,7 +74,7 @@ fn primacy(arguments: Vec<OsString>) -> ExitCode {
         "agent" => agent("agent", "primacy agent".into(), rest()),
         "witness" => witness("witness", "primacy witness".into(), rest()),
         "demo" => demo(rest()),
-        // Not for people: the agent starts it.
+        // An internal command that the agent runs.
         "fence" => fence(&arguments[1..]),
         "explain" => explain(rest()),
         "completions" => completions(rest()),
@@ -91,7 +91,7 @@ fn primacy(arguments: Vec<OsString>) -> ExitCode {
     }
 }
 
-/// Reads a command line; the error is the exit code, once help or the refusal is printed.
+/// Parses a command line. After printing help or a usage error, returns the exit code as `Err`.
 fn read(
     command: Command,
     called: OsString,
@@ -121,8 +121,7 @@ fn agent(name: &'static str, called: OsString, arguments: Vec<OsString>) -> Exit
             return ExitCode::from(2);
         }
     };
-    // Three threads: the first one steps the machine, two more serve and perform. Those that wait for a disk end
-    // soon after it has answered.
+    // The main thread runs the HA state machine. Two workers serve requests and execute its actions.
     run(
         Builder::new_multi_thread()
             .worker_threads(2)
@@ -150,7 +149,7 @@ fn witness(name: &'static str, called: OsString, arguments: Vec<OsString>) -> Ex
     )
 }
 
-/// As Patroni, what is called by one of its names is of its version.
+/// Prints the version. Under Patroni's program names, this is the compatible Patroni version.
 fn version(name: &str) -> ExitCode {
     match name {
         PATRONI | RAFT_CONTROLLER => println!("{name} {}", primacy_agent::PATRONI_VERSION),
@@ -179,7 +178,7 @@ fn completions(arguments: Vec<OsString>) -> ExitCode {
 fn print_completions(shell: Shell, program: &str) -> ExitCode {
     match manual::completions(shell, program, &mut std::io::stdout()) {
         Ok(()) => ExitCode::SUCCESS,
-        // Whoever reads it has had enough.
+        // The reader has closed the pipe.
         Err(_) => ExitCode::FAILURE,
     }
 }
@@ -223,7 +222,7 @@ fn explain(arguments: Vec<OsString>) -> ExitCode {
     }
 }
 
-/// No runtime and no log: the fence does one thing.
+/// Runs the fence, which uses neither an async runtime nor logging.
 fn fence(arguments: &[OsString]) -> ExitCode {
     let Some(address) = arguments.first().and_then(|address| address.to_str()) else {
         eprintln!("Error: the fence is started by the agent, not by hand");
@@ -284,7 +283,7 @@ fn run(runtime: std::io::Result<Runtime>, program: impl Future<Output = ExitCode
     match runtime {
         Ok(runtime) => {
             let code = runtime.block_on(program);
-            // A thread that hangs in a disk operation does not keep the process.
+            // A thread that is blocked on disk I/O must not prevent the exit.
             runtime.shutdown_background();
             code
         }

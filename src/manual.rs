@@ -1,4 +1,4 @@
-//! Completion scripts and manual pages, made from the grammar that command lines are read with.
+//! Generates completion scripts and manual pages from the command-line definitions.
 
 use std::fmt::Write as _;
 use std::io::{self, Write};
@@ -10,7 +10,7 @@ use clap_mangen::Man;
 
 use crate::grammar::{self, PATRONI, PATRONICTL, PRIMACY, RAFT_CONTROLLER};
 
-/// The script that completes the command line of `program` in `shell`.
+/// Writes the completion script of `program` for `shell`.
 pub(crate) fn completions(shell: Shell, program: &str, output: &mut dyn Write) -> io::Result<()> {
     let mut command = grammar::of(program).ok_or(io::ErrorKind::InvalidInput)?;
     // The generator panics when it cannot write.
@@ -57,7 +57,7 @@ fn write_page(directory: &Path, command: Command, program: &str) -> io::Result<(
     std::fs::write(directory.join(man.get_filename()), page)
 }
 
-/// What a page says after its options: terms, and what each means.
+/// A list of terms and their meanings that follows the options in a manual page.
 struct Section {
     heading: &'static str,
     entries: &'static [(&'static str, &'static str)],
@@ -124,25 +124,22 @@ const WITNESS: [Section; 3] = [
         heading: "CONFIGURATION",
         entries: &[(
             "raft",
-            "The one section that it needs; log is read as well. self_addr is the address at which the agents reach it.",
+            "The only required section; log is optional. self_addr is the address at which the agents reach the witness.",
         )],
     },
     Section {
         heading: "SIGNALS",
         entries: &[
-            ("SIGTERM, SIGINT", "Leave the store, and end."),
+            ("SIGTERM, SIGINT", "Shut down the witness."),
             ("SIGHUP", "Read the log section again."),
         ],
     },
     Section {
         heading: "EXIT STATUS",
         entries: &[
-            ("0", "Stopped in good order."),
-            ("1", "It cannot go on; the last line says why."),
-            (
-                "5",
-                "Stopped in good order, but the log could not be written.",
-            ),
+            ("0", "Clean shutdown."),
+            ("1", "Fatal error; see the last line of the log."),
+            ("5", "Clean shutdown, but the log could not be written."),
         ],
     },
 ];
@@ -153,24 +150,21 @@ const AGENT: [Section; 3] = [
         entries: &[
             (
                 "SIGTERM, SIGINT",
-                "Stop PostgreSQL, release the lock, and end.",
+                "Stop PostgreSQL, release the leader lock, and exit.",
             ),
             ("SIGHUP", "Read the configuration again."),
             (
                 "SIGKILL",
-                "PostgreSQL runs on, until the next agent takes it over or the lease ends.",
+                "PostgreSQL keeps running until the next agent adopts it or the lease expires.",
             ),
         ],
     },
     Section {
         heading: "EXIT STATUS",
         entries: &[
-            ("0", "Stopped in good order."),
-            ("1", "It cannot go on; the last line of the log says why."),
-            (
-                "5",
-                "Stopped in good order, but the log could not be written.",
-            ),
+            ("0", "Clean shutdown."),
+            ("1", "Fatal error; see the last line of the log."),
+            ("5", "Clean shutdown, but the log could not be written."),
         ],
     },
     Section {
@@ -182,7 +176,7 @@ const AGENT: [Section; 3] = [
             ),
             (
                 "PATRONI_NAME, PATRONI_SCOPE, PATRONI_ETCD3_HOSTS, ...",
-                "One key each; they count more than the file.",
+                "Each variable sets one key and overrides the file.",
             ),
         ],
     },
@@ -194,10 +188,10 @@ const OPERATOR: [Section; 3] = [
         entries: &[
             (
                 "0",
-                "Done. Also when members refused: their answers are printed.",
+                "The command ran. If members refused it, their responses are printed.",
             ),
-            ("1", "Refused, or aborted at a question."),
-            ("2", "The command line cannot be understood."),
+            ("1", "The command was refused, or aborted at a prompt."),
+            ("2", "The command line is invalid."),
         ],
     },
     Section {
@@ -211,19 +205,16 @@ const OPERATOR: [Section; 3] = [
             ("EDITOR, PAGER", "The programs that edit-config starts."),
             (
                 "LOGLEVEL, PATRONI_LOGLEVEL, PATRONI_LOG_LEVEL",
-                "What is warned of: ERROR shows no warnings.",
+                "The log level. ERROR hides warnings.",
             ),
-            (
-                "PATRONI_*",
-                "The configuration's keys, as the agent takes them.",
-            ),
+            ("PATRONI_*", "Configuration keys, as for the agent."),
         ],
     },
     Section {
         heading: "FILES",
         entries: &[(
             "~/.config/patroni/patronictl.yaml",
-            "The configuration where none is named; below $XDG_CONFIG_HOME if that is set. An agent's configuration file will do.",
+            "The default configuration file, below $XDG_CONFIG_HOME if that is set. An agent's configuration file also works.",
         )],
     },
 ];

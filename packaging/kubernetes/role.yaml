@@ -1,11 +1,10 @@
-# What the agents of a cluster may do.
+# The permissions of a cluster's agents.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: primacy
 rules:
-  # The state of the cluster. Only one of the two is needed: endpoints with use_endpoints, else configmaps. `primacyctl remove`
-  # needs deletecollection.
+  # The cluster state is in endpoints with use_endpoints, and otherwise in configmaps. `primacy remove` needs deletecollection.
   - apiGroups: [""]
     resources: [configmaps, endpoints]
     verbs: [create, get, list, patch, watch, deletecollection]
@@ -13,7 +12,7 @@ rules:
   - apiGroups: [""]
     resources: [pods]
     verbs: [get, list, patch, watch]
-  # With use_endpoints: services without which Kubernetes removes the endpoints that hold the state.
+  # Needed with use_endpoints, because Kubernetes removes endpoints that have no service.
   - apiGroups: [""]
     resources: [services]
     verbs: [create]

@@ -1,6 +1,6 @@
-# A new cluster from Barman's newest backup of another, or of one that is lost: in addition to barman.yml, for the first start only. It
-# takes what was archived up to the end of the backup's timeline, so back up after every failover. The store must know nothing of a
-# cluster by this scope (`patronictl remove`).
+# Creates a new cluster from Barman's newest backup. Add this to barman.yml; it applies only to the first start.
+# Recovery stops at the end of the backup's timeline, so take a backup after every failover.
+# The store must not contain a cluster with this scope (`patronictl remove`).
 bootstrap:
   method: barman
   barman:

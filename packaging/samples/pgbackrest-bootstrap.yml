@@ -1,6 +1,5 @@
-# A new cluster from the backups of another, or of one that is lost: in addition to pgbackrest.yml, for the first start only. It
-# takes everything that was archived. Every member's data directory must exist and be empty, and the store must know nothing of a
-# cluster by this scope (`patronictl remove`).
+# Creates a new cluster from a backup and all archived WAL. Add this to pgbackrest.yml; it applies only to the first start.
+# Every member's data directory must exist and be empty. The store must not contain a cluster with this scope (`patronictl remove`).
 bootstrap:
   method: pgbackrest
   pgbackrest:

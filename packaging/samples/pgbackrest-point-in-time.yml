@@ -1,4 +1,4 @@
-# As pgbackrest-bootstrap.yml, but the new cluster ends with what was committed at a point in time: somebody's mistake is undone.
+# Like pgbackrest-bootstrap.yml, but recovers to a point in time, for example to undo a mistake.
 bootstrap:
   method: pgbackrest
   pgbackrest:

@@ -1,9 +1,9 @@
-# pgBackRest as archive and for making replicas: these parts go into every member's configuration, beside pgbackrest.conf. The stanza
-# is made, and backups are taken, on whichever member is the primary:
+# Archives WAL and creates replicas with pgBackRest. Add these sections to every member's configuration, and install pgbackrest.conf.
+# Create the stanza and take backups on the current primary:
 #
 #     pgbackrest --stanza=main stanza-create && pgbackrest --stanza=main check && pgbackrest --stanza=main backup
 #
-# pg_hba needs a line by which pgBackRest connects: local all postgres peer
+# pgBackRest needs this line in pg_hba: local all postgres peer
 bootstrap:
   dcs:
     postgresql:
@@ -14,8 +14,8 @@ bootstrap:
         restore_command: pgbackrest --stanza=main archive-get %f "%p"
 
 postgresql:
-  # A replica comes from the repository, without load for the primary; before there is a backup it comes from the primary. The
-  # data directory must exist (pgBackRest makes none). What is still right in it is not copied again.
+  # Replicas are restored from the repository, which spares the primary. Until a backup exists, they are copied from the primary. The data
+  # directory must exist, because pgBackRest does not create it. --delta copies only files that differ.
   create_replica_methods: [pgbackrest, basebackup]
   pgbackrest:
     command: pgbackrest --stanza=main --delta restore

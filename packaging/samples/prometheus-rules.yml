@@ -1,4 +1,4 @@
-# What somebody should look at, of each cluster (`scope`).
+# Alerts for each cluster (`scope`).
 groups:
 - name: primacy
   rules:

@@ -1,5 +1,4 @@
-# Prometheus asks every agent for its metrics; no exporter is needed for what the agents know. Each sample says whose it is by the
-# labels `scope` (the cluster) and `name` (the member).
+# Prometheus scrapes the agents directly, without an exporter. Samples have the labels `scope` (the cluster) and `name` (the member).
 global:
   scrape_interval: 15s
   scrape_timeout: 5s
@@ -12,6 +11,6 @@ scrape_configs:
 - job_name: primacy
   static_configs:
   - targets: ['10.0.0.11:8008', '10.0.0.12:8008', '10.0.0.13:8008']
-  # Where the REST API speaks HTTPS; the certificate only where it wants one:
+  # If the REST API uses HTTPS (cert_file and key_file only if it requires client certificates):
   # scheme: https
   # tls_config: {ca_file: /etc/prometheus/ca.pem, cert_file: /etc/prometheus/client.pem, key_file: /etc/prometheus/client.key}

@@ -1,5 +1,4 @@
-# vip-manager as in vip-manager.yml, but it reads the leader key in etcd (through version 3 of its interface, which vip-manager
-# speaks since 2.0).
+# Like vip-manager.yml, but reads the leader key from etcd. vip-manager supports etcd's v3 API since version 2.0.
 dcs-type: etcd
 dcs-endpoints: [http://10.0.0.21:2379, http://10.0.0.22:2379, http://10.0.0.23:2379]
 # NAMESPACE/SCOPE/leader, and this member's name.

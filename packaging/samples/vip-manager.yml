@@ -1,9 +1,9 @@
-# vip-manager on every member: an address that is always the primary's machine's. This member's agent is asked, so it works with
-# whatever store the agents have. PostgreSQL must listen at the address before the machine has it: postgresql.listen: '*:5432'.
-# A standby leader has it, too; with `trigger-key: /primary` only a primary has.
+# A virtual IP address that follows the leader. Run vip-manager on every member. It queries the local agent, so it works with any store.
+# PostgreSQL must also listen on addresses that the host gets later: postgresql.listen: '*:5432'.
+# A standby leader gets the address too, unless you set `trigger-key: /primary`.
 #
-# While the agent does not answer, vip-manager 3.0.0 leaves the address where it is, though another member may lead. So let it end with
-# the agent, and by the one signal on which it gives the address up. In a drop-in of vip-manager.service:
+# While the agent does not respond, vip-manager 3.0.0 keeps the address, even if another member leads. Stop it together with the agent, and
+# use SIGINT, the only signal that makes it release the address. Add this drop-in to vip-manager.service:
 #
 #     [Unit]
 #     BindsTo=primacy.service

@@ -1,4 +1,4 @@
-//! The programs beside the agent, against stand-ins for what they talk to: Barman's HTTP API, WAL-E, psql, EC2.
+//! Tests the auxiliary programs against mocks of Barman's HTTP API, WAL-E, psql, and EC2.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use primacy_testkit::{Client, Scratch, Venv, client, http, patroni, ports, wait_until};
 use serde_json::{Value, json};
 
-/// `pg-backup-api`: answers in a fixed order, and keeps what it was asked.
+/// A mock `pg-backup-api` that returns queued responses and records the requests.
 struct Api {
     url: String,
     asked: Arc<Mutex<Vec<String>>>,
@@ -28,7 +28,7 @@ impl Api {
             answers: Arc::default(),
         };
         let (asked, answers) = (api.asked.clone(), api.answers.clone());
-        // Ends with the process: it waits for connections only.
+        // The thread runs until the process exits.
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let _ = answer(stream, &asked, &answers);
@@ -37,7 +37,6 @@ impl Api {
         Ok(api)
     }
 
-    /// What it answers next.
     fn will_answer(&self, answers: &[Value]) {
         let mut backwards = answers.to_vec();
         backwards.reverse();
@@ -71,7 +70,7 @@ fn answer(
     }
     let mut body = vec![0; length];
     stream.read_exact(&mut body)?;
-    // The same whatever the order and the blanks that a client writes.
+    // Normalize key order and whitespace.
     let body = match serde_json::from_slice::<Value>(&body) {
         Ok(mut body) => {
             body.sort_all_objects();
@@ -98,7 +97,7 @@ fn answer(
     Ok(())
 }
 
-/// The executable under one of its other names.
+/// Returns a link to the executable with the given name.
 pub(crate) fn called(scratch: &Scratch, name: &str) -> Result<PathBuf> {
     let executable = scratch.path().join("primacy");
     if !executable.exists() {
@@ -118,7 +117,7 @@ fn run(scratch: &Scratch, program: &Path, line: &str) -> Result<Output> {
         .with_context(|| format!("cannot run {}", program.display()))
 }
 
-/// Each command line with the API's answers: the same questions and the same exit code as with Patroni's program.
+/// For each command line, both implementations must send the same requests and return the same exit code.
 #[tokio::test]
 async fn barman() -> Result<()> {
     let scratch = Scratch::new()?;
@@ -141,7 +140,7 @@ async fn barman() -> Result<()> {
             vec![json!("OK"), created.clone(), failed.clone()],
             1,
         ),
-        // Not understood twice, then never.
+        // Malformed responses: temporary in this case, permanent in the next.
         (
             recover,
             vec![
@@ -208,7 +207,7 @@ async fn barman() -> Result<()> {
         ensure!(seen[0] == seen[1], "{line}: ours and theirs: {seen:#?}");
     }
 
-    // An API that is away, and a log of its own.
+    // An unreachable API, with a separate log file.
     let log = scratch.path().join("barman.log");
     let line = format!(
         "--api-url http://127.0.0.1:1 --log-file {} {recover}",
@@ -237,7 +236,7 @@ async fn wale_restore() -> Result<()> {
         std::fs::write(&path, format!("#!/bin/sh\n{text}\n"))?;
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755))
     };
-    // The environment's directory names the program's next behaviour.
+    // The name of the environment directory selects the mock's behavior.
     script(
         "envdir",
         &format!(
@@ -328,7 +327,7 @@ esac"#
     Ok(())
 }
 
-/// As start-up files of shells ask Patroni's for it.
+/// Shell startup files request Patroni's completion script through this variable.
 #[tokio::test]
 async fn completions_by_a_variable() -> Result<()> {
     let scratch = Scratch::new()?;
@@ -351,13 +350,13 @@ async fn completions_by_a_variable() -> Result<()> {
     Ok(())
 }
 
-/// What stands in for EC2, and Patroni's own program.
+/// The EC2 mock and Patroni's `patroni_aws`.
 const AWS: Venv = Venv {
     directory: "/var/tmp/primacy-test-aws-5.2.5",
     packages: &["moto[ec2,server]==5.2.5", "patroni[aws]==4.1.5"],
 };
 const AWS_STAND_IN: &str = include_str!("aws_stand_in.py");
-/// Patroni's `patroni_aws`, which asks who the instance is at one address only, made to ask at another.
+/// Runs Patroni's `patroni_aws` with the mock's address instead of the fixed metadata address.
 const AWS_PATRONI: &str = "
 import sys, botocore.utils
 botocore.utils.IMDSFetcher.__init__.__defaults__ = (30, 5, sys.argv.pop(1), None, None, None)
@@ -365,7 +364,7 @@ from patroni.scripts.aws import main
 main()
 ";
 
-/// The same tags as by Patroni's program, by tokens and without, with credentials of the instance and of the environment.
+/// Both implementations set the same tags, with or without metadata tokens. Credentials come from the instance or the environment.
 #[tokio::test]
 async fn aws() -> Result<()> {
     let scratch = Scratch::new()?;
@@ -418,7 +417,7 @@ async fn aws() -> Result<()> {
     ] {
         ask("PUT", "/mode", Some(&json!(mode))).await?;
         let mut patronis = scratch.command(&python);
-        // The cluster's name is whatever is left of the line.
+        // The rest of the line is the cluster's name.
         let words: Vec<&str> = line.splitn(3, ' ').collect();
         patronis
             .args(["-c", AWS_PATRONI, &address])
@@ -439,7 +438,7 @@ async fn aws() -> Result<()> {
         );
     }
 
-    // What fails is tried again.
+    // Failed requests are retried.
     ask("PUT", "/mode", Some(&json!("late-credentials"))).await?;
     let (output, tags) = told(of(&ours, "on_stop replica demo")).await?;
     let text = String::from_utf8_lossy(&output.stderr);
@@ -448,7 +447,7 @@ async fn aws() -> Result<()> {
         "{tags} {text}"
     );
 
-    // Those of the environment come first. What is refused is told, and no secret.
+    // Credentials from the environment take precedence. A refusal is logged without secrets.
     let path = "/latest/meta-data/iam/security-credentials/member";
     let token = "X-aws-ec2-metadata-token: a-token";
     let question = format!("GET {path} HTTP/1.0\r\n{token}\r\n\r\n");
@@ -475,7 +474,7 @@ async fn aws() -> Result<()> {
         ensure!(!refused.log().contains(secret), refused.log());
     }
 
-    // Not on an instance: nothing to do. No callback at all: wrong.
+    // Outside EC2 the program does nothing and succeeds. Invalid arguments are an error.
     let mut elsewhere = of(&ours, "on_start primary demo");
     elsewhere.env("AWS_EC2_METADATA_SERVICE_ENDPOINT", "http://127.0.0.1:1");
     for (command, code, said) in [

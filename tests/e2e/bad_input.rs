@@ -1,4 +1,4 @@
-//! Input that cannot be worked with: one clear sentence, a non-zero exit code, and nothing changed on disk.
+//! Invalid input must produce a clear message and a non-zero exit code, and change nothing on disk.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -26,15 +26,15 @@ on_both_stores!(
     a_namesake_that_runs,
 );
 
-/// A process that cannot go on says so at once. Initialising the interpreter of a busy machine's disk takes its time.
+/// Maximum time for a failing process to exit. It allows for a slow start on a busy machine.
 const EXIT_WITHIN: Duration = Duration::from_secs(30);
 
-/// One member, not started, its store running.
+/// Prepares one member and its store without starting the agent.
 async fn lone_member(store: StoreKind) -> Result<TestCluster> {
     crate::cluster(store).members(1).prepare().await
 }
 
-/// The same, with a store of which most does not run.
+/// Like [`lone_member`], with a store that has no quorum.
 async fn without_a_store(store: StoreKind) -> Result<TestCluster> {
     let builder = crate::cluster(store).members(1);
     match builder.store() {
@@ -62,7 +62,7 @@ fn set_line(cluster: &TestCluster, key: &str, value: &str) -> Result<()> {
     )
 }
 
-/// Every path below the directory, with what would change if somebody wrote to it.
+/// Returns the size and modification time of every path below the directory.
 fn disk(directory: &Path) -> Result<BTreeMap<String, (u64, SystemTime)>> {
     let mut found = BTreeMap::new();
     let mut directories = vec![directory.to_owned()];
@@ -75,7 +75,7 @@ fn disk(directory: &Path) -> Result<BTreeMap<String, (u64, SystemTime)>> {
                 let entry = entry?;
                 (entry.path(), entry.metadata()?)
             };
-            // The log, and the embedded store, which a member is part of before it knows whether it can go on.
+            // Ignore the log and the embedded store, which the agent joins before it has finished its checks.
             if path.ends_with("agent.log") || path.ends_with("raft") {
                 continue;
             }
@@ -89,7 +89,7 @@ fn disk(directory: &Path) -> Result<BTreeMap<String, (u64, SystemTime)>> {
     Ok(found)
 }
 
-/// Starts the agent, which must end by itself, with a last line that has all of `says` in it.
+/// Starts the agent and checks that it fails with a last log line that contains all of `says`.
 async fn refuses(mut cluster: TestCluster, says: &[&str]) -> Result<()> {
     let before = disk(&cluster.agents[0].dir)?;
     cluster.start_agent(0)?;
@@ -219,7 +219,7 @@ async fn no_permission_on_the_data_directory(store: StoreKind) -> Result<()> {
 
 /// The member joins with a data directory that another `initdb` made.
 async fn data_directory_of_another_cluster(store: StoreKind) -> Result<()> {
-    // With the embedded store, one agent of two could agree with nobody: there, a witness.
+    // The embedded store needs a witness, because one of two agents is no majority.
     let builder = crate::cluster(store).members(2);
     let builder = match builder.store() {
         StoreKind::Embedded => builder.witness(),
@@ -269,7 +269,7 @@ async fn data_directory_of_another_cluster(store: StoreKind) -> Result<()> {
     Ok(())
 }
 
-/// A store may come back: the agent says what it waits for, and touches nothing meanwhile.
+/// The store may return, so the agent logs the problem and waits without changing anything.
 async fn store_does_not_answer(store: StoreKind) -> Result<()> {
     let mut cluster = without_a_store(store).await?;
     let hosts = cluster.store.hosts();
@@ -300,7 +300,7 @@ async fn store_does_not_answer(store: StoreKind) -> Result<()> {
     Ok(())
 }
 
-/// `list` cannot wait for a store: it says which one, and ends.
+/// `list` fails and names the unreachable store.
 async fn command_without_a_store(store: StoreKind) -> Result<()> {
     let cluster = without_a_store(store).await?;
     let hosts = cluster.store.hosts();
@@ -315,7 +315,7 @@ async fn command_without_a_store(store: StoreKind) -> Result<()> {
     Ok(())
 }
 
-/// PostgreSQL refuses to run as root, so its agent does, before it has done anything.
+/// Like PostgreSQL, the agent refuses to run as root.
 async fn started_as_root(store: StoreKind) -> Result<()> {
     if !account::may_act_as_root()? {
         return Ok(());
@@ -339,7 +339,7 @@ async fn started_as_root(store: StoreKind) -> Result<()> {
     Ok(())
 }
 
-/// The names that replace Patroni's take Patroni's command lines.
+/// Under Patroni's program names, the executable parses Patroni's command lines.
 #[test]
 fn replaced_names() -> Result<()> {
     let scratch = Scratch::new()?;
@@ -364,7 +364,7 @@ fn replaced_names() -> Result<()> {
     Ok(())
 }
 
-/// A second agent of the same name ends, and the first goes on.
+/// A second agent with the same name exits, and the first keeps running.
 async fn a_namesake_that_runs(store: StoreKind) -> Result<()> {
     let mut cluster = lone_member(store).await?;
     cluster.start_agent(0)?;
@@ -379,7 +379,7 @@ async fn a_namesake_that_runs(store: StoreKind) -> Result<()> {
     let output = client::output(command, 2 * EXIT_WITHIN).await?;
     ensure!(!output.status.success(), "two agents of one name run");
     let errors = String::from_utf8_lossy(&output.stderr);
-    // The embedded store's file is the first thing that there cannot be two of.
+    // With the embedded store, the lock on its file detects the duplicate first.
     let says = match cluster.store.kind() {
         StoreKind::Embedded => "is a second agent or witness running with this data_dir?",
         _ => "there is already a node named",

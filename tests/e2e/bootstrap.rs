@@ -53,7 +53,7 @@ async fn three_members_from_empty_directories() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// Nothing but the names of two symbolic links changes for whoever ran Patroni before.
+/// The executable works through links named `patroni` and `patronictl`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn by_the_names_that_are_replaced() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded)
@@ -66,8 +66,7 @@ async fn by_the_names_that_are_replaced() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// The member that won the bid dies with its machine in the midst of the bootstrap. The others do not wait for it for
-/// ever, and it does not mistake for a cluster what it finds in its data directory afterwards.
+/// The bootstrapping member's host is lost. Another member takes over, and the first sets its incomplete data directory aside on return.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrapper_dies() -> Result<()> {
     let scratch = Scratch::new()?;
@@ -95,7 +94,7 @@ async fn bootstrapper_dies() -> Result<()> {
     ensure!(cluster.leader().await.is_err(), "somebody leads already");
     cluster.agents[dead].kill_node().await?;
 
-    // A lease, and all of a bootstrap.
+    // Allow for lease expiry and a full bootstrap.
     let within = cluster.timing.recovery();
     let leader = cluster.wait_leader_other_than(dead, within).await?;
     cluster.start_agent(dead)?;
@@ -184,7 +183,7 @@ async fn empty_store(cluster: &TestCluster) -> Result<()> {
     Ok(())
 }
 
-/// For longer than `ttl` the member says what to do and does not lead: it publishes `/config` when that time is over.
+/// Checks that the member logs advice and does not lead for `ttl`. It publishes `/config` at the end of that period.
 async fn wait_until_deferred(cluster: &TestCluster, member: usize) -> Result<()> {
     let agent = &cluster.agents[member];
     let within = cluster.timing.recovery();

@@ -1,5 +1,4 @@
-//! A Citus cluster: a coordinator's group and a worker's, each with a standby. Citus itself cannot be had from Debian: an
-//! extension of its name stands in for it, with its table of nodes and the rules for changing that.
+//! A Citus cluster with a coordinator group and a worker group, each with a standby. A mock extension replaces Citus.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,7 +17,7 @@ use Implementation::{Patroni, Primacy};
 const DATABASE: &str = "app";
 /// Members: the coordinator's group, then the worker's.
 const GROUPS: [u32; 4] = [0, 0, 1, 1];
-/// Longer than any wait that a pause of clients may cause.
+/// Longer than any pause that a switchover imposes on clients.
 const PATIENCE: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -36,9 +35,9 @@ async fn of_two_groups(store: StoreKind, patroni: &[usize]) -> Result<()> {
     let mut cluster = crate::cluster(store)
         .citus(DATABASE, &GROUPS)
         .patroni(patroni)
-        // What a Citus cluster gets that says nothing of it.
+        // The default for Citus clusters.
         .dynamic("synchronous_mode", json!("quorum"))
-        // A database that was made a moment ago takes minutes to be written out otherwise.
+        // A spread checkpoint takes minutes after a database was created.
         .postgresql("basebackup", json!({"checkpoint": "fast"}))
         .prepare()
         .await?;
@@ -67,7 +66,7 @@ async fn of_two_groups(store: StoreKind, patroni: &[usize]) -> Result<()> {
     let printed = cluster.control_by(by, &restart).await?;
     ensure!(printed.contains("Success"), "{printed}");
     client.progress().await?;
-    // Nobody was sent to a server that took no writes.
+    // Check that the client was never routed to a server that refused writes.
     client.finish().await?;
     wait_nodes(&cluster, coordinator, worker).await?;
 
@@ -91,8 +90,7 @@ fn mate(member: usize) -> usize {
     member ^ 1
 }
 
-/// Waits until the other member of the leader's group may take over: who has just come back is not in /sync yet, and
-/// whether its WAL is the leader's is known once it streams.
+/// Waits until the group's standby can take over: it must be in `/sync`, and must stream to prove that it has not diverged.
 async fn wait_synchronous(cluster: &TestCluster, leader: usize) -> Result<()> {
     let other = &cluster.agents[mate(leader)].name;
     let what = format!("{other} to be a synchronous standby");
@@ -110,7 +108,7 @@ async fn wait_synchronous(cluster: &TestCluster, leader: usize) -> Result<()> {
     .await
 }
 
-/// The one of the members that leads their group.
+/// Waits until one of the members is the primary, and returns it.
 async fn wait_primary(cluster: &TestCluster, members: [usize; 2]) -> Result<usize> {
     let what = format!("a primary among members {members:?} (from 0)");
     wait_until(&what, cluster.timing.recovery(), async || {
@@ -150,7 +148,7 @@ async fn switch_over(cluster: &TestCluster, group: u32, from: usize) -> Result<u
     wait_primary(cluster, [to, to]).await
 }
 
-/// Waits until the table names these primaries, and their mates as secondaries, which may take over.
+/// Waits until `pg_dist_node` lists these primaries and their synchronous standbys.
 async fn wait_nodes(cluster: &TestCluster, coordinator: usize, worker: usize) -> Result<()> {
     for primary in [coordinator, worker] {
         let standby = &cluster.agents[mate(primary)];
@@ -210,8 +208,7 @@ async fn worker_id(cluster: &TestCluster, coordinator: usize) -> Result<i32> {
     Ok(client.query_one(sql, &[]).await?.get(0))
 }
 
-/// What the coordinator does for a client: it looks up where the worker's primary is, and writes there, with a lock
-/// that changes of the table wait for.
+/// Imitates the coordinator's routing: looks up the worker's primary and writes to it, while holding a lock on its `pg_dist_node` row.
 struct Client {
     written: Arc<AtomicU64>,
     ends: Arc<AtomicBool>,
@@ -233,7 +230,7 @@ impl Client {
         }
     }
 
-    /// Waits until it has written more.
+    /// Waits for further writes.
     async fn progress(&self) -> Result<()> {
         let before = self.written.load(Ordering::Relaxed);
         wait_until("the client to write", PATIENCE, async || {
@@ -246,7 +243,7 @@ impl Client {
         .await
     }
 
-    /// Fails if the client ever did.
+    /// Stops the client and returns its error, if any.
     async fn finish(self) -> Result<()> {
         self.ends.store(true, Ordering::Relaxed);
         timeout(PATIENCE, self.task)
@@ -255,7 +252,7 @@ impl Client {
     }
 }
 
-/// Only a coordinator may fail a client here: it does while it switches over itself.
+/// Tolerates errors only from the coordinator, which causes them during its own switchover.
 async fn write(
     coordinators: Vec<u16>,
     written: Arc<AtomicU64>,

@@ -1,5 +1,4 @@
-//! Our `patronictl` and Python's, side by side on one cluster: the same output, errors and exit code for the same
-//! command line and the same answers typed.
+//! Compares both implementations of `patronictl` on one cluster. The same arguments and input must give the same output and exit code.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -9,10 +8,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::{StoreKind, TestCluster, patroni, sql, wait_until};
 
-/// What a command did: exit code, output, errors.
+/// A command's exit code, standard output, and standard error.
 type Seen = (Option<i32>, Vec<String>, Vec<String>);
 
-/// Command lines that change nothing, and what is typed. The cluster is `e2e`, `pg1` leads.
+/// Command lines that change nothing, with their input. The cluster is `e2e`, and `pg1` leads.
 const HARMLESS: &[(&str, &str)] = &[
     ("list", ""),
     ("list -f tsv e2e nosuch", ""),
@@ -26,7 +25,7 @@ const HARMLESS: &[(&str, &str)] = &[
     ("history nosuch -f yaml", ""),
     ("show-config", ""),
     ("version e2e", ""),
-    // Not understood.
+    // Usage errors.
     ("list -f xml", ""),
     ("list -w x", ""),
     ("-h", ""),
@@ -73,7 +72,7 @@ const HARMLESS: &[(&str, &str)] = &[
     ("edit-config --apply -", "ttl: 33\npostgresql: null\n"),
     ("edit-config -q --replace -", "ttl: 33\n"),
     ("edit-config", ""),
-    // Asked of a server.
+    // SQL queries.
     ("query -c @types", ""),
     ("query --format json -c @values", ""),
     ("query --format yaml -c @values", ""),
@@ -86,7 +85,7 @@ const HARMLESS: &[(&str, &str)] = &[
     ("query -c @encrypted", ""),
 ];
 
-/// Texts with blanks, which the lines above name.
+/// Arguments with spaces, by their placeholders in the command lines above.
 const TEXTS: &[(&str, &str)] = &[
     (
         "@types",
@@ -105,7 +104,7 @@ const TEXTS: &[(&str, &str)] = &[
     ),
 ];
 
-/// What changes something, and what takes that back.
+/// Pairs of a command that changes the cluster and one that undoes the change.
 const CHANGES: &[(&str, &str)] = &[
     ("pause", "resume --wait"),
     ("pause --wait", "resume"),
@@ -120,7 +119,7 @@ const CHANGES: &[(&str, &str)] = &[
     ("reload e2e --force", "reload e2e pg1 nosuch -r any --force"),
 ];
 
-/// By the name that scripts call, on members of both kinds, whose REST APIs want certificates.
+/// Runs as `patronictl` against a mixed cluster that requires client certificates.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_command_lines_say_the_same() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Etcd3)
@@ -137,7 +136,7 @@ async fn both_command_lines_say_the_same() -> Result<()> {
             .await?;
         ensure!(cluster.wait_healthy().await? == 0, "pg1 does not lead");
     }
-    // With TLS libpq tries twice, and tells both.
+    // Run this before enabling TLS, with which libpq tries twice and reports both errors.
     pair.agree(&[("query -c x -U nobody", "")]).await?;
     pair.encrypt_sessions(&cluster).await?;
 
@@ -153,7 +152,6 @@ async fn both_command_lines_say_the_same() -> Result<()> {
     Ok(())
 }
 
-/// The two programs, and where they run.
 pub(crate) struct Pair<'a> {
     cluster: &'a TestCluster,
     /// The configuration of both.
@@ -172,7 +170,7 @@ impl<'a> Pair<'a> {
         })
     }
 
-    /// Has the primary offer TLS, which libpq takes without being asked to.
+    /// Enables TLS on the primary. libpq then uses it by default.
     async fn encrypt_sessions(&self, cluster: &TestCluster) -> Result<()> {
         let certificates = cluster.certificates.as_ref().context("no certificates")?;
         let mut change = vec!["edit-config", "e2e", "--force", "-p", "ssl=on"];
@@ -214,19 +212,18 @@ impl<'a> Pair<'a> {
             .spawn()
             .with_context(|| format!("cannot run {}", program.display()))?;
         if let Some(mut input) = child.stdin.take() {
-            // Who does not ask does not read.
+            // The command may exit without reading its input.
             let _ = input.write_all(typed.as_bytes());
         }
         let output = child.wait_with_output()?;
         let text = |bytes: &[u8]| without_times(&String::from_utf8_lossy(bytes));
         let (printed, mut errors) = (text(&output.stdout), text(&output.stderr));
-        // Ours warn of more.
+        // Primacy prints additional warnings.
         errors.retain(|line| !line.contains(" - WARNING - "));
         Ok((output.status.code(), printed, errors))
     }
 
-    /// Lines with what is typed, one after the other by each program. Positions and minutes move between the two, so the
-    /// answers must be the same once.
+    /// Runs the commands with both programs until the results match. WAL positions and times may change between the two runs.
     pub(crate) async fn agree(&self, lines: &[(&str, &str)]) -> Result<()> {
         let all = |program: &Path| -> Result<Vec<Seen>> {
             let run = |(line, typed): &(&str, &str)| self.run(program, line, typed);
@@ -246,7 +243,7 @@ impl<'a> Pair<'a> {
     }
 }
 
-/// Lines that begin with this millennium's years: their digits do not count.
+/// Masks the digits in lines that start with a year.
 fn without_times(text: &str) -> Vec<String> {
     let masked = |line: &str| match line.starts_with("20") {
         true => line.replace(|c: char| c.is_ascii_digit(), "0"),

@@ -1,5 +1,4 @@
-//! What our `patronictl` and Python's make of the same keys, written by hand: no server runs, so they can be those of any
-//! cluster.
+//! Compares both implementations of `patronictl` on synthetic store keys. No server runs, so the keys can describe any cluster.
 
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ mod long {
     }
 }
 
-/// Members that nobody answers for; what is typed is declined or refused before they are asked.
+/// Command lines with their input. The members do not exist, so each action is declined or refused before it contacts them.
 const LINES: &[(&str, &str)] = &[
     ("list", ""),
     ("list -e", ""),
@@ -176,7 +175,7 @@ async fn write_keys(cluster: &TestCluster) -> Result<()> {
 
 type Key = (String, String);
 
-/// The key of a member whose host is its name, and that nobody answers for.
+/// Returns the key of an unreachable member whose host name is `name`.
 fn member(cluster: &str, name: &str, more: &Value) -> Key {
     let mut data = json!({
         "conn_url": format!("postgres://{name}:5432/postgres"),
@@ -191,7 +190,7 @@ fn member(cluster: &str, name: &str, more: &Value) -> Key {
     (format!("{cluster}/members/{name}"), data.to_string())
 }
 
-/// Published by a replica that has everything.
+/// Returns the status of a replica without lag.
 fn streaming() -> Value {
     json!({
         "state": "running",
@@ -203,7 +202,7 @@ fn streaming() -> Value {
     })
 }
 
-/// All that a table has columns, footers and branches for, and YAML quotes.
+/// Returns keys that exercise every column, footer, and topology branch, as well as YAML quoting.
 fn unusual() -> Vec<Key> {
     let key = |key: &str, value: &str| (format!("{SCOPE}/{key}"), value.to_owned());
     let parameters = json!({
@@ -249,7 +248,7 @@ fn unusual() -> Vec<Key> {
             }),
         ),
         member(SCOPE, "pg1", &late),
-        // Of a release that published one position.
+        // Older releases publish only one WAL position.
         member(
             SCOPE,
             "pg2",

@@ -1,4 +1,4 @@
-//! The commands about a configuration: a server that nobody managed gets one made from it, and an agent takes it over.
+//! Generates a configuration from an unmanaged server, validates it, and lets an agent adopt the server.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use primacy_testkit::sql::SUPERUSER_PASSWORD;
 use primacy_testkit::{StoreKind, TestCluster, programs, sql, wait_until};
 
-/// Runs the agent's command line with variables in the environment, among which one is no text; what it prints.
+/// Runs `primacy agent` with these variables and one that is not UTF-8. Returns the output, and standard error as text.
 fn agent(
     cluster: &TestCluster,
     variables: &[(&str, &str)],
@@ -25,7 +25,7 @@ fn agent(
     Ok((output, errors))
 }
 
-/// A server as an administrator made it, running; it and its role for replication.
+/// Starts a server without an agent, and creates a replication role.
 async fn unmanaged_server(cluster: &TestCluster) -> Result<()> {
     let member = &cluster.agents[0];
     let (data_dir, port) = (member.data_dir(), member.postgres_port);
@@ -109,14 +109,14 @@ async fn a_server_is_taken_over() -> Result<()> {
     ensure!(made.status.success() && errors.is_empty(), "{made:?}");
     complete(&config)?;
 
-    // The server that runs is the reason for the one fault.
+    // The only error is that the running server occupies the port.
     let (faulty, errors) = agent(&cluster, &[], &["--validate-config", &path])?;
     ensure!(faulty.status.code() == Some(1), "{faulty:?}");
     let fault = format!(
         "postgresql.listen 127.0.0.1,127.0.0.2:{port} didn't pass validation: Port {port} is already in use.\n"
     );
     ensure!(errors == fault, "{errors}");
-    // Warnings stand beside it.
+    // Warnings are printed along with the error.
     let other = member.dir.join("made/other.yml");
     let text = std::fs::read_to_string(&config)? + "\nloop_wait: 10\n";
     cluster.scratch().account().write(&other, &text)?;
@@ -132,7 +132,7 @@ async fn a_server_is_taken_over() -> Result<()> {
     ensure!(errors.is_empty(), "{errors}");
     let printed = String::from_utf8_lossy(&valid.stdout);
     ensure!(printed.contains("\nscope: e2e\n"), "{printed}");
-    // Beside its own faults, what an agent would refuse.
+    // Validation also reports settings that the agent would refuse.
     let text = std::fs::read_to_string(&config)? + "\nfencing: {mode: sometimes}\n";
     cluster.scratch().account().write(&other, &text)?;
     let other = other.display().to_string();
@@ -167,7 +167,7 @@ async fn a_server_is_taken_over() -> Result<()> {
     Ok(())
 }
 
-/// What an administrator does with a generated file.
+/// Fills in the placeholders of a generated file.
 fn complete(config: &Path) -> Result<()> {
     let text = std::fs::read_to_string(config)?;
     ensure!(text.contains("scope: e2e\n"), "{text}");
@@ -175,7 +175,7 @@ fn complete(config: &Path) -> Result<()> {
         .replace("password: '#FIXME'", "password: r")
         .replace("username: '#FIXME'", "username: replicator");
     ensure!(!text.contains("'#FIXME'"), "{text}");
-    // Written over, so that the file keeps its owner.
+    // Overwrite in place, so that the file keeps its owner.
     std::fs::write(config, text)?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What is special about Consul as the store.
+//! Tests features specific to Consul.
 
 use std::time::Duration;
 
@@ -9,8 +9,7 @@ use primacy_testkit::store::Store;
 use primacy_testkit::{StoreKind, TestCluster, wait_until};
 use tokio::time::Instant;
 
-/// The primary's node is lost. Clients that ask Consul's DNS for the primary find the next one, and nothing is lost. A member
-/// that is stopped is no service any longer.
+/// After a failover, Consul's DNS returns the new primary. A stopped member disappears from the service.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_find_the_primary_by_dns() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Consul).start().await?;

@@ -9,7 +9,7 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{ChildStdout, Command};
 
-/// A restarted primary keeps the lead.
+/// A restarted primary remains the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restart() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded).start().await?;
@@ -42,7 +42,7 @@ async fn restart() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// A reinitialised member starts over from a copy; the leader refuses to.
+/// A replica can be reinitialized, but the leader refuses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reinitialize() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded).start().await?;
@@ -126,7 +126,7 @@ async fn edit_configuration() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// `list -w` shows a change of the lead without being asked again, until it is interrupted.
+/// `list -w` refreshes until it is interrupted, and shows a change of leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn list_is_watched() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded).start().await?;
@@ -167,7 +167,7 @@ async fn list_is_watched() -> Result<()> {
     Ok(())
 }
 
-/// Reads on until the member leads.
+/// Reads until the output shows the member as the leader.
 async fn shows_leader(lines: &mut Lines<BufReader<ChildStdout>>, member: &str) -> Result<()> {
     let mut last = String::new();
     let shown = async {

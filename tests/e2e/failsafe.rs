@@ -1,12 +1,12 @@
-//! Failsafe mode: the store is gone for longer than `ttl`, and the primary stays, as long as every member accepts it.
+//! In failsafe mode, the primary survives a store outage longer than `ttl` if every member accepts it.
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::{StoreKind, TestCluster, Writer, account, wait_until};
 use serde_json::json;
 use tokio::time::Instant;
 
-/// First the primary alone loses the store: its lock lapses there and nobody takes it. Then everybody does. Then a
-/// replica is gone as well, which could be a primary for all that anybody knows.
+/// First only the primary loses the store: its leader key expires, but no member takes over. Then all members lose the store. Finally a
+/// replica becomes unreachable too, and the primary must assume that it was promoted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_gone_in_failsafe_mode() -> Result<()> {
     if !account::may_act_as_root()? {
@@ -98,7 +98,7 @@ async fn stays(cluster: &TestCluster, writer: &Writer, primary: usize) -> Result
     Ok(())
 }
 
-/// The store is back: the lock is the primary's again, on the timeline that it always had.
+/// Heals the network and checks that the primary regains the leader lock on the same timeline.
 async fn returns(cluster: &TestCluster, primary: usize) -> Result<()> {
     wait_until(
         "failsafe mode to end",

@@ -1,5 +1,4 @@
-//! In asynchronous mode nothing but the fence keeps an old primary from acknowledging writes when its agent cannot
-//! stop it.
+//! In asynchronous mode, only the fence stops an old primary from acknowledging writes when its agent has failed.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -14,7 +13,7 @@ use serde_json::json;
 
 use crate::freeze_agent::freeze;
 
-/// What is promised without synchronous mode. With it, not one commit is acknowledged twice: `freeze_agent`.
+/// Maximum time with two writable servers in asynchronous mode. Synchronous mode allows no overlap: see `freeze_agent`.
 const OVERLAP_MAX: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -112,8 +111,8 @@ fn the_fence_starts_under_every_name() -> Result<()> {
     Ok(())
 }
 
-/// The fence's own process is killed: it comes back, although an upgrade has deleted the executable, which is called
-/// `patroni`. Where the fence cannot be started, and is required, another member leads.
+/// A killed fence is restarted, even after an upgrade has removed the `patroni` executable. If a required fence cannot start, another
+/// member takes over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_fence_itself_is_killed() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded)
@@ -121,7 +120,7 @@ async fn the_fence_itself_is_killed() -> Result<()> {
         .dynamic("synchronous_mode", json!(false))
         .prepare()
         .await?;
-    // A copy instead of the link, and a file of its own: its permissions are changed below.
+    // Replace the link with a copy, because the test changes its permissions.
     let program = cluster.executable.with_file_name("patroni");
     std::fs::remove_file(&program)?;
     std::fs::copy(&cluster.executable, &program)?;
@@ -153,7 +152,7 @@ async fn the_fence_itself_is_killed() -> Result<()> {
     let listed = cluster.control_ok(&["list", "--extended", SCOPE]).await?;
     ensure!(listed.contains("armed"), "{listed}");
 
-    // Nobody may execute the file: the fence cannot be started again. Those of the other members run already.
+    // Prevent a restart of the fence. The other members' fences are already running.
     std::fs::set_permissions(&aside, Permissions::from_mode(0o000))?;
     processes::signal(after, Signal::SIGKILL);
     let new = cluster.wait_new_leader(leader).await?;
@@ -170,11 +169,11 @@ async fn the_fence_itself_is_killed() -> Result<()> {
     Ok(())
 }
 
-/// A margin that leaves no time to renew the lease, and memory that may not be locked, are told, and harm nothing. An agent
-/// that comes back and wants no fence any more ends that of the agent before it, which would kill the server.
+/// An excessive safety margin and a failure to lock memory are logged but harmless. An agent that restarts with fencing off stops the
+/// previous agent's fence, which would otherwise kill the server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_the_configuration_wants_of_the_fence() -> Result<()> {
-    // The margin is cut to what leaves `retry_timeout` and `loop_wait`: time for an agent that begins, too.
+    // The margin is reduced to leave `retry_timeout` plus `loop_wait`, which must also suffice for an agent restart.
     let mut cluster = crate::cluster(StoreKind::Embedded)
         .dynamic("ttl", json!(16))
         .dynamic("retry_timeout", json!(8))
@@ -197,7 +196,7 @@ async fn what_the_configuration_wants_of_the_fence() -> Result<()> {
     let timing = cluster.timing;
     let postmaster = cluster.agents[leader].postmaster_pid();
     let runs_on = async |cluster: &TestCluster| {
-        // Long enough for the fence to act, were it not told of the renewals.
+        // Long enough for the fence to act if it missed the renewals.
         let quiet_until = tokio::time::Instant::now() + 2 * timing.ttl;
         while tokio::time::Instant::now() < quiet_until {
             writer.wait_progress(timing.ttl).await?;
@@ -242,7 +241,7 @@ async fn what_the_configuration_wants_of_the_fence() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// The agent's fence, when it holds the deadline.
+/// Returns the pid of the agent's fence, or an error if it is not armed.
 async fn armed(agent: &Agent) -> Result<Pid> {
     let status = agent.get("/patroni").await?;
     ensure!(status["fence"] == "armed", "{status}");

@@ -1,6 +1,6 @@
-//! A former primary is back as a standby, and who led after it is gone before anybody compared the two.
+//! A former primary returns as a standby, but its successor is lost before their WAL can be compared.
 //!
-//! On etcd alone: without two of three members the embedded store has no majority.
+//! These tests need etcd, because the embedded store would lose its quorum.
 
 use anyhow::{Context, Result, bail, ensure};
 use primacy_testkit::settings::SCOPE;
@@ -23,7 +23,7 @@ async fn race_replaced_primary_keeps_the_commits_of_its_successor() -> Result<()
     cluster.finish(ledger).await
 }
 
-/// It may be all that is left.
+/// An operator can choose the former primary, because it may be the only member left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn race_replaced_primary_can_lead_if_chosen() -> Result<()> {
     let (mut cluster, former, writer) = without_its_successor().await?;
@@ -42,16 +42,16 @@ async fn race_replaced_primary_can_lead_if_chosen() -> Result<()> {
     );
     wait_until_known_to_fit(&cluster, former).await?;
     writer.wait_progress(cluster.timing.failover()).await?;
-    // What the successor acknowledged is gone: the operator said so.
+    // Skip the ledger check: the operator accepted the loss of the successor's commits.
     writer.stop().await?;
     cluster.pass();
     Ok(())
 }
 
-/// A cluster of which only a former primary is left, with WAL of its own, and an agent that never saw it lead.
+/// Returns a cluster in which only a diverged former primary runs, under an agent that started after it lost leadership.
 async fn without_its_successor() -> Result<(TestCluster, usize, Writer)> {
     let mut cluster = crate::cluster(StoreKind::Etcd3)
-        // With one standby less it would not be votes that count.
+        // With fewer members, quorum votes would not decide the race.
         .members(4)
         .dynamic("synchronous_mode", json!("quorum"))
         .start()
@@ -69,7 +69,7 @@ async fn without_its_successor() -> Result<(TestCluster, usize, Writer)> {
         async || {
             let document = cluster.agents[successor].get("/cluster").await?;
             let members = document["members"].as_array().into_iter().flatten();
-            // Those in /sync before the promotion may be listed yet.
+            // `/sync` may still list the standbys from before the promotion.
             let named = members.filter(|member| {
                 member["role"] == "quorum_standby"
                     && member["state"] == "streaming"
@@ -84,7 +84,7 @@ async fn without_its_successor() -> Result<(TestCluster, usize, Writer)> {
     for other in cluster.others(former) {
         cluster.agents[other].kill_node().await?;
     }
-    // As if it had been lost before it could write it: what is left tells nobody where it began.
+    // Simulate a successor that failed before it wrote `/history`, so the start of its timeline is unknown.
     let Store::Etcd3(etcd) = &cluster.store else {
         bail!("not on etcd");
     };
@@ -103,7 +103,7 @@ async fn without_its_successor() -> Result<(TestCluster, usize, Writer)> {
     Ok((cluster, former, writer))
 }
 
-/// Patroni's members see its tag, ours why.
+/// Waits until the member publishes `nofailover` for Patroni members, and the reason for Primacy members.
 async fn wait_until_withdrawn(cluster: &TestCluster, member: usize) -> Result<()> {
     let agent = &cluster.agents[member];
     wait_until(
@@ -113,7 +113,7 @@ async fn wait_until_withdrawn(cluster: &TestCluster, member: usize) -> Result<()
             let status = agent.get("/patroni").await?;
             ensure!(status["state"] == "running", "{status}");
             ensure!(status["role"] == "replica", "{status}");
-            // By the agent that runs; the key may be an earlier one's.
+            // Check the running agent first, because the previous agent may have written the member key.
             ensure!(status["tags"]["nofailover"] == true, "{status}");
             let document = agent.get("/cluster").await?;
             let members = document["members"].as_array().context("no members")?;

@@ -1,4 +1,4 @@
-//! The primary's agent is frozen for twice its lease, then goes on as if nothing had happened.
+//! The primary's agent is frozen for twice `ttl`, then resumes.
 
 use anyhow::{Result, ensure};
 use primacy_testkit::{StoreKind, TestCluster, Writer, processes};
@@ -17,8 +17,8 @@ async fn frozen_beyond_ttl() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// Freezes the primary's agent for twice `ttl`, in which another member takes over, once the old server is dead, and goes
-/// on committing; thawed, the old primary follows that one.
+/// Freezes the primary's agent for twice `ttl`. Checks that another member takes over only after the old server is dead, and that the old
+/// primary follows it after resuming.
 pub(crate) async fn freeze(cluster: &TestCluster, writer: &Writer) -> Result<()> {
     let old = cluster.leader().await?;
     let postmaster = cluster.agents[old].postmaster_pid();

@@ -1,11 +1,9 @@
-//! The primary's machine stands still for longer than its lease, as a virtual machine that is suspended or moved, then
-//! goes on as if nothing had happened.
+//! The primary's host is suspended for longer than its lease, like a migrating virtual machine, then resumes.
 
 use anyhow::{Result, ensure};
 use primacy_testkit::{Signal, StoreKind, TestCluster, processes, sql, wait_until};
 
-/// PostgreSQL wakes first, with clients connected and with nobody to stop it. Its commits wait for standbys that follow
-/// another one by now.
+/// PostgreSQL resumes before its agent and fence, with clients connected. Its commits block because the standbys follow the new primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn suspended_beyond_ttl() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded).start().await?;

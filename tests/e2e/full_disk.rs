@@ -1,21 +1,21 @@
-//! The primary's disk is full, with everything on it: data, WAL, logs, what the agent and the embedded store write.
+//! The primary's disk fills up. It holds the data, the WAL, the logs, and the embedded store.
 
 use std::cell::Cell;
 
 use anyhow::{Result, ensure};
 use primacy_testkit::{StoreKind, TestCluster, account, sql, wait_until};
 
-/// Data, WAL and logs of a cluster that does little, and room for what a base backup brings.
+/// Enough for a mostly idle member and a base backup.
 const DISK_MEGABYTES: u32 = 400;
 
-/// Segments are 16 MB, and a few of them are there before they are needed.
+/// Enough WAL switches to use up the few preallocated 16 MB segments.
 const MOST_SWITCHES: u32 = 8;
 
 /// Begins another WAL segment, for which there must be space.
 const SWITCH: &str = "select pg_switch_wal() from pg_create_restore_point('full')";
 
-/// PostgreSQL fails as soon as it needs another WAL segment, and again whenever it is started. Another member takes
-/// over; with space again, the old primary follows it. A synchronous standby without space is replaced.
+/// PostgreSQL crashes when it needs a new WAL segment, and cannot restart. Another member takes over, and the old primary rejoins once it
+/// has space. A synchronous standby with a full disk is replaced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_space() -> Result<()> {
     if !account::may_act_as_root()? {
@@ -37,7 +37,7 @@ async fn without_space() -> Result<()> {
         async || {
             let port = cluster.agents[old].postgres_port;
             for _ in 0..4 {
-                // Its own segments last for a while.
+                // Use up the preallocated segments.
                 let _ = sql::execute(port, SWITCH).await;
             }
             ensure!(
@@ -61,7 +61,7 @@ async fn without_space() -> Result<()> {
         "another standby to be synchronous",
         cluster.timing.recovery(),
         async || {
-            // Until the standby's own segments are used up, but not until everybody's disk is full.
+            // Use up the standby's preallocated segments without filling the other disks.
             if switches.get() < MOST_SWITCHES {
                 switches.set(switches.get() + 1);
                 let _ = sql::execute(cluster.agents[new].postgres_port, SWITCH).await;

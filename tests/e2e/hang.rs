@@ -1,4 +1,4 @@
-//! PostgreSQL runs and does not answer: its postmaster is stopped, its disk hangs, or it only looks like that.
+//! PostgreSQL runs but does not respond, because its postmaster is stopped or its disk hangs. Also tests for false alarms.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use primacy_testkit::{
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-/// Seconds. Probes take five to notice, and a hand-over begins as soon as they have.
+/// Shorter than the five seconds that probes need to detect a hang, so the failover starts on detection.
 const HANG_TIMEOUT_S: u64 = 4;
-/// For a hang to be seen, or its end: a round of probes, its pause, and a busy machine.
+/// Maximum time to detect the start or end of a hang: one probe round, its interval, and a margin for a busy machine.
 const NOTICED: Duration = Duration::from_secs(40);
 
-/// A replica whose postmaster is stopped counts for nobody; a primary hands over, and comes back as a replica.
+/// A replica with a stopped postmaster reports itself as unavailable. A primary gives up leadership and rejoins as a replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stopped_postmaster_is_handed_over() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded)
@@ -44,7 +44,7 @@ async fn stopped_postmaster_is_handed_over() -> Result<()> {
     wait_until("the primary's hang to be told", NOTICED, async || {
         let listed = cluster.control_ok(&["list", "-f", "json", SCOPE]).await?;
         let rows: Value = serde_json::from_str(&listed)?;
-        // The replica's may be told still.
+        // The replica's hang may still be listed.
         let is_leader = |row: &&Value| row["Member"] == *cluster.agents[leader].name;
         let row = rows.as_array().into_iter().flatten().find(is_leader);
         let hang = row.and_then(|row| row["Hang"].as_str()).unwrap_or_default();
@@ -72,7 +72,7 @@ async fn stopped_postmaster_is_handed_over() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// What looks like a hang and is none keeps its leader, and so does a hang when nobody can take over.
+/// An overloaded primary remains the leader. So does a hanging primary if no member can take over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_that_must_stay_stays() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded)
@@ -105,7 +105,7 @@ async fn a_primary_that_must_stay_stays() -> Result<()> {
     drop(taken);
     ensure!(cluster.wait_healthy().await? == leader);
 
-    // Nobody else could serve either.
+    // Make the standbys hang too.
     for other in cluster.others(leader) {
         signal_postmaster(&cluster, other, Signal::SIGSTOP)?;
     }
@@ -134,8 +134,8 @@ async fn a_primary_that_must_stay_stays() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// The primary's disk answers nothing any more: another takes over, though the killed processes cannot even end. The
-/// agent goes on answering, and the member comes back when the disk does.
+/// The primary's disk hangs. Another member takes over although the killed processes cannot exit. The agent keeps responding, and the
+/// member rejoins when the disk recovers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_that_hangs_is_handed_over() -> Result<()> {
     if !account::may_act_as_root()? {
@@ -172,8 +172,7 @@ async fn a_disk_that_hangs_is_handed_over() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// The disk that the log goes to answers nothing any more, and the agent is told to open another log there: it goes on
-/// deciding and renewing.
+/// The log disk hangs, and a reload opens a new log on it. The agent must keep running its loop and renewing its lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_log_disk_that_hangs_stops_nothing() -> Result<()> {
     if !account::may_act_as_root()? {
@@ -212,7 +211,7 @@ async fn a_log_disk_that_hangs_stops_nothing() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// Puts the section, which is the last one, into the configuration.
+/// Sets the `log` section, which must be the last one in the file.
 fn log_to(cluster: &TestCluster, agent: &Agent, section: &Value) -> Result<()> {
     let text = std::fs::read_to_string(&agent.config)?;
     let text = text.split("\nlog:").next().unwrap_or_default();

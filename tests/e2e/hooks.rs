@@ -1,5 +1,4 @@
-//! The administrator's commands: custom bootstrap, replica creation, hooks, callbacks. Each writes down how it was
-//! called; what it wrote is compared with what Patroni's documentation promises.
+//! Checks that custom bootstrap methods, replica methods, hooks, and callbacks are called as Patroni documents.
 
 use std::path::PathBuf;
 
@@ -8,7 +7,7 @@ use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{Scratch, StoreKind, TestCluster, programs, sql, wait_until};
 use serde_json::json;
 
-/// Scripts and what they wrote.
+/// Test scripts that record their calls.
 struct Scripts {
     scratch: Scratch,
 }
@@ -22,8 +21,7 @@ impl Scripts {
         Ok(Self { scratch })
     }
 
-    /// The command words of a script that notes its arguments, with the name of the directory that it runs in, and
-    /// then does this.
+    /// Creates a script that records its working directory's name and its arguments, then runs `body`. Returns its command.
     fn add(&self, name: &str, body: &str) -> Result<String> {
         let script = self.scratch.path().join(name);
         let text = format!(
@@ -108,7 +106,7 @@ async fn every_command_is_called_as_documented() -> Result<()> {
         "callback",
         &format!("env | grep ^PATRONI_ >> {}", seen.display()),
     )?;
-    // Has a lane of its own, and goes by another name so that the order of the others can be compared.
+    // `on_reload` runs independently of the other callbacks. A separate script keeps their recorded order deterministic.
     let on_reload = scripts.add("on_reload", "")?;
     let before_stop = scripts.add("before_stop", "exit 1")?;
     let veto = scripts.veto("${PWD##*/}");
@@ -146,7 +144,7 @@ async fn every_command_is_called_as_documented() -> Result<()> {
     let leader = cluster.wait_healthy().await?;
     cluster.create_ledger(leader).await?;
 
-    // Bootstrap: one member restored, nobody was promoted.
+    // Bootstrap: one member runs the restore script, and none is promoted.
     let name = |member: usize| cluster.agents[member].name.as_str();
     let data = |member: usize| cluster.agents[member].data_dir().display().to_string();
     let restored = format!(
@@ -207,7 +205,7 @@ async fn every_command_is_called_as_documented() -> Result<()> {
         .await?;
     }
 
-    // What the agent understood itself is none of a script's affair.
+    // Scripts do not inherit the `PATRONI_*` variables that the agent has consumed.
     wait_until(
         "the environment of callbacks",
         cluster.timing.failover(),
@@ -222,7 +220,6 @@ async fn every_command_is_called_as_documented() -> Result<()> {
     )
     .await?;
 
-    // A switchover.
     let writer = cluster.writer().await?;
     let candidate = cluster.synchronous_standby().await?;
     let third = 3 - leader - candidate;
@@ -255,7 +252,7 @@ async fn every_command_is_called_as_documented() -> Result<()> {
     wait_calls(&scripts, "pre_promote", name(candidate), &[""]).await?;
     wait_calls(&scripts, "before_stop", name(leader), &[""]).await?;
 
-    // A restart, and a reload, of a replica that is left alone otherwise.
+    // Restart and reload the replica that was not part of the switchover.
     let agent = &cluster.agents[third];
     let reloads = scripts.of("on_reload", name(third)).len();
     let answer = agent.send("POST", "/restart", &json!({})).await?;
@@ -275,14 +272,14 @@ async fn every_command_is_called_as_documented() -> Result<()> {
     })
     .await?;
 
-    // A veto: the member takes the lock, and gives it back.
+    // If `pre_promote` fails, the member releases the leader lock.
     cluster.wait_healthy().await?;
     let vetoed = cluster.synchronous_standby().await?;
     std::fs::write(scripts.veto(name(vetoed)), "")?;
     let before = cluster.leader().await?;
     let request = ["switchover", SCOPE, "--candidate", name(vetoed), "--force"];
     let answer = cluster.control(&request).await?;
-    // The command takes the lock for success, and may end before the hook is asked.
+    // The command succeeds once the lock is taken, which may be before the hook runs.
     wait_until("the veto", cluster.timing.failover(), async || {
         let asked = !scripts.of("pre_promote", name(vetoed)).is_empty();
         ensure!(asked, "{}", String::from_utf8_lossy(&answer.stdout));

@@ -1,4 +1,4 @@
-//! The journal: what was done and left, and why, told after the night.
+//! The journal explains past decisions.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -7,8 +7,7 @@ use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{StoreKind, TestCluster};
 use serde_json::json;
 
-/// A machine is lost, and its lease expires. `why` tells who led, who was asked and who took over; the journal of the lost one is
-/// there when it returns. The store makes no difference to it.
+/// After a host is lost, `why` shows the old leader, the race, and the winner. The lost member still has its journal when it returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failover_is_explained() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded)
@@ -30,7 +29,7 @@ async fn a_failover_is_explained() -> Result<()> {
         "-> acquire the leader key".into(),
         format!("asked {old_name}: no answer"),
         "-> start: promote".into(),
-        // Why not sooner: since when nothing came, and until when the lease held.
+        // The journal also explains the delay before the failover.
         "WAL streams no longer from ".into(),
     ] {
         ensure!(told.contains(&expected), "no {expected:?} in\n{told}");

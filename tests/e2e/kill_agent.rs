@@ -1,4 +1,4 @@
-//! The primary's agent is killed, its server lives.
+//! The primary's agent is killed while its server keeps running.
 
 use std::time::Duration;
 
@@ -6,11 +6,10 @@ use anyhow::{Result, ensure};
 use primacy_testkit::{StoreKind, TestCluster, wait_until};
 use serde_json::json;
 
-/// The new agent adopts the running server, and takes over its fence: no restart, no failover. The data directory, which
-/// the first agent made, is written as a person may write it.
+/// The new agent adopts the server and its fence without a restart or failover, even if `data_dir` has a symlink and a trailing slash.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agent_returns_within_ttl() -> Result<()> {
-    // With either store: time for an agent to begin on a busy machine.
+    // Long enough for an agent to start on a busy machine.
     let ttl = Duration::from_secs(20);
     let mut cluster = crate::cluster(StoreKind::Embedded)
         .dynamic("ttl", json!(ttl.as_secs()))
@@ -48,7 +47,7 @@ async fn agent_returns_within_ttl() -> Result<()> {
     })
     .await?;
 
-    // Long enough for a lease that was not taken up again to lapse, and for the failover that would follow.
+    // Long enough for an unrenewed lease to expire and a failover to start.
     let quiet_until = tokio::time::Instant::now() + ttl + cluster.timing.loop_wait;
     while tokio::time::Instant::now() < quiet_until {
         writer.wait_progress(ttl).await?;
@@ -63,8 +62,8 @@ async fn agent_returns_within_ttl() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// The promotion takes minutes, its agent is killed, nothing fences the server, and another member leads. The agent that
-/// returns finds a standby, which would become a second primary.
+/// With fencing off, the agent is killed during a slow promotion, and another member takes over. The restarted agent must keep its standby
+/// from becoming a second primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agent_returns_to_an_unfinished_promotion() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded).prepare().await?;
@@ -128,8 +127,7 @@ async fn agent_returns_to_an_unfinished_promotion() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// Nobody stops the old server but what its agent left behind for the case. A replica takes over; the old primary
-/// acknowledges nothing from then on, and rejoins with its agent.
+/// Only the fence can stop the old server. It must acknowledge nothing after the takeover, and it rejoins when its agent returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agent_returns_after_ttl() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded).start().await?;

@@ -29,7 +29,7 @@ async fn primary_killed_on_etcd2() -> Result<()> {
     primary_killed(StoreKind::Etcd).await
 }
 
-/// The synchronous standby is lost: commits wait until another one stands in, and none that was acknowledged is lost.
+/// The synchronous standby is lost. Commits wait until another standby replaces it, and none is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replica_killed() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded).start().await?;

@@ -1,4 +1,4 @@
-//! The primary's postmaster is killed, its agent lives.
+//! The primary's postmaster is killed while its agent keeps running.
 
 use anyhow::Result;
 use primacy_testkit::{StoreKind, TestCluster};

@@ -1,4 +1,4 @@
-//! What is special about Kubernetes as the store: services find the primary by labels and Endpoints.
+//! Tests features specific to Kubernetes: services find the primary by labels and Endpoints.
 
 use std::time::Duration;
 
@@ -66,7 +66,7 @@ async fn primary_killed() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// Members of both programs take over from each other, and hand over by either one's command.
+/// Failovers and switchovers work in both directions between Primacy and Patroni.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "`make test-stores` runs it"]
 async fn with_patroni() -> Result<()> {

@@ -1,4 +1,4 @@
-//! How far behind is too far: for a synchronous standby, and for the next leader, in bytes and in timelines.
+//! Limits on lag, in bytes and timelines, for synchronous standbys and candidates.
 
 use anyhow::{Result, ensure};
 use primacy_model::Lsn;
@@ -10,13 +10,13 @@ use crate::mixed_tags::{set_tags, wait_synchronous, wait_upstream};
 use crate::synchrony::configure;
 use crate::tags::{wait_nobody_leads, wait_told};
 
-/// More than the two limits in bytes.
+/// Writes more WAL than either lag limit allows.
 const MUCH: &str = "set synchronous_commit = local; \
     insert into volume select i, repeat('x', 1000) from generate_series(1, 3000) i";
-/// Seconds. Longer than `loop_wait`, which is waited for in any case.
+/// In seconds. It must exceed `loop_wait`, which members wait in any case.
 const BACKOFF: u64 = 4;
 
-/// What was acknowledged is lost here on purpose: there is no ledger.
+/// This test loses acknowledged commits on purpose, so it has no ledger.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_is_behind_is_passed_over() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded)
@@ -30,7 +30,7 @@ async fn who_is_behind_is_passed_over() -> Result<()> {
     let port = cluster.agents[old].postgres_port;
     sql::execute(port, "create table volume (id int, text text)").await?;
 
-    // A synchronous standby that gets nothing any more loses its place to one that does, while it is connected.
+    // A synchronous standby that is connected but receives no WAL is replaced.
     let behind = cluster.synchronous_standby().await?;
     let ahead = 3 - old - behind;
     let receiver = "select pid from pg_stat_wal_receiver";
@@ -40,7 +40,7 @@ async fn who_is_behind_is_passed_over() -> Result<()> {
     processes::signal(receiver, Signal::SIGCONT);
     ensure!(cluster.wait_healthy().await? == old, "the lead moved");
 
-    // The leader is lost with more than anybody may lack: nobody leads until that is allowed.
+    // The leader is lost while all standbys exceed the lag limit. No member takes over until the limit allows it.
     configure(&cluster, old, json!({"synchronous_mode": false})).await?;
     wait_until("asynchrony", cluster.timing.recovery(), async || {
         let names = sql::text(port, "show synchronous_standby_names").await?;
@@ -56,7 +56,7 @@ async fn who_is_behind_is_passed_over() -> Result<()> {
         freeze(&cluster, old, &sender).await?;
     }
     sql::execute(port, MUCH).await?;
-    // Told to the store: the leader itself knows before. A lag alone may be the one of the first volume.
+    // Wait until the store has the leader's new position. The lag alone could stem from the first insert.
     let written = sql::text(port, "select pg_current_wal_flush_lsn()::text").await?;
     let written: Lsn = written.parse()?;
     wait_until(
@@ -90,7 +90,7 @@ async fn who_is_behind_is_passed_over() -> Result<()> {
     cluster.start_agent(old)?;
     ensure!(cluster.wait_healthy().await? == second, "the lead moved");
 
-    // Two timelines later nobody leads who is still on the last but one.
+    // With `check_timeline`, a standby on an older timeline may not take over.
     let others = cluster.others(second);
     let (late, third) = (others[0], others[1]);
     set_tags(&cluster, late, json!({"nostream": true})).await?;
@@ -116,7 +116,7 @@ async fn who_is_behind_is_passed_over() -> Result<()> {
     Ok(())
 }
 
-/// Freezes the one process that this tells: its connection stays, and brings nothing.
+/// Freezes the process whose pid the statement returns. Its connection stays open.
 async fn freeze(cluster: &TestCluster, member: usize, statement: &str) -> Result<Pid> {
     let found = sql::rows(cluster.agents[member].postgres_port, statement).await?;
     let [row] = &found[..] else {
@@ -127,8 +127,7 @@ async fn freeze(cluster: &TestCluster, member: usize, statement: &str) -> Result
     Ok(pid)
 }
 
-/// Waits until the history tells how the timeline before this one ended, and, as `max_timelines_history` says, of no
-/// other.
+/// Waits until the history contains only the previous timeline, as `max_timelines_history` requires.
 async fn wait_history(cluster: &TestCluster, leader: usize) -> Result<()> {
     let agent = &cluster.agents[leader];
     wait_until("the history", cluster.timing.recovery(), async || {

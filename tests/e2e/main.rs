@@ -1,5 +1,4 @@
-//! End to end: real agents, real PostgreSQL, real stores, one scenario per file. `docs/develop/testing.md` says how to run
-//! one of them.
+//! End-to-end tests with real agents, PostgreSQL, and stores. See `docs/develop/testing.md` for how to run them.
 
 use primacy_testkit::{ClusterBuilder, StoreKind, TestCluster};
 
@@ -86,17 +85,16 @@ mod watchdog;
 mod witness;
 mod zookeeper;
 
-/// The executable under test.
 const EXECUTABLE: &str = env!("CARGO_BIN_EXE_primacy");
 
-/// A synchronous cluster of three members, unless the scenario says otherwise. With `PRIMACY_TEST_STORES=consul` it is on
-/// Consul, and likewise with the name of any other store's section: so `make test-stores` runs the same scenarios on each.
+/// Returns a builder for three members in synchronous mode. `make test-stores` overrides `store` by setting `PRIMACY_TEST_STORES` to a
+/// section name, such as `consul`.
 fn cluster(store: StoreKind) -> ClusterBuilder {
     let store = match std::env::var("PRIMACY_TEST_STORES") {
         Ok(name) => StoreKind::of_section(&name).expect("PRIMACY_TEST_STORES names a store"),
         Err(_) => store,
     };
-    // Who loses its source in the middle of a rewind, be it that a busy machine starves that of its lease, needs a new copy.
+    // On a busy machine, the source of a rewind may lose its lease midway. The rewinding member then needs a new copy.
     TestCluster::builder(store, EXECUTABLE)
         .postgresql("remove_data_directory_on_rewind_failure", true.into())
 }

@@ -52,7 +52,6 @@ async fn etcd3_to_embedded() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// There and back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "two minutes, `make test-stores` runs it"]
 async fn consul_and_zookeeper() -> Result<()> {
@@ -79,7 +78,7 @@ async fn there_and_back(first: StoreKind, second: StoreKind) -> Result<()> {
     move_to(&mut cluster, &store).await?;
     let first = std::mem::replace(&mut cluster.store, store);
     move_to(&mut cluster, &first).await?;
-    // The second store ends here.
+    // This drops the second store.
     cluster.store = first;
     let ledger = TestCluster::collect(writers).await?;
     cluster.finish(ledger).await
@@ -94,7 +93,7 @@ fn configurations(cluster: &TestCluster) -> Vec<PathBuf> {
     agents.map(|agent| agent.config.clone()).collect()
 }
 
-/// Does what the command asks for. No server is restarted, and the primary stays the same: returns it.
+/// Follows the migration command's instructions. Checks that no server restarts and that the primary stays, and returns the primary.
 async fn move_to(cluster: &mut TestCluster, store: &Store) -> Result<usize> {
     let leader = cluster.leader().await?;
     let postmasters: Vec<_> = cluster.agents.iter().map(Agent::postmaster_pid).collect();

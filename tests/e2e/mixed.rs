@@ -1,4 +1,4 @@
-//! Agents of Python's Patroni and of this project in one cluster, on etcd: they see each other as equals.
+//! Clusters with both Patroni and Primacy members, on etcd.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use Implementation::{Patroni, Primacy};
 
 use crate::slots;
 
-/// A cluster of Patroni's becomes one of Primacy's, node by node, and goes back, while a client writes.
+/// Replaces Patroni with Primacy member by member, and back, while a client writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_replacement_and_back() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Etcd3)
@@ -30,7 +30,7 @@ async fn rolling_replacement_and_back() -> Result<()> {
                 "replacing a replica moved the lead"
             );
         }
-        // The last of the old ones hands over by the commands it came with.
+        // The last old member switches over with its own `patronictl`.
         let printed = cluster
             .control_by(old, &["switchover", SCOPE, "--force"])
             .await?;
@@ -60,7 +60,7 @@ async fn replace(cluster: &mut TestCluster, member: usize, by: Implementation) -
     cluster.start_agent(member)
 }
 
-/// One member of each: whoever is lost, the other takes over, with its slots, and takes the lost one back.
+/// Each implementation takes over from the other with the slots intact, and the failed member rejoins.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_takes_over_from_the_other() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Etcd3)
@@ -109,7 +109,7 @@ async fn each_takes_over_from_the_other() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// Python's commands against our agents, and ours against Python's.
+/// Each implementation's commands work with the other's agents.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a minute, `make test-stores` runs it"]
 async fn each_obeys_the_others_commands() -> Result<()> {
@@ -199,7 +199,7 @@ async fn each_obeys_the_others_commands() -> Result<()> {
             )
             .await?;
     }
-    // Positions would move between two questions.
+    // Stop writing, so that WAL positions are stable for the comparison.
     let ledger = TestCluster::collect([writer]).await?;
     for command in [
         &["list", SCOPE][..],
@@ -218,7 +218,7 @@ async fn is_paused(cluster: &TestCluster) -> Result<bool> {
     Ok(document["pause"] == json!(true))
 }
 
-/// Positions move between two questions, so the answers must be the same once.
+/// Runs the command with both implementations until the outputs match. WAL positions may change between the two runs.
 pub(crate) async fn same_answer(cluster: &TestCluster, command: &[&str]) -> Result<()> {
     wait_until(
         &format!("the same answer to {command:?}"),

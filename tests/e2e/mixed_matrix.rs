@@ -1,4 +1,4 @@
-//! Every way to lose a primary, in every mode of replication, with Python's Patroni and this project on either side.
+//! Every kind of primary failure in every replication mode, with Patroni or Primacy as the leader.
 
 use anyhow::{Context, Result, bail, ensure};
 use primacy_testkit::settings::SCOPE;
@@ -11,19 +11,19 @@ use crate::clients::check_patroni;
 use crate::mixed::same_answer;
 use crate::standby_cluster::wait_standby_leader;
 
-/// The members that Python's Patroni runs; the first and the third are ours.
+/// The members that run Patroni.
 pub(crate) const THEIRS: [usize; 2] = [1, 3];
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
-    /// The machine of the primary.
+    /// The primary's host is lost.
     Node,
     Postmaster,
-    /// The agent is told to end, and stops its server.
+    /// The agent gets SIGTERM and stops its server.
     Agent,
-    /// Ours is frozen for longer than its lease: the fence kills the server. Python's has none.
+    /// The agent is frozen beyond its lease, and the fence kills the server. Skipped for Patroni, which has no fence.
     Freeze,
-    /// A standby of each, while the primary goes on.
+    /// One standby of each implementation is lost.
     Standbys,
 }
 
@@ -75,7 +75,7 @@ async fn every_fault(mode: Value, strict: bool) -> Result<()> {
         .patroni(&THEIRS)
         .dynamic("synchronous_mode", mode)
         .dynamic("synchronous_mode_strict", json!(strict))
-        // Whoever is to lead next has everything.
+        // Make all standbys synchronous, so that any of them can take over.
         .dynamic("synchronous_node_count", json!(3))
         .start()
         .await?;
@@ -109,7 +109,7 @@ async fn every_fault(mode: Value, strict: bool) -> Result<()> {
     match synchronous {
         true => cluster.finish(ledger).await,
         false => {
-            // What only the lost primary had is lost with it, in asynchronous replication.
+            // Asynchronous replication may lose commits.
             ledger.verify_single_writer()?;
             cluster.pass();
             Ok(())
@@ -150,7 +150,7 @@ async fn inflict(cluster: &mut TestCluster, fault: Fault, old: usize) -> Result<
     Ok(())
 }
 
-/// Hands the lead to a member of that implementation, by the other one's command, unless it has it.
+/// Switches over to a member of the `wanted` implementation if necessary, with the other implementation's command.
 pub(crate) async fn have_lead(
     cluster: &TestCluster,
     wanted: Implementation,
@@ -209,8 +209,7 @@ pub(crate) async fn wait_all_synchronous(cluster: &TestCluster) -> Result<()> {
     .await
 }
 
-/// A standby cluster of one of each follows a primary elsewhere; either leads it, and the commands of both show it alike
-/// and change its role. So do the checks of check_patroni.
+/// Either implementation can lead a mixed standby cluster and change its role. Commands and check_patroni give the same results for both.
 async fn sites() -> Result<()> {
     let first = crate::cluster(StoreKind::Embedded)
         .members(1)

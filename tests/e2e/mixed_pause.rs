@@ -1,4 +1,4 @@
-//! A cluster of Python's Patroni and of this project is paused, and handed over by hand.
+//! Pause and manual switchover in a mixed cluster.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use Implementation::{Patroni, Primacy};
 
-/// Whichever of them leads: its agent may end, nobody takes over, and it comes back to the server that went on. The
-/// lead goes where the other's command says, within the pause.
+/// While paused, no member takes over if the leader's agent stops, and the restarted agent adopts its server. The other implementation's
+/// command can still switch over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a minute, `make test-stores` runs it"]
 async fn each_waits_for_the_other_in_pause() -> Result<()> {

@@ -1,4 +1,4 @@
-//! What one side's commands schedule, the other side does in time.
+//! Each implementation executes the operations that the other's commands schedule.
 
 use std::time::{Duration, SystemTime};
 
@@ -16,7 +16,7 @@ mod long {
     }
 }
 
-/// Soon, but not before a command has done its work.
+/// Returns a time just far enough ahead for a command to finish first.
 fn soon() -> Result<String> {
     let at = SystemTime::now() + Duration::from_secs(20);
     let at = jiff::Timestamp::try_from(at)?;

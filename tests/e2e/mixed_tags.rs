@@ -1,4 +1,4 @@
-//! What a member's tags ask of the others, with Python's Patroni and this project on either side.
+//! Patroni and Primacy honor each other's tags.
 
 use std::collections::BTreeSet;
 
@@ -20,20 +20,20 @@ mod long {
     }
 }
 
-/// How often the preferred one may take a free lock before the others have looked at it.
+/// Maximum number of attempts. An attempt proves nothing if the preferred member takes the lock before the others race.
 const ROUNDS: u32 = 5;
 
-/// The members, by what they are to the one in the lead.
+/// The members, grouped by implementation.
 #[derive(Clone, Copy)]
 struct Cast {
     leader: usize,
-    /// Of the leader's implementation.
+    /// The standby with the leader's implementation.
     mate: usize,
-    /// Of the other one.
+    /// The standbys with the other implementation.
     strangers: [usize; 2],
 }
 
-/// Nothing writes but what a step needs: in the race, positions must be equal.
+/// Runs without a writer, because priorities decide a race only if WAL positions are equal.
 async fn both_ways() -> Result<()> {
     let logged = json!({"parameters": {"log_replication_commands": "on"}});
     let mut cluster = crate::cluster(StoreKind::Etcd3)
@@ -41,7 +41,7 @@ async fn both_ways() -> Result<()> {
         .members(4)
         .patroni(&THEIRS)
         .dynamic("synchronous_node_count", json!(3))
-        // A slot is kept for so long after the member that it is for wants none.
+        // Drop unused member slots soon.
         .dynamic("member_slots_ttl", json!("20s"))
         .merge_dynamic("postgresql", &logged)
         .start()
@@ -140,7 +140,7 @@ async fn roles(cluster: &TestCluster, cast: Cast) -> Result<()> {
     clear_tags(cluster).await
 }
 
-/// `nostream` has nobody keep a slot for the member; who is copied streams from the one with `clonefrom`.
+/// No member keeps a slot for a `nostream` member. Base backups come from the `clonefrom` member.
 async fn copies(cluster: &TestCluster, cast: Cast) -> Result<()> {
     let Cast {
         leader,
@@ -184,7 +184,7 @@ async fn copies(cluster: &TestCluster, cast: Cast) -> Result<()> {
     wait_slot(cluster, leader, cut_off, "true").await
 }
 
-/// `replicatefrom`: a stranger streams from the leader, the mate from that, the other stranger from the mate.
+/// Tests `replicatefrom` with a cascade in which the implementations alternate.
 async fn chain(cluster: &mut TestCluster, cast: Cast) -> Result<()> {
     let Cast {
         leader,
@@ -204,7 +204,7 @@ async fn chain(cluster: &mut TestCluster, cast: Cast) -> Result<()> {
         same_answer(cluster, command).await?;
     }
     wait_row(cluster, leader, last).await?;
-    // What nobody streams through must not keep WAL for ever.
+    // Inactive slots must not retain WAL forever.
     for member in [mate, last] {
         wait_slot_moves(cluster, leader, member).await?;
     }
@@ -218,8 +218,7 @@ async fn chain(cluster: &mut TestCluster, cast: Cast) -> Result<()> {
     clear_tags(cluster).await
 }
 
-/// Of those that have everything, the one with the highest `failover_priority` leads next. Whether the one of the other
-/// implementation raced before, and left the lock to it.
+/// Among up-to-date standbys, the highest `failover_priority` wins. Returns true if the other implementation raced first and yielded.
 async fn priority(cluster: &mut TestCluster, cast: Cast) -> Result<bool> {
     let Cast {
         leader,
@@ -253,7 +252,7 @@ async fn priority(cluster: &mut TestCluster, cast: Cast) -> Result<bool> {
     Ok(left)
 }
 
-/// Waits until all others have received exactly what the leader, to which nobody but the server itself writes, has.
+/// Waits until all standbys have received all of the leader's WAL. No client may be writing.
 pub(crate) async fn wait_all_everywhere(cluster: &TestCluster, leader: usize) -> Result<()> {
     let within = cluster.timing.recovery();
     wait_until("everything to be everywhere", within, async || {
@@ -269,7 +268,7 @@ pub(crate) async fn wait_all_everywhere(cluster: &TestCluster, leader: usize) ->
     .await
 }
 
-/// Writes the tags into the member's file, has it read again, and waits until it has told the others of them.
+/// Sets the member's tags, reloads its agent, and waits until it publishes them.
 pub(crate) async fn set_tags(cluster: &TestCluster, member: usize, tags: Value) -> Result<()> {
     let agent = &cluster.agents[member];
     let text = std::fs::read_to_string(&agent.config)?;
@@ -290,7 +289,7 @@ pub(crate) async fn set_tags(cluster: &TestCluster, member: usize, tags: Value) 
     .await
 }
 
-/// Takes all tags away, and waits until the cluster is as it was before.
+/// Removes all tags and waits until all standbys are synchronous again.
 async fn clear_tags(cluster: &TestCluster) -> Result<()> {
     for member in 0..cluster.agents.len() {
         set_tags(cluster, member, json!({})).await?;
@@ -299,7 +298,7 @@ async fn clear_tags(cluster: &TestCluster) -> Result<()> {
     wait_all_synchronous(cluster).await
 }
 
-/// What `/cluster` of one member tells of another.
+/// Returns the entry for `member` in the `/cluster` response of `asked`.
 async fn row(cluster: &TestCluster, asked: usize, member: usize) -> Result<Value> {
     let document = cluster.agents[asked].get("/cluster").await?;
     let name = &cluster.agents[member].name;
@@ -325,7 +324,7 @@ pub(crate) async fn check(
     .await
 }
 
-/// Waits until these, and no others, are synchronous: in the store, and by the primary.
+/// Waits until both the store and the primary list exactly these synchronous standbys.
 pub(crate) async fn wait_synchronous(
     cluster: &TestCluster,
     leader: usize,
@@ -369,7 +368,7 @@ pub(crate) async fn wait_upstream(
     .await
 }
 
-/// Waits until the slot for `member` on `keeper` is active as given: `true`, `false`, or empty where there is none.
+/// Waits until the slot for `member` on `keeper` has this `active` value. An empty string means no slot.
 pub(crate) async fn wait_slot(
     cluster: &TestCluster,
     keeper: usize,
@@ -389,7 +388,7 @@ pub(crate) async fn wait_slot(
     .await
 }
 
-/// Writes a row, and waits until it has come down to the member.
+/// Writes a row and waits until it is replicated to the member.
 async fn wait_row(cluster: &TestCluster, leader: usize, member: usize) -> Result<()> {
     let count = "select count(*)::text from rows";
     let port = cluster.agents[leader].postgres_port;
@@ -403,7 +402,7 @@ async fn wait_row(cluster: &TestCluster, leader: usize, member: usize) -> Result
     .await
 }
 
-/// Waits until the leader's slot for a member that streams from somebody else has come to where the leader is now.
+/// Waits until the leader's slot for a cascading standby reaches the leader's current position.
 async fn wait_slot_moves(cluster: &TestCluster, leader: usize, member: usize) -> Result<()> {
     let port = cluster.agents[leader].postgres_port;
     let now = sql::text(port, "select pg_current_wal_flush_lsn()::text").await?;

@@ -1,4 +1,4 @@
-//! What packages bring. What becomes of it on a machine: `scripts/test-deb.sh`.
+//! Checks the packaged files. `scripts/test-deb.sh` tests the installation.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 fn units_are_sound() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    // They name programs, which must be there.
+    // systemd-analyze checks that the units' programs exist.
     let bin = directory.path().join("bin");
     std::fs::create_dir(&bin)?;
     for name in ["primacy", "patroni"] {

@@ -23,7 +23,7 @@ async fn restart(cluster: &TestCluster, member: usize) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a member runs with that value and says that it waits for a restart to change it to another, or does not.
+/// Waits until the member runs with `value` and reports `waits_for` as the value that is pending a restart.
 async fn wait_for(
     cluster: &TestCluster,
     member: usize,
@@ -50,7 +50,7 @@ async fn wait_for(
     .await
 }
 
-/// Waits until a standby knows what its primary has by now.
+/// Waits until the standby has replayed the primary's current WAL.
 async fn wait_replayed(cluster: &TestCluster, primary: usize, standby: usize) -> Result<()> {
     let port = |member: usize| cluster.agents[member].postgres_port;
     let written = sql::text(port(primary), "select pg_current_wal_lsn()::text").await?;
@@ -73,7 +73,7 @@ async fn primary_first_down_standbys_first_up() -> Result<()> {
     let leader = cluster.leader().await?;
     let standbys = cluster.others(leader);
 
-    // Less: a standby that is restarted too early keeps what its primary has, and goes on waiting.
+    // Decrease: a standby that restarts before the primary keeps the old value, and its restart stays pending.
     configure(&cluster, 30).await?;
     for member in 0..cluster.agents.len() {
         wait_for(&cluster, member, 40, Some(30)).await?;
@@ -89,7 +89,7 @@ async fn primary_first_down_standbys_first_up() -> Result<()> {
     wait_for(&cluster, standbys[0], 30, None).await?;
     cluster.wait_healthy().await?;
 
-    // More, and the primary first by mistake: its standbys stop replaying, and are brought up with what it has.
+    // Increase, with the primary restarted first by mistake: the standbys stop replaying, and their agents restart them with the new value.
     configure(&cluster, 50).await?;
     wait_for(&cluster, leader, 30, Some(50)).await?;
     wait_for(&cluster, standbys[0], 30, Some(50)).await?;
@@ -100,7 +100,7 @@ async fn primary_first_down_standbys_first_up() -> Result<()> {
     }
     ensure!(cluster.wait_healthy().await? == leader, "the lead moved");
 
-    // A value taken back before the restart: nothing waits any more.
+    // Reverting a change clears the pending restart.
     configure(&cluster, 60).await?;
     for member in 0..cluster.agents.len() {
         wait_for(&cluster, member, 50, Some(60)).await?;

@@ -1,4 +1,4 @@
-//! The network parts the primary from the others, each on a machine of its own. Clients on its side keep trying.
+//! Network partitions isolate the primary while clients keep trying to write to it.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use primacy_testkit::{
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-/// From everyone, from the store only, from the other servers only.
+/// Cuts the primary off from everything, then from only the store, then from only the other members.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cut_off() -> Result<()> {
     if !account::may_act_as_root()? {
@@ -33,7 +33,7 @@ async fn cut_off() -> Result<()> {
     })
     .await?;
 
-    // The primary gives its standbys up, or they depose it: whoever changes /sync first.
+    // Either the primary drops its standbys or they depose it, depending on which side changes `/sync` first.
     let primary = cluster.leader().await?;
     cluster
         .network()?
@@ -47,8 +47,7 @@ async fn cut_off() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// The primary is heard and hears nothing, so that it never knows what became of its requests; or it hears and is
-/// not heard.
+/// Drops only the primary's incoming packets, so its requests have unknown outcomes. Then drops only its outgoing packets.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cut_in_one_direction() -> Result<()> {
     if !account::may_act_as_root()? {
@@ -72,8 +71,7 @@ async fn cut_in_one_direction() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// The primary and one replica cannot talk to each other, and the third member talks to both. Whatever the store makes of
-/// that, there is a primary that commits, and the members do not take the lead from each other on and on.
+/// The primary and one replica cannot reach each other, but the third member reaches both. Writes must continue without repeated failovers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cut_between_two() -> Result<()> {
     if !account::may_act_as_root()? {
@@ -101,8 +99,7 @@ async fn cut_between_two() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// The host of the synchronous standby is lost without a word. Commits wait for it for seconds, neither until its member key
-/// expires nor until PostgreSQL gives the connection up.
+/// The synchronous standby's host becomes unreachable. Commits resume within seconds, before its member key or connection times out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_standby_is_replaced() -> Result<()> {
     if !account::may_act_as_root()? {
@@ -118,7 +115,7 @@ async fn a_silent_standby_is_replaced() -> Result<()> {
         .await?;
     let writer = cluster.writer().await?;
     let leader = cluster.leader().await?;
-    // The second one leaves the primary alone, but with its store.
+    // The second cut leaves the primary without standbys, but the store keeps its quorum.
     let servers = cluster.member_ports();
     let mut lost = None;
     for ports in [None, Some(&servers[..])] {
@@ -143,8 +140,7 @@ async fn a_silent_standby_is_replaced() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// With such a cut another member takes over. The old primary acknowledges nothing more, and stops with its lease at the latest.
-/// Healed, it follows.
+/// Applies the cut and checks that another member takes over, the old primary stops, and it rejoins after the network heals.
 async fn fails_over(
     cluster: &TestCluster,
     writer: &Writer,
@@ -165,7 +161,7 @@ async fn fails_over(
     Ok(())
 }
 
-/// Streams that a cut silenced end soon, rather than after PostgreSQL's minute.
+/// Returns a builder with a test network and replication timeouts much shorter than PostgreSQL's default minute.
 pub(crate) fn on_network(store: StoreKind) -> ClusterBuilder {
     let parameters: Value = json!({
         "max_connections": 40,

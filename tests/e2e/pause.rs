@@ -1,4 +1,4 @@
-//! The operator takes the cluster out of the agents' hands, and gives it back.
+//! Pausing and resuming cluster management.
 
 use std::time::Duration;
 
@@ -7,8 +7,7 @@ use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{StoreKind, TestCluster, programs, wait_until};
 use tokio::time::Instant;
 
-/// In a paused cluster the loss of the primary's agent is nobody's business: the server goes on, and nobody takes
-/// over, however long that lasts.
+/// If the primary's agent is lost in a paused cluster, its server keeps running and no member takes over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paused_cluster_is_left_alone() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded).start().await?;
@@ -51,8 +50,8 @@ async fn paused_cluster_is_left_alone() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// Maintenance by hand: the primary's server is stopped and started, its agent restarted, the lead handed to a named
-/// member, the new primary killed. The agents keep the lock in step with that and fail over to nobody.
+/// While paused, the operator restarts the primary and its agent, switches over, and kills the new primary. The agents update the leader
+/// lock accordingly but never fail over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn maintenance_by_hand() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded).start().await?;
@@ -79,8 +78,8 @@ async fn maintenance_by_hand() -> Result<()> {
         "the server was restarted"
     );
 
-    // In synchronous mode only the synchronous standby can take over. The restarted agent may still be taking its lease
-    // over, and until then it does not answer as the primary.
+    // Only the synchronous standby can take over. Retry, because the restarted agent reports as primary only after it has adopted its
+    // lease.
     let new = wait_until("a synchronous standby", cluster.timing.failover(), || {
         cluster.synchronous_standby()
     })
@@ -113,7 +112,7 @@ async fn resume(cluster: &TestCluster) -> Result<()> {
     set_pause(cluster, "resume", "resumed").await
 }
 
-/// The command gives up waiting after two loops, and says so: a busy member may take longer.
+/// Also polls the agents, because `--wait` gives up after two passes and a busy member may take longer.
 async fn set_pause(cluster: &TestCluster, command: &str, done: &str) -> Result<()> {
     let printed = cluster.control_ok(&[command, SCOPE, "--wait"]).await?;
     let success = format!("Success: cluster management is {done}");
@@ -152,7 +151,7 @@ pub(crate) fn by_hand(cluster: &TestCluster, member: usize, arguments: &[&str]) 
     Ok(())
 }
 
-/// The server of that member is down, and for longer than `ttl` nobody starts it and nobody takes over.
+/// Checks that for longer than `ttl` the member's server stays down and no member takes over.
 async fn stays_without_leader(cluster: &TestCluster, down: usize) -> Result<()> {
     let witness = &cluster.agents[cluster.others(down)[0]];
     wait_until(

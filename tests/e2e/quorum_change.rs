@@ -1,5 +1,4 @@
-//! Quorum commit while its members change: a node is lost right after each write of `synchronous_standby_names` or of
-//! `/sync`.
+//! Kills a member right after each write of `synchronous_standby_names` or `/sync` during a quorum change.
 
 use std::time::Duration;
 
@@ -9,30 +8,30 @@ use serde_json::json;
 
 use crate::synchrony::{Records, configure, in_quorum_mode};
 
-/// A change of who is synchronous, or of how many.
+/// A change to the set or number of synchronous standbys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Change {
     /// Every commit waits for two standbys instead of one.
     Grow,
-    /// For one instead of two.
+    /// Every commit waits for one standby instead of two.
     Shrink,
-    /// A standby is stopped in good order, and so released.
+    /// A standby shuts down cleanly and leaves the quorum.
     Leave,
-    /// It comes back.
+    /// A stopped standby rejoins.
     Join,
 }
 
-/// Who is lost in the middle of that.
+/// The member that is killed during the change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Lost {
     Primary,
-    /// A standby that is to stay.
+    /// A standby that stays in the quorum.
     Standby,
-    /// The standby that comes or goes.
+    /// The standby that joins or leaves.
     Mover,
 }
 
-/// A change, and who is lost in the middle of it.
+/// A change and the member to kill during it.
 type Round = (Change, Lost);
 
 const PRIMARY_LOST: &[Round] = &[
@@ -51,10 +50,10 @@ const STANDBY_LOST: &[Round] = &[
     (Change::Join, Lost::Mover),
 ];
 
-/// Every change is of both records, so that it has this many moments at least.
+/// Minimum number of writes per change: one to `synchronous_standby_names` and one to `/sync`.
 const CERTAIN_MOMENTS: usize = 2;
 
-/// Without a further write for so long, a change is through. A loop and a confirmation are shorter.
+/// Returns the time without writes after which a change is complete. It exceeds one pass plus a confirmation.
 fn quiet(cluster: &TestCluster) -> Duration {
     cluster.timing.loop_wait + Duration::from_secs(3)
 }
@@ -77,7 +76,7 @@ mod long {
 
     use super::{PRIMARY_LOST, STANDBY_LOST, rounds};
 
-    /// No change has so many.
+    /// More writes than any change needs.
     const MOST: usize = 8;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -111,7 +110,7 @@ mod long {
     }
 }
 
-/// Each round with the loss after its first write, after its second, and so on up to `most`.
+/// Repeats each round, killing the member after the first write, the second, and so on up to `most`.
 async fn rounds(store: StoreKind, members: usize, rounds: &[Round], most: usize) -> Result<()> {
     let builder = crate::cluster(store).members(members);
     let mut cluster = in_quorum_mode(builder).start().await?;
@@ -132,7 +131,7 @@ async fn rounds(store: StoreKind, members: usize, rounds: &[Round], most: usize)
     cluster.finish(ledger).await
 }
 
-/// One change, and the loss of a node after its write number `moment`. Whether there was such a write.
+/// Makes a change and kills a member after write number `moment`. Returns false if there were fewer writes.
 async fn round(
     cluster: &mut TestCluster,
     records: &Records,
@@ -191,7 +190,7 @@ async fn round(
     );
 
     if change == Change::Leave {
-        // Where one is to be enough, the loss of two is one too many: whoever left comes back first.
+        // This quorum tolerates only one missing member, so the standby that left must return first.
         if lost != mover {
             cluster.agents[mover]
                 .wait_exit(Duration::from_secs(60))
@@ -201,7 +200,7 @@ async fn round(
         return Ok(written == moment);
     }
     if lost != primary {
-        // Without it, commits go on; then the primary is lost, too, and what was acknowledged meanwhile is still there.
+        // Commits continue without the standby, and must survive the subsequent loss of the primary.
         writer.wait_progress(cluster.timing.failover()).await?;
         ensure!(
             cluster.agents[primary].check("/primary").await? == 200,
@@ -216,14 +215,13 @@ async fn round(
     Ok(written == moment)
 }
 
-/// More standbys must confirm every commit from now on, but one has not confirmed those before. As long as it has
-/// not, `/sync` must not say that a single voter has everything.
+/// `synchronous_node_count` grows while one standby lacks earlier commits. Until it catches up, `/sync` must not let it take over alone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_grown_count_waits_for_who_is_behind() -> Result<()> {
     if !account::may_act_as_root()? {
         return Ok(());
     }
-    // Otherwise the one that is behind is no longer asked after some seconds.
+    // Otherwise the lagging standby would be removed from the quorum within seconds.
     let builder = crate::cluster(StoreKind::Embedded)
         .on_network()
         .dynamic("standby_silence_timeout", 0.into());
@@ -248,7 +246,7 @@ async fn a_grown_count_waits_for_who_is_behind() -> Result<()> {
         Ok(())
     })
     .await?;
-    // Whatever is to be written, is written by then.
+    // Wait until the writes stop.
     while moments.next(quiet(&cluster)).await {}
     let sync = records.sync().await?;
     ensure!(sync.quorum == 1, "/sync is {sync:?}");

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 on_both_stores!(store_loses_quorum);
 
-/// Without a store, nobody can renew a lease: the primary stops accepting writes before the lease that it had lapses.
+/// The primary cannot renew its lease, and must stop accepting writes before it expires.
 async fn store_loses_quorum(store: StoreKind) -> Result<()> {
     let mut cluster = crate::cluster(store).start().await?;
     let writer = cluster.writer().await?;

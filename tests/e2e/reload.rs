@@ -1,5 +1,4 @@
-//! A configuration that changes under a running agent: what is in force at once, what waits for a restart, and what both
-//! PostgreSQL and the other members must go on finding meanwhile.
+//! Configuration reloads: changes that apply immediately, changes that need a restart, and the server's reachability in between.
 
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ fn edit(cluster: &TestCluster, from: &str, to: &str) -> Result<()> {
     cluster.scratch().account().write(config, &text)
 }
 
-/// Waits until the member tells exactly these parameters to wait for a restart.
+/// Waits until the member reports exactly these reasons for a pending restart.
 async fn wait_for_pending(agent: &Agent, within: Duration, reasons: Value) -> Result<()> {
     wait_until("what waits for a restart", within, async || {
         let status = agent.get("/patroni").await?;
@@ -30,7 +29,7 @@ async fn wait_for_pending(agent: &Agent, within: Duration, reasons: Value) -> Re
     .await
 }
 
-/// Where the others find the member's PostgreSQL.
+/// Returns the PostgreSQL port that the member publishes.
 async fn told_port(agent: &Agent) -> Result<Value> {
     Ok(agent.get("/cluster").await?["members"][0]["port"].clone())
 }
@@ -57,7 +56,7 @@ async fn a_configuration_changes() -> Result<()> {
     })
     .await?;
 
-    // At once, but for what is sized when the server starts. The reason is told in units that people read.
+    // All changes but `shared_buffers` apply immediately. The pending change is reported in readable units.
     edit(
         &cluster,
         "shared_buffers: 16MB",
@@ -82,7 +81,7 @@ async fn a_configuration_changes() -> Result<()> {
     })
     .await?;
 
-    // What an agent is, it stays while it runs.
+    // The name and the data directory cannot change while the agent runs.
     edit(&cluster, "name: pg1", "name: renamed")?;
     edit(&cluster, "  data_dir: ", "  data_dir: /nonexistent")?;
     agent.sighup()?;
@@ -107,7 +106,7 @@ async fn a_configuration_changes() -> Result<()> {
     edit(&cluster, "  data_dir: /nonexistent", "  data_dir: ")?;
     agent.sighup()?;
 
-    // Another port waits for a restart, and until then nobody may look for the server there.
+    // A new port needs a restart. Until then, the agent must use and publish the old one.
     let new_port = ports::free()?;
     edit(&cluster, &format!(":{old_port}"), &format!(":{new_port}"))?;
     agent.sighup()?;
@@ -132,7 +131,7 @@ async fn a_configuration_changes() -> Result<()> {
         "it does not lead any more"
     );
 
-    // Rules that keep the agent itself out are put right by a reload as well, and by an agent that begins with others.
+    // If `pg_hba` locks the agent out, either a reload or an agent restart applies the corrected rules.
     let (open, closed) = (
         "  - local all nobody reject\n",
         "  - host all all all reject\n",
@@ -176,7 +175,7 @@ async fn a_configuration_changes() -> Result<()> {
     }
     let agent = &cluster.agents[0];
 
-    // What cannot be read changes nothing. PostgreSQL reads its files again all the same.
+    // An invalid file changes nothing, but PostgreSQL is still reloaded.
     let config = std::fs::read_to_string(&agent.config)?;
     cluster
         .scratch()
@@ -203,7 +202,7 @@ async fn a_configuration_changes() -> Result<()> {
     })
     .await?;
 
-    // The same while no agent runs: the next one finds the server where it is.
+    // If the port changes while no agent runs, the next agent finds the server at its old port.
     let (postmaster, (last_port, rest_port)) =
         (agent.postmaster_pid(), (ports::free()?, ports::free()?));
     let old_rest_port = agent.rest_port;
@@ -245,7 +244,7 @@ async fn a_configuration_changes() -> Result<()> {
     })
     .await?;
 
-    // The dynamic configuration is kept beside the data, as everybody writes it.
+    // The dynamic configuration is cached in the data directory, in Patroni's format.
     let change =
         json!({"postgresql": {"parameters": {"work_mem": "9MB"}}, "maximum_lag_on_failover": 5});
     let answer = agent.send("PATCH", "/config", &change).await?;
@@ -257,7 +256,7 @@ async fn a_configuration_changes() -> Result<()> {
         Ok(())
     })
     .await?;
-    // The member's own value goes before the cluster's.
+    // The local value overrides the dynamic configuration.
     let shown = sql::text(new_port, "SHOW work_mem").await?;
     ensure!(shown == "7MB", "{shown}");
     let postmaster = agent.postmaster_pid().context("no server")?;

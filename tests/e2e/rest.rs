@@ -1,5 +1,4 @@
-//! The REST APIs of Patroni and Primacy beside each other: the same questions to a leader and to a replica of either,
-//! in a cluster of both.
+//! Compares the REST responses of Patroni and Primacy in a mixed cluster, as leader and as replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,13 +12,13 @@ use serde_json::{Value, json};
 
 const DESCRIPTION: &str = include_str!("../../crates/agent/src/api/openapi.json");
 
-/// The member that is Patroni's; the other one is ours.
+/// The member that runs Patroni.
 const PATRONI: usize = 1;
 
-/// Beyond what every operation takes: a switchover that is not possible asks the members first.
+/// Maximum time for a request. Even a refused switchover queries the members first.
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// Headers that may differ: ours tells where an answer ends, and what it is called is no secret.
+/// Headers that may differ between the implementations.
 const OWN_HEADERS: [&str; 5] = [
     "connection",
     "content-length",
@@ -28,11 +27,10 @@ const OWN_HEADERS: [&str; 5] = [
     "x-primacy-observed-ago-ms",
 ];
 
-/// What ours tells besides, in the status document and of members.
+/// JSON fields that only Primacy reports.
 const OWN_KEYS: [&str; 3] = ["fence", "hang", "problems"];
 
-/// Health checks, documents, and requests that are refused, as method, target and body. `LEADER` and `REPLICA` are
-/// replaced by names. What one of them schedules, a later one cancels.
+/// Requests as method, target, and body. Member names replace `LEADER` and `REPLICA`. Later requests cancel what earlier ones schedule.
 const REQUESTS: [(&str, &str, Option<&str>); 86] = [
     ("GET", "/", None),
     ("HEAD", "/", None),
@@ -172,7 +170,7 @@ const REQUESTS: [(&str, &str, Option<&str>); 86] = [
     ("POST", "/mpp", Some(r#"{"type": "after_promote"}"#)),
 ];
 
-/// What comes after them, once a restart is scheduled and that is known.
+/// Requests to send once the scheduled restart is visible.
 const AFTER: [(&str, &str, Option<&str>); 5] = [
     ("GET", "/patroni", None),
     (
@@ -185,7 +183,6 @@ const AFTER: [(&str, &str, Option<&str>); 5] = [
     ("POST", "/reload", None),
 ];
 
-/// In pause.
 const PAUSED: [(&str, &str, Option<&str>); 8] = [
     ("GET", "/patroni", None),
     ("GET", "/cluster", None),
@@ -207,7 +204,6 @@ const PAUSED: [(&str, &str, Option<&str>); 8] = [
     ("POST", "/reinitialize", Some("LEADER ONLY")),
 ];
 
-/// In failsafe mode.
 const FAILSAFE: [(&str, &str, Option<&str>); 4] = [
     ("GET", "/failsafe", None),
     ("GET", "/metrics", None),
@@ -230,7 +226,7 @@ async fn answers_are_patronis() -> Result<()> {
     let writer = cluster.writer().await?;
     // By member and whether it led.
     let mut answers: BTreeMap<(usize, bool), Answers> = BTreeMap::new();
-    // Each of them has led once before, so that there is the same history to tell.
+    // Switch over before each comparison, so that both implementations have a history to report.
     for _ in 0..2 {
         cluster
             .control_ok(&["switchover", SCOPE, "--force"])
@@ -247,7 +243,7 @@ async fn answers_are_patronis() -> Result<()> {
             },
         )
         .await?;
-        // A replica that was just started tells when it replayed a commit, if there was one.
+        // A restarted replica reports a replay timestamp only after it has replayed a commit.
         writer.wait_progress(cluster.timing.failover()).await?;
         for member in [0, 1] {
             let asked = interview(&cluster, leader, member).await?;
@@ -277,13 +273,13 @@ async fn answers_are_patronis() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// Asks one member everything, in all conditions.
+/// Sends all requests to one member, in every cluster state.
 async fn interview(cluster: &TestCluster, leader: usize, member: usize) -> Result<Answers> {
     let agent = &cluster.agents[member];
     let mut answers = Answers::new();
     let mut ask = async |when: &str, requests: &[(&str, &str, Option<&str>)]| {
         for (number, (method, target, body)) in requests.iter().enumerate() {
-            // Any other replica would do as it is told.
+            // A replica would execute this request instead of refusing it.
             let body = match *body {
                 Some("LEADER ONLY") if member != leader => continue,
                 Some("LEADER ONLY") => None,
@@ -332,7 +328,7 @@ async fn interview(cluster: &TestCluster, leader: usize, member: usize) -> Resul
     )
     .await?;
     let on = || json!({"failsafe_mode": true});
-    // Switched off, it is an empty document, which stays until the leader's next pass.
+    // After failsafe mode was off, the document stays empty until the leader's next pass.
     let is_complete = |answer: &Response| {
         let named = |agent: &Agent| answer.body.contains(&format!("\"{}\"", agent.name));
         cluster.agents.iter().all(named)
@@ -374,7 +370,7 @@ async fn configure(
     Ok(())
 }
 
-/// Whether the description has such an answer, where it has such a request at all.
+/// Checks the response against the OpenAPI document, if that describes the request.
 fn announced(contract: &Contract, request: &str, answer: &Option<Response>) -> Result<()> {
     let mut words = request.split(' ').skip(2);
     let (method, target) = (
@@ -388,7 +384,7 @@ fn announced(contract: &Contract, request: &str, answer: &Option<Response>) -> R
     }
 }
 
-/// Whether two answers say the same, up to values that are the member's own.
+/// Checks that two responses match, except for member-specific values.
 fn same(request: &str, ours: Option<&Response>, theirs: Option<&Response>) -> Result<()> {
     let what = || format!("\nours:   {}\ntheirs: {}", brief(ours), brief(theirs));
     let (Some(ours), Some(theirs)) = (ours, theirs) else {
@@ -433,7 +429,7 @@ fn brief(response: Option<&Response>) -> String {
     )
 }
 
-/// Names, and values where they are not a moment's.
+/// Returns the headers to compare, without values that change over time.
 fn headers(response: &Response) -> BTreeSet<String> {
     let headers = response
         .headers
@@ -448,7 +444,7 @@ fn headers(response: &Response) -> BTreeSet<String> {
         .collect()
 }
 
-/// Keys in their order and types; values that are the same for both.
+/// Reduces a value to its key order, its types, and the values that must match.
 fn shape(value: &Value) -> Value {
     match value {
         Value::Object(map) => {
@@ -461,7 +457,7 @@ fn shape(value: &Value) -> Value {
             });
             json!({"object": shapes.collect::<Vec<_>>()})
         }
-        // In any order, and alike ones once: members are sorted by name, and not by who leads.
+        // Ignore order and duplicates, because members are sorted by name and not by role.
         Value::Array(items) => {
             let shapes = items.iter().map(|item| shape(item).to_string());
             json!(shapes.collect::<BTreeSet<_>>())
@@ -472,7 +468,7 @@ fn shape(value: &Value) -> Value {
     }
 }
 
-/// By name: comments, labels, and what kind of number the value is.
+/// Returns each metric's comments, labels, and number type.
 fn metrics(text: &str) -> BTreeMap<String, Vec<String>> {
     let mut metrics: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut name = String::new();

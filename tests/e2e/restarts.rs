@@ -1,5 +1,4 @@
-//! Restarts that wait for their time or their reason, and what becomes of a primary that dies. None of it depends on
-//! the store.
+//! Pending and scheduled restarts, and the handling of a crashed primary. These tests do not depend on the store.
 
 use std::time::Duration;
 
@@ -9,12 +8,12 @@ use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{StoreKind, TestCluster, sql, wait_until};
 use serde_json::{Value, json};
 
-/// Long enough for a command to come before it, and the loops to sleep.
+/// Lead time of scheduled operations: enough for the command to finish and the HA loops to become idle.
 const AHEAD: Duration = Duration::from_secs(12);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_and_switchovers_happen_when_they_are_due() -> Result<()> {
-    // A standby waits for its release for two loops.
+    // A standby waits up to two passes for its removal from `/sync`.
     let mut cluster = crate::cluster(StoreKind::Embedded)
         .dynamic("loop_wait", json!(3))
         .dynamic("ttl", json!(10))
@@ -24,7 +23,7 @@ async fn restarts_and_switchovers_happen_when_they_are_due() -> Result<()> {
     let mut writers = cluster.direct_writers();
     let leader = cluster.leader().await?;
 
-    // A parameter that takes a restart: told with both values, and no longer when it is taken back.
+    // A pending restart is reported with both values, and cleared when the change is reverted.
     let replica = cluster.others(leader)[0];
     set_max_connections(&cluster, 45).await?;
     let reason = json!({"max_connections": {"old_value": "40", "new_value": "45"}});
@@ -33,7 +32,7 @@ async fn restarts_and_switchovers_happen_when_they_are_due() -> Result<()> {
     wait_pending(&cluster, replica, &Value::Null).await?;
     set_max_connections(&cluster, 45).await?;
     wait_pending(&cluster, replica, &reason).await?;
-    // Nobody reloads this one.
+    // This change must be detected without a reload.
     let port = cluster.agents[replica].postgres_port;
     sql::execute(port, "alter system set max_files_per_process = 500").await?;
     let mut both = reason.clone();
@@ -49,7 +48,7 @@ async fn restarts_and_switchovers_happen_when_they_are_due() -> Result<()> {
     wait_pending(&cluster, replica, &Value::Null).await?;
     ensure!(cluster.wait_healthy().await? == leader, "the lead moved");
 
-    // A synchronous standby is released before it stops, by a restart and by the end of its agent.
+    // A synchronous standby leaves `/sync` before a restart and before its agent shuts down.
     let standby = cluster.synchronous_standby().await?;
     let name = cluster.agents[standby].name.clone();
     cluster
@@ -75,7 +74,7 @@ async fn restarts_and_switchovers_happen_when_they_are_due() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// PostgreSQL accepts some values in its files, and does not start with them. That costs no member its server.
+/// PostgreSQL accepts some values on reload but cannot start with them. Such a value must not take any server down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_value_that_postgresql_cannot_start_with_stops_no_member() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded).start().await?;
@@ -126,7 +125,7 @@ async fn primary_start_timeout_decides_who_goes_on() -> Result<()> {
     let writer = cluster.writer().await?;
     let mut writers = cluster.direct_writers();
     let first = cluster.leader().await?;
-    // A restart that somebody asked for is no crash.
+    // A requested restart does not count as a crash.
     let name = &cluster.agents[first].name;
     cluster
         .control_ok(&["restart", SCOPE, name, "--force"])
@@ -135,7 +134,7 @@ async fn primary_start_timeout_decides_who_goes_on() -> Result<()> {
         cluster.wait_healthy().await? == first,
         "a restart moved the lead"
     );
-    // It may have missed its standbys for a moment, and not told yet.
+    // The leader may have lost its standbys briefly without having published that yet.
     wait_published(&cluster, first).await?;
     ensure!(cluster.wait_healthy().await? == first, "the lead moved");
     cluster.agents[first].sigkill_postmaster()?;
@@ -193,7 +192,7 @@ async fn set_max_connections(cluster: &TestCluster, value: u32) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the member tells this as the reason of its pending restart.
+/// Waits until the member reports this reason for a pending restart.
 async fn wait_pending(cluster: &TestCluster, member: usize, reason: &Value) -> Result<()> {
     let within = cluster.timing.failover();
     wait_until("a pending restart to be told", within, async || {
@@ -209,7 +208,7 @@ async fn wait_pending(cluster: &TestCluster, member: usize, reason: &Value) -> R
     .await
 }
 
-/// Only if one is pending, at a time; it shows until then, and happens then.
+/// Schedules a restart with `--pending`, and checks that it is reported until it runs on time.
 async fn scheduled_restart(cluster: &TestCluster, member: usize) -> Result<()> {
     let agent = &cluster.agents[member];
     let before = agent.postmaster_pid();
@@ -259,7 +258,7 @@ async fn scheduled_restart(cluster: &TestCluster, member: usize) -> Result<()> {
 }
 
 async fn scheduled_switchover(cluster: &TestCluster, leader: usize) -> Result<()> {
-    // One that could not be acted on when it was due, since the store did not answer, is dropped: not in time is not asked for.
+    // Retry, because the agent drops a scheduled switchover if the store is unavailable when it is due.
     let (candidate, due) = loop {
         let candidate = cluster.synchronous_standby().await?;
         let due = schedule_switchover(cluster, leader, candidate).await?;
@@ -294,7 +293,7 @@ async fn scheduled_switchover(cluster: &TestCluster, leader: usize) -> Result<()
     Ok(())
 }
 
-/// To happen at the time that is returned.
+/// Schedules a switchover and returns its time.
 async fn schedule_switchover(
     cluster: &TestCluster,
     leader: usize,
@@ -325,7 +324,7 @@ async fn schedule_switchover(
     Ok(due)
 }
 
-/// The leader took the standby out of `/sync` before the standby went on to stop.
+/// Checks that the leader removed the standby from `/sync` before the standby began to stop.
 async fn released_first(
     cluster: &TestCluster,
     leader: usize,
@@ -360,7 +359,6 @@ async fn released_first(
     Ok(())
 }
 
-/// What a journal says.
 #[derive(Debug)]
 struct Entry {
     at: Timestamp,
@@ -382,7 +380,7 @@ async fn entries(cluster: &TestCluster, member: usize) -> Result<Vec<Entry>> {
         .collect()
 }
 
-/// The newest entry that is like this.
+/// Returns the newest matching journal entry.
 async fn told(
     cluster: &TestCluster,
     member: usize,
@@ -396,7 +394,7 @@ async fn told(
     }
 }
 
-/// A whole loop has passed: the member read the configuration that was written before.
+/// Waits for a full pass, after which the member has read any earlier configuration change.
 async fn wait_published(cluster: &TestCluster, member: usize) -> Result<()> {
     let seen = async || -> Result<i64> {
         let status = cluster.agents[member].get("/patroni").await?;

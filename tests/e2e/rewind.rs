@@ -1,4 +1,4 @@
-//! The old primary has WAL that nobody else has: it must be rewound before it can follow.
+//! A diverged member must be rewound before it can follow the new primary.
 
 use anyhow::{Context, Result, bail, ensure};
 use primacy_testkit::{Pid, Scratch, Signal, StoreKind, TestCluster, processes, sql, wait_until};
@@ -40,9 +40,8 @@ async fn diverged_primary_returns() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// A former primary lacks its WAL since the last checkpoint that it has in common with the new one, and that lacks the
-/// beginning of its timeline: pg_rewind, and the recovery after it, have both from the archive alone. Then the same
-/// without pg_rewind: only a new copy helps, where it is allowed.
+/// Both the old and the new primary have recycled the WAL around the divergence, so pg_rewind and recovery must use the archive. With
+/// pg_rewind disabled, the member is reinitialized if the configuration allows it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recycled_wal_comes_from_the_archive() -> Result<()> {
     let shared = Scratch::new()?;
@@ -50,7 +49,7 @@ async fn recycled_wal_comes_from_the_archive() -> Result<()> {
     shared.account().create_dir(&archive)?;
     let (restored, closed) = (archive.join("restored"), archive.join("closed"));
     let dir = archive.display();
-    // The shell's own number keeps members that archive the same file at the same time apart.
+    // The shell's pid prevents collisions between members that archive the same file.
     let keep = format!("test -e {dir}/%f || (cp %p {dir}/%f.$$ && mv {dir}/%f.$$ {dir}/%f)");
     let restore = format!(
         "test ! -e {} && cp {dir}/%f %p && echo %p >> {}",
@@ -70,7 +69,7 @@ async fn recycled_wal_comes_from_the_archive() -> Result<()> {
         .postgresql("recovery_conf", json!({"restore_command": restore}))
         .postgresql("remove_data_directory_on_rewind_failure", false.into())
         .merge_dynamic("postgresql", &dynamic)
-        // What goes on alone ends segments.
+        // WAL switches on the isolated primary create a large lag.
         .dynamic("maximum_lag_on_failover", json!(1 << 30))
         .start()
         .await?;
@@ -83,7 +82,7 @@ async fn recycled_wal_comes_from_the_archive() -> Result<()> {
     let common = "select pg_walfile_name(checkpoint_lsn) from pg_control_checkpoint()";
     let common = sql::text(port, common).await?;
     writer.wait_progress(cluster.timing.failover()).await?;
-    // Nobody gets from there what the primary has alone.
+    // Keep the standbys from fetching the diverged WAL from the archive.
     shared.account().write(&closed, "")?;
     diverge(&cluster, old).await?;
     recycle(&cluster, old, &common).await?;
@@ -104,7 +103,7 @@ async fn recycled_wal_comes_from_the_archive() -> Result<()> {
         "not rewound: {log}"
     );
     let fetched = std::fs::read_to_string(&restored)?;
-    // A server that recovers has it put elsewhere.
+    // Only a fetch for pg_rewind uses the segment's name. Recovery restores to a temporary name.
     ensure!(
         fetched.lines().any(|path| path.ends_with(&common)),
         "rewound without {common}: {fetched}"
@@ -135,7 +134,7 @@ async fn recycled_wal_comes_from_the_archive() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// A standby that is lost with its primary has more WAL than the next leader, and more than its control file tells of.
+/// A standby that is killed with its primary has more WAL than the next leader, and more than its control file shows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_standby_is_ahead_of_the_next_leader() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Etcd3)
@@ -179,14 +178,14 @@ async fn killed_standby_is_ahead_of_the_next_leader() -> Result<()> {
     cluster.start_all()?;
     ensure!(cluster.wait_healthy().await? == next, "the lead moved");
     let log = cluster.agents[ahead].log().split_off(begun);
-    // Before the start, if the background writer moved its control file on, or once it has replayed what it has.
+    // The rewind happens before the start if the control file shows the divergence, and otherwise after replay.
     ensure!(log.contains("running pg_rewind"), "not rewound: {log}");
     ensure_nowhere(&cluster).await?;
     cluster.pass();
     Ok(())
 }
 
-/// With its walsenders frozen, a primary's WAL stays at home; some comes.
+/// Freezes the primary's walsenders and writes WAL that no standby receives.
 pub(crate) async fn diverge(cluster: &TestCluster, leader: usize) -> Result<()> {
     let port = cluster.agents[leader].postgres_port;
     let senders = sql::rows(port, "select pid from pg_stat_replication").await?;
@@ -202,7 +201,7 @@ pub(crate) async fn diverge(cluster: &TestCluster, leader: usize) -> Result<()> 
     .await
 }
 
-/// Has a primary go on until it has archived and recycled this segment.
+/// Forces WAL switches and checkpoints until the segment is archived and recycled.
 async fn recycle(cluster: &TestCluster, leader: usize, segment: &str) -> Result<()> {
     let port = cluster.agents[leader].postgres_port;
     let what = format!("{segment} to be recycled");
@@ -216,7 +215,7 @@ async fn recycle(cluster: &TestCluster, leader: usize, segment: &str) -> Result<
     .await
 }
 
-/// What was never replicated is on no member.
+/// Checks that no member has the unreplicated rows.
 async fn ensure_nowhere(cluster: &TestCluster) -> Result<()> {
     for agent in &cluster.agents {
         let count = sql::text(agent.postgres_port, "select count(*)::text from only_here").await?;

@@ -83,7 +83,7 @@ async fn host_lost() -> Result<()> {
     let cluster = &scenario.cluster;
     cluster.network()?.cut_off(scenario.old, None)?;
     let new = scenario.wait_takeover().await?;
-    // What the old primary acknowledges until its lease has expired, the new one has.
+    // The new primary must have every commit that the old one acknowledges before its lease expires.
     wait_until(
         "the old primary to stop",
         cluster.timing.failover(),

@@ -1,5 +1,4 @@
-//! Replication slots: consumers outside of the cluster go on after a failover, members that are away find their WAL,
-//! slots that nobody asked for go.
+//! Replication slots: external consumers survive a failover, absent members keep their WAL, and unknown slots are dropped.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::tags::wait_told;
 
-/// `postgresql` of the usual dynamic configuration, with what logical decoding needs.
+/// Returns the default `postgresql` section with logical decoding enabled.
 pub(crate) fn decoding() -> Value {
     let mut dynamic = settings::dynamic_configuration(0, 0, 0);
     let mut postgresql = dynamic["postgresql"].take();
@@ -25,8 +24,7 @@ fn permanent_slots() -> Value {
     })
 }
 
-/// Asks for the permanent slots in a cluster whose members all are there: a base backup taken after the logical one was
-/// made may lack WAL that it needs.
+/// Configures the permanent slots. All members must exist, because a later base backup may lack WAL that the logical slot needs.
 pub(crate) async fn make_permanent_slots(cluster: &TestCluster) -> Result<()> {
     let body = json!({ "slots": permanent_slots() });
     let answer = cluster.agents[0].send("PATCH", "/config", &body).await?;
@@ -38,7 +36,7 @@ pub(crate) async fn make_permanent_slots(cluster: &TestCluster) -> Result<()> {
     Ok(())
 }
 
-/// What the slot has decoded and nobody has taken yet: the numbers that were inserted into `feed`.
+/// Consumes the slot's changes and returns the ids inserted into `feed`.
 pub(crate) async fn consume(port: u16, slot: &str) -> Result<Vec<i64>> {
     let changes = format!(
         "select (regexp_match(data, 'INSERT: id\\[bigint\\]:(\\d+)'))[1]::bigint \
@@ -82,7 +80,7 @@ pub(crate) async fn wait_slot(
     .await
 }
 
-/// Waits until a slot of a replica is where the primary has it.
+/// Waits until a replica's slot reaches the position of the primary's.
 async fn wait_position(
     cluster: &TestCluster,
     leader: usize,
@@ -130,7 +128,7 @@ async fn consumers_go_on_after_a_failover() -> Result<()> {
         .await?;
     let writer = cluster.writer().await?;
 
-    // Every member gets both: the primary makes the logical one, the others copy it and say when it is good.
+    // Every member gets both slots. The replicas copy the logical slot from the primary, and log when it is safe to use.
     make_permanent_slots(&cluster).await?;
     let old = cluster.wait_healthy().await?;
     for replica in cluster.others(old) {
@@ -145,7 +143,7 @@ async fn consumers_go_on_after_a_failover() -> Result<()> {
         .await?;
     }
 
-    // An agent that starts again takes the standby over as it is: feedback that stopped for a moment would cost the slot.
+    // An agent restart must not interrupt `hot_standby_feedback`, because even a short gap could invalidate the slot.
     let restarted = cluster.others(old)[0];
     cluster.agents[restarted].sigkill().await?;
     cluster.start_agent(restarted)?;
@@ -169,7 +167,7 @@ async fn consumers_go_on_after_a_failover() -> Result<()> {
         "hot_standby_feedback was turned off"
     );
 
-    // A slot made by hand goes, one to be ignored stays.
+    // A manually created slot is dropped unless it matches `ignore_slots`.
     let port = cluster.agents[old].postgres_port;
     create_feed(port).await?;
     sql::execute(
@@ -198,7 +196,7 @@ async fn consumers_go_on_after_a_failover() -> Result<()> {
         wait_position(&cluster, old, replica, "restart_lsn", "backup").await?;
     }
 
-    // A slot whose creation waits for a transaction that stays open: the agent goes on meanwhile, for longer than a lease.
+    // An open transaction blocks the creation of a slot for longer than `ttl`. The HA loop must keep running.
     let open = sql::connect(port, "stays open").await?;
     open.batch_execute("begin; select txid_current()").await?;
     let late = json!({ "slots": { "late": { "type": "logical", "database": "postgres", "plugin": "pgoutput" } } });
@@ -234,7 +232,7 @@ async fn consumers_go_on_after_a_failover() -> Result<()> {
     }
     cluster.wait_healthy().await?;
 
-    // What is fed and not consumed when the primary is lost comes from the next one.
+    // The new primary delivers the changes that were not consumed before the failover.
     feed(port, 101..=200).await?;
     cluster.agents[old].kill_node().await?;
     let new = cluster.wait_new_leader(old).await?;
@@ -252,7 +250,7 @@ async fn consumers_go_on_after_a_failover() -> Result<()> {
         "the physical slot is lost"
     );
 
-    // The slot of the member that is away is kept longer than its key.
+    // An absent member's slot outlives its member key.
     let away = cluster.agents[old].name.clone();
     wait_until(
         "the lost member's key to lapse",
@@ -275,7 +273,7 @@ async fn consumers_go_on_after_a_failover() -> Result<()> {
         "the absent member's slot is gone"
     );
 
-    // For member_slots_ttl; then it goes, and comes back with the member.
+    // The slot is dropped after `member_slots_ttl`, and recreated when the member returns.
     let body = json!({ "member_slots_ttl": 1 });
     let answer = cluster.agents[new].send("PATCH", "/config", &body).await?;
     ensure!(answer.status == 200, "{answer:?}");
@@ -290,7 +288,7 @@ async fn consumers_go_on_after_a_failover() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// Whom a permanent slot no longer keeps WAL for is told so, and the slot is made anew.
+/// A permanent slot that has lost its WAL is reported and recreated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_slot_is_made_anew() -> Result<()> {
     let limited = json!({"parameters": {"max_slot_wal_keep_size": "1MB"}});
@@ -322,8 +320,7 @@ async fn a_lost_slot_is_made_anew() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// PostgreSQL 17 brings such slots to standbys itself. Nobody drops them; what a demoted primary made stands in the way
-/// there and goes.
+/// PostgreSQL 17 synchronizes failover slots itself. The agent drops one only on a demoted primary, where it would block synchronization.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs PostgreSQL 17 or later, run by `make test-versions`"]
 async fn failover_slots_are_left_to_the_server() -> Result<()> {
@@ -400,8 +397,8 @@ async fn wait_synced(
     Ok(())
 }
 
-/// A standby made anew lacks WAL that a slow consumer still needs: its copy of the slot is of no use until the consumer
-/// has read it, and is replaced then.
+/// A reinitialized standby lacks WAL that a slow consumer needs. Its copy of the slot is unusable, and is replaced once the consumer
+/// advances.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a minute"]
 async fn long_a_new_standby_lacks_what_a_slow_consumer_needs() -> Result<()> {
@@ -433,7 +430,7 @@ async fn long_a_new_standby_lacks_what_a_slow_consumer_needs() -> Result<()> {
     let consumed = consume(port, "cdc").await?;
     ensure!(consumed.len() == 300, "{consumed:?}");
     wait_log(&cluster, replica, "what it needs is gone").await?;
-    // The slot lets old WAL go as it is consumed further.
+    // Further consumption advances the slot past the missing WAL.
     let again = std::sync::atomic::AtomicI64::new(300);
     let agent = &cluster.agents[replica];
     let position =
@@ -473,7 +470,7 @@ async fn slots_from_before_a_takeover_are_kept() -> Result<()> {
     cluster.wait_healthy().await?;
     let port = cluster.agents[0].postgres_port;
     let managed = cluster.agents[0].data_dir().join("patroni.dynamic.json");
-    // In a pause the server runs on without its agent. Without this file, no agent ever managed it.
+    // While paused, the server keeps running without its agent. Removing this file makes it look unmanaged.
     cluster
         .control_ok(&["pause", settings::SCOPE, "--wait"])
         .await?;
@@ -495,7 +492,7 @@ async fn slots_from_before_a_takeover_are_kept() -> Result<()> {
                 .await?;
         }
         cluster.wait_healthy().await?;
-        // Nobody needs this one, and it was created later.
+        // An unknown slot created after the takeover is dropped.
         sql::execute(
             port,
             "select pg_create_physical_replication_slot('stray', true)",

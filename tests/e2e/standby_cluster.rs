@@ -51,7 +51,7 @@ pub(crate) async fn wait_standby_leader(cluster: &TestCluster) -> Result<usize> 
     wait_until(what, cluster.timing.recovery(), || standby_leader(cluster)).await
 }
 
-/// A writer whose commits are told from those of the other site's.
+/// Starts a writer with its own id, to distinguish the commits of the two sites.
 async fn numbered_writer(cluster: &TestCluster, number: i32) -> Result<Writer> {
     let members = cluster.agents.iter();
     let members = members.map(|agent| (agent.rest_port, agent.postgres_port));
@@ -79,7 +79,7 @@ fn listed<'a>(rows: &'a Value, name: &str) -> Result<&'a Value> {
     row.with_context(|| format!("`list` has no {name}"))
 }
 
-/// Both sites lose nothing: what the first acknowledged before it was demoted is on the second.
+/// The second site must have every commit that the first acknowledged before its demotion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_sites_change_roles() -> Result<()> {
     let first = crate::cluster(StoreKind::Embedded)
@@ -184,10 +184,10 @@ async fn two_sites_change_roles() -> Result<()> {
     second.finish(ledger).await
 }
 
-/// Of several hosts the one is followed that is the primary; and what the section says is done on this site only.
+/// The standby leader follows the primary among several hosts. The `standby_cluster` settings affect only this site.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_primary_of_several_hosts() -> Result<()> {
-    // Members of both sites have the same names: nobody could tell who confirmed what.
+    // Synchronous mode would be ambiguous, because both sites use the same member names.
     let first = crate::cluster(StoreKind::Embedded)
         .members(2)
         .dynamic("synchronous_mode", json!(false))
@@ -200,7 +200,7 @@ async fn the_primary_of_several_hosts() -> Result<()> {
     let remote = json!({
         "host": "127.0.0.1,127.0.0.1,127.0.0.1",
         "port": format!("{},{new},{old}", ports::free()?),
-        // Without one, any of the hosts would do.
+        // Without a slot, any of the hosts could be the upstream.
         "primary_slot_name": SLOT,
         "recovery_min_apply_delay": "1d",
     });
@@ -223,7 +223,7 @@ async fn the_primary_of_several_hosts() -> Result<()> {
     wait_slot(&second, leader, "of_a_standby", true).await?;
     wait_slot(&second, leader, "of_a_primary", false).await?;
 
-    // What has come is not shown for a day, or until that is over.
+    // Received rows stay invisible until the apply delay passes or is removed.
     sql::execute(old, "insert into sites values ('late')").await?;
     let written = sql::text(old, "select pg_current_wal_lsn()::text").await?;
     let received = format!("select (pg_last_wal_receive_lsn() >= '{written}')::text");
@@ -259,7 +259,7 @@ async fn the_primary_of_several_hosts() -> Result<()> {
     Ok(())
 }
 
-/// Nothing but an archive connects the sites. What the first wrote last is in a segment that never gets full.
+/// Only an archive connects the sites. The first site's last writes are in a partial segment.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn archive_alone() -> Result<()> {
     let shared = Scratch::new()?;
@@ -327,7 +327,7 @@ async fn archive_alone() -> Result<()> {
         wait_row(&second, member, "archived").await?;
     }
 
-    // Nothing archives this row but the demotion.
+    // Only the demotion archives this row.
     sql::execute(first_port, "insert into sites values ('at last')").await?;
     first
         .control_ok(&[

@@ -1,4 +1,4 @@
-//! Agents are stopped in good order.
+//! Clean shutdown of agents.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use primacy_testkit::{StoreKind, TestCluster};
 
 use crate::pause::by_hand;
 
-/// SIGTERM stops the server cleanly and releases the leader key, so that a replica takes over without waiting for
-/// the lease to lapse. A synchronous standby is released before it stops, so that commits do not wait for it.
+/// SIGTERM stops the server cleanly and releases the leader key, so a replica takes over before the lease expires. A synchronous standby
+/// leaves `/sync` before it stops, so commits do not wait for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn primary_then_standby_stopped() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded).start().await?;
@@ -22,13 +22,13 @@ async fn primary_then_standby_stopped() -> Result<()> {
         cluster.agents[old].postmaster_pid().is_none(),
         "the server outlived an orderly stop"
     );
-    // The key's removal is an event that the replicas watch for; what remains is the race and the promotion.
+    // The replicas watch the key, so only the race and the promotion take time.
     let new = cluster
         .wait_leader_other_than(old, cluster.timing.loop_wait + Duration::from_secs(5))
         .await?;
     writer.wait_progress(cluster.timing.failover()).await?;
 
-    // As a service of the distribution does, which nobody disabled.
+    // Simulate a distribution's PostgreSQL service that was left enabled.
     by_hand(&cluster, old, &["start", "-l", "by-hand.log"])?;
     let signal = cluster.agents[old].data_dir().join("standby.signal");
     ensure!(signal.exists(), "there are two primaries");

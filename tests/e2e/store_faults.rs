@@ -1,5 +1,4 @@
-//! What can happen to the servers of a store, one fault after the other. As long as most of them work, the primary stays; and
-//! whatever happens, nothing acknowledged is lost.
+//! Faults of the store's servers. The primary must stay while a majority works, and no acknowledged commit may ever be lost.
 
 use std::process::Command;
 use std::time::Duration;
@@ -33,12 +32,12 @@ on_stores!(clocks_changed: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zook
 on_stores!(disk_fails: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps, raft Embedded);
 on_stores!(packets_delayed: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps, raft Embedded);
 
-/// For the primary to renew its lease several times.
+/// Returns enough time for several lease renewals.
 fn some_loops(cluster: &TestCluster) -> Duration {
     cluster.timing.ttl + 2 * cluster.timing.loop_wait
 }
 
-/// The server that leads the others is killed, frozen, and cut off.
+/// The store's leader is killed, frozen, and cut off.
 async fn one_server_lost(store: StoreKind) -> Result<()> {
     if !account::may_act_as_root()? {
         return Ok(());
@@ -109,7 +108,7 @@ async fn one_agent_lost(store: StoreKind) -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// All members of the embedded store are restarted, get their files of some time ago, and lose them. PostgreSQL continues to run.
+/// All members of the embedded store are restarted, restored from an old backup, and emptied. PostgreSQL keeps running.
 async fn all_agents_lost(store: StoreKind) -> Result<()> {
     // The agents must be back before the fence ends the primary.
     let mut cluster = crate::cluster(store)
@@ -155,7 +154,7 @@ async fn restart_agents(cluster: &mut TestCluster, script: &str) -> Result<usize
     cluster.wait_healthy().await
 }
 
-/// All servers are restarted, get their data of some time ago, and lose it.
+/// All store servers are restarted, restored from an old backup, and emptied.
 async fn all_servers_lost(store: StoreKind) -> Result<()> {
     // An API server may need more than `ttl` to start.
     let cluster = crate::cluster(store)
@@ -208,7 +207,7 @@ async fn clocks_changed(store: StoreKind) -> Result<()> {
             clock::shift(*server, hours * 3600)?;
         }
         match store {
-            // It deletes every key at once while its clocks differ, so no member can keep the lock.
+            // etcd v2 expires keys immediately while its clocks differ, so no member can keep the lock.
             StoreKind::Etcd => sleep(some_loops(&cluster)).await,
             _ => stays(&cluster, &writer).await?,
         }
@@ -220,8 +219,7 @@ async fn clocks_changed(store: StoreKind) -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// The disk of the server that leads the others hangs, and later it is full. The embedded store has its part beside the primary on that
-/// disk.
+/// The disk of the store's leader hangs, then fills up. For the embedded store, the test uses the primary's store disk.
 async fn disk_fails(store: StoreKind) -> Result<()> {
     if !account::may_act_as_root()? {
         return Ok(());
@@ -248,7 +246,7 @@ async fn disk_fails(store: StoreKind) -> Result<()> {
     stays(&cluster, &writer).await?;
     disk.free()?;
     if store != StoreKind::Embedded {
-        // Some servers have ended.
+        // Some servers exit when their disk is full.
         cluster.store.kill()?;
         cluster.store.start_again().await?;
     }
@@ -266,8 +264,8 @@ async fn leading_disk(cluster: &TestCluster) -> Result<&Disk> {
     }
 }
 
-/// The packets of the server that leads the others take five seconds, and later those of all servers half a second. Stores with default
-/// timeouts may elect no leader then, so the primary needs the failsafe mode.
+/// Delays the store leader's packets by 5 s, then those of all servers by 0.5 s. With default timeouts the store may fail to elect a
+/// leader, so the primary needs failsafe mode.
 async fn packets_delayed(store: StoreKind) -> Result<()> {
     if !account::may_act_as_root()? {
         return Ok(());
@@ -301,7 +299,7 @@ async fn packets_delayed(store: StoreKind) -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// Returns the server that leads the store, on another machine than the primary's, which may know only its own server.
+/// Returns the store's leader after moving the primary off its machine, because an agent may know only its local store server.
 async fn elsewhere(cluster: &TestCluster) -> Result<usize> {
     let leading = wait_until("a leader of the store", cluster.timing.recovery(), || {
         store_leader(cluster)

@@ -77,8 +77,7 @@ async fn three_agents_become_five() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// Two of three hosts are lost, and an operator gives up their part of the store. When they return, with the files of the former
-/// store, they follow the primary.
+/// Two of three hosts are lost, and an operator recovers the store without them. They return with their old files and follow the primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "minutes on a busy machine: part of `make test-stores`"]
 async fn a_majority_is_given_up() -> Result<()> {

@@ -1,5 +1,5 @@
-//! Many rounds of everything at once: modes and counts change, standbys fall behind, and in the middle of it nodes are lost,
-//! frozen or cut off, also more of them than commits waited for. What was acknowledged stays.
+//! Random combinations of configuration changes, lag, and faults, which may hit more members than the quorum tolerates. No acknowledged
+//! commit may be lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::synchrony::{Records, configure};
 
-/// Sets the seed of the dice. (What the processes make of it differs from run to run.)
+/// Environment variable with the random seed. Timing still differs between runs.
 const SEED: &str = "PRIMACY_TEST_SEED";
 
 mod long {
@@ -105,7 +105,7 @@ async fn round(
         frozen.extend(strike(cluster, *member, fault).await?);
     }
     if hit.contains(&primary) {
-        // Somebody else, if anybody may.
+        // There may be no eligible candidate.
         let within = cluster.timing.ttl + 3 * cluster.timing.loop_wait;
         match cluster.wait_leader_other_than(primary, within).await {
             Ok(new) => println!("{} takes over", cluster.agents[new].name),
@@ -121,7 +121,6 @@ async fn round(
     writer.wait_progress(cluster.timing.recovery()).await
 }
 
-/// What befalls a member.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     Lost,
@@ -146,7 +145,7 @@ const FAULTS: [Fault; 10] = [
     Fault::WithoutStore,
 ];
 
-/// Does that to a member. Returns what it froze.
+/// Injects the fault and returns the frozen processes.
 async fn strike(cluster: &mut TestCluster, member: usize, fault: Fault) -> Result<BTreeSet<Pid>> {
     let store = cluster.store.ports();
     match fault {

@@ -1,4 +1,4 @@
-//! The operator moves the lead.
+//! Switchovers that an operator requests.
 
 use std::cell::RefCell;
 use std::time::Instant;
@@ -49,7 +49,7 @@ async fn through_the_rest_api() -> Result<()> {
     )
     .await?;
 
-    // Only the synchronous standby will do, and any member takes the request.
+    // Only the synchronous standby is a valid candidate. Any member accepts the request.
     let candidate = cluster.synchronous_standby().await?;
     let asynchronous = cluster
         .others(second)
@@ -82,13 +82,13 @@ async fn through_the_rest_api() -> Result<()> {
     );
     writer.wait_progress(cluster.timing.failover()).await?;
 
-    // A client's process that does not end keeps the lead for primary_stop_timeout, and no longer.
+    // A stuck backend delays the switchover by at most `primary_stop_timeout`.
     configure(&cluster, candidate, json!({"primary_stop_timeout": 1})).await?;
     let client = sql::connect(cluster.agents[candidate].postgres_port, "stuck").await?;
     let row = client.query_one("select pg_backend_pid()", &[]).await?;
     processes::signal(Pid::from_raw(row.get(0)), Signal::SIGSTOP);
     let request = json!({ "leader": cluster.agents[candidate].name });
-    // The answer may come before the end.
+    // The response may arrive before the switchover is complete.
     cluster.agents[candidate]
         .send("POST", "/switchover", &request)
         .await?;
@@ -159,8 +159,7 @@ async fn through_commands() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// The answers to one health check as they changed: which, when the last request with it was sent, when the first was
-/// answered.
+/// Runs of equal health check results: the result, the time of the last request, and the time of the first response.
 type Seen = Vec<(bool, Instant, Instant)>;
 
 fn note(seen: &mut Seen, up: bool, sent: Instant) {
@@ -170,7 +169,7 @@ fn note(seen: &mut Seen, up: bool, sent: Instant) {
     }
 }
 
-/// The health checks of both members in their order, and nobody is a primary after the next one is.
+/// The health checks change in the expected order, and never show two primaries at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn seen_by_load_balancers() -> Result<()> {
     const CHECKS: [&str; 4] = ["/primary", "/leader", "/replica", "/health"];
@@ -223,7 +222,7 @@ async fn seen_by_load_balancers() -> Result<()> {
         for (check, expected) in expected.into_iter().enumerate() {
             let answers = seen[member][check].borrow();
             let answers: Vec<bool> = answers.iter().map(|seen| seen.0).collect();
-            // A replica whose server does not answer in time is none for that moment.
+            // `/replica` may fail briefly if the server responds slowly.
             let fits = match CHECKS[check] {
                 "/replica" => {
                     answers.first() == expected.first() && answers.last() == expected.last()

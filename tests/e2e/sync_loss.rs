@@ -6,11 +6,10 @@ use serde_json::json;
 
 use crate::synchrony::{Records, configure};
 
-/// Not strictly, the primary goes on alone, and says so in `/sync`: nobody else has everything, so nobody else may
-/// lead when it is lost, too. Strictly, nothing is acknowledged that only the primary has, and so its synchronous
-/// standby may.
+/// Without strict mode, the primary removes the standbys from `/sync` and commits alone, so no standby may take over. In strict mode it
+/// acknowledges nothing alone, so its synchronous standby may take over.
 ///
-/// With the embedded store, members that are down take their votes along: there, one standby and a witness.
+/// The embedded store would lose its quorum with two standbys down, so it uses one standby and a witness.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn standbys_then_primary() -> Result<()> {
     let builder = crate::cluster(StoreKind::Etcd3);
@@ -110,7 +109,7 @@ async fn lose_standbys(cluster: &mut TestCluster, primary: usize) -> Result<()> 
     Ok(())
 }
 
-/// Waits until nothing was acknowledged for some loops on end.
+/// Waits until no commit has been acknowledged for three passes.
 async fn wait_nothing_acknowledged(cluster: &TestCluster, writers: &[&Writer]) -> Result<()> {
     let quiet = 3 * cluster.timing.loop_wait;
     wait_until("commits to wait", cluster.timing.recovery(), async || {

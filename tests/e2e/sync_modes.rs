@@ -20,11 +20,10 @@ mod long {
     }
 }
 
-/// From one mode that keeps every commit to another, each is kept whenever the primary fails. From asynchronous
-/// replication on, that begins when `/sync` names a standby.
+/// A change between synchronous modes loses no commit, whenever the primary fails. After asynchronous mode, this guarantee starts when
+/// `/sync` names a standby.
 ///
-/// In the middle of a switch there may be a moment in which no standby is known to have everything: then the cluster
-/// waits for its primary. With the switch in force, it does without.
+/// During a change there may be no confirmed standby, and the cluster then waits for its primary. Afterwards, failover must work.
 async fn switches(store: StoreKind) -> Result<()> {
     let mut cluster = crate::cluster(store).start().await?;
     let records = Records::of(&cluster)?;
@@ -76,7 +75,7 @@ async fn switches(store: StoreKind) -> Result<()> {
     )
     .await?;
     writer.wait_progress(cluster.timing.failover()).await?;
-    // A switchover hands everything over, in any mode.
+    // A switchover loses no commits in any mode.
     cluster
         .control_ok(&["switchover", SCOPE, "--force"])
         .await?;
@@ -104,7 +103,7 @@ async fn lose(cluster: &mut TestCluster, writer: &Writer, primary: usize) -> Res
     Ok(())
 }
 
-/// Waits until the primary's commits wait as the change wants it, and `/cluster` shows the standbys so.
+/// Waits until `synchronous_standby_names` and `/cluster` reflect the change.
 async fn wait_in_force(cluster: &TestCluster, change: &Value) -> Result<()> {
     wait_until(
         &format!("{change} to be in force"),

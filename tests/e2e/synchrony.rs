@@ -1,5 +1,4 @@
-//! Who is synchronous, as the two records have it: `synchronous_standby_names` and `/sync`; and the moments at which
-//! one of them changes.
+//! Helpers that observe the two records of synchronous standbys: `synchronous_standby_names` and `/sync`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,10 +19,10 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-/// Between two looks at the primary's configuration file.
+/// Time between reads of the primary's configuration file.
 const LOOK: Duration = Duration::from_millis(1);
 
-/// The cluster's store, as an observer sees it.
+/// A store client that reads and watches `/sync`.
 pub(crate) struct Records {
     store: Arc<dyn Store>,
     key: String,
@@ -71,7 +70,6 @@ impl Records {
         Ok(Self { store, key })
     }
 
-    /// `/sync` as it is.
     pub(crate) async fn sync(&self) -> Result<SyncState> {
         let deadline = Instant::now() + Duration::from_secs(3);
         let snapshot = self.store.read(&self.key, deadline).await?;
@@ -95,7 +93,7 @@ impl Records {
         })
     }
 
-    /// Waits until nothing is left to change: all other members are synchronous, `count` of them for every commit.
+    /// Waits until all standbys are voters and every commit waits for `count` of them. Returns the leader.
     pub(crate) async fn wait_settled(&self, cluster: &TestCluster, count: usize) -> Result<usize> {
         let leader = cluster.wait_healthy().await?;
         let voters = cluster.agents.len() - 1;
@@ -103,7 +101,7 @@ impl Records {
         Ok(leader)
     }
 
-    /// Waits until this leader has so many synchronous standbys, and every commit waits for `count` of them.
+    /// Waits until the leader has `voters` synchronous standbys and every commit waits for `count` of them.
     pub(crate) async fn wait_voters(
         &self,
         cluster: &TestCluster,
@@ -172,7 +170,7 @@ fn names_in(file: &std::path::Path) -> Option<String> {
     Some(line.to_owned())
 }
 
-/// Changes the dynamic configuration. The store may be without a leader, and who asks then asks again.
+/// Changes the dynamic configuration. Retries because the store may have no leader.
 pub(crate) async fn configure(cluster: &TestCluster, member: usize, change: Value) -> Result<()> {
     let agent = &cluster.agents[member];
     wait_until(
@@ -187,7 +185,6 @@ pub(crate) async fn configure(cluster: &TestCluster, member: usize, change: Valu
     .await
 }
 
-/// A cluster in quorum mode.
 pub(crate) fn in_quorum_mode(
     builder: primacy_testkit::ClusterBuilder,
 ) -> primacy_testkit::ClusterBuilder {

@@ -1,4 +1,4 @@
-//! What a supervisor that listens is told (`Type=notify`), by an agent that begins, reloads, is frozen, and ends.
+//! The agent's systemd notifications (`Type=notify`) during startup, reload, freeze, and shutdown.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -10,7 +10,7 @@ use primacy_testkit::{StoreKind, wait_until};
 use tokio::net::UnixDatagram;
 use tokio::time::timeout;
 
-/// Far above what the agent needs, and far below what the test waits for.
+/// Much longer than the agent needs for a keep-alive, and much shorter than the test's timeouts.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -41,7 +41,7 @@ async fn systemd_is_told() -> Result<()> {
         .wait("STATUS=no action. I am (pg1), the leader with the lock")
         .await?;
 
-    // The server speaks to systemd as well, when it is let.
+    // PostgreSQL would send its own notifications if it inherited these variables.
     let postmaster = cluster.agents[0]
         .postmaster_pid()
         .map_or(0, |pid| pid.as_raw());
@@ -51,7 +51,7 @@ async fn systemd_is_told() -> Result<()> {
         "the server inherited the agent's supervisor"
     );
 
-    // A reload changes where and how it logs.
+    // A reload changes the log's destination and format.
     let config = cluster.agents[0].config.clone();
     let log = serde_json::json!({
         "dir": cluster.agents[0].dir,
@@ -71,7 +71,7 @@ async fn systemd_is_told() -> Result<()> {
         "{line}"
     );
 
-    // One that is frozen does not say that it is alive.
+    // A frozen agent sends no keep-alives.
     cluster.agents[0].sigstop()?;
     listener.wait_silence().await?;
     cluster.agents[0].sigcont()?;
@@ -85,7 +85,7 @@ async fn systemd_is_told() -> Result<()> {
     Ok(())
 }
 
-/// Waits for the log file's first line. The file is for whom the umask of the start lets read it: the agent's own is stricter.
+/// Waits for the log's first line. Checks that the file's mode follows the inherited umask, not the agent's stricter one.
 async fn first_json_line(path: &Path) -> Result<serde_json::Value> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let umask = status.lines().find_map(|line| line.strip_prefix("Umask:"));
@@ -109,7 +109,7 @@ impl Listener {
         Ok(String::from_utf8_lossy(&buffer[..length]).into_owned())
     }
 
-    /// Waits for a message that begins so, whatever comes before it.
+    /// Skips messages until one has this prefix.
     async fn wait(&mut self, beginning: &str) -> Result<()> {
         let mut heard = Vec::new();
         let come = timeout(Duration::from_secs(60), async {
@@ -127,7 +127,7 @@ impl Listener {
         }
     }
 
-    /// Waits until nothing is said for as long as systemd would have patience.
+    /// Waits until no message arrives for the watchdog timeout.
     async fn wait_silence(&mut self) -> Result<()> {
         let silent = async { while timeout(PATIENCE, self.next()).await.is_ok() {} };
         timeout(Duration::from_secs(60), silent)

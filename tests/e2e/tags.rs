@@ -1,4 +1,4 @@
-//! What a member's tags do, in real failovers and on real connections.
+//! The effects of member tags on failover and replication.
 
 use anyhow::{Result, ensure};
 use primacy_testkit::{StoreKind, TestCluster, wait_until};
@@ -10,7 +10,7 @@ use crate::mixed_tags::{
 };
 use crate::synchrony::configure;
 
-/// Nothing writes: in the race by priority, positions must be equal.
+/// Runs without a writer, because priorities decide a race only if WAL positions are equal.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_leads_and_who_is_synchronous() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded)
@@ -19,7 +19,7 @@ async fn who_leads_and_who_is_synchronous() -> Result<()> {
         .await?;
     let leader = cluster.leader().await?;
 
-    // nosync takes the place away from who has it, sync_priority takes it from who is as good otherwise.
+    // `nosync` removes the current synchronous standby. `sync_priority` decides between otherwise equal standbys.
     let first = cluster.synchronous_standby().await?;
     let aside = json!({"nosync": true, "noloadbalance": true});
     set_tags(&cluster, first, aside).await?;
@@ -49,7 +49,7 @@ async fn who_leads_and_who_is_synchronous() -> Result<()> {
         check(&cluster, member, path, expected).await?;
     }
 
-    // The only one that has everything is nofailover: nobody leads, be it asked for or needed.
+    // The only synchronous standby has `nofailover`, so neither a requested nor an automatic failover succeeds.
     let synchronous = json!({"sync_priority": 2, "nofailover": true});
     set_tags(&cluster, preferred, synchronous).await?;
     set_tags(&cluster, rest, json!({"nosync": true})).await?;
@@ -80,7 +80,7 @@ async fn who_leads_and_who_is_synchronous() -> Result<()> {
         set_tags(&cluster, member, json!({})).await?;
     }
 
-    // Of those that have everything, the one with the highest failover_priority leads.
+    // Among up-to-date standbys, the highest `failover_priority` wins.
     configure(&cluster, new, json!({"synchronous_node_count": 3})).await?;
     wait_all_synchronous(&cluster).await?;
     for (member, priority) in cluster.others(new).into_iter().zip([1, 3, 2]) {
@@ -103,7 +103,7 @@ async fn who_streams_from_whom() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded)
         .members(4)
         .dynamic("synchronous_node_count", json!(3))
-        // A slot is kept for so long after the member that it is for wants none.
+        // Drop unused member slots soon.
         .dynamic("member_slots_ttl", json!("4s"))
         .merge_dynamic("postgresql", &logged)
         .start()
@@ -123,7 +123,7 @@ async fn who_streams_from_whom() -> Result<()> {
     for member in [leader, source, last] {
         wait_slot(&cluster, member, cut_off, "").await?;
     }
-    // Neither who streams from another standby nor who does not stream can hold commits up.
+    // Cascading and `nostream` standbys cannot be synchronous.
     wait_synchronous(&cluster, leader, &[source]).await?;
 
     let backups = |member: usize| -> Result<usize> {
@@ -165,7 +165,7 @@ async fn who_streams_from_whom() -> Result<()> {
     Ok(())
 }
 
-/// Waits until the member's journal has this, be it of now or of before.
+/// Waits until any entry of the member's journal, even an old one, contains the text.
 pub(crate) async fn wait_told(cluster: &TestCluster, member: usize, text: &str) -> Result<()> {
     let agent = &cluster.agents[member];
     let what = format!("{} to tell {text:?}", agent.name);
@@ -181,7 +181,7 @@ pub(crate) async fn wait_told(cluster: &TestCluster, member: usize, text: &str) 
     .await
 }
 
-/// Waits until all members that run see that nobody holds the lock, and none of them is a primary.
+/// Waits until all running members are replicas and report the cluster as unlocked.
 pub(crate) async fn wait_nobody_leads(cluster: &TestCluster) -> Result<()> {
     let what = "nobody to lead, and all to know";
     wait_until(what, cluster.timing.failover(), async || {

@@ -1,4 +1,4 @@
-//! What the commands do for somebody at a terminal, and for no pipe.
+//! Command behavior that requires a terminal.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -10,7 +10,6 @@ use primacy_testkit::{StoreKind, TestCluster};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-/// For a command that is shown something, or ends.
 const WITHIN: Duration = Duration::from_secs(60);
 const CLEAR: &str = "\u{1b}[2J";
 
@@ -21,7 +20,7 @@ async fn a_person_sits_at_a_terminal() -> Result<()> {
         .start()
         .await?;
 
-    // What is typed for a password is not shown. The answers of a watched query are told one below the other.
+    // The password is not echoed. A watched query appends its results without clearing the screen.
     let query = [
         "query",
         SCOPE,
@@ -42,7 +41,7 @@ async fn a_person_sits_at_a_terminal() -> Result<()> {
     ensure!(code == Some(1) && !shown.contains(CLEAR), "{shown:?}");
     ensure!(!shown.contains(SUPERUSER_PASSWORD), "{shown:?}");
 
-    // A change is shown in colours by the pager, and asked about; the answer is.
+    // The pager shows the diff in color, and the confirmation is echoed.
     let edit = ["edit-config", SCOPE, "-p", "work_mem=5MB"];
     let mut terminal = Terminal::open(&cluster, &edit)?;
     terminal.wait_shown("[y/N]: ").await?;
@@ -55,7 +54,7 @@ async fn a_person_sits_at_a_terminal() -> Result<()> {
     );
     ensure!(shown.contains("[y/N]: y\r\n"), "{shown}");
 
-    // A table that is watched is drawn in the same place again and again, until Ctrl-C.
+    // A watched table is redrawn in place until Ctrl-C.
     let mut terminal = Terminal::open(&cluster, &["list", "-w", "0.2"])?;
     for _ in 0..2 {
         terminal.wait_shown(CLEAR).await?;
@@ -71,18 +70,17 @@ async fn a_person_sits_at_a_terminal() -> Result<()> {
     Ok(())
 }
 
-/// A command at a terminal of its own, which `script` makes.
+/// A command that runs in a pseudo-terminal created by `script`.
 struct Terminal {
     process: Child,
     keyboard: ChildStdin,
     screen: ChildStdout,
     shown: String,
-    /// Up to where it has been waited for.
+    /// The offset in `shown` after the last match.
     waited: usize,
 }
 
 impl Terminal {
-    /// A terminal shows what is typed, unless it is told not to.
     fn open(cluster: &TestCluster, arguments: &[&str]) -> Result<Self> {
         let patronictl = cluster.executable.with_file_name("patronictl");
         let config = &cluster.agents[0].config;
@@ -116,7 +114,7 @@ impl Terminal {
         })
     }
 
-    /// Waits until it shows this text, once more than was waited for before.
+    /// Waits for the next occurrence of the text.
     async fn wait_shown(&mut self, text: &str) -> Result<()> {
         loop {
             if let Some(at) = self.shown[self.waited..].find(text) {
@@ -140,14 +138,14 @@ impl Terminal {
         Ok(self.keyboard.flush().await?)
     }
 
-    /// Waits until the command has ended. Its exit code, and all that it showed.
+    /// Waits for the command to exit, and returns its exit code and output.
     async fn end(mut self) -> Result<(Option<i32>, String)> {
         while self.read().await? {}
         let status = self.process.wait().await?;
         Ok((status.code(), self.shown))
     }
 
-    /// Whether there was anything more.
+    /// Reads more output. Returns false at the end.
     async fn read(&mut self) -> Result<bool> {
         let mut bytes = [0; 4096];
         let read = tokio::time::timeout(WITHIN, self.screen.read(&mut bytes)).await;

@@ -1,5 +1,4 @@
-//! The watchdog device. Test machines have none, so that one of the test's takes its place in the agents' own calls
-//! (`crates/testkit/src/watchdog.rs`).
+//! Tests the watchdog with a simulated device (`crates/testkit/src/watchdog.rs`).
 
 use std::fs;
 use std::path::Path;
@@ -10,11 +9,9 @@ use primacy_testkit::watchdog::{Hardware, Told};
 use primacy_testkit::{Agent, StoreKind, TestCluster, WatchdogDevice, wait_until};
 use serde_json::json;
 
-/// Seconds between the end of the device's time and of the lease's. The default would leave a leader that has lost its
-/// store too little to demote itself: the leases of these tests are short.
+/// Seconds between watchdog expiry and lease expiry. With these short leases, the default would leave too little time for a demotion.
 const SAFETY_MARGIN: u64 = 2;
-/// More than the least, so that a leader which has lost its store has done its demotion before the device's time is over.
-/// etcd's least has room for that.
+/// Returns a `ttl` that lets a leader without a store finish its demotion before the watchdog expires.
 fn ttl(store: StoreKind) -> u64 {
     match store {
         StoreKind::Embedded => 10,
@@ -22,8 +19,8 @@ fn ttl(store: StoreKind) -> u64 {
     }
 }
 
-/// Set before the promotion, pinged by renewals alone, stopped in pause and with the server, left counting by an agent
-/// that is killed, and done before its lease; and a member whose device will not do does not lead.
+/// The watchdog is armed before promotion, pinged only on renewals, and stopped on pause or shutdown. If the agent is killed, it fires
+/// before the lease expires. A member without a usable device does not lead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_required_watchdog_decides_who_leads() -> Result<()> {
     let builder = crate::cluster(StoreKind::Embedded);
@@ -43,7 +40,7 @@ async fn a_required_watchdog_decides_who_leads() -> Result<()> {
     let first = cluster.wait_healthy().await?;
     let within = cluster.timing.failover();
     let timeout = u32::try_from(ttl - SAFETY_MARGIN)?;
-    // What is heard late sets what is left of the lease first.
+    // After a late response from the store, the agent first sets the timeout to the rest of the lease.
     let activates = |told: &[Told], standby| {
         told.starts_with(&[Told::Open { standby }, Told::GetSupport])
             && told
@@ -74,7 +71,7 @@ async fn a_required_watchdog_decides_who_leads() -> Result<()> {
     })
     .await?;
 
-    // Without its agent a device counts on. Nobody opens one before the lease of the last leader has ended.
+    // The timer keeps running without the agent. It must fire before the next leader opens its own device.
     cluster.agents[first].sigkill().await?;
     let second = cluster.wait_new_leader(first).await?;
     let (left, taken) = (devices[first].log(), devices[second].log());
@@ -95,7 +92,7 @@ async fn a_required_watchdog_decides_who_leads() -> Result<()> {
     cluster.start_agent(first)?;
     ensure!(cluster.wait_healthy().await? == second);
 
-    // One member has no device any more, another one that resets too late and cannot be told otherwise.
+    // One member loses its device. Another gets one whose timeout is too long and cannot be changed.
     let third = 3 - first - second;
     let missing = &cluster.agents[first];
     require(
@@ -139,7 +136,7 @@ async fn a_required_watchdog_decides_who_leads() -> Result<()> {
     cluster.start_agent(second)?;
     ensure!(cluster.wait_healthy().await? == second);
 
-    // No renewal is confirmed any more but one that was under way.
+    // Without a quorum, only a renewal that is already in flight can cause another ping.
     cluster.take_quorum_away(second).await?;
     let before = pings(&devices[second]);
     wait_stopped(&cluster, &devices[second]).await?;
@@ -153,7 +150,7 @@ async fn a_required_watchdog_decides_who_leads() -> Result<()> {
     Ok(())
 }
 
-/// Puts the section, which is the last one, into the configuration.
+/// Sets the `watchdog` section, which must be the last one in the file.
 fn require(cluster: &TestCluster, agent: &Agent, device: &Path) -> Result<()> {
     let text = fs::read_to_string(&agent.config)?;
     let text = text.split("watchdog:").next().unwrap_or_default();
@@ -164,7 +161,7 @@ fn require(cluster: &TestCluster, agent: &Agent, device: &Path) -> Result<()> {
         .write(&agent.config, &format!("{text}watchdog: {section}\n"))
 }
 
-/// Waits until the member says that it may not lead.
+/// Waits until the member reports `watchdog_failed`.
 async fn wait_failed(cluster: &TestCluster, agent: &Agent) -> Result<()> {
     let within = cluster.timing.failover();
     wait_until("the device's failure to be told", within, async || {

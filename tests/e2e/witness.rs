@@ -12,7 +12,7 @@ async fn any_one_of_three_is_lost() -> Result<()> {
     let writer = cluster.writer().await?;
     let mut writers = cluster.direct_writers();
 
-    // The primary's machine: the witness makes the majority without which nobody could take the lock.
+    // Lose the primary. The witness preserves the quorum that the failover needs.
     let old = cluster.leader().await?;
     cluster.agents[old].kill_node().await?;
     let new = cluster.wait_new_leader(old).await?;
@@ -20,7 +20,7 @@ async fn any_one_of_three_is_lost() -> Result<()> {
     cluster.start_agent(old)?;
     ensure!(cluster.wait_healthy().await? == new, "the lead moved");
 
-    // The witness: nobody notices, and the lead can still be handed over.
+    // Lose the witness. Writes and switchovers still work.
     cluster.witness()?.sigkill().await?;
     writer.wait_progress(cluster.timing.failover()).await?;
     ensure!(cluster.leader().await? == new, "the lead moved");
@@ -37,7 +37,7 @@ async fn any_one_of_three_is_lost() -> Result<()> {
     cluster.control_ok(&switchover).await?;
     ensure!(cluster.wait_healthy().await? == old, "the lead stayed");
 
-    // The replica's machine, once the witness is back.
+    // Lose the replica after the witness has returned.
     let scratch = cluster.scratch().path().to_owned();
     let told = cluster.witness()?.log().len();
     cluster.start_all()?;
@@ -48,7 +48,7 @@ async fn any_one_of_three_is_lost() -> Result<()> {
             let witness = cluster.witness.as_ref().context("none")?;
             let log = witness.log();
             let since_its_start = log.get(told..).unwrap_or_default();
-            // As soon as it is up it follows nobody.
+            // Right after its start, the witness is a follower without a leader.
             let mut told = since_its_start.lines().rev();
             let last = told.find(|line| line.contains("a witness: "));
             let takes_part = ["a witness: follower; ", "a witness: leader; "];
@@ -67,7 +67,7 @@ async fn any_one_of_three_is_lost() -> Result<()> {
     cluster.start_agent(new)?;
     ensure!(cluster.wait_healthy().await? == old, "the lead moved");
 
-    // It keeps its part of the store, and nothing else, and ends in good order.
+    // The witness persists its part of the store and shuts down cleanly.
     ensure!(scratch.join("witness/raft").is_dir(), "it keeps nothing");
     let status = cluster.witness()?.sigterm(Duration::from_secs(20)).await?;
     ensure!(status.success(), "the witness ended with {status}");

@@ -1,9 +1,7 @@
-//! Nothing of the demo outlives it.
+//! Stops all processes of the demo and removes its directory.
 //!
-//! A second process of the same executable waits on a pipe that the demo holds open. The pipe closes when the
-//! demo ends, by whatever: the last key, an error, a panic, SIGKILL. Then that process stops everything that
-//! was started, and removes the directory. It is also how the demo ends in the ordinary case, so that there is
-//! one way only.
+//! A second process of this executable waits on a pipe that the demo holds open. The pipe closes when the demo exits, even after a panic or
+//! SIGKILL, and the second process then cleans up. A normal exit uses the same code path.
 
 use std::fs;
 use std::io::{self, Read};
@@ -19,23 +17,20 @@ use nix::sys::signal::Signal;
 use crate::process::{of_demo, postmaster, runs_server, signal};
 use crate::setup::{DIRECTORY_PREFIX, data_directories};
 
-/// For an orderly stop of agents and servers. Small servers need far less; an agent that is left alone may
-/// wait longer for a store that no longer has a majority.
+/// Maximum time for a clean shutdown. Small servers need far less, but the last agent may wait for a store that has lost its quorum.
 const ORDERLY: Duration = Duration::from_secs(3);
-/// For a server that was sent SIGQUIT to free its shared memory.
+/// Maximum time for a server to free its shared memory after SIGQUIT.
 const IMMEDIATE: Duration = Duration::from_secs(2);
-/// For the kernel, after SIGKILL.
+/// Maximum time for a process to exit after SIGKILL.
 const KILLED: Duration = Duration::from_secs(10);
-/// How often the process table is looked at.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The waiting process. Dropping this makes it clean up and waits until it has done so.
+/// The cleanup process. Dropping this value starts the cleanup and waits for it.
 pub(crate) struct Cleaner {
     process: Child,
 }
 
 impl Cleaner {
-    /// Starts the process that will clean up `directory`.
     pub(crate) fn start(directory: &Path, keep: bool) -> anyhow::Result<Self> {
         let mut command = primacy_fence::own_program();
         command.args(["demo", "--clean-up"]).arg(directory);
@@ -44,7 +39,7 @@ impl Cleaner {
         }
         let process = command
             .current_dir("/")
-            // Ctrl-C in the terminal goes to the demo's process group, and must not reach this one.
+            // Ctrl-C goes to the demo's process group and must not reach the cleanup process.
             .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -64,7 +59,7 @@ impl Drop for Cleaner {
     }
 }
 
-/// What the waiting process does: waits for the end of its input, then cleans up.
+/// Runs in the cleanup process: waits until standard input closes, then cleans up.
 pub(crate) fn wait_and_clean_up(directory: &Path, keep: bool) -> anyhow::Result<()> {
     let name = directory.file_name().and_then(|name| name.to_str());
     ensure!(
@@ -81,7 +76,7 @@ pub(crate) fn wait_and_clean_up(directory: &Path, keep: bool) -> anyhow::Result<
         .with_context(|| format!("cannot remove {}; remove it by hand", directory.display()))
 }
 
-/// Agents are asked first, which lets them stop their servers in an orderly way.
+/// Sends SIGTERM to the agents first, so that they can shut down their servers cleanly.
 fn stop_everything(directory: &Path) {
     let mut segments = shared_memory(directory);
     for agent in of_demo(directory)
@@ -130,8 +125,7 @@ fn wait_until_none(directory: &Path, within: Duration) {
 /// A System V shared memory segment: key and identifier.
 type Segment = (String, String);
 
-/// The small segments by which a server knows that another one runs on its directory, as line 7 of the pid
-/// files names them. A server that is killed leaves its segment behind.
+/// Returns the segments that servers use to lock their data directories (line 7 of `postmaster.pid`). A killed server leaks its segment.
 fn shared_memory(directory: &Path) -> Vec<Segment> {
     data_directories(directory)
         .filter_map(|data_dir| {
@@ -142,7 +136,7 @@ fn shared_memory(directory: &Path) -> Vec<Segment> {
         .collect()
 }
 
-/// Removes those segments that are still there and that nobody uses: the numbers may be others' by now.
+/// Removes the segments that have no attached process. Another program may have reused a key and identifier.
 fn release(segments: &[Segment]) {
     let existing = fs::read_to_string("/proc/sysvipc/shm").unwrap_or_default();
     for line in existing.lines() {
@@ -160,7 +154,7 @@ fn release(segments: &[Segment]) {
     }
 }
 
-/// Removes the directory; tried again, since a process that was just killed may have made one more file.
+/// Removes the directory with retries, because a dying process may still create a file.
 fn remove(directory: &Path) -> io::Result<()> {
     let deadline = Instant::now() + KILLED;
     loop {

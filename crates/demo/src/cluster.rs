@@ -1,4 +1,4 @@
-//! The three agents as processes: started, killed, frozen, brought back.
+//! Starts, kills, freezes, and restarts the three agents.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
@@ -23,10 +23,9 @@ use crate::setup::{Place, Setup};
 
 /// `POST /switchover` polls for up to 20 s before it answers.
 const SWITCHOVER_ANSWER: Duration = Duration::from_secs(25);
-/// Of an agent's log, shown when it ended by itself: enough for its reason.
+/// Number of log bytes to show when an agent exits unexpectedly.
 const LOG_TAIL: i64 = 2048;
 
-/// The cluster.
 pub(crate) struct Cluster {
     setup: Setup,
     agents: Vec<Mutex<Option<Child>>>,
@@ -35,7 +34,6 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts all agents.
     pub(crate) fn start(setup: Setup) -> anyhow::Result<Self> {
         let agents = setup.members.iter().map(|_| Mutex::default()).collect();
         let cluster = Cluster {
@@ -50,12 +48,11 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Where the members are; elsewhere a member is an index into this.
+    /// Returns the members. Other methods identify a member by its index in this slice.
     pub(crate) fn members(&self) -> &[Place] {
         &self.setup.members
     }
 
-    /// The demo's directory.
     pub(crate) fn directory(&self) -> &Path {
         &self.setup.directory
     }
@@ -77,12 +74,12 @@ impl Cluster {
             .arg("agent")
             .arg(place.config())
             .env(process::MARKER, &self.setup.directory)
-            // So that the log's times can be read without knowing the machine's zone.
+            // The report parses log timestamps as UTC.
             .env("TZ", "UTC")
-            // What is left of its temporary files goes with the demo, and root's directory for them is not for it.
+            // The cleanup must find temporary files, and the agent may have no access to root's TMPDIR.
             .env("TMPDIR", &place.dir)
             .current_dir(&place.dir)
-            // Ctrl-C in the terminal is for the demo alone.
+            // Ctrl-C must reach only the demo.
             .process_group(0)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -103,7 +100,7 @@ impl Cluster {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The agent's process, unless it ended.
+    /// Returns the agent's pid if it is running.
     fn agent_pid(&self, member: usize) -> Option<Pid> {
         let mut agent = self.agent(member);
         let agent = agent.as_mut()?;
@@ -118,7 +115,6 @@ impl Cluster {
         process::postmaster(&self.members()[member].data_dir()).map_or(Life::Dead, process::life)
     }
 
-    /// SIGKILL to agent and postmaster.
     pub(crate) fn kill_node(&self, member: usize) {
         if let Some(agent) = self.agent_pid(member) {
             signal(agent, Signal::SIGKILL);
@@ -133,7 +129,6 @@ impl Cluster {
         );
     }
 
-    /// SIGKILL to the postmaster.
     pub(crate) fn kill_postgres(&self, member: usize) {
         self.kill_postmaster(member);
         self.events.add(
@@ -151,7 +146,6 @@ impl Cluster {
         }
     }
 
-    /// SIGSTOP to the agent.
     pub(crate) fn freeze(&self, member: usize) {
         if let Some(agent) = self.agent_pid(member) {
             signal(agent, Signal::SIGSTOP);
@@ -162,8 +156,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a dead agent, lets a frozen one go on. Does nothing to one that lives: a server that died
-    /// alone is its agent's affair.
+    /// Restarts a dead agent or resumes a frozen one. A running agent restarts its own server.
     pub(crate) fn bring_back(&self, member: usize) -> anyhow::Result<()> {
         match self.agent_life(member) {
             Life::Alive => {}
@@ -187,7 +180,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Asks for a switchover and waits for the agents' answer.
+    /// Requests a switchover and waits for the response.
     pub(crate) async fn switch_over(&self, leader: usize) -> anyhow::Result<()> {
         let name = self.name(leader);
         self.events
@@ -212,7 +205,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Asks the member's REST API.
+    /// Sends a request without a body to the member's REST API.
     pub(crate) async fn ask(
         &self,
         member: usize,
@@ -268,7 +261,7 @@ impl Cluster {
         }
     }
 
-    /// Fails if an agent ended by itself; its log says why.
+    /// Fails with the end of the agent's log if an agent has exited.
     pub(crate) fn check_agents(&self) -> anyhow::Result<()> {
         for (member, place) in self.members().iter().enumerate() {
             if let Some(status) = self.exit_status(member) {
@@ -290,7 +283,7 @@ impl Cluster {
 fn log_tail(place: &Place) -> String {
     let mut tail = Vec::new();
     if let Ok(mut log) = File::open(place.log()) {
-        // Seeking before the start fails, and leaves a short log to be read whole.
+        // If the log is shorter, the seek fails and the whole log is read.
         let _ = log.seek(SeekFrom::End(-LOG_TAIL));
         let _ = log.read_to_end(&mut tail);
     }

@@ -1,4 +1,4 @@
-//! What the demo itself did and saw, to be shown as it happens and told again after a fault.
+//! Records the demo's actions and observations for the live view and the reports.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,12 +8,11 @@ use jiff::Timestamp;
 /// Enough for hours of faults.
 const KEPT: usize = 1000;
 
-/// Who says what the demo does; members say the rest.
+/// Event source for the demo's own actions.
 pub(crate) const DEMO: &str = "demo";
-/// Who says what the writing client sees.
+/// Event source for the writing client.
 pub(crate) const WRITER: &str = "writer";
 
-/// Something that happened.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Event {
     pub(crate) at: Timestamp,
@@ -34,7 +33,7 @@ impl Events {
             text: text.into(),
         };
         let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // A client that tries again and again says the same again and again.
+        // Skip repeats: a retrying client reports the same error many times.
         let same = |last: &&Event| last.member == event.member;
         if events
             .iter()

@@ -144,7 +144,7 @@ impl Controls<'_> {
         }
     }
 
-    /// Inflicts a fault and sees it through beside the view.
+    /// Injects a fault and waits for the takeover in the background.
     fn strike(&mut self, fault: Fault) {
         let mut strike = match self.demo.strike(fault) {
             Ok(strike) => strike,
@@ -175,7 +175,7 @@ impl Controls<'_> {
         }
     }
 
-    /// Brings back the agents in such a state; `false` if there was none.
+    /// Restarts or resumes the agents whose state matches. Returns false if none matches.
     fn bring_back(&self, wanted: impl Fn(Life) -> bool) -> bool {
         let cluster = &self.demo.cluster;
         let mut any = false;

@@ -1,7 +1,6 @@
-//! `primacy demo`: three agents, three PostgreSQL servers and the embedded store under one temporary
-//! directory, a client that writes all the while, and faults at the press of a key.
+//! `primacy demo`: runs three members with the embedded store in a temporary directory, writes to them continuously, and injects faults.
 //!
-//! However the demo ends, nothing of it stays behind: see `cleanup`.
+//! The `cleanup` module removes all processes and files, even if the demo is killed.
 
 mod cleanup;
 mod cluster;
@@ -28,14 +27,14 @@ use cleanup::Cleaner;
 use scenario::Demo;
 use setup::Setup;
 
-/// A fault that the demo can inflict on its cluster.
+/// A fault that the demo can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Fault {
     /// SIGKILL to the primary's agent and postmaster.
     KillNode,
     /// SIGKILL to the primary's postmaster.
     KillPostgres,
-    /// A switchover asked of the agents.
+    /// A switchover through the REST API.
     Switchover,
     /// SIGSTOP to the primary's agent.
     FreezeAgent,
@@ -67,16 +66,15 @@ pub struct DemoArgs {
     /// Directory of PostgreSQL's server programs
     #[arg(long, value_name = "DIR")]
     pub bin_dir: Option<PathBuf>,
-    /// Wait for the end of the input, then stop what runs in this directory of a demo and remove it
+    /// Wait until standard input closes, then stop the demo in this directory and remove the directory
     #[arg(long, value_name = "DIR", hide = true, conflicts_with = "scenario")]
     pub clean_up: Option<PathBuf>,
 }
 
-/// Runs the demo to its end: until the user leaves, or until the scenario is through.
+/// Runs the demo until the user quits or the scenario ends.
 ///
 /// # Errors
-/// What kept the demo from running, in one sentence. A scenario that ran but did not end as it must is no
-/// error but a failing exit code.
+/// The demo could not run. A scenario that runs and fails returns a failure exit code instead.
 pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     if let Some(directory) = &args.clean_up {
         cleanup::wait_and_clean_up(directory, args.keep)?;
@@ -87,7 +85,7 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
         "the live view needs a terminal; without one, choose a fault: \
          --scenario kill-node|kill-postgres|switchover|freeze-agent"
     );
-    // From here on a signal ends the demo in an orderly way.
+    // Install the signal handlers before there is anything to clean up.
     let interrupted = interruption()?;
     let bin_dir = setup::find_bin_dir(args.bin_dir.as_deref())?;
     let directory = setup::create_directory()?;
@@ -114,7 +112,7 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     ended
 }
 
-/// Resolves on a signal that asks to end, with the exit code that shells expect then.
+/// Waits for a termination signal and returns the exit code that shells expect for it.
 fn interruption() -> anyhow::Result<impl Future<Output = ExitCode>> {
     let listen = |kind| signal(kind).context("cannot listen to signals");
     let mut interrupt = listen(SignalKind::interrupt())?;

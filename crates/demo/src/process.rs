@@ -1,4 +1,4 @@
-//! Processes of the demo, as `/proc` has them.
+//! Finds the demo's processes through `/proc`.
 
 use std::ffi::OsString;
 use std::fs;
@@ -8,17 +8,16 @@ use std::path::Path;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// In the environment of every agent, and so of whatever it starts: the demo's directory.
+/// Environment variable with the demo's directory. Every agent has it, and its children inherit it.
 pub(crate) const MARKER: &str = "PRIMACY_DEMO_DIRECTORY";
 
-/// What a process is doing.
+/// The state of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Life {
-    /// It runs, or could.
     Alive,
-    /// SIGSTOP holds it.
+    /// Stopped by SIGSTOP.
     Frozen,
-    /// It is gone; a zombie that nobody has reaped yet counts.
+    /// Exited. Includes zombies.
     Dead,
 }
 
@@ -37,21 +36,19 @@ pub(crate) fn life(pid: Pid) -> Life {
     }
 }
 
-/// Sends a signal; that the process is gone already is no error here.
+/// Sends a signal and ignores errors, because the process may have exited.
 pub(crate) fn signal(pid: Pid, signal: Signal) {
     let _ = kill(pid, signal);
 }
 
-/// The postmaster that runs on a data directory. Its pid file may be stale and the pid another's by now, so
-/// the process must also live in that directory.
+/// Returns the postmaster of a data directory. Checks its working directory too, because a stale pid file may name a reused pid.
 pub(crate) fn postmaster(data_dir: &Path) -> Option<Pid> {
     let file = fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
     let pid = Pid::from_raw(file.lines().next()?.trim().parse().ok()?);
     (life(pid) != Life::Dead && is_server_in(pid, data_dir)).then_some(pid)
 }
 
-/// Every living process of the demo in `directory`: those whose environment names it, and PostgreSQL's,
-/// which work inside of it (their environment is overwritten by their titles).
+/// Returns all live processes of the demo. Finds PostgreSQL's by working directory, because their titles overwrite the environment.
 pub(crate) fn of_demo(directory: &Path) -> Vec<Pid> {
     let mut marker = OsString::from(MARKER);
     marker.push("=");
@@ -86,7 +83,6 @@ fn is_server(executable: &Path) -> bool {
         .is_some_and(|name| name == "postgres")
 }
 
-/// Whether PostgreSQL's server is what this process runs.
 pub(crate) fn runs_server(pid: Pid) -> bool {
     fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|executable| is_server(&executable))
 }

@@ -1,5 +1,4 @@
-//! What a fault led to: the numbers, and a timeline of what happened when and why, put together from what
-//! the demo saw and what the members tell.
+//! Reports the effects of a fault: measurements, and a timeline built from the demo's events and the members' journals and logs.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -16,13 +15,12 @@ use crate::Fault;
 use crate::cluster::Cluster;
 use crate::events::Event;
 
-/// For asking a member for its journal.
+/// Maximum time to fetch a member's journal.
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// A sentence that a member repeats within so many sentences is told once: each pass of its loop says two
-/// or three.
+/// Number of recent messages in which to look for duplicates. Each pass of the HA loop logs two or three.
 const REPEATS_WITHIN: usize = 6;
 
-/// How sentences begin that are news to nobody: each pass says them with other positions.
+/// Prefixes of routine messages that every pass logs with different WAL positions.
 const NOISE: [&str; 4] = [
     "Local timeline=",
     "pg_controldata:",
@@ -30,27 +28,26 @@ const NOISE: [&str; 4] = [
     "changing replication slots: advance",
 ];
 
-/// The account of one fault. Its JSON is what `--json` prints.
+/// The report of one fault. `--json` prints it serialized.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Report {
     #[serde(serialize_with = "fault_name")]
     pub(crate) scenario: Fault,
-    /// Between the last acknowledged transaction before the new leader and the first on it; absent when
-    /// nobody took over.
+    /// Time from the old leader's last acknowledgement to the new leader's first. `None` if no member took over.
     pub(crate) outage_ms: Option<u64>,
     /// Transactions acknowledged to the writer since the demo began.
     pub(crate) acknowledged: u64,
-    /// Acknowledged ones that the new leader does not have; absent when it could not be asked.
+    /// Number of acknowledged transactions that are missing on the new leader. `None` if they could not be counted.
     pub(crate) lost: Option<u64>,
     pub(crate) old_leader: String,
     pub(crate) new_leader: Option<String>,
     /// The other two members stream from the new leader.
     pub(crate) rejoined: bool,
     pub(crate) timeline: Vec<TimelineEntry>,
-    /// Transactions of which the writer does not know what came.
+    /// Number of transactions with an unknown outcome.
     #[serde(skip)]
     pub(crate) unknown: u64,
-    /// What went wrong with the scenario itself.
+    /// The error that made the scenario fail.
     #[serde(skip)]
     pub(crate) problem: Option<String>,
 }
@@ -59,10 +56,9 @@ fn fault_name<S: Serializer>(fault: &Fault, serializer: S) -> Result<S::Ok, S::E
     serializer.collect_str(fault)
 }
 
-/// One line of the timeline.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct TimelineEntry {
-    /// Since the fault.
+    /// Time since the fault.
     pub(crate) at_ms: u64,
     /// A member's name, `demo` or `writer`.
     pub(crate) member: String,
@@ -70,7 +66,6 @@ pub(crate) struct TimelineEntry {
 }
 
 impl Report {
-    /// Whether everything went as it must.
     pub(crate) fn is_success(&self) -> bool {
         self.new_leader.is_some() && self.lost == Some(0) && self.rejoined && self.problem.is_none()
     }
@@ -121,7 +116,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// What the members and the demo tell of the time from `since` on.
+/// Merges the events of the members and the demo from `since` on.
 pub(crate) async fn timeline(cluster: &Cluster, since: Timestamp) -> Vec<TimelineEntry> {
     let mut events = cluster.events.since(since);
     for (member, place) in cluster.members().iter().enumerate() {
@@ -134,7 +129,7 @@ pub(crate) async fn timeline(cluster: &Cluster, since: Timestamp) -> Vec<Timelin
         let log = std::fs::read(place.log()).unwrap_or_default();
         let log = parse_log(&String::from_utf8_lossy(&log), &place.name);
         let told = match journal {
-            // It has the decisions and their reasons; the log adds what went wrong beside them.
+            // The journal has the decisions and their reasons. The log adds warnings and errors.
             Some(mut told) => {
                 told.extend(
                     log.into_iter()
@@ -152,7 +147,7 @@ pub(crate) async fn timeline(cluster: &Cluster, since: Timestamp) -> Vec<Timelin
     merge(events, since)
 }
 
-/// The entries of `GET /journal`; those that cannot be read are left out.
+/// Parses the response to `GET /journal`, skipping malformed entries.
 fn parse_journal(body: &[u8], member: &str) -> Option<Vec<Event>> {
     let document: Value = serde_json::from_slice(body).ok()?;
     let event = |entry: &Value| {
@@ -176,7 +171,7 @@ fn parse_journal(body: &[u8], member: &str) -> Option<Vec<Event>> {
     Some(document.as_array()?.iter().filter_map(event).collect())
 }
 
-/// The values that the rules compared, and where each rule is written down.
+/// Formats an entry's reasons with their rule ids.
 fn reasons(entry: &Value) -> String {
     let reason = |reason: &Value| {
         Some(format!(
@@ -193,7 +188,6 @@ fn reasons(entry: &Value) -> String {
     reasons.collect::<Vec<_>>().join("; ")
 }
 
-/// How loud a line of a log is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Level {
     /// INFO and below.
@@ -202,7 +196,7 @@ enum Level {
     Problem,
 }
 
-/// The lines of an agent's log that have a time, `2026-01-01 00:00:00,000 INFO: text` in UTC.
+/// Parses log lines of the form `2026-01-01 00:00:00,000 INFO: text`, with times in UTC.
 fn parse_log(log: &str, member: &str) -> Vec<(Level, Event)> {
     let event = |line: &str| {
         let (time, rest) = line.split_at_checked(23)?;
@@ -219,7 +213,7 @@ fn parse_log(log: &str, member: &str) -> Vec<(Level, Event)> {
     log.lines().filter_map(event).collect()
 }
 
-/// What one member said from `since` on, without what it keeps repeating.
+/// Returns one member's events from `since` on, without duplicates and routine messages.
 fn news(told: Vec<Event>, since: Timestamp) -> Vec<Event> {
     let mut recent: VecDeque<String> = VecDeque::new();
     told.into_iter()
@@ -236,7 +230,7 @@ fn news(told: Vec<Event>, since: Timestamp) -> Vec<Event> {
         .collect()
 }
 
-/// Logs have milliseconds, the fault has more digits.
+/// Compares in milliseconds, the precision of log timestamps.
 fn is_since(event: &Event, since: Timestamp) -> bool {
     event.at.as_millisecond() >= since.as_millisecond()
 }

@@ -1,4 +1,4 @@
-//! The cluster with its writer, the faults, and what must come after each.
+//! Injects faults into the demo cluster and waits for it to recover.
 
 use std::future::{Future, pending};
 use std::sync::Arc;
@@ -19,20 +19,18 @@ use crate::setup::Setup;
 use crate::status::{self, MemberStatus};
 use crate::writer::{Writer, count_missing, streaming_standbys};
 
-// The three together stay below two minutes.
+// The three timeouts add up to less than two minutes.
 
-/// From nothing to three members: initdb, two base backups, the first synchronous standby.
+/// Maximum time for initdb, two base backups, and the choice of a synchronous standby.
 const READY: Duration = Duration::from_secs(45);
-/// `ttl` is 5 s; the rest is for an election of the store and a promotion.
+/// Maximum time for the lease to expire (`ttl` is 5 s), an election in the store, and a promotion.
 const TAKEOVER: Duration = Duration::from_secs(30);
-/// Crash recovery, pg_rewind, perhaps a new base backup.
+/// Maximum time for crash recovery, pg_rewind, and possibly a new base backup.
 const REJOIN: Duration = Duration::from_secs(40);
-/// Between looks at a condition.
 const PAUSE: Duration = Duration::from_millis(50);
-/// The writer is under way when so many transactions were acknowledged after the cluster was complete.
+/// Number of transactions that the complete cluster must acknowledge before the first fault.
 const WARM_UP: u64 = 100;
 
-/// The running demo.
 pub(crate) struct Demo {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) statuses: watch::Receiver<Vec<MemberStatus>>,
@@ -40,13 +38,12 @@ pub(crate) struct Demo {
     _followers: JoinSet<()>,
 }
 
-/// A fault that was inflicted.
 pub(crate) struct Strike {
     fault: Fault,
     old_leader: usize,
     at: Timestamp,
     instant: Instant,
-    /// The agents' answer, where the fault was asked of them.
+    /// The pending request, if the fault is a switchover.
     request: Option<JoinHandle<anyhow::Result<()>>>,
 }
 
@@ -67,7 +64,7 @@ impl Demo {
         status::primary(&self.statuses.borrow(), None)
     }
 
-    /// Waits until the cluster is complete and written to.
+    /// Waits until the cluster is complete and accepts writes.
     pub(crate) async fn ready(&self) -> anyhow::Result<()> {
         let complete = async {
             loop {
@@ -92,7 +89,7 @@ impl Demo {
             .await
     }
 
-    /// One member is the primary, both others live and stream from it.
+    /// Returns true if one member is the primary and both others stream from it.
     async fn all_stream(&self) -> bool {
         let statuses = self.statuses.borrow().clone();
         let Some(primary) = status::primary(&statuses, None) else {
@@ -120,7 +117,7 @@ impl Demo {
             .all(|(member, status)| member == primary || standbys.contains(&status.name))
     }
 
-    /// Inflicts a fault on the primary.
+    /// Injects a fault into the primary.
     pub(crate) fn strike(&self, fault: Fault) -> anyhow::Result<Strike> {
         let old_leader = self.primary().context("there is no primary now")?;
         let (at, instant) = (Timestamp::now(), Instant::now());
@@ -176,7 +173,7 @@ impl Demo {
         self.within(TAKEOVER, "nobody took over", outcome).await
     }
 
-    /// Waits until all members stream, the struck one too.
+    /// Waits until all standbys stream, including the former leader.
     async fn rejoin(&self) -> anyhow::Result<()> {
         let rejoined = async {
             while !self.all_stream().await {
@@ -208,7 +205,7 @@ impl Demo {
         }
     }
 
-    /// The account of what `new_leader` took over.
+    /// Builds the report, counting the acknowledged transactions that are missing on `new_leader`.
     pub(crate) async fn report(&self, strike: &Strike, new_leader: Option<usize>) -> Report {
         let tally = self.writer.tally();
         let name = |member: usize| self.cluster.name(member).to_owned();
@@ -249,7 +246,7 @@ fn describe(status: &MemberStatus) -> String {
     }
 }
 
-/// Inflicts one fault on a complete cluster and sees it through until all members stream again.
+/// Injects one fault into a complete cluster and waits until all standbys stream again.
 pub(crate) async fn run(demo: &Demo, fault: Fault) -> anyhow::Result<Report> {
     let mut strike = demo.strike(fault)?;
     let taken_over = demo.takeover(&mut strike).await;
@@ -264,7 +261,7 @@ pub(crate) async fn run(demo: &Demo, fault: Fault) -> anyhow::Result<Report> {
     if taken_over.is_ok() && rejoined.is_ok() {
         demo.cluster.events.add(DEMO, "all members stream");
     }
-    // Should the leadership have moved on meanwhile, the one who leads now must have everything.
+    // If the leader has changed again, check the current one for lost transactions.
     let leader = taken_over
         .as_ref()
         .ok()
@@ -275,7 +272,7 @@ pub(crate) async fn run(demo: &Demo, fault: Fault) -> anyhow::Result<Report> {
         (Err(error), _) => report.problem = Some(format!("{error:#}")),
         (Ok(leader), outcome) => {
             report.new_leader = Some(demo.cluster.name(leader).to_owned());
-            // Of the takeover alone, not of pauses while the old leader came back.
+            // Exclude pauses that occurred while the old leader rejoined.
             report.outage_ms = Some(outage.as_millis() as u64);
             if let Err(error) = outcome {
                 report.problem = Some(format!("{error:#}"));

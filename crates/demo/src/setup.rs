@@ -1,5 +1,4 @@
-//! What the demo needs before it starts: PostgreSQL's programs, an unprivileged user, free ports, a directory,
-//! and a configuration for each member.
+//! Prepares the demo: PostgreSQL's programs, an unprivileged user, free ports, a directory, and the members' configurations.
 
 use std::fs;
 use std::io;
@@ -13,11 +12,9 @@ use nix::unistd::{Gid, Uid, User, geteuid};
 use primacy_fence::own_program;
 use rand::Rng;
 
-/// How the temporary directory's name begins.
 pub(crate) const DIRECTORY_PREFIX: &str = "primacy-demo-";
-/// How many members the cluster has.
 pub(crate) const MEMBERS: usize = 3;
-/// Users that the demo runs as when it is started as root, the best first.
+/// Users to run the members as if root starts the demo, in order of preference.
 const UNPRIVILEGED: [&str; 2] = ["postgres", "nobody"];
 /// Programs that an agent runs.
 const PROGRAMS: [&str; 6] = [
@@ -29,18 +26,18 @@ const PROGRAMS: [&str; 6] = [
     "pg_isready",
 ];
 
-/// Who the agents and servers run as, when that is not who started the demo.
+/// The user that agents and servers run as if root starts the demo.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Account {
     pub(crate) uid: Uid,
     pub(crate) gid: Gid,
 }
 
-/// Where the members of the demo are.
+/// The paths and addresses of one member.
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
     pub(crate) name: String,
-    /// Of the agent's files; the data directory is `data` in it.
+    /// The directory of the agent's files, which contains the data directory.
     pub(crate) dir: PathBuf,
     pub(crate) rest: SocketAddr,
     pub(crate) postgres: SocketAddr,
@@ -61,7 +58,7 @@ impl Place {
     }
 }
 
-/// Everything that is there before the first process starts.
+/// The files and settings prepared before the first agent starts.
 #[derive(Clone, Debug)]
 pub(crate) struct Setup {
     pub(crate) account: Option<Account>,
@@ -69,11 +66,10 @@ pub(crate) struct Setup {
     executable_copy: Option<PathBuf>,
     pub(crate) directory: PathBuf,
     pub(crate) members: Vec<Place>,
-    /// Of the superuser of all three servers.
+    /// The superuser's password on all servers.
     pub(crate) password: String,
 }
 
-/// The data directories under the demo's directory.
 pub(crate) fn data_directories(directory: &Path) -> impl Iterator<Item = PathBuf> {
     (0..MEMBERS).map(move |index| directory.join(member_name(index)).join("data"))
 }
@@ -82,7 +78,7 @@ fn member_name(index: usize) -> String {
     format!("pg{}", index + 1)
 }
 
-/// Makes the empty directory, for the user who runs the demo alone.
+/// Creates the demo's empty directory.
 pub(crate) fn create_directory() -> anyhow::Result<PathBuf> {
     let mut parent = std::env::temp_dir();
     if geteuid().is_root() && !is_reached_by_others(&parent) {
@@ -98,8 +94,7 @@ pub(crate) fn create_directory() -> anyhow::Result<PathBuf> {
         .with_context(|| format!("cannot follow {}", directory.display()))
 }
 
-/// Whether other users may pass through the directory and all above it. Root's own temporary directory is
-/// often closed to them, and the members do not run as root.
+/// Returns true if other users can traverse the directory and its ancestors. Root's TMPDIR is often closed to the members' user.
 fn is_reached_by_others(directory: &Path) -> bool {
     directory.ancestors().all(|dir| {
         fs::metadata(dir).is_ok_and(|metadata| metadata.permissions().mode() & 0o001 != 0)
@@ -130,7 +125,7 @@ impl Setup {
             .map_or_else(own_program, Command::new)
     }
 
-    /// Fills `directory` with what the members need.
+    /// Creates the members' directories and configuration files in `directory`.
     pub(crate) fn new(directory: PathBuf, bin_dir: &Path) -> anyhow::Result<Self> {
         let account = unprivileged_account()?;
         let executable_copy = match account {
@@ -172,13 +167,10 @@ impl Setup {
         Ok(setup)
     }
 
-    /// The agent's configuration.
+    /// Returns the agent's configuration, tuned so that failovers take seconds.
     ///
-    /// `ttl`, `loop_wait` and `retry_timeout` are about as short as they may be (`loop_wait + 2 *
-    /// retry_timeout <= ttl`), and `primary_start_timeout: 0` hands over instead of waiting for a crashed
-    /// primary to recover, so that faults show within seconds. `wal_retrieve_retry_interval` is for how
-    /// long a promotion may have to wait: a standby that has just lost its primary notices it only after
-    /// that long, if a reload came right before.
+    /// The timing is near the minimum (`loop_wait + 2 * retry_timeout <= ttl`). `primary_start_timeout: 0` fails over without waiting for
+    /// crash recovery. `wal_retrieve_retry_interval` limits the delay of a promotion that directly follows a reload.
     fn config(
         &self,
         member: &Place,
@@ -313,14 +305,12 @@ fn unprivileged_account() -> anyhow::Result<Option<Account>> {
     )
 }
 
-/// Ports that nobody listens on. They are taken from below the range of outgoing connections: a member
-/// that dials a dead partner's port would otherwise be given that very port for its own end some day, and
-/// the partner could not come back.
+/// Returns free ports below the ephemeral range. Otherwise an outgoing connection could take a dead member's port and block its restart.
 fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
     const FIRST: u16 = 12_000;
     const LAST: u16 = 32_000;
     let start = rand::rng().random_range(FIRST..LAST);
-    // All are held until all are found, so that none is found twice.
+    // Keep the listeners open, so that no port is chosen twice.
     let listeners: Vec<TcpListener> = (start..LAST)
         .chain(FIRST..start)
         .filter_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok())
@@ -335,7 +325,7 @@ fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
         .collect()
 }
 
-/// The directory of PostgreSQL's programs: as asked, from `PATH`, or the newest that Debian installed.
+/// Returns the directory of PostgreSQL's programs: the requested one, else one in `PATH`, else Debian's newest version.
 pub(crate) fn find_bin_dir(asked: Option<&Path>) -> anyhow::Result<PathBuf> {
     if let Some(dir) = asked {
         let Some(missing) = PROGRAMS.iter().find(|program| !dir.join(program).is_file()) else {

@@ -1,5 +1,4 @@
-//! What can be seen of the members from outside, looked at all the time: their REST API as a load balancer
-//! and a monitor would, and their processes.
+//! Polls the members' REST APIs, as a load balancer would, and the states of their processes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +12,11 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::cluster::Cluster;
 use crate::process::Life;
 
-/// How often each member is looked at. It adds to each outage that the writer measures, so it is short.
+/// Time between checks of a member. It is short because it adds to every measured outage.
 const PERIOD: Duration = Duration::from_millis(100);
-/// How long a health check may take: a frozen agent accepts connections and never answers.
+/// Maximum time for a health check. A frozen agent accepts connections but never responds.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
-/// A server is taken out after so many failed checks in a row, as load balancers do.
+/// Number of consecutive failed checks that mark a server as down, like HAProxy's `fall`.
 const FALL: u32 = 2;
 
 /// One member as last seen.
@@ -26,13 +25,13 @@ pub(crate) struct MemberStatus {
     pub(crate) name: String,
     pub(crate) agent: Life,
     pub(crate) postmaster: Life,
-    /// `OPTIONS /primary` answers 200; kept through fewer than [`FALL`] failures.
+    /// True if one of the last [`FALL`] requests to `OPTIONS /primary` succeeded.
     pub(crate) primary: bool,
-    /// What `GET /patroni` told, if it answered.
+    /// The response to `GET /patroni`, if there was one.
     pub(crate) told: Option<Told>,
 }
 
-/// The status document, as far as it is shown.
+/// The fields of `GET /patroni` that the demo uses.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Told {
     pub(crate) role: String,
@@ -54,7 +53,7 @@ impl Told {
         })
     }
 
-    /// Role and state in the words of `list`.
+    /// Returns the role and state as `list` names them.
     pub(crate) fn summary(&self) -> String {
         let role = if self.sync_standby {
             "sync standby"
@@ -66,7 +65,7 @@ impl Told {
     }
 }
 
-/// Follows all members until the set is dropped.
+/// Polls all members until the returned set is dropped.
 pub(crate) fn follow(cluster: &Arc<Cluster>) -> (watch::Receiver<Vec<MemberStatus>>, JoinSet<()>) {
     let unseen = |name: &str| MemberStatus {
         name: name.to_owned(),
@@ -127,7 +126,7 @@ async fn follow_one(
     }
 }
 
-/// What people want to hear about.
+/// Describes the changes that belong in the timeline.
 fn changes(old: &MemberStatus, new: &MemberStatus) -> Vec<String> {
     let mut texts = Vec::new();
     if old.postmaster != new.postmaster {
@@ -157,8 +156,7 @@ fn changes(old: &MemberStatus, new: &MemberStatus) -> Vec<String> {
     texts
 }
 
-/// The member that a load balancer would send writers to. Should there be two, the one that it sent them
-/// to before.
+/// Returns the member that a load balancer would choose for writes. Prefers `before` if there are two.
 pub(crate) fn primary(statuses: &[MemberStatus], before: Option<usize>) -> Option<usize> {
     let is_primary = |member: &usize| statuses[*member].primary;
     before

@@ -1,8 +1,7 @@
-//! The client that writes all the while: numbered rows, one transaction each, to whichever member answers
-//! 200 to `OPTIONS /primary`, and cut off when it no longer does, as behind a load balancer.
+//! A client that continuously inserts numbered rows, one per transaction. Like a client behind a load balancer, it stays connected to a
+//! member only while `OPTIONS /primary` returns 200.
 //!
-//! A transaction counts as acknowledged only when the server said so without a warning. One whose answer
-//! never came is *unknown*: it may be there or not, and neither is a fault.
+//! A transaction is acknowledged only if it commits without a warning. Without a response its outcome is unknown: the row may be missing.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -21,22 +20,21 @@ use crate::cluster::Cluster;
 use crate::events::WRITER;
 use crate::status::{MemberStatus, primary};
 
-/// For opening a session.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// For one statement. Commits wait for the synchronous standby; one that waits longer is given up.
+/// Maximum time for one statement, including the wait for the synchronous standby.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
-/// For counting rows, however many the demo has run up.
+/// Maximum time to count the rows, which are many after a long demo.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Between tries that fail at once.
+/// Time before reconnecting after a failure.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Shorter pauses between two acknowledgements are not remembered.
+/// Shortest time between two acknowledgements that is recorded as a gap.
 const SHORTEST_GAP: Duration = Duration::from_millis(20);
-/// A pause between two acknowledgements that people call an outage.
+/// Shortest gap that is shown as an outage.
 pub(crate) const OUTAGE: Duration = Duration::from_millis(300);
-/// A few faults' worth; each has few long gaps.
+/// Maximum number of recorded gaps: enough for several faults.
 const GAPS: usize = 500;
 
-/// Numbers in order, as ranges: what is acknowledged is nearly without holes.
+/// Ascending numbers, stored as ranges because acknowledged numbers are nearly contiguous.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Numbers(Vec<(i64, i64)>);
 
@@ -57,7 +55,7 @@ impl Numbers {
     }
 }
 
-/// A time without acknowledgements, between two.
+/// The period between two acknowledgements.
 #[derive(Clone, Copy, Debug)]
 struct Gap {
     start: Instant,
@@ -70,7 +68,7 @@ impl Gap {
     }
 }
 
-/// What came of the writer's transactions.
+/// The outcomes of the writer's transactions.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tally {
     pub(crate) acknowledged: Numbers,
@@ -104,7 +102,7 @@ impl Tally {
         self.last = Some(Acknowledgement { at, member });
     }
 
-    /// The longest time between two acknowledgements of which the second came after `since`.
+    /// Returns the longest gap that ended after `since`.
     pub(crate) fn outage_since(&self, since: Instant) -> Duration {
         self.gaps
             .iter()
@@ -114,7 +112,7 @@ impl Tally {
             .unwrap_or_default()
     }
 
-    /// The last time without acknowledgements that was an outage.
+    /// Returns the length of the last gap of at least [`OUTAGE`].
     pub(crate) fn last_outage(&self) -> Option<Duration> {
         self.gaps
             .iter()
@@ -123,7 +121,7 @@ impl Tally {
             .find(|length| *length >= OUTAGE)
     }
 
-    /// For how long nothing has been acknowledged.
+    /// Returns the time since the last acknowledgement.
     pub(crate) fn waiting(&self, now: Instant) -> Duration {
         self.last
             .map(|last| now.saturating_duration_since(last.at))
@@ -162,7 +160,7 @@ fn lock(tally: &Mutex<Tally>) -> std::sync::MutexGuard<'_, Tally> {
     tally.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// How many of the acknowledged transactions are not on `member`.
+/// Counts the acknowledged transactions that are missing on `member`.
 pub(crate) async fn count_missing(
     cluster: &Cluster,
     member: usize,
@@ -198,8 +196,7 @@ pub(crate) async fn streaming_standbys(
 struct Session {
     client: Client,
     driver: JoinHandle<()>,
-    /// A warning arrived: "canceling wait for synchronous replication", after which the commit is
-    /// acknowledged although no standby has it.
+    /// True after a warning. With "canceling wait for synchronous replication", a commit succeeds although no standby has it.
     warned: Arc<AtomicBool>,
 }
 
@@ -266,7 +263,7 @@ async fn write(
                 .add(WRITER, format!("writes to {}", cluster.name(target)));
             loop {
                 number += 1;
-                // Whatever ends this early leaves the outcome unknown.
+                // If this future is cancelled, the outcome counts as unknown.
                 let mut pending = Pending::new(&tally);
                 writing
                     .insert(number)
@@ -288,7 +285,6 @@ async fn write(
     }
 }
 
-/// A session that is ready to write.
 struct Writing {
     session: Session,
     insert: Statement,
@@ -327,7 +323,7 @@ impl Writing {
     }
 }
 
-/// A transaction whose outcome is not known yet, and stays so if this is dropped.
+/// A transaction in flight. Its outcome counts as unknown if it is dropped unsettled.
 struct Pending<'a> {
     tally: &'a Mutex<Tally>,
     settled: bool,
@@ -346,8 +342,7 @@ impl<'a> Pending<'a> {
         lock(self.tally).acknowledge(number, member, Instant::now());
     }
 
-    /// An ERROR of the server means that nothing was committed; a FATAL one may have cut a commit that was
-    /// waiting for its standby.
+    /// An ERROR means that nothing was committed. A FATAL error may have interrupted a commit that was waiting for its standby.
     fn settle(&mut self, error: &anyhow::Error) {
         self.settled = error
             .downcast_ref::<tokio_postgres::Error>()

@@ -1,9 +1,7 @@
-//! Feeds a parser with inputs that nobody would write: samples that are cut, spliced, repeated and spoiled. It needs no
-//! instrumented build, so that it runs wherever the tests do; docs/develop/testing.md says how.
+//! A mutation fuzzer for parsers. It needs no instrumented build, so it runs wherever the tests do. See docs/develop/testing.md.
 //!
-//! A target is an ignored test beside the parser. It fails by a panic, its own or the parser's, or by taking longer than an
-//! input of a few kilobytes may take. What it accepts becomes a sample itself, so that inputs get further from what they
-//! began as and stay meaningful.
+//! A target is an ignored test next to the parser. It fails if it panics or takes too long. Accepted inputs become samples, so that inputs
+//! drift away from the originals but stay mostly valid.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -12,22 +10,21 @@ use std::time::{Duration, Instant};
 use rand::{Rng, RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-/// How many inputs a target is given without [`EXECUTIONS`].
+/// Number of inputs per target if [`EXECUTIONS`] is not set.
 const DEFAULT_EXECUTIONS: u64 = 20_000;
-/// Environment variable: how many inputs each target is given.
+/// Environment variable with the number of inputs per target.
 pub const EXECUTIONS: &str = "PRIMACY_FUZZ_EXECUTIONS";
-/// Environment variable: the number that all inputs follow from; without it, one that was never used.
+/// Environment variable with the seed. The default is random.
 pub const SEED: &str = "PRIMACY_FUZZ_SEED";
 
-/// The longest input. Parsers bound what they read elsewhere; here length only makes it slow.
+/// Maximum input length in bytes. Input sizes are limited elsewhere, and longer inputs would only slow the fuzzer down.
 const LONGEST: usize = 4096;
-/// As many samples are kept.
+/// Maximum size of the sample pool.
 const SAMPLES: usize = 400;
-/// One input may take so long on a busy machine. A parser that takes quadratic time takes longer only for longer inputs, but one
-/// that doubles with every byte shows here.
+/// Maximum time for one input on a busy machine. It detects exponential run time. The inputs are too short to reveal quadratic time.
 const SLOW: Duration = Duration::from_secs(5);
 
-/// Numbers at which arithmetic goes wrong, and marks at which grammars turn.
+/// Boundary values for arithmetic, and characters that are special in grammars.
 const SPOILS: [&[u8]; 36] = [
     b"0",
     b"-1",
@@ -67,10 +64,10 @@ const SPOILS: [&[u8]; 36] = [
     "\u{10ffff}".as_bytes(),
 ];
 
-/// Gives the target inputs made from the samples. It returns whether it accepted one.
+/// Calls `target` with mutations of the samples. `target` returns true if it accepts the input.
 ///
 /// # Panics
-/// When the target does, after telling the input, and when an input takes too long.
+/// If `target` panics or takes too long. The output includes the input and the seed.
 pub fn bytes(samples: &[&[u8]], target: impl Fn(&[u8]) -> bool) {
     let executions = number(EXECUTIONS).unwrap_or(DEFAULT_EXECUTIONS);
     let seed = number(SEED).unwrap_or_else(|| rand::rng().next_u64());
@@ -78,7 +75,7 @@ pub fn bytes(samples: &[&[u8]], target: impl Fn(&[u8]) -> bool) {
     let mut pool: Vec<Vec<u8>> = samples.iter().map(|sample| sample.to_vec()).collect();
     let accepted = Cell::new(0_u64);
     for execution in 0..executions {
-        // First the samples as they are.
+        // Start with the unchanged samples.
         let input = match samples.get(usize::try_from(execution).unwrap_or(usize::MAX)) {
             Some(sample) => sample.to_vec(),
             None => spoiled(&pool, &mut dice),
@@ -117,10 +114,7 @@ pub fn bytes(samples: &[&[u8]], target: impl Fn(&[u8]) -> bool) {
     );
 }
 
-/// As [`bytes`], for a target that takes text; what is not UTF-8 is made so.
-///
-/// # Panics
-/// As [`bytes`].
+/// Like [`bytes`], for a target that takes text. Replaces invalid UTF-8.
 pub fn text(samples: &[&str], target: impl Fn(&str) -> bool) {
     let samples: Vec<&[u8]> = samples.iter().map(|sample| sample.as_bytes()).collect();
     bytes(&samples, |input| target(&String::from_utf8_lossy(input)));
@@ -130,7 +124,7 @@ fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
-/// One of the samples after some changes; rarely nothing but noise.
+/// Returns a mutated sample or, rarely, random bytes.
 fn spoiled(pool: &[Vec<u8>], dice: &mut ChaCha8Rng) -> Vec<u8> {
     if pool.is_empty() || dice.random_ratio(1, 50) {
         let mut noise = vec![0; dice.random_range(0..64)];
@@ -167,7 +161,7 @@ fn change(input: &mut Vec<u8>, other: &[u8], dice: &mut ChaCha8Rng) {
             let spoil = SPOILS[dice.random_range(0..SPOILS.len())];
             drop(input.splice(at..end, spoil.to_vec()));
         }
-        // A whole word for another one, since grammars consist of words.
+        // Replace a whole word with one from another sample.
         _ => {
             let word = |byte: &u8| byte.is_ascii_alphanumeric();
             let from = input[..at]
@@ -194,7 +188,7 @@ fn change(input: &mut Vec<u8>, other: &[u8], dice: &mut ChaCha8Rng) {
 mod tests {
     use super::*;
 
-    /// What no sample is, and several are near to.
+    /// No sample triggers the fault, but a small mutation does.
     #[test]
     #[should_panic(expected = "found")]
     fn a_hidden_fault_is_found() {

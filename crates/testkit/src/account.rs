@@ -8,19 +8,17 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use nix::unistd::{Uid, User, chown};
 
-/// Whether the test itself runs as root.
 pub fn is_root() -> bool {
     Uid::effective().is_root()
 }
 
-/// Says in a run that is not root's that what only root can do is to be left out.
+/// Environment variable that lets other users skip the tests that need root.
 const WITHOUT_ROOT: &str = "PRIMACY_TEST_WITHOUT_ROOT";
 
-/// Whether the test can do what only root can: make networks, mount disks. `false`: it is to be left out, as
-/// `PRIMACY_TEST_WITHOUT_ROOT=1` asks.
+/// Returns true if the test may create networks and mount disks, and false if `PRIMACY_TEST_WITHOUT_ROOT=1` skips it.
 ///
 /// # Errors
-/// The test does not run as root, and nobody asked to leave anything out: nothing must look tested that is not.
+/// The user is not root and the variable is not set. Tests must not be skipped silently.
 pub fn may_act_as_root() -> Result<bool> {
     if is_root() {
         return Ok(true);
@@ -32,8 +30,7 @@ pub fn may_act_as_root() -> Result<bool> {
     bail!("only root can run this test; {WITHOUT_ROOT}=1 leaves it out")
 }
 
-/// Who the processes of a test run as: the test's own user, or `postgres` where the test runs as root, since
-/// PostgreSQL refuses to.
+/// The user that a test's processes run as: the current user, or `postgres` instead of root, which PostgreSQL refuses.
 #[derive(Debug, Clone)]
 pub struct Account {
     user: User,
@@ -62,8 +59,7 @@ impl Account {
         &self.user.name
     }
 
-    /// A command that will run as this account, with an environment of only `PATH`, `HOME`, `USER` and a locale, so
-    /// that no `PG*` or `PATRONI_*` variable of the developer's gets in.
+    /// Returns a command for this account. Its minimal environment excludes the developer's `PG*` and `PATRONI_*` variables.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
         self.set_environment(&mut command);
@@ -75,7 +71,7 @@ impl Account {
         command
     }
 
-    /// The same in a network namespace. Its process is the program's from the start, as with [`Self::command`].
+    /// Like [`Self::command`], in a network namespace. `nsenter` does not fork, so the child's pid is the program's.
     pub fn command_in(&self, namespace: &Path, program: impl AsRef<OsStr>) -> Command {
         // Only root may enter a namespace, so the account is switched after that.
         let mut command = Command::new("nsenter");
@@ -111,7 +107,6 @@ impl Account {
             .env("LC_ALL", "C.UTF-8");
     }
 
-    /// Hands a file or directory over to this account.
     pub fn own(&self, path: &Path) -> Result<()> {
         chown(path, Some(self.user.uid), Some(self.user.gid))
             .with_context(|| format!("cannot hand {} over to {}", path.display(), self.user.name))
@@ -126,14 +121,13 @@ impl Account {
         self.own(path)
     }
 
-    /// Writes a file that belongs to this account.
     pub fn write(&self, path: &Path, text: &str) -> Result<()> {
         std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
         self.own(path)
     }
 }
 
-/// The test's own path, and where Debian has services, which is not in every user's path.
+/// Returns `PATH` plus the `sbin` directories, which ordinary users on Debian lack.
 fn path() -> OsString {
     let mut path = std::env::var_os("PATH").unwrap_or_default();
     path.push(":/usr/local/sbin:/usr/sbin:/sbin");

@@ -20,21 +20,20 @@ use crate::programs::CommandLine;
 use crate::scratch::Scratch;
 use crate::wait::wait_until;
 
-/// What is known already is answered at once, but for a machine that stands still for seconds; operations such as a
-/// switchover take their time.
+/// Maximum time for a read request. It allows for a machine that stalls for seconds.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const OPERATION_WITHIN: Duration = Duration::from_secs(60);
 
-/// The processes of a member at some time.
+/// A snapshot of a member's processes.
 #[derive(Debug)]
 pub struct Node {
-    /// The agent, and all that it started but PostgreSQL.
+    /// The agent and its descendants, except PostgreSQL.
     pub agent: BTreeSet<Pid>,
     /// The postmaster and its children.
     pub server: BTreeSet<Pid>,
 }
 
-/// A member: where it is, and its running agent, if any.
+/// A member's paths and ports, and its agent process if it is running.
 #[derive(Debug)]
 pub struct Agent {
     pub name: String,
@@ -44,7 +43,7 @@ pub struct Agent {
     pub rest_port: u16,
     /// Where the member runs, if not on the test's own machine.
     machine: Option<Machine>,
-    /// How its REST API is asked, where that wants certificates.
+    /// The certificates for REST requests, if the API requires them.
     certificates: Option<Certificates>,
     command: CommandLine,
     environment: Vec<(String, String)>,
@@ -52,7 +51,7 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// A member whose agent is not started yet. `dir` exists and has the configuration file `config` in it.
+    /// Creates a member without starting its agent. `dir` and `config` must exist.
     pub fn new(
         name: &str,
         dir: &Path,
@@ -75,7 +74,7 @@ impl Agent {
         }
     }
 
-    /// The same, with a REST API that wants certificates.
+    /// Sets the certificates for REST requests.
     pub fn with_certificates(mut self, certificates: Option<&Certificates>) -> Self {
         self.certificates = certificates.cloned();
         self
@@ -94,24 +93,23 @@ impl Agent {
         self.dir.join("agent.log")
     }
 
-    /// What the agents of this member have logged so far, over all their starts.
+    /// Returns the agent's log, including earlier runs.
     pub fn log(&self) -> String {
         std::fs::read(self.log_file())
             .map(|text| String::from_utf8_lossy(&text).into_owned())
             .unwrap_or_default()
     }
 
-    /// From its next start on, the agent is this program.
+    /// Sets the command for future starts of the agent.
     pub fn run_by(&mut self, command: &CommandLine) {
         self.command = command.clone();
     }
 
-    /// Sets a variable in the agent's environment, from its next start on; what it runs inherits it.
+    /// Sets an environment variable for future starts of the agent.
     pub fn set_variable(&mut self, name: &str, value: &str) {
         self.environment.push((name.to_owned(), value.to_owned()));
     }
 
-    /// Starts the agent.
     pub fn start(&mut self, scratch: &Scratch) -> Result<()> {
         ensure!(
             self.pid().is_none(),
@@ -149,7 +147,6 @@ impl Agent {
         processes::postmaster_pid(&self.data_dir())
     }
 
-    /// Sends a signal to the agent.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let pid = self
             .pid()
@@ -158,35 +155,31 @@ impl Agent {
         Ok(())
     }
 
-    /// Freezes the agent.
     pub fn sigstop(&self) -> Result<()> {
         self.signal(Signal::SIGSTOP)
     }
 
-    /// Lets a frozen agent go on.
     pub fn sigcont(&self) -> Result<()> {
         self.signal(Signal::SIGCONT)
     }
 
-    /// Has the agent read its configuration again.
     pub fn sighup(&self) -> Result<()> {
         self.signal(Signal::SIGHUP)
     }
 
-    /// Kills the agent, and only it.
+    /// Kills the agent but not its children.
     pub async fn sigkill(&mut self) -> Result<()> {
         self.signal(Signal::SIGKILL)?;
         self.wait_exit(Duration::from_secs(10)).await?;
         Ok(())
     }
 
-    /// Asks the agent to stop, and waits until it has.
+    /// Sends SIGTERM and waits for the agent to exit.
     pub async fn sigterm(&mut self, within: Duration) -> Result<ExitStatus> {
         self.signal(Signal::SIGTERM)?;
         self.wait_exit(within).await
     }
 
-    /// Waits for the end of the agent's process.
     pub async fn wait_exit(&mut self, within: Duration) -> Result<ExitStatus> {
         let name = self.name.clone();
         let Some(mut child) = self.process.take() else {
@@ -210,7 +203,7 @@ impl Agent {
         }
     }
 
-    /// Kills the postmaster, and only it: its children notice.
+    /// Kills only the postmaster. Its children exit on their own.
     pub fn sigkill_postmaster(&self) -> Result<Pid> {
         let pid = self
             .postmaster_pid()
@@ -231,8 +224,7 @@ impl Agent {
         Node { agent, server }
     }
 
-    /// What the loss of the machine does, as near as one machine can: agent and server, with everything below them,
-    /// are killed at once.
+    /// Simulates the loss of the host: kills the agent, the server, and all their descendants.
     pub async fn kill_node(&mut self) -> Result<()> {
         let postmaster = self.postmaster_pid();
         let Node { agent, server } = self.node();
@@ -253,7 +245,7 @@ impl Agent {
         .await
     }
 
-    /// The status code of `OPTIONS path`, as HAProxy asks for it.
+    /// Returns the status code of `OPTIONS path`, which is HAProxy's health check.
     pub async fn check(&self, path: &str) -> Result<u16> {
         Ok(self
             .request("OPTIONS", path, None, ANSWER_WITHIN)
@@ -261,12 +253,12 @@ impl Agent {
             .status)
     }
 
-    /// A document of the REST API.
+    /// Returns the JSON response to `GET path`.
     pub async fn get(&self, path: &str) -> Result<Value> {
         self.request("GET", path, None, ANSWER_WITHIN).await?.json()
     }
 
-    /// An operation of the REST API.
+    /// Sends a REST request with a timeout that is long enough for a switchover.
     pub async fn send(&self, method: &str, path: &str, body: &Value) -> Result<Response> {
         self.request(method, path, Some(body), OPERATION_WITHIN)
             .await

@@ -1,4 +1,4 @@
-//! An authority of a test's own, and what it vouches for: members, clients.
+//! Creates a test CA and certificates for members and clients.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -14,18 +14,13 @@ use serde_json::{Map, Value, json};
 use crate::http::Response;
 use crate::scratch::Scratch;
 
-/// The files of an authority, all in one directory: `ca.pem`, and for `member` and `client` a certificate, a key
-/// (`-key.pem`) and both in one file (`-both.pem`), as HAProxy wants them.
+/// A directory with `NAME.pem`, `NAME-key.pem`, and the combined `NAME-both.pem` for HAProxy. The names are `ca`, `member`, and `client`.
 #[derive(Debug, Clone)]
 pub struct Certificates {
     directory: PathBuf,
 }
 
 impl Certificates {
-    /// Makes them.
-    ///
-    /// # Errors
-    /// openssl is not installed (`make setup` does it).
     pub fn issue(scratch: &Scratch) -> Result<Self> {
         Self::issue_for(scratch, Ipv4Addr::LOCALHOST)
     }
@@ -73,12 +68,11 @@ impl Certificates {
         scratch.account().write(&path, &both)
     }
 
-    /// The path of one of the files.
     pub fn file(&self, name: &str) -> String {
         self.directory.join(name).display().to_string()
     }
 
-    /// What makes a member's REST API speak HTTPS, and want a certificate from every client.
+    /// Returns the `restapi` settings that enable HTTPS and require client certificates.
     pub(crate) fn restapi(&self) -> Map<String, Value> {
         section(json!({
             "certfile": self.file("member.pem"),
@@ -88,7 +82,7 @@ impl Certificates {
         }))
     }
 
-    /// What encrypts the connections of the embedded store.
+    /// Returns the `raft` settings that enable TLS.
     pub(crate) fn raft(&self) -> Map<String, Value> {
         section(json!({
             "cacert": self.file("ca.pem"),
@@ -97,7 +91,7 @@ impl Certificates {
         }))
     }
 
-    /// How members and operators ask such an API.
+    /// Returns the `ctl` settings with the client certificate.
     pub(crate) fn ctl(&self) -> Map<String, Value> {
         section(json!({
             "certfile": self.file("client.pem"),
@@ -106,7 +100,7 @@ impl Certificates {
         }))
     }
 
-    /// Sends one request to 127.0.0.1, with the client's certificate; the server's must be right, too.
+    /// Sends one request to 127.0.0.1 with the client certificate, and verifies the server's certificate.
     pub(crate) async fn request(
         &self,
         port: u16,

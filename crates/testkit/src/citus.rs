@@ -1,5 +1,4 @@
-//! Citus is not among Debian's packages. What stands in for it here is an extension of that name for the real
-//! PostgreSQL: its table of nodes, its rules for changing that, and a library to preload.
+//! A mock Citus extension, because Debian does not package Citus. It has the node table, the rules for changing it, and a preload library.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -13,8 +12,8 @@ const CONTROL: &str = include_str!("citus/citus.control");
 const SCRIPT: &str = include_str!("citus/citus--1.0.sql");
 const LIBRARY: &str = include_str!("citus/citus.c");
 
-/// Makes a PostgreSQL that has the extension of the one in `bin_dir`, which must be laid out as Debian does; the
-/// directory of its programs. They find their files by where they are themselves.
+/// Copies the PostgreSQL installation of `bin_dir`, adds the extension, and returns the new `bin` directory. Requires Debian's layout. The
+/// programs cannot be symlinks, because they find their files relative to their own location.
 pub(crate) fn postgresql_with_citus(scratch: &Scratch, bin_dir: &Path) -> Result<PathBuf> {
     let version = bin_dir.parent().and_then(Path::file_name);
     let version = version

@@ -1,4 +1,4 @@
-//! Programs of others that tests run against a cluster.
+//! Runs third-party programs against a test cluster.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use crate::processes;
 use crate::scratch::Scratch;
 use crate::wait::wait_until;
 
-/// A client that runs beside a cluster. It ends when it is dropped, or with the scratch directory.
+/// A client process. It is killed when this value or the scratch directory is dropped.
 #[derive(Debug)]
 pub struct Client {
     process: Child,
@@ -21,10 +21,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Starts what `command`, one of the scratch directory's, says. Its output goes to `NAME.log`.
-    ///
-    /// # Errors
-    /// The program is not installed: `make test` installs all of them.
+    /// Starts `command`, which must come from `scratch`. Its output goes to `NAME.log`.
     pub fn start(scratch: &Scratch, name: &str, mut command: Command) -> Result<Self> {
         let log = scratch.path().join(format!("{name}.log"));
         let file = File::create(&log)?;
@@ -37,10 +34,7 @@ impl Client {
         Ok(Self { process, log })
     }
 
-    /// Asks it to end, by a signal, and waits until it has.
-    ///
-    /// # Errors
-    /// It did not end within ten seconds.
+    /// Sends `signal` and waits up to 30 seconds for the process to exit.
     pub async fn stop(mut self, signal: Signal) -> Result<()> {
         let pid = Pid::from_raw(i32::try_from(self.process.id())?);
         processes::signal(pid, signal);
@@ -54,7 +48,7 @@ impl Client {
         Ok(())
     }
 
-    /// What it said so far.
+    /// Returns the output so far.
     pub fn log(&self) -> String {
         let log = std::fs::read(&self.log).unwrap_or_default();
         String::from_utf8_lossy(&log).into_owned()
@@ -68,10 +62,7 @@ impl Drop for Client {
     }
 }
 
-/// Runs `command` to its end.
-///
-/// # Errors
-/// It cannot be run, or did not end in time.
+/// Runs `command` with a timeout and returns its output.
 pub async fn output(mut command: Command, within: Duration) -> Result<Output> {
     command
         .stdin(Stdio::null())

@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 
 use crate::processes;
 
-/// Lets a running process see a time of day that differs by so many seconds from the real one. Its children see the real one.
+/// Shifts the time of day of a running process by `seconds`. Its children see the real time.
 ///
 /// # Errors
 /// The test does not run as root, or on another processor than x86-64.
@@ -37,7 +37,7 @@ pub fn shift(process: Pid, seconds: i64) -> Result<()> {
     let mut image = vec![0; usize::try_from(end - begin)?];
     memory.read_exact_at(&mut image, begin)?;
     let function = begin + address_of_function(&image)?;
-    // No thread may be in the function while it changes. That one stops there is possible, and very unlikely.
+    // No thread may run the function while it changes. A thread could stop inside it, but that is very unlikely.
     processes::signal(process, Signal::SIGSTOP);
     let written = memory.write_all_at(&code(seconds), function);
     processes::signal(process, Signal::SIGCONT);

@@ -22,14 +22,14 @@ use crate::watchdog::WatchdogDevice;
 use crate::writer::{Target, Writer};
 use crate::{citus, health, patroni, sql};
 
-/// The store that a test cluster agrees through.
+/// The store of a test cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreKind {
     /// The agents' own Raft group.
     Embedded,
     /// A three-member etcd, through version 2 of its API.
     Etcd,
-    /// The same through version 3.
+    /// A three-member etcd, through version 3 of its API.
     Etcd3,
     /// Three Consul servers.
     Consul,
@@ -37,7 +37,7 @@ pub enum StoreKind {
     Zookeeper,
     /// The API server of Kubernetes, with the state in Endpoints.
     Endpoints,
-    /// The same with the state in ConfigMaps.
+    /// The API server of Kubernetes, with the state in ConfigMaps.
     ConfigMaps,
 }
 
@@ -64,22 +64,20 @@ impl StoreKind {
         }
     }
 
-    /// The first store that this section can name.
+    /// Returns the first kind that uses this configuration section.
     pub fn of_section(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|it| it.section_name() == name)
     }
 }
 
-/// Whose programs a member, or an operator, uses.
+/// The implementation of an agent or a command-line tool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Implementation {
-    /// This project's.
     Primacy,
     /// Python's Patroni.
     Patroni,
 }
 
-/// The timing that a cluster runs with.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
     pub ttl: Duration,
@@ -88,8 +86,8 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// As short as each store allows: tests wait for leases to lapse. 20 seconds is Patroni's least `ttl`, which the
-    /// embedded store is not bound to, and twice Consul's least time to live.
+    /// Returns the shortest timing for the store, because tests wait for leases to expire. 20 seconds is Patroni's minimum `ttl` and twice
+    /// Consul's minimum. Neither limit applies to the embedded store.
     fn shortest(store: StoreKind) -> Self {
         let (ttl, loop_wait, retry_timeout) = match store {
             StoreKind::Embedded => (8, 2, 2),
@@ -102,20 +100,17 @@ impl Timing {
         }
     }
 
-    /// The deadline for a new primary after the old one vanished: the lease lapses, the others notice within a loop,
-    /// ask each other, and promote; the rest is for a busy machine.
+    /// Returns the maximum time for a failover: lease expiry, one pass, the leader race, promotion, and a margin for a busy machine.
     pub fn failover(self) -> Duration {
         self.ttl + self.loop_wait + self.retry_timeout + Duration::from_secs(20)
     }
 
-    /// The deadline for all members to stream again after any fault: a failover, then rewind or base backup, and the
-    /// loops in which the members see each other's states.
+    /// Returns the maximum time until all standbys stream after a fault: a failover, a rewind or base backup, and passes to publish states.
     pub fn recovery(self) -> Duration {
         self.failover() + 3 * self.loop_wait + Duration::from_secs(45)
     }
 }
 
-/// What a test cluster is made of.
 #[derive(Debug)]
 pub struct ClusterBuilder {
     store: StoreKind,
@@ -147,7 +142,7 @@ impl ClusterBuilder {
         self.store
     }
 
-    /// Makes the members the groups of a Citus cluster: for each member the number of its group. `database` is distributed.
+    /// Builds a Citus cluster that distributes `database`. `groups` has each member's group number.
     pub fn citus(mut self, database: &str, groups: &[u32]) -> Self {
         self.members = groups.len();
         self.citus = Some((database.to_owned(), groups.to_vec()));
@@ -160,7 +155,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Only the first members found the embedded store. The others can be added to it later.
+    /// Starts the embedded store with only the first `founders` members. The others can be added later.
     pub fn founders(mut self, founders: usize) -> Self {
         self.founders = Some(founders);
         self
@@ -172,25 +167,25 @@ impl ClusterBuilder {
         self
     }
 
-    /// Gives every server of the store a disk for its data that can hang. For the embedded store, these are the disks of the cluster.
+    /// Puts the data of each store server on a disk that can hang. For the embedded store, the disks are in [`TestCluster::disks`].
     pub fn store_on_disks(mut self) -> Self {
         self.store_on_disks = true;
         self
     }
 
-    /// Gives every member, with its part of the store, a machine of its own on a network that can be cut.
+    /// Runs each member and its part of the store in a separate network namespace, so that tests can partition them.
     pub fn on_network(mut self) -> Self {
         self.on_network = true;
         self
     }
 
-    /// Has every server listen at all addresses of its machine, those included that it has yet to get.
+    /// Makes every server listen on all addresses, including ones that its machine gets later.
     pub fn listen_everywhere(mut self) -> Self {
         self.listen_everywhere = true;
         self
     }
 
-    /// Has every member's REST API speak HTTPS, and want a certificate from every client.
+    /// Enables HTTPS and requires client certificates on every REST API.
     pub fn with_certificates(mut self) -> Self {
         self.with_certificates = true;
         self
@@ -202,7 +197,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Calls the executable by the names that it replaces, `patroni` and `patronictl`, with their command lines.
+    /// Runs the executable as `patroni` and `patronictl`, with their command lines.
     pub fn by_replaced_names(mut self) -> Self {
         self.replaced_names = true;
         self
@@ -233,13 +228,13 @@ impl ClusterBuilder {
         self.on_network()
     }
 
-    /// Adds to, or replaces in, the top level of `bootstrap.dcs`.
+    /// Sets a top-level key of `bootstrap.dcs`.
     pub fn dynamic(mut self, key: &str, value: Value) -> Self {
         self.dynamic.insert(key.to_owned(), value);
         self
     }
 
-    /// Adds to the tables of `bootstrap.dcs`, as a change of the dynamic configuration does.
+    /// Merges a value into `bootstrap.dcs` recursively, like a patch of the dynamic configuration.
     pub fn merge_dynamic(mut self, key: &str, value: &Value) -> Self {
         self.merged.push((key.to_owned(), value.clone()));
         self
@@ -450,7 +445,7 @@ impl ClusterBuilder {
     }
 }
 
-/// Adds what `more` has to a table, table by table; anything else replaces.
+/// Merges objects recursively. Any other value in `more` replaces the existing one.
 fn merge(own: &mut Value, more: Value) {
     match (own, more) {
         (Value::Object(own), Value::Object(more)) => {
@@ -462,7 +457,7 @@ fn merge(own: &mut Value, more: Value) {
     }
 }
 
-/// What a command printed that must have succeeded.
+/// Returns a command's standard output, or an error if the command failed.
 fn succeeded(output: Output, arguments: &[&str]) -> Result<String> {
     let (stdout, stderr) = (
         String::from_utf8_lossy(&output.stdout),
@@ -477,7 +472,7 @@ fn succeeded(output: Output, arguments: &[&str]) -> Result<String> {
     Ok(stdout.into_owned())
 }
 
-/// Puts the executable where the unprivileged account can reach it, under its own name and those that it replaces.
+/// Installs the executable, with links for Patroni's names, where the unprivileged account can run it.
 fn install(scratch: &Scratch, executable: &Path) -> Result<PathBuf> {
     let bin = scratch.path().join("bin");
     scratch.account().create_dir(&bin)?;
@@ -492,7 +487,7 @@ fn install(scratch: &Scratch, executable: &Path) -> Result<PathBuf> {
     Ok(installed)
 }
 
-/// A cluster under test. Dropped before [`TestCluster::finish`] succeeded, it prints the ends of its logs.
+/// A cluster under test. Prints the ends of its logs if it is dropped before [`TestCluster::finish`] succeeds.
 #[derive(Debug)]
 pub struct TestCluster {
     pub agents: Vec<Agent>,
@@ -502,18 +497,18 @@ pub struct TestCluster {
     pub timing: Timing,
     /// The project's executable, where the unprivileged account can run it.
     pub executable: PathBuf,
-    /// It began in synchronous mode: a whole cluster has a synchronous standby.
+    /// True if the cluster started in synchronous mode. It is then healthy only with a synchronous standby.
     pub synchronous: bool,
     agent: CommandLine,
     control: CommandLine,
     passed: bool,
-    /// The members' disks, where they have disks of their own.
+    /// The members' separate disks, if any.
     pub disks: Vec<Disk>,
-    /// What their REST APIs want to see, where they want any.
+    /// The certificates of the REST APIs, if they use TLS.
     pub certificates: Option<Certificates>,
-    // After the others, whose destructors find the directory still there.
+    // Dropped after the fields above, whose destructors need the directory.
     scratch: Scratch,
-    // After the processes on its machines, which the scratch directory takes away.
+    // Dropped after `scratch`, which kills the processes in the namespaces.
     network: Option<Network>,
 }
 
@@ -563,7 +558,7 @@ impl TestCluster {
         self.agents.iter().flat_map(ports).collect()
     }
 
-    /// From its next start on, the member's agent is of this implementation.
+    /// Sets the implementation for future starts of the member's agent.
     pub fn run_by(&mut self, member: usize, implementation: Implementation) -> Result<()> {
         let command = match implementation {
             Implementation::Primacy => self.agent.clone(),
@@ -573,10 +568,6 @@ impl TestCluster {
         Ok(())
     }
 
-    /// The member of the store that has no PostgreSQL.
-    ///
-    /// # Errors
-    /// The cluster was not made with a [`ClusterBuilder::witness`].
     pub fn witness(&mut self) -> Result<&mut Agent> {
         self.witness.as_mut().context("the cluster has no witness")
     }
@@ -586,12 +577,10 @@ impl TestCluster {
         WatchdogDevice::plug_into(&mut self.agents[member], &self.scratch)
     }
 
-    /// Starts the agent of one member.
     pub fn start_agent(&mut self, member: usize) -> Result<()> {
         self.agents[member].start(&self.scratch)
     }
 
-    /// Starts the member of the store that has no PostgreSQL, if there is one.
     pub fn start_witness(&mut self) -> Result<()> {
         match &mut self.witness {
             Some(witness) => witness.start(&self.scratch),
@@ -621,10 +610,10 @@ impl TestCluster {
             .collect()
     }
 
-    /// The one member whose agent says that it is the primary.
+    /// Returns the member whose agent reports that it is the primary.
     ///
     /// # Errors
-    /// None does, or more than one.
+    /// There is not exactly one such member.
     pub async fn leader(&self) -> Result<usize> {
         let mut leaders = Vec::new();
         for (index, agent) in self.agents.iter().enumerate() {
@@ -679,8 +668,8 @@ impl TestCluster {
         .await
     }
 
-    /// Waits until the cluster is whole: exactly one primary, all others stream from it, at least one synchronously,
-    /// and the REST API and SQL agree on that. Returns the leader.
+    /// Waits until the REST API and SQL show one primary from which all others stream, and returns it. In synchronous mode, also waits for
+    /// a synchronous standby.
     pub async fn wait_healthy(&self) -> Result<usize> {
         wait_until(
             "one primary and all others streaming",
@@ -726,12 +715,11 @@ impl TestCluster {
         }
     }
 
-    /// Creates the table that writers write to.
     pub async fn create_ledger(&self, leader: usize) -> Result<()> {
         sql::execute(self.agents[leader].postgres_port, ledger::CREATE_TABLE).await
     }
 
-    /// A writer that follows the primary, as a load balancer's client does. It has made its first commits.
+    /// Starts a writer that follows the primary, and waits for its first commits.
     pub async fn writer(&self) -> Result<Writer> {
         let members = self
             .agents
@@ -743,7 +731,7 @@ impl TestCluster {
         Ok(writer)
     }
 
-    /// One writer per member, which writes to that member all the time, whatever its role.
+    /// Starts one writer per member, which keeps trying to write regardless of the member's role.
     pub fn direct_writers(&self) -> Vec<Writer> {
         (1..)
             .zip(&self.agents)
@@ -794,7 +782,7 @@ impl TestCluster {
         succeeded(self.control(arguments).await?, arguments)
     }
 
-    /// Waits until `list` shows what SQL shows. It may be behind by as long as members take to publish.
+    /// Waits until `list` agrees with SQL. `list` lags until the members publish their states.
     pub async fn wait_list_true(&self) -> Result<()> {
         let within = 3 * self.timing.loop_wait + Duration::from_secs(15);
         wait_until("`list` to agree with SQL", within, async || {
@@ -806,7 +794,7 @@ impl TestCluster {
         .await
     }
 
-    /// Stops the writers and returns what they were told.
+    /// Stops the writers and merges their ledgers.
     pub async fn collect(writers: impl IntoIterator<Item = Writer>) -> Result<Ledger> {
         let mut ledger = Ledger::default();
         for writer in writers {
@@ -815,8 +803,8 @@ impl TestCluster {
         Ok(ledger)
     }
 
-    /// What must hold after every scenario: one primary, all stream, nothing acknowledged is lost, never two writable
-    /// servers, `list` is true.
+    /// Checks the invariants of every scenario: the cluster is healthy, no acknowledged commit is lost, two servers never accepted writes
+    /// at the same time, and `list` is correct.
     pub async fn finish(mut self, ledger: Ledger) -> Result<()> {
         let leader = self.wait_healthy().await?;
         ensure!(!ledger.acknowledged.is_empty(), "the writers wrote nothing");
@@ -835,7 +823,7 @@ impl TestCluster {
         Ok(())
     }
 
-    /// For scenarios without a cluster to be left behind whole.
+    /// Marks the test as passed, for scenarios that do not end with a healthy cluster.
     pub fn pass(mut self) {
         self.passed = true;
     }

@@ -16,17 +16,15 @@ use crate::network::{self, Machine, Network, free_port};
 use crate::scratch::Scratch;
 use crate::wait::wait_until;
 
-/// Where `scripts/program.sh` puts it.
+/// Installed by `scripts/program.sh`.
 const CONSUL: &str = "/var/tmp/primacy-test-consul/usr/bin/consul";
 
-/// For a server to start or to elect another leader, on a busy machine.
+/// Maximum time for a start or an election on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// For one request to an agent.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Three servers, and without a network also an agent that is none, as on a database host. Dropped, it takes its processes
-/// and its data with it.
+/// Three Consul servers, plus a client agent if there is no test network. Dropping the cluster removes its processes and data.
 #[derive(Debug)]
 pub struct ConsulCluster {
     scratch: Scratch,
@@ -68,27 +66,18 @@ impl Agent {
 
 impl ConsulCluster {
     /// Starts the cluster with these settings in addition, and waits until it has a leader.
-    ///
-    /// # Errors
-    /// Consul is not installed, or does not start.
     pub async fn start(settings: Value) -> Result<Self> {
         let agents = [true, true, true, false].map(|is_server| Agent::new(None, is_server));
         Self::run(agents.into_iter().collect::<Result<_>>()?, settings, false).await
     }
 
-    /// The same with the data of each server on a disk that can hang.
-    ///
-    /// # Errors
-    /// As [`ConsulCluster::start`], and if the test may not mount.
+    /// Like [`Self::start`], with each server's data on a disk that can hang.
     pub async fn start_on_disks(settings: Value) -> Result<Self> {
         let agents = [true, true, true, false].map(|is_server| Agent::new(None, is_server));
         Self::run(agents.into_iter().collect::<Result<_>>()?, settings, true).await
     }
 
     /// Starts one server on each of the network's first three machines.
-    ///
-    /// # Errors
-    /// As [`ConsulCluster::start`].
     pub async fn start_on(network: &Network) -> Result<Self> {
         let agents = (0..3).map(|index| Agent::new(Some(network.machine(index).clone()), true));
         Self::run(agents.collect::<Result<_>>()?, json!({}), false).await
@@ -110,34 +99,29 @@ impl ConsulCluster {
         Ok(cluster)
     }
 
-    /// The HTTP address that a member of a cluster uses: of the agent on its machine, or of the one that is no server.
+    /// Returns the HTTP address for a member: that of the Consul agent on its machine, or else of the client agent.
     pub fn host(&self, member: usize) -> String {
         let own = self.agents.get(member).filter(|it| it.machine.is_some());
         let agent = own.unwrap_or(&self.agents[self.agents.len() - 1]);
         format!("{}:{}", agent.address(), agent.http_port)
     }
 
-    /// The port of DNS on the agent that is no server.
+    /// Returns the DNS port of the client agent.
     pub fn dns_port(&self) -> u16 {
         self.agents[self.agents.len() - 1].dns_port
     }
 
-    /// All ports that it uses.
     pub fn ports(&self) -> Vec<u16> {
         let ports = |agent: &Agent| [agent.http_port, agent.server_port, agent.serf_port];
         self.agents.iter().flat_map(ports).collect()
     }
 
-    /// Where the servers keep their data.
     pub fn data_dirs(&self) -> Vec<PathBuf> {
         let dir = |server| self.scratch.path().join(format!("consul{server}/data"));
         (0..3).map(dir).collect()
     }
 
     /// Starts every agent that does not run, with the data that it had if it ran before.
-    ///
-    /// # Errors
-    /// Consul cannot be executed.
     pub fn start_all(&self) -> Result<()> {
         (0..self.agents.len()).try_for_each(|agent| self.start_agent(agent))
     }
@@ -164,7 +148,7 @@ impl ConsulCluster {
                 "serf_lan": agent.serf_port, "serf_wan": -1, "grpc": -1,
             },
             "performance": {"raft_multiplier": 1},
-            // A killed server comes back.
+            // Killed servers must be able to rejoin.
             "autopilot": {"cleanup_dead_servers": false},
             "leave_on_terminate": false,
             "disable_update_check": true,
@@ -186,19 +170,15 @@ impl ConsulCluster {
     }
 
     /// Kills a server. Nothing happens if it does not run.
-    ///
-    /// # Errors
-    /// The process cannot be waited for.
     pub fn kill_server(&self, server: usize) -> Result<()> {
         self.agents[server].process.kill()
     }
 
-    /// Stops a server: its connections stay and it says nothing.
+    /// Sends SIGSTOP to a server. Its connections stay open.
     pub fn freeze_server(&self, server: usize) {
         self.agents[server].process.signal(Signal::SIGSTOP);
     }
 
-    /// Lets a stopped server go on.
     pub fn thaw_server(&self, server: usize) {
         self.agents[server].process.signal(Signal::SIGCONT);
     }
@@ -212,15 +192,10 @@ impl ConsulCluster {
         disk.context("the server has no disk of its own")
     }
 
-    /// The process of a server that runs.
     pub fn pid(&self, server: usize) -> Option<Pid> {
         self.agents[server].process.pid()
     }
 
-    /// The server that leads.
-    ///
-    /// # Errors
-    /// No running agent knows of a leader.
     pub async fn leader(&self) -> Result<usize> {
         let mut last = json!(null);
         for agent in self.agents.iter().filter(|it| it.process.is_running()) {
@@ -241,9 +216,6 @@ impl ConsulCluster {
     }
 
     /// Waits until every running agent reaches a leader.
-    ///
-    /// # Errors
-    /// That does not come about.
     pub async fn wait_healthy(&self) -> Result<()> {
         wait_until("Consul to be healthy", TEST_TIMEOUT, async || {
             for agent in self.agents.iter().filter(|it| it.process.is_running()) {
@@ -262,7 +234,6 @@ impl ConsulCluster {
         .await
     }
 
-    /// The path of an agent's log.
     pub fn log(&self, agent: usize) -> PathBuf {
         self.scratch
             .path()

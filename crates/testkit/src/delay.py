@@ -15,7 +15,7 @@ import time
 SOL_PACKET, ADD_MEMBERSHIP, VIRTUAL_HEADER = 263, 1, 15
 PROMISCUOUS, OUTGOING, ALL_PROTOCOLS = 1, 4, 3
 RECEIVE_BUFFER_FORCED = 33
-# What the kernel tells about a packet whose checksum it has yet to compute, or that it has yet to split.
+# Size of the virtio-net header, which describes a packet's pending checksum and segmentation.
 HEADER_BYTES = 10
 
 

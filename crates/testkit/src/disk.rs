@@ -1,4 +1,4 @@
-//! Disks of a test's own, for one directory: such as can be full, and such as can hang.
+//! Mounts test disks that can fill up or hang.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
@@ -10,20 +10,20 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::account::Account;
 
-/// The mounts of this process: a scratch directory takes those below it away before itself.
+/// The mounts of this process. A scratch directory unmounts those below it before its removal.
 static LIVE: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 /// For the data of a store's server. etcd reserves 64 MB for each of two log files, and ZooKeeper for each one.
 const SERVER_MEGABYTES: u32 = 300;
 
-/// A mounted disk, which goes with its scratch directory.
+/// A disk that stays mounted until its scratch directory is dropped.
 #[derive(Debug)]
 pub struct Disk {
     path: PathBuf,
 }
 
 impl Disk {
-    /// Mounts an empty disk on an existing directory, owned by the account as that was. It is in memory.
+    /// Mounts an empty tmpfs, owned by `account`, on an existing directory.
     ///
     /// # Errors
     /// The test may not mount: it does not run as root, or in a container without the capability.
@@ -33,10 +33,7 @@ impl Disk {
         Self::mount_as(&what, path, account)
     }
 
-    /// The same on a file system in a file beside the directory, which can be made to hang.
-    ///
-    /// # Errors
-    /// As [`Disk::mount`], and if no such file can be made.
+    /// Like [`Self::mount`], with an ext4 image next to the directory, which supports [`Self::freeze`].
     pub fn mount_file(path: &Path, megabytes: u32, account: &Account) -> Result<Self> {
         let image = path.with_extension("img");
         File::create_new(&image)
@@ -45,16 +42,13 @@ impl Disk {
         run("mkfs.ext4", &["-q", "-F"], &image)?;
         let image = image.to_string_lossy();
         let disk = Self::mount_as(&["-o", "loop", &image], path, account)?;
-        // initdb wants an empty directory, and the servers one that nobody else can read.
+        // initdb requires an empty directory, and the servers require a private one.
         std::fs::remove_dir(path.join("lost+found"))?;
         run("chmod", &["0700"], path)?;
         Ok(disk)
     }
 
     /// Gives each of these directories a disk that can hang and be full.
-    ///
-    /// # Errors
-    /// As [`Disk::mount_file`].
     pub(crate) fn mount_for_servers(
         directories: &[PathBuf],
         account: &Account,
@@ -75,7 +69,7 @@ impl Disk {
         })
     }
 
-    /// Lets everybody who writes to it wait. Only a file system in a file can do that.
+    /// Blocks all writes. Works only for disks from [`Self::mount_file`].
     pub fn freeze(&self) -> Result<()> {
         run("fsfreeze", &["--freeze"], &self.path)
     }
@@ -84,7 +78,7 @@ impl Disk {
         run("fsfreeze", &["--unfreeze"], &self.path)
     }
 
-    /// Leaves no byte free.
+    /// Uses up all free space.
     pub fn fill(&self) -> Result<()> {
         let mut ballast = OpenOptions::new()
             .create(true)
@@ -96,7 +90,7 @@ impl Disk {
                 Ok(0) => bail!("the disk takes nothing"),
                 Ok(_) => {}
                 Err(error) if error.kind() == std::io::ErrorKind::StorageFull => {
-                    // What is left may be less than a block.
+                    // Less than one block may be free.
                     let half = block.len() / 2;
                     block.truncate(half);
                 }
@@ -106,7 +100,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Gives back what [`Self::fill`] took.
+    /// Undoes [`Self::fill`].
     pub fn free(&self) -> Result<()> {
         Ok(std::fs::remove_file(self.ballast())?)
     }
@@ -116,18 +110,18 @@ impl Disk {
     }
 }
 
-/// Wakes who waits for a disk below the directory: nothing else could end them.
+/// Unfreezes the disks below the directory. A process that is blocked on a frozen disk cannot be killed.
 pub(crate) fn thaw_below(directory: &Path) {
     for path in live_below(directory) {
-        // That it does not hang, or cannot, is no error.
+        // Fails harmlessly if the disk is not frozen.
         let _ = run("fsfreeze", &["--unfreeze"], &path);
     }
 }
 
-/// Takes away the disks below the directory.
+/// Unmounts the disks below the directory.
 pub(crate) fn unmount_below(directory: &Path) {
     for path in live_below(directory) {
-        // Lazily: a process that is being killed may have a file open for a moment still.
+        // Unmount lazily, because a dying process may still have a file open.
         if let Err(error) = run("umount", &["--lazy"], &path) {
             eprintln!("{error:#}");
         }

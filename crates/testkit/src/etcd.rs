@@ -17,13 +17,12 @@ use crate::network::{self, Machine, Network, free_port};
 use crate::scratch::Scratch;
 use crate::wait::wait_until;
 
-/// For a member to start or to elect another leader, on a busy machine.
+/// Maximum time for a start or an election on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// For one question to a member.
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// An etcd cluster on the loopback. Dropped, it takes its processes and its data with it.
+/// An etcd cluster. Dropping it removes its processes and data.
 #[derive(Debug)]
 pub struct EtcdCluster {
     scratch: Scratch,
@@ -49,37 +48,23 @@ impl Member {
 
 impl EtcdCluster {
     /// Starts a cluster and waits until it has a leader.
-    ///
-    /// # Errors
-    /// etcd is not installed, or does not start.
     pub async fn start(members: usize) -> Result<Self> {
         Self::start_with(members, &[]).await
     }
 
-    /// The same with more command line arguments for every member.
-    ///
-    /// # Errors
-    /// As [`EtcdCluster::start`].
+    /// Like [`Self::start`], with extra arguments for every member.
     pub async fn start_with(members: usize, extra_arguments: &[&str]) -> Result<Self> {
         let machines = (0..members).map(|_| None).collect();
         Self::run(machines, extra_arguments, false).await
     }
 
-    /// Starts a cluster with the data of each member on a disk that can hang, and with more command line arguments for every
-    /// member.
-    ///
-    /// # Errors
-    /// As [`EtcdCluster::start`], and if the test may not mount.
+    /// Like [`Self::start_with`], with each member's data on a disk that can hang.
     pub async fn start_on_disks(members: usize, extra_arguments: &[&str]) -> Result<Self> {
         let machines = (0..members).map(|_| None).collect();
         Self::run(machines, extra_arguments, true).await
     }
 
-    /// Starts a cluster of three with each member on one of the network's first machines, and with more command line
-    /// arguments for every member.
-    ///
-    /// # Errors
-    /// As [`EtcdCluster::start`].
+    /// Starts one member on each of the network's first three machines.
     pub async fn start_on(network: &Network, extra_arguments: &[&str]) -> Result<Self> {
         let machines = (0..3).map(|member| Some(network.machine(member).clone()));
         Self::run(machines.collect(), extra_arguments, false).await
@@ -114,7 +99,6 @@ impl EtcdCluster {
         Ok(cluster)
     }
 
-    /// How many members there are.
     pub fn members(&self) -> usize {
         self.members.len()
     }
@@ -125,7 +109,6 @@ impl EtcdCluster {
         format!("{}:{}", member.address(), member.client_port)
     }
 
-    /// All ports that it uses.
     pub fn ports(&self) -> Vec<u16> {
         let ports = |member: &Member| [member.client_port, member.peer_port];
         self.members.iter().flat_map(ports).collect()
@@ -166,39 +149,31 @@ impl EtcdCluster {
         own.process.start(&dir.join("etcd.log"), || command)
     }
 
-    /// Where the members keep their data.
     pub fn data_dirs(&self) -> Vec<PathBuf> {
         let dir = |member| self.scratch.path().join(format!("etcd{member}/data"));
         (0..self.members.len()).map(dir).collect()
     }
 
     /// Starts every member that does not run.
-    ///
-    /// # Errors
-    /// As [`EtcdCluster::start_member`].
     pub fn start_all(&self) -> Result<()> {
         (0..self.members.len()).try_for_each(|member| self.start_member(member))
     }
 
     /// Kills a member. Nothing happens if it does not run.
-    ///
-    /// # Errors
-    /// The process cannot be waited for.
     pub fn kill_member(&self, member: usize) -> Result<()> {
         self.members[member].process.kill()
     }
 
-    /// Stops a member: its connections stay and it says nothing.
+    /// Sends SIGSTOP to a member. Its connections stay open.
     pub fn freeze_member(&self, member: usize) {
         self.members[member].process.signal(Signal::SIGSTOP);
     }
 
-    /// Lets a stopped member go on.
     pub fn thaw_member(&self, member: usize) {
         self.members[member].process.signal(Signal::SIGCONT);
     }
 
-    /// Lets the disk of a member hang, and has the member write to it. The member still responds to what needs no disk.
+    /// Freezes a member's disk and triggers a write. The member still responds to requests that need no disk.
     ///
     /// # Errors
     /// The cluster was not started by [`EtcdCluster::start_on_disks`].
@@ -221,7 +196,6 @@ impl EtcdCluster {
         disk.context("the member has no disk of its own")
     }
 
-    /// The process of a member that runs.
     pub fn pid(&self, member: usize) -> Option<Pid> {
         self.members[member].process.pid()
     }
@@ -242,10 +216,7 @@ impl EtcdCluster {
         self.wait_healthy().await
     }
 
-    /// The member that leads, as a running member sees it.
-    ///
-    /// # Errors
-    /// No member answers, or they see no leader.
+    /// Returns the member that reports itself as the leader.
     pub async fn leader(&self) -> Result<usize> {
         for (number, member) in self.members.iter().enumerate() {
             if !member.process.is_running() {
@@ -265,7 +236,7 @@ impl EtcdCluster {
         bail!("etcd has no leader")
     }
 
-    /// Deletes a key that is there.
+    /// Deletes an existing key.
     ///
     /// # Errors
     /// The first member does not answer, or there is no such key.
@@ -279,9 +250,6 @@ impl EtcdCluster {
     }
 
     /// The running members' metrics, in Prometheus' text format.
-    ///
-    /// # Errors
-    /// A running member does not answer.
     pub async fn metrics(&self) -> Result<Vec<String>> {
         let mut metrics = Vec::new();
         for member in &self.members {
@@ -295,9 +263,6 @@ impl EtcdCluster {
     }
 
     /// Waits until every running member sees a leader and serves.
-    ///
-    /// # Errors
-    /// That does not come about.
     pub async fn wait_healthy(&self) -> Result<()> {
         wait_until("etcd to be healthy", PATIENCE, async || {
             for (number, member) in self.members.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! A real HAProxy in front of a test cluster, by the sample that users copy.
+//! Runs HAProxy in front of a test cluster, with the packaged sample configuration.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub struct HaProxy {
 }
 
 impl HaProxy {
-    /// Starts HAProxy in front of the three members' servers; where the agents want certificates, with one.
+    /// Starts HAProxy in front of the three servers. It uses a client certificate if the agents require one.
     ///
     /// # Errors
     /// HAProxy is not installed (`make setup` does it), or does not listen within ten seconds.
@@ -32,10 +32,7 @@ impl HaProxy {
         Self::start_before(cluster, &servers.collect::<Vec<_>>()).await
     }
 
-    /// The same in front of what listens at these ports, one for each member.
-    ///
-    /// # Errors
-    /// As [`Self::start`].
+    /// Like [`Self::start`], with one backend port for each member.
     pub async fn start_before(cluster: &TestCluster, servers: &[u16]) -> Result<Self> {
         let (primary_port, replica_port) = (ports::free()?, ports::free()?);
         let mut sample = match &cluster.certificates {

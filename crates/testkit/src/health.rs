@@ -1,4 +1,4 @@
-//! What a healthy cluster looks like, to the REST API, to SQL and to `list`.
+//! Checks a cluster's health through the REST API, SQL, and `list`.
 
 use std::collections::BTreeMap;
 
@@ -119,7 +119,7 @@ async fn check_truth(cluster: &TestCluster, leader: usize) -> Result<()> {
     Ok(())
 }
 
-/// Compares the rows of `list -f json` with what the servers say.
+/// Compares the rows of `list -f json` with the servers' actual states.
 pub(crate) async fn check_list(cluster: &TestCluster, listed: &Value) -> Result<()> {
     let listed = listed.as_array().context("`list` printed no array")?;
     ensure!(

@@ -7,17 +7,17 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// A response. `body` is empty where only a status line came.
+/// An HTTP response.
 #[derive(Clone, Debug)]
 pub struct Response {
     pub status: u16,
-    /// As they came, in their order.
+    /// The headers in the order received.
     pub headers: Vec<(String, String)>,
     pub body: String,
 }
 
 impl Response {
-    /// The value of a header, in whatever case its name came.
+    /// Returns a header's value. The name is case-insensitive.
     pub fn header(&self, name: &str) -> Option<&str> {
         let is = |(key, _): &&(String, String)| key.eq_ignore_ascii_case(name);
         self.headers
@@ -32,9 +32,6 @@ impl Response {
 }
 
 /// Sends one request to 127.0.0.1 and reads until the server closes.
-///
-/// # Errors
-/// No connection, no complete answer within the deadline, or not an HTTP answer.
 pub async fn request(
     port: u16,
     method: &str,
@@ -56,10 +53,7 @@ pub async fn request(
     parse(&answer).with_context(|| format!("{method} 127.0.0.1:{port}{path}"))
 }
 
-/// Sends text to 127.0.0.1 as it is, and returns what comes back until the server closes.
-///
-/// # Errors
-/// No connection, or no end within the deadline.
+/// Sends raw text to 127.0.0.1 and reads until the server closes the connection.
 pub async fn exchange(port: u16, text: &str, within: Duration) -> Result<Vec<u8>> {
     let exchange = async {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
@@ -80,10 +74,7 @@ pub async fn exchange(port: u16, text: &str, within: Duration) -> Result<Vec<u8>
         })
 }
 
-/// Reads a response that ended with its connection.
-///
-/// # Errors
-/// It is not an HTTP answer.
+/// Parses a response whose body ends where the connection was closed.
 pub fn parse(answer: &[u8]) -> Result<Response> {
     let text = String::from_utf8_lossy(answer);
     let (head, body) = text

@@ -23,10 +23,9 @@ use crate::wait::wait_until;
 /// Where `scripts/program.sh` puts the programs.
 const PROGRAMS: &str = "/var/tmp/primacy-test-kubernetes-server/usr/bin";
 
-/// For the API server to start, on a busy machine.
+/// Maximum time for the API server to start on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// For one request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The administrator's token.
@@ -35,10 +34,10 @@ const ADMINISTRATOR: &str = "administrator";
 /// A token of the service account `agent` that stays valid if etcd loses its data.
 pub(crate) const AGENT: &str = "agent";
 
-/// What an agent may do.
+/// The agents' permissions.
 const ROLE: &str = include_str!("../../../packaging/kubernetes/role.yaml");
 
-/// A control plane. Dropped, it takes its processes and its data with it.
+/// A control plane. Dropping it removes its processes and data.
 #[derive(Debug)]
 pub struct KubernetesCluster {
     scratch: Scratch,
@@ -52,17 +51,11 @@ pub struct KubernetesCluster {
 
 impl KubernetesCluster {
     /// Starts the control plane, with a service account `agent` in the namespace `default`.
-    ///
-    /// # Errors
-    /// The programs are not installed, or do not start.
     pub async fn start() -> Result<Self> {
         Self::start_on(EtcdCluster::start(1).await?, Ipv4Addr::LOCALHOST).await
     }
 
     /// Starts the control plane on this etcd. The API server listens at `host`, an address of the test's own machine.
-    ///
-    /// # Errors
-    /// As [`KubernetesCluster::start`].
     pub async fn start_on(etcd: EtcdCluster, host: Ipv4Addr) -> Result<Self> {
         ensure!(
             Path::new(PROGRAMS).exists(),
@@ -102,9 +95,6 @@ impl KubernetesCluster {
     }
 
     /// Starts the API server if it does not run.
-    ///
-    /// # Errors
-    /// It cannot be executed.
     pub fn start_api_server(&self) -> Result<()> {
         let file = |name: &str| self.certificates.file(name);
         let arguments = [
@@ -133,9 +123,6 @@ impl KubernetesCluster {
     }
 
     /// Starts the controllers that remove Endpoints without a Service, and create the pods of StatefulSets.
-    ///
-    /// # Errors
-    /// It cannot be executed.
     pub fn start_controllers(&self) -> Result<()> {
         let kubeconfig = self.kubeconfig("administrator", ADMINISTRATOR)?;
         let log = self.scratch.path().join("controllers.log");
@@ -155,9 +142,6 @@ impl KubernetesCluster {
     }
 
     /// Waits until the API server responds and its own roles exist.
-    ///
-    /// # Errors
-    /// That does not come about.
     pub async fn wait_healthy(&self) -> Result<()> {
         wait_until("the API server", TEST_TIMEOUT, async || {
             let (status, answer) = self.send(Method::GET, "/readyz", "", Bytes::new()).await?;
@@ -171,29 +155,24 @@ impl KubernetesCluster {
     }
 
     /// Kills the API server. Nothing happens if it does not run.
-    ///
-    /// # Errors
-    /// The process cannot be waited for.
     pub fn kill_api_server(&self) -> Result<()> {
         self.api_server.kill()
     }
 
-    /// Stops the API server: its connections stay and it says nothing.
+    /// Sends SIGSTOP to the API server. Its connections stay open.
     pub fn freeze_api_server(&self) {
         self.api_server.signal(Signal::SIGSTOP);
     }
 
-    /// Lets a stopped API server go on.
     pub fn thaw_api_server(&self) {
         self.api_server.signal(Signal::SIGCONT);
     }
 
-    /// Stops etcd, without which the API server knows only what it remembers.
+    /// Sends SIGSTOP to etcd, which leaves the API server with only its cache.
     pub fn freeze_etcd(&self) {
         self.etcd.freeze_member(0);
     }
 
-    /// Lets a stopped etcd go on.
     pub fn thaw_etcd(&self) {
         self.etcd.thaw_member(0);
     }
@@ -214,7 +193,6 @@ impl KubernetesCluster {
         format!("{}:{}", self.host, self.port)
     }
 
-    /// All ports that it uses.
     pub fn ports(&self) -> Vec<u16> {
         let mut ports = self.etcd.ports();
         ports.push(self.port);
@@ -222,9 +200,6 @@ impl KubernetesCluster {
     }
 
     /// Returns a new token of the service account `agent`, which is valid as long as the pod exists, if one is given.
-    ///
-    /// # Errors
-    /// The pod does not exist.
     pub async fn token(&self, pod: Option<&str>) -> Result<String> {
         let mut spec = json!({"expirationSeconds": 7200});
         if let Some(pod) = pod {
@@ -238,17 +213,11 @@ impl KubernetesCluster {
     }
 
     /// Writes a kubeconfig file for a user with this token, and returns its path.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub fn kubeconfig(&self, name: &str, token: &str) -> Result<String> {
         self.kubeconfig_for(name, token, &self.address())
     }
 
-    /// The same with another address for the API server.
-    ///
-    /// # Errors
-    /// The file cannot be written.
+    /// Like [`Self::kubeconfig`], with another address for the API server.
     pub fn kubeconfig_for(&self, name: &str, token: &str, address: &str) -> Result<String> {
         let config = json!({
             "current-context": "test",
@@ -262,15 +231,12 @@ impl KubernetesCluster {
         self.write(&format!("{name}.kubeconfig"), &config.to_string())
     }
 
-    /// The authority of the API server's certificate.
+    /// Returns the path of the CA certificate.
     pub fn authority(&self) -> String {
         self.certificates.file("ca.pem")
     }
 
     /// Creates a pod that runs, as far as the API server knows.
-    ///
-    /// # Errors
-    /// It exists already.
     pub async fn create_pod(&self, name: &str, scope: &str, ip: &str) -> Result<()> {
         let pod = json!({
             "metadata": {"name": name, "labels": {"application": "patroni", "cluster-name": scope}},
@@ -284,9 +250,6 @@ impl KubernetesCluster {
     }
 
     /// Creates an object in the namespace `default`.
-    ///
-    /// # Errors
-    /// It exists already, or is not valid.
     pub async fn create(&self, resource: &str, object: &Value) -> Result<Value> {
         let body = Bytes::from(object.to_string());
         self.success(Method::POST, resource, "application/json", body)
@@ -294,9 +257,6 @@ impl KubernetesCluster {
     }
 
     /// Changes an object in the namespace `default`.
-    ///
-    /// # Errors
-    /// It does not exist, or the change is not valid.
     pub async fn patch(&self, path: &str, patch: &Value) -> Result<Value> {
         let kind = "application/strategic-merge-patch+json";
         self.success(Method::PATCH, path, kind, Bytes::from(patch.to_string()))
@@ -304,9 +264,6 @@ impl KubernetesCluster {
     }
 
     /// Deletes an object in the namespace `default` at once.
-    ///
-    /// # Errors
-    /// It does not exist.
     pub async fn delete(&self, path: &str) -> Result<()> {
         let path = format!("{path}?gracePeriodSeconds=0");
         self.success(Method::DELETE, &path, "", Bytes::new())
@@ -315,17 +272,11 @@ impl KubernetesCluster {
     }
 
     /// Reads an object, or lists objects, in the namespace `default`.
-    ///
-    /// # Errors
-    /// It does not exist.
     pub async fn get(&self, path: &str) -> Result<Value> {
         self.success(Method::GET, path, "", Bytes::new()).await
     }
 
     /// Applies a manifest with one or more documents, as `kubectl apply --server-side` does.
-    ///
-    /// # Errors
-    /// The API server refuses one of them.
     pub async fn apply(&self, manifest: &str, dry_run: bool) -> Result<()> {
         let dry_run = if dry_run { "&dryRun=All" } else { "" };
         for document in manifest.split("\n---\n") {

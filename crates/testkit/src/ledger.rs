@@ -1,4 +1,4 @@
-//! What writers were told about their transactions, and whether the servers kept their word.
+//! Records the outcomes of the writers' transactions, and checks for lost commits and split brain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -24,17 +24,17 @@ pub struct Acknowledged {
     pub entry: Entry,
     /// When the acknowledgement arrived.
     pub at: Instant,
-    /// The port of the server that committed, as that server says.
+    /// The port that the committing server reported.
     pub port: i32,
     /// The timeline that it committed on.
     pub timeline: u32,
 }
 
-/// Everything that writers were told.
+/// The outcomes of all transactions.
 #[derive(Debug, Default)]
 pub struct Ledger {
     pub acknowledged: Vec<Acknowledged>,
-    /// Sent, but without an answer: each may be committed or not.
+    /// Transactions with an unknown outcome.
     pub unknown: BTreeSet<Entry>,
 }
 
@@ -59,8 +59,7 @@ impl Ledger {
             .unwrap_or_default()
     }
 
-    /// For how long two servers both acknowledged commits: from a new timeline's first acknowledgement to the last one on
-    /// an older timeline after it.
+    /// Returns the longest time for which an old timeline acknowledged commits after a newer timeline's first acknowledgement.
     pub fn overlap(&self) -> Duration {
         let mut first = BTreeMap::new();
         for acknowledged in &self.acknowledged {
@@ -87,7 +86,7 @@ impl Ledger {
             .copied()
     }
 
-    /// No acknowledged commit is lost: each is on the server at `port`.
+    /// Checks that the server at `port` has every acknowledged commit.
     pub async fn verify_durable(&self, port: u16) -> Result<()> {
         let rows = sql::rows(port, "select writer, seq from ledger").await?;
         let present: BTreeSet<Entry> = rows
@@ -113,7 +112,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// No commit was acknowledged by an old primary after the first one by its successor.
+    /// Checks that no old primary acknowledged a commit after its successor did.
     ///
     /// Each promotion begins a timeline. So, in the order of acknowledgements, timelines never go back, and no
     /// timeline has two servers.

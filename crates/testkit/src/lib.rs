@@ -1,11 +1,11 @@
 //! Scratch PostgreSQL servers, stores and agents for tests; never a normal dependency.
 //!
-//! What a test gets here is real: real servers, real stores, real processes that are really killed. Three promises:
+//! Tests run real servers, stores, and agents. This crate guarantees the following:
 //!
-//! 1. Nothing survives a test. Every process carries a mark of the scratch directory that it belongs to
-//!    ([`processes`]), and a scratch directory takes its processes with it ([`scratch`]).
-//! 2. Tests do not get into each other's way. Ports are leased machine-wide ([`ports`]).
-//! 3. No wait is a sleep. A wait has a condition, a deadline, and says what it saw last ([`wait`]).
+//! 1. No process outlives its test. Every process is marked with its scratch directory
+//!    ([`processes`]), which kills it on drop ([`scratch`]).
+//! 2. Tests can run concurrently, because ports are leased machine-wide ([`ports`]).
+//! 3. Every wait has a condition and a deadline, and reports the last state on timeout ([`wait`]).
 
 pub mod account;
 pub mod agent;

@@ -1,12 +1,9 @@
-//! Machines of their own on one network, which can be cut: a network namespace each, joined by a bridge.
+//! A test network that can be partitioned. Each machine is a network namespace, and a bridge connects them.
 //!
-//! The bridge is in a namespace too, so that no firewall of the test's own machine has a say, and nothing of the
-//! network is left when its namespaces are gone. The test itself is on the bridge, outside of all cuts: what listens
-//! on a port of a machine is reached at the same port of 127.0.0.1 ([`free_port`]), whatever the machines can or
-//! cannot say to each other. So a test's client is on every side of a partition.
+//! The bridge has its own namespace, so the host's firewall does not apply, and deleting the namespaces removes the whole network.
+//! Partitions never affect the test itself: it reaches a machine's port at the same port of 127.0.0.1 ([`free_port`]).
 //!
-//! A cut is a rule of the receiver's that drops packets without a word, as a broken switch does. A cut in one
-//! direction lets requests arrive whose answers do not.
+//! A cut is a firewall rule on the receiver that drops packets silently. With a one-way cut, requests arrive but responses are lost.
 
 use std::fs::File;
 use std::io::Write;
@@ -28,36 +25,33 @@ const DELAY: &str = include_str!("delay.py");
 /// Where `ip netns` keeps its names.
 const NAMESPACES: &str = "/run/netns";
 
-/// The networks of this process, for the case that it is asked to end before its tests are through.
+/// The networks of this process, for the cleanup after a signal.
 static LIVE: Mutex<Vec<u8>> = Mutex::new(Vec::new());
 
-/// A network of machines. Dropped, it is taken away; the processes on its machines must have ended.
+/// A network of machines, removed on drop. The processes on its machines must have exited by then.
 #[derive(Debug)]
 pub struct Network {
     number: u8,
     machines: Vec<Machine>,
-    /// What delays the packets of machines.
+    /// The processes that delay packets, with their machine indices.
     delays: Mutex<Vec<(usize, Child)>>,
     _lease: File,
 }
 
-/// One machine of a network.
 #[derive(Debug, Clone)]
 pub struct Machine {
     pub address: Ipv4Addr,
     pub(crate) namespace: PathBuf,
-    /// What carries the test's connections to this machine.
+    /// The tasks that forward the test's connections to this machine.
     forwarders: Arc<Mutex<JoinSet<()>>>,
 }
 
 impl Network {
-    /// Sets up a network.
-    ///
     /// # Errors
     /// The test does not run as root, or `ip` and `nft` (iproute2, nftables) are not installed.
     pub fn new(machines: usize) -> Result<Self> {
         let (number, lease) = lease()?;
-        // What a killed test left behind under this number.
+        // A killed test may have left a network with this number.
         remove(number);
         live().push(number);
         let name = |machine: usize| format!("{}{machine}", prefix(number));
@@ -110,7 +104,7 @@ impl Network {
         &self.machines[index]
     }
 
-    /// All its addresses, as `pg_hba.conf` has them.
+    /// Returns the subnet in CIDR notation.
     pub fn addresses(&self) -> String {
         format!("198.18.{}.0/24", self.number)
     }
@@ -120,12 +114,12 @@ impl Network {
         Ipv4Addr::new(198, 18, self.number, 254)
     }
 
-    /// An address that no machine has, for one that moves between them.
+    /// Returns an unassigned address for use as a virtual IP.
     pub fn free_address(&self) -> Ipv4Addr {
         Ipv4Addr::new(198, 18, self.number, 100)
     }
 
-    /// From now on, what `from` sends does not reach `to`: all of it, or what comes from and goes to these ports.
+    /// Drops packets from `from` to `to`. If `ports` is given, drops only TCP packets from or to those ports.
     pub fn cut(&self, from: usize, to: usize, ports: Option<&[u16]>) -> Result<()> {
         let sender = self.machines[from].address;
         let rules = match ports {
@@ -150,19 +144,19 @@ impl Network {
         self.deafen(machine, ports)
     }
 
-    /// The others hear nothing from this machine any more; it hears them.
+    /// Drops packets from this machine to the others.
     pub fn mute(&self, machine: usize, ports: Option<&[u16]>) -> Result<()> {
         let mut others = (0..self.machines.len()).filter(|other| *other != machine);
         others.try_for_each(|other| self.cut(machine, other, ports))
     }
 
-    /// This machine hears nothing from the others any more; they hear it.
+    /// Drops packets from the other machines to this one.
     pub fn deafen(&self, machine: usize, ports: Option<&[u16]>) -> Result<()> {
         let mut others = (0..self.machines.len()).filter(|other| *other != machine);
         others.try_for_each(|other| self.cut(other, machine, ports))
     }
 
-    /// From now on, each TCP packet between this machine and others takes so long if it comes from or goes to one of these ports.
+    /// Delays the machine's TCP packets from or to these ports, in both directions.
     ///
     /// # Errors
     /// The machine has a delay already, or Python is not installed.
@@ -187,7 +181,7 @@ impl Network {
         Ok(())
     }
 
-    /// Ends all delays. What is on its way is lost.
+    /// Ends all delays. Packets in flight are lost.
     pub fn end_delays(&self) -> Result<()> {
         let hub = format!("{}hub", prefix(self.number));
         for (machine, mut process) in std::mem::take(&mut *self.delays()) {
@@ -223,7 +217,6 @@ impl Drop for Network {
 }
 
 impl Machine {
-    /// Changes what this machine drops.
     fn filter(&self, rules: &str) -> Result<()> {
         let mut nft = Command::new("nsenter")
             .arg(format!("--net={}", self.namespace.display()))
@@ -244,7 +237,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Carries connections from a port of 127.0.0.1 to the same port of this machine.
+    /// Forwards connections from a port of 127.0.0.1 to the same port of this machine.
     fn forward(&self, port: u16) -> Result<()> {
         let listener = std::net::TcpListener::bind(("127.0.0.1", port))?;
         listener.set_nonblocking(true)?;
@@ -255,7 +248,7 @@ impl Machine {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         forwarders.spawn(async move {
-            // Its members end with it, when it is aborted.
+            // Aborting this task drops the set, which closes the connections.
             let mut connections = JoinSet::new();
             while let Ok((mut client, _)) = listener.accept().await {
                 while connections.try_join_next().is_some() {}
@@ -272,8 +265,7 @@ impl Machine {
     }
 }
 
-/// A port that is free on the machine (or on the test's own), and at which the test reaches what listens there, at
-/// 127.0.0.1.
+/// Returns a free port. If `machine` is given, forwards that port of 127.0.0.1 to it.
 pub(crate) fn free_port(machine: &Option<Machine>) -> Result<u16> {
     let port = ports::free()?;
     if let Some(machine) = machine {
@@ -289,8 +281,7 @@ pub(crate) fn address_of(machine: &Option<Machine>) -> Ipv4Addr {
     }
 }
 
-/// A number that no other network on this machine has. Its addresses are 198.18.NUMBER.0/24, from the block that is
-/// reserved for testing networks.
+/// Leases an unused network number. Its subnet is 198.18.NUMBER.0/24, from the block reserved for network tests.
 fn lease() -> Result<(u8, File)> {
     for number in 0..=u8::MAX {
         if let Some(lease) = ports::lease(Path::new(LEASES), u16::from(number))? {
@@ -304,14 +295,14 @@ fn prefix(number: u8) -> String {
     format!("primacy-{number}-")
 }
 
-/// The test's own end of its connection to the bridge.
+/// Returns the name of the host's interface to the bridge.
 fn link(number: u8) -> String {
     format!("primacy{number}")
 }
 
-/// Takes away whatever there is of this network.
+/// Removes a network, even an incomplete one.
 fn remove(number: u8) {
-    // It is not there, or goes with the namespace of its other end.
+    // If this fails, the link does not exist, or is deleted with its peer's namespace.
     let _ = ip(&format!("link delete {}", link(number)));
     let namespaces = std::fs::read_dir(NAMESPACES).into_iter().flatten();
     for namespace in namespaces.flatten() {
@@ -325,7 +316,7 @@ fn remove(number: u8) {
     }
 }
 
-/// Takes away the networks of this process.
+/// Removes all networks of this process.
 pub(crate) fn remove_live() {
     let numbers = live().clone();
     numbers.into_iter().for_each(remove);

@@ -1,4 +1,4 @@
-//! Holds an HTTP API to its OpenAPI document: every answer must be one that the document announces.
+//! Checks HTTP responses against an OpenAPI 3.1 document.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use crate::http::Response;
 
-/// Headers that any answer may have and that no document lists.
+/// Headers that any response may have without being documented.
 const COMMON: [&str; 5] = [
     "connection",
     "content-length",
@@ -17,7 +17,6 @@ const COMMON: [&str; 5] = [
     "server",
 ];
 
-/// What a document promises.
 #[derive(Debug)]
 pub struct Contract {
     pub operations: Vec<Operation>,
@@ -33,16 +32,15 @@ pub struct Operation {
     pub parameters: Vec<Value>,
     /// The schema of the request's body, if it takes one.
     pub body: Option<Value>,
-    /// The connection may be closed without an answer (`x-may-hang-up`).
+    /// The server may close the connection without a response (`x-may-hang-up`).
     pub may_hang_up: bool,
-    /// By status.
+    /// The documented responses by status code.
     pub answers: BTreeMap<u16, Announced>,
 }
 
-/// An answer as it is announced.
 #[derive(Debug)]
 pub struct Announced {
-    /// By content type. None: there is no body.
+    /// The schemas by content type. Empty if the response has no body.
     contents: BTreeMap<String, Validator>,
     headers: BTreeMap<String, AnnouncedHeader>,
 }
@@ -55,9 +53,6 @@ struct AnnouncedHeader {
 
 impl Contract {
     /// Reads a document. All of its references must be to its own `components`.
-    ///
-    /// # Errors
-    /// It is not a document of OpenAPI 3.1, as far as it is used here.
     pub fn parse(document: &str) -> Result<Self> {
         let document: Value = serde_json::from_str(document)?;
         let paths = resolve(&document["paths"], &document)?;
@@ -74,10 +69,7 @@ impl Contract {
         Ok(Contract { operations })
     }
 
-    /// The operation of a method and a path as the document spells it.
-    ///
-    /// # Errors
-    /// There is none.
+    /// Looks up an operation. `path` must be spelled as in the document.
     pub fn operation(&self, method: &str, path: &str) -> Result<&Operation> {
         let is = |operation: &&Operation| operation.method == method && operation.path == path;
         let operation = self.operations.iter().find(is);
@@ -104,10 +96,7 @@ impl Operation {
         })
     }
 
-    /// Whether this answer was announced; `None` is a connection that was closed without one.
-    ///
-    /// # Errors
-    /// It was not: what is wrong with it.
+    /// Checks that the response is documented. `None` means that the connection closed without a response.
     pub fn check(&self, response: Option<&Response>) -> Result<()> {
         let what = || format!("{} {}: {response:#?}", self.method, self.path);
         let Some(response) = response else {
@@ -202,7 +191,7 @@ fn object(value: &Value) -> Result<&Map<String, Value>> {
         .with_context(|| format!("not an object: {value}"))
 }
 
-/// With every reference replaced by what it refers to. None of them may lead back to itself.
+/// Replaces every `$ref` with its target. References must not be cyclic.
 fn resolve(value: &Value, document: &Value) -> Result<Value> {
     Ok(match value {
         Value::Object(map) => match map.get("$ref").and_then(Value::as_str) {

@@ -1,4 +1,4 @@
-//! Python's Patroni, the other half of a mixed cluster.
+//! Installs Patroni for tests of mixed clusters.
 
 use std::path::PathBuf;
 
@@ -16,17 +16,17 @@ const PATRONI: Venv = Venv {
     ],
 };
 
-/// The command that runs its agent, the configuration's path to be appended.
+/// Returns the `patroni` command. The caller appends the configuration path.
 pub fn agent() -> Result<CommandLine> {
     Ok(CommandLine::new(&PATRONI.bin()?.join("patroni"), &[]))
 }
 
-/// Its operator's command.
+/// Returns the `patronictl` command.
 pub fn control() -> Result<CommandLine> {
     Ok(CommandLine::new(&PATRONI.bin()?.join("patronictl"), &[]))
 }
 
-/// One of the programs that come beside it.
+/// Returns the path of one of Patroni's programs.
 pub fn program(name: &str) -> Result<PathBuf> {
     Ok(PATRONI.bin()?.join(name))
 }

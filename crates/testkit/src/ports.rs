@@ -1,9 +1,7 @@
 //! Ports that no other test on this machine uses.
 //!
-//! Binding to port 0 and closing again is a race between tests that run at once: between the close and the server's
-//! own bind, the kernel may give the port to somebody else, as a listener or as the source of an outgoing
-//! connection. So ports come in blocks from below the ephemeral range, and a block is leased by a lock on a file,
-//! which the kernel releases when the process ends, however it ends.
+//! Binding to port 0 and closing the socket is racy: the kernel may reassign the port before the server binds it. Tests therefore lease
+//! blocks of ports below the ephemeral range. A lease is a file lock, which the kernel releases when the process exits.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::net::TcpListener;
@@ -29,10 +27,7 @@ struct Block {
 
 static BLOCKS: Mutex<Vec<Block>> = Mutex::new(Vec::new());
 
-/// A port on 127.0.0.1 that is free now, and that no other test will be given while this process lives.
-///
-/// # Errors
-/// All blocks are leased, or the directory of leases is not writable.
+/// Returns a free port on 127.0.0.1 and reserves it until this process exits.
 pub fn free() -> Result<u16> {
     let mut blocks = BLOCKS
         .lock()
@@ -53,7 +48,7 @@ pub fn free() -> Result<u16> {
 }
 
 fn lease_block() -> Result<Block> {
-    // Starting anywhere spreads concurrent tests out, so that a port just released by one is not the next one's first.
+    // A random start makes it unlikely that a test reuses ports that another has just released.
     let blocks = (END - FIRST) / BLOCK;
     let offset = rand::random_range(0..blocks);
     for index in 0..blocks {
@@ -69,14 +64,10 @@ fn lease_block() -> Result<Block> {
     bail!("all ports for tests are leased by running processes (see {LEASES})")
 }
 
-/// Leases `number` among those that `directory` is for, until the file is dropped or the process ends. `None`: another
-/// process has it.
-///
-/// # Errors
-/// The directory is not writable.
+/// Leases `number` by locking a file in `directory`. Returns `None` if the number is already leased.
 pub(crate) fn lease(directory: &Path, number: u16) -> Result<Option<File>> {
     if !directory.exists() {
-        // Another test may be creating it at this moment; whoever comes second finds it there.
+        // Ignore errors: another test may be creating the directory.
         let _ = std::fs::create_dir(directory);
         let _ = std::fs::set_permissions(directory, std::fs::Permissions::from_mode(0o1777));
     }
@@ -92,8 +83,7 @@ pub(crate) fn lease(directory: &Path, number: u16) -> Result<Option<File>> {
     }
 }
 
-/// Opens a lease file for reading, which is enough to lock it, also where another user created it: in a sticky
-/// directory Linux refuses `O_CREAT` on another user's file, even to root.
+/// Opens a lease file read-only, which is enough to lock it. In a sticky directory, Linux refuses `O_CREAT` on another user's file.
 fn open_lease(path: &Path) -> std::io::Result<File> {
     match File::open(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {

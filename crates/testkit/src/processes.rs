@@ -1,10 +1,8 @@
-//! Processes of a test: finding them, signalling them, and leaving none behind.
+//! Finds, signals, and cleans up the processes of a test.
 //!
-//! The hazard: an agent starts PostgreSQL, which must outlive the agent, in a session of its own. After the agent is
-//! killed nothing leads from the test to the server any more: not the parent, not the process group. So each process
-//! is started with a mark in its environment ([`MARK`]), which its children inherit, and which the kernel shows in
-//! `/proc/PID/environ`. PostgreSQL's backends overwrite that memory with their title; they are found as descendants
-//! of their postmaster, and a postmaster also by its pid file.
+//! PostgreSQL runs in its own session, so after its agent is killed, neither parent nor process group links it to the test. Each process
+//! therefore inherits an environment variable ([`MARK`]), which is visible in `/proc/PID/environ`. Backends overwrite that memory with
+//! their title, so they are found as descendants of their postmaster.
 //!
 //! A zombie counts as dead: an orphan may wait a while for pid 1 to collect it.
 
@@ -19,17 +17,17 @@ use nix::unistd::Pid;
 /// The environment variable that names the scratch directory a process belongs to.
 pub const MARK: &str = "PRIMACY_TEST_SCRATCH";
 
-/// Marks what `command` starts, and everything below it, as belonging to `scratch`.
+/// Marks the command's process and its descendants as belonging to `scratch`.
 pub fn mark(command: &mut Command, scratch: &Path) {
     command.env(MARK, scratch);
 }
 
-/// Whether the process runs (or is stopped by a signal): a zombie does not.
+/// Returns true if the process exists and is not a zombie.
 pub fn alive(pid: Pid) -> bool {
     stat(pid).is_some_and(|stat| !matches!(stat.state, 'Z' | 'X'))
 }
 
-/// Sends a signal; a process that is gone already is no error.
+/// Sends a signal and ignores errors, because the process may have exited.
 pub fn signal(pid: Pid, signal: Signal) {
     let _ = kill(pid, signal);
 }
@@ -46,8 +44,7 @@ pub fn descendants(root: Pid) -> BTreeSet<Pid> {
     descendants_of(&BTreeSet::from([root]), &live_processes())
 }
 
-/// Ends everything that belongs to the scratch directory. Postmasters get a moment for an immediate shutdown, in
-/// which they give their shared memory segment back to the system; everything else is killed at once.
+/// Kills all processes of the scratch directory. Postmasters first get time for an immediate shutdown, which frees their shared memory.
 pub fn end_all(scratch: &Path) {
     let give_up = Instant::now() + Duration::from_secs(10);
     let postmasters_until = Instant::now() + Duration::from_secs(3);
@@ -74,7 +71,7 @@ pub fn end_all(scratch: &Path) {
     eprintln!("processes of {} could not be ended", scratch.display());
 }
 
-/// Postmasters, and all the others, a postmaster's own children left out.
+/// Returns the postmasters and, separately, all other processes except the postmasters' descendants.
 fn belonging_to(scratch: &Path) -> (BTreeSet<Pid>, BTreeSet<Pid>) {
     let processes = live_processes();
     let marked: BTreeSet<Pid> = processes

@@ -1,15 +1,14 @@
-//! Where the programs are that tests run.
+//! Locates the programs that tests run.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-/// The command that runs an agent, instead of the project's own, the configuration's path to be appended: the same
-/// suite then shows how another implementation of the contract behaves.
+/// Environment variable that overrides the agent's command, to test another implementation. The configuration path is appended.
 pub const AGENT_COMMAND: &str = "PRIMACY_AGENT_COMMAND";
-/// The command that stands for `patronictl`, likewise.
+/// Environment variable that overrides the `patronictl` command.
 pub const CTL_COMMAND: &str = "PRIMACY_CTL_COMMAND";
-/// The directory of PostgreSQL's programs, where it is not Debian's.
+/// Environment variable that overrides the directory of PostgreSQL's programs.
 pub const PG_BIN: &str = "PRIMACY_TEST_PG_BIN";
 
 /// A program and its first arguments.
@@ -28,7 +27,7 @@ impl CommandLine {
         }
     }
 
-    /// The command in the environment variable `variable`, if there is one, else this.
+    /// Returns the command from the environment variable if it is set, otherwise `self`.
     pub fn unless_set(self, variable: &str) -> Self {
         let set = std::env::var(variable).unwrap_or_default();
         let words: Vec<&str> = set.split_ascii_whitespace().collect();
@@ -39,7 +38,7 @@ impl CommandLine {
     }
 }
 
-/// The directory of `initdb`, `postgres` and the others: the newest that Debian installed.
+/// Returns the directory of PostgreSQL's programs: [`PG_BIN`] if set, otherwise Debian's newest version.
 pub fn postgresql_bin_dir() -> Result<PathBuf> {
     if let Some(directory) = std::env::var_os(PG_BIN) {
         return Ok(PathBuf::from(directory));

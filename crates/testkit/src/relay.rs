@@ -13,17 +13,11 @@ use tokio::time::{Instant, sleep_until};
 
 /// Forwards connections to `upstream`, and returns the address to connect to. While `cut` is true, requests arrive and each
 /// connection breaks at the first byte of the response.
-///
-/// # Errors
-/// No port is free.
 pub async fn relay(upstream: String, cut: Arc<AtomicBool>) -> Result<String> {
     relay_selected(upstream, cut, |_| true).await
 }
 
 /// As [`relay`], but only responses to requests that `loses` selects are lost.
-///
-/// # Errors
-/// No port is free.
 pub async fn relay_selected(
     upstream: String,
     cut: Arc<AtomicBool>,
@@ -47,7 +41,7 @@ pub async fn relay_selected(
                 let requests = async {
                     let mut buffer = vec![0; 65536];
                     while let Ok(length @ 1..) = from_client.read(&mut buffer).await {
-                        // Requests that follow a selected one do not save its response.
+                        // A selected response is lost even if other requests follow.
                         let was_selected =
                             cut.load(Ordering::SeqCst) && is_selected.load(Ordering::SeqCst);
                         let selected = was_selected || loses(&buffer[..length]);
@@ -82,9 +76,6 @@ pub async fn relay_selected(
 }
 
 /// Forwards connections to `upstream`, and returns the address to connect to. Each message takes `delay` in each direction.
-///
-/// # Errors
-/// No port is free.
 pub async fn slow(upstream: String, delay: Duration) -> Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();

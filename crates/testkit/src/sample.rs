@@ -8,10 +8,10 @@ use crate::scratch::Scratch;
 
 const SAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/samples");
 
-/// The beginning of every member's and store's address in the samples.
+/// The prefix of the placeholder addresses in the samples.
 const ADDRESSES: &str = "10.0.0.";
 
-/// A sample on its way into a test.
+/// A sample that a test is adapting.
 #[derive(Debug, Clone)]
 pub struct Sample {
     name: String,
@@ -30,10 +30,10 @@ impl Sample {
         })
     }
 
-    /// Puts the test's own text in place of the sample's, everywhere.
+    /// Replaces every occurrence of `theirs` with `ours`.
     ///
     /// # Errors
-    /// The sample has no such text: it was changed, and so must the test be.
+    /// The sample does not contain `theirs`. Update the test if the sample has changed.
     pub fn with(mut self, theirs: &str, ours: &str) -> Result<Self> {
         ensure!(
             self.text.contains(theirs),
@@ -45,7 +45,7 @@ impl Sample {
         Ok(self)
     }
 
-    /// The text, once nothing outside of comments is left that leads to somebody else's machines.
+    /// Returns the text. Fails if a placeholder address remains outside comments, so that tests never contact other hosts.
     pub fn text(self) -> Result<String> {
         let mut lines = self.text.lines().map(str::trim_start);
         let left =
@@ -54,14 +54,13 @@ impl Sample {
         Ok(self.text)
     }
 
-    /// Writes it into the scratch directory, under its own name.
+    /// Writes the sample to the scratch directory under its original name.
     pub fn write(self, scratch: &Scratch) -> Result<PathBuf> {
         let path = scratch.path().join(&self.name);
         self.write_to(&path, scratch)?;
         Ok(path)
     }
 
-    /// Writes it to `path`.
     pub fn write_to(self, path: &Path, scratch: &Scratch) -> Result<()> {
         scratch.account().write(path, &self.text()?)
     }

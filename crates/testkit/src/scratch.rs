@@ -1,4 +1,4 @@
-//! A directory that a test works in, which takes its processes and itself away at the end.
+//! A temporary directory that owns a test's processes and disks.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -12,19 +12,18 @@ use crate::disk;
 use crate::network::{self, Machine};
 use crate::processes;
 
-/// Set to any value, scratch directories stay (their processes do not).
+/// Environment variable that keeps scratch directories if set. Their processes are still killed.
 pub const KEEP: &str = "PRIMACY_TEST_KEEP";
 
-/// The scratch directories of this process, for the case that it is asked to end before its tests are through.
+/// The scratch directories of this process, for the cleanup after a signal.
 static LIVE: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 static ON_SIGNAL: Once = Once::new();
 
-/// A scratch directory under `/tmp` (short, since the paths of Unix sockets are limited to 107 bytes), owned by the
-/// unprivileged account. Dropped, it ends every process that was marked with it, takes away the
-/// disks below it, then removes itself.
+/// A directory owned by the unprivileged account. It is under `/tmp` because Unix socket paths are limited to 107 bytes. Dropping it kills
+/// its processes, unmounts its disks, and removes it.
 ///
 /// # Panics
-/// When dropped, if it cannot be removed: a test that leaves something behind fails.
+/// On drop, if the directory cannot be removed.
 #[derive(Debug)]
 pub struct Scratch {
     path: PathBuf,
@@ -55,12 +54,12 @@ impl Scratch {
         &self.account
     }
 
-    /// A command that runs as the unprivileged account, inside this directory, and ends with it.
+    /// Returns a command that runs as the unprivileged account in this directory. Dropping the directory kills the process.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> std::process::Command {
         self.confine(self.account.command(program))
     }
 
-    /// The same on a machine of a test's network, if it has one.
+    /// Like [`Self::command`], on `machine` if one is given.
     pub fn command_on(
         &self,
         machine: Option<&Machine>,
@@ -72,7 +71,7 @@ impl Scratch {
         }
     }
 
-    /// The same as root, which alone may give a machine an address.
+    /// Like [`Self::command_on`], but as root, for programs that assign addresses.
     pub fn root_command_on(
         &self,
         machine: &Machine,
@@ -93,7 +92,7 @@ impl Drop for Scratch {
         let removed = remove(&self.path);
         live().remove(&self.path);
         if let Err(why) = removed {
-            // Hundreds of megabytes for each run of the suite fill a disk.
+            // Fail the test: leaking hundreds of megabytes per run would fill the disk.
             assert!(std::thread::panicking(), "{why}");
             eprintln!("{why}");
         }
@@ -104,7 +103,7 @@ fn live() -> std::sync::MutexGuard<'static, BTreeSet<PathBuf>> {
     LIVE.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
-/// Says what stays, if anything does.
+/// Removes the directory with its processes and disks.
 fn remove(path: &Path) -> Result<(), String> {
     disk::thaw_below(path);
     processes::end_all(path);
@@ -113,7 +112,7 @@ fn remove(path: &Path) -> Result<(), String> {
         eprintln!("kept: {}", path.display());
         return Ok(());
     }
-    // What was ended may take a moment to be gone, and writes until then.
+    // Retry, because a dying process may still create files.
     let give_up = Instant::now() + Duration::from_secs(10);
     loop {
         match std::fs::remove_dir_all(path) {
@@ -126,7 +125,7 @@ fn remove(path: &Path) -> Result<(), String> {
     }
 }
 
-/// A test that is told to stop (Ctrl-C, a runner's deadline) runs no destructors. Its processes would outlive it.
+/// Cleans up after SIGINT or SIGTERM, which would otherwise end the test without running destructors.
 fn clean_up_on_signal() {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread()
         .enable_all()

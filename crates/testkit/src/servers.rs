@@ -1,4 +1,4 @@
-//! What all stores with servers of their own have in common, and what can happen to them.
+//! A common interface for injecting faults into external stores.
 
 use std::fmt::Debug;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use crate::etcd::EtcdCluster;
 use crate::store::Store;
 use crate::zookeeper::Ensemble;
 
-/// The name that a directory gets while another copy takes its place.
+/// The file extension of a data directory's backup.
 const BACKUP: &str = "backup";
 
 /// The servers of a store. Each keeps its data in a directory of its own.
@@ -25,11 +25,9 @@ pub trait Servers: Debug + Send + Sync {
     /// All ports that servers and clients use.
     fn ports(&self) -> Vec<u16>;
     fn data_dirs(&self) -> Vec<PathBuf>;
-    /// The server that leads the others.
     async fn leader(&self) -> Result<usize>;
     /// The disk of a server, if the store was started on disks.
     fn disk(&self, server: usize) -> Result<&Disk>;
-    /// The process of a server that runs.
     fn pid(&self, server: usize) -> Option<Pid>;
     fn kill(&self, server: usize) -> Result<()>;
     /// Stops a server: its connections stay, and it does not respond.
@@ -107,9 +105,6 @@ impl Store {
     }
 
     /// Starts what was killed, and waits until the store works.
-    ///
-    /// # Errors
-    /// It does not, or the store is embedded.
     pub async fn start_again(&self) -> Result<()> {
         let servers = self.servers()?;
         servers.start_all()?;
@@ -122,9 +117,6 @@ impl Store {
     }
 
     /// Copies the data of all servers while they are down.
-    ///
-    /// # Errors
-    /// The servers do not start again, or the data cannot be copied.
     pub async fn back_up(&self) -> Result<()> {
         self.kill()?;
         for dir in self.servers()?.data_dirs() {
@@ -139,9 +131,6 @@ impl Store {
     }
 
     /// Replaces the data of all servers with that of [`Self::back_up`].
-    ///
-    /// # Errors
-    /// As there.
     pub async fn restore(&self) -> Result<()> {
         self.kill()?;
         for dir in self.servers()?.data_dirs() {
@@ -152,9 +141,6 @@ impl Store {
     }
 
     /// Deletes the data of all servers. On Kubernetes, it then creates the pods of these members and their role again, as an operator would.
-    ///
-    /// # Errors
-    /// The servers do not start again, or the data cannot be deleted.
     pub async fn empty(&self, members: &[Agent]) -> Result<()> {
         self.kill()?;
         for dir in self.servers()?.data_dirs() {

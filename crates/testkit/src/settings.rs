@@ -1,4 +1,4 @@
-//! The configuration files of test agents, as a person would write them.
+//! Generates the configuration files of test agents.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -10,11 +10,11 @@ use crate::sql::{SUPERUSER, SUPERUSER_PASSWORD};
 /// The scope of every test cluster.
 pub const SCOPE: &str = "e2e";
 
-/// What one member's configuration file is made of.
+/// The inputs of one member's configuration file.
 #[derive(Debug)]
 pub struct MemberSettings<'a> {
     pub name: &'a str,
-    /// The address that it listens at.
+    /// The member's address.
     pub host: Ipv4Addr,
     /// Where PostgreSQL listens: an address, or `*`.
     pub listen: &'a str,
@@ -39,11 +39,9 @@ pub struct MemberSettings<'a> {
     pub bootstrap: &'a Map<String, Value>,
     /// More keys of `postgresql`.
     pub postgresql: &'a Map<String, Value>,
-    /// `tags`.
     pub tags: &'a Value,
 }
 
-/// The configuration file's text.
 pub fn agent_yaml(settings: &MemberSettings<'_>) -> String {
     let MemberSettings {
         name,
@@ -127,7 +125,7 @@ tags: {tags}
     )
 }
 
-/// A string as people write it: with quotes only if it needs them. JSON's strings are YAML's as well.
+/// Formats a YAML string, quoted only if necessary. A JSON string is valid YAML.
 fn scalar(text: &str) -> String {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-".contains(letter);
     let begins_plainly =
@@ -144,7 +142,7 @@ fn lines(section: &Map<String, Value>) -> String {
     section.iter().map(line).collect()
 }
 
-/// `bootstrap.dcs` of a synchronous cluster with the given timing, seconds each.
+/// Returns `bootstrap.dcs` for a synchronous cluster. The arguments are in seconds.
 pub fn dynamic_configuration(ttl: u64, loop_wait: u64, retry_timeout: u64) -> Value {
     json!({
         "ttl": ttl,

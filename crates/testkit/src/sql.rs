@@ -9,12 +9,11 @@ use tokio_postgres::{Client, Config, NoTls, Row};
 pub const SUPERUSER: &str = "postgres";
 pub const SUPERUSER_PASSWORD: &str = "super secret";
 
-/// Long enough for a machine that stands still for seconds, short enough to notice a server that does not answer.
+/// Maximum time to connect. It allows for a machine that stalls for seconds.
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
 const QUERY_WITHIN: Duration = Duration::from_secs(30);
 
-/// What a test sees does not depend on the settings that the cluster has for its users. PgBouncer refuses them as options of
-/// the connection.
+/// Makes test sessions independent of the cluster's defaults. Uses SET because PgBouncer rejects these as connection options.
 const SETTINGS: &str = "SET search_path = public; SET default_transaction_isolation = 'read committed'; \
     SET default_transaction_deferrable = off; SET statement_timeout = 0; SET lock_timeout = 0; \
     SET idle_in_transaction_session_timeout = 0";

@@ -1,4 +1,4 @@
-//! The store behind a test cluster, and how it loses its quorum.
+//! Starts the store of a test cluster and generates its configuration.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -16,19 +16,18 @@ use crate::servers::Servers;
 use crate::settings::SCOPE;
 use crate::zookeeper::Ensemble;
 
-/// What the members of an embedded store have in common.
+/// The shared password of the embedded store.
 pub const PASSWORD: &str = "raft secret";
 
-/// Through version 2 of the API, etcd has other keys than through version 3.
+/// Enables version 2 of the API, which has a separate key space.
 const ETCD_ARGUMENTS: [&str; 1] = ["--enable-v2"];
 
-/// A running store.
 #[derive(Debug)]
 pub enum Store {
-    /// Within the agents: the addresses of their Raft members.
+    /// The store inside the agents, with their Raft addresses.
     Embedded {
         addresses: Vec<String>,
-        /// The first so many of them are in every configuration, the others only in their own.
+        /// Number of initial members, which appear in every configuration. Later members appear only in their own.
         founders: usize,
     },
     Etcd(EtcdCluster),
@@ -38,13 +37,13 @@ pub enum Store {
     Kubernetes {
         cluster: Box<KubernetesCluster>,
         use_endpoints: bool,
-        /// The agents' access.
+        /// The path of the agents' kubeconfig file.
         kubeconfig: String,
     },
 }
 
 impl Store {
-    /// Starts a store for so many members, witnesses included; on a network, each of its members on a machine of the cluster's.
+    /// Starts a store. `members` includes witnesses. With a network, the store's servers run on the members' machines.
     pub async fn start(kind: StoreKind, members: usize, network: Option<&Network>) -> Result<Self> {
         match kind {
             StoreKind::Embedded => {
@@ -197,7 +196,7 @@ impl Store {
         }
     }
 
-    /// What agents and commands need in their environment.
+    /// Returns the environment variables that agents and commands need.
     pub fn environment(&self) -> Vec<(String, String)> {
         match self {
             Self::Kubernetes { kubeconfig, .. } => {

@@ -1,4 +1,4 @@
-//! Programs from PyPI, each set in a virtual environment that is made once per machine.
+//! Installs programs from PyPI into virtual environments, once per machine.
 
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -6,18 +6,17 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// Packages that are installed together. Not in a scratch directory: to install them takes longer than the tests that
-/// use them, and scripts in the environment name its path.
+/// A virtual environment shared by all tests. Installation takes longer than the tests, and the scripts contain absolute paths.
 #[derive(Debug)]
 pub struct Venv {
-    /// The environment's directory. Its name tells the versions apart.
+    /// The environment's directory. Its name should include the version.
     pub directory: &'static str,
-    /// As pip is told them.
+    /// Requirements in pip's syntax.
     pub packages: &'static [&'static str],
 }
 
 impl Venv {
-    /// The directory of its programs; installs them if nobody did.
+    /// Returns the `bin` directory, after installing the packages if necessary.
     pub fn bin(&self) -> Result<PathBuf> {
         let directory = Path::new(self.directory);
         let lock = std::fs::File::create(format!("{}.lock", self.directory))?;
@@ -36,7 +35,7 @@ impl Venv {
         Ok(directory.join("bin"))
     }
 
-    /// Debian's own Python makes it: one in somebody's home cannot be run by the account that the servers have.
+    /// Uses the system's Python, because the unprivileged account cannot run one in a user's home directory.
     fn install(&self, directory: &Path) -> Result<()> {
         if directory.exists() {
             std::fs::remove_dir_all(directory)?;

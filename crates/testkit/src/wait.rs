@@ -6,15 +6,13 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use tokio::time::Instant;
 
-/// How often a condition is looked at. Short enough not to add to what is measured, long enough not to load the
-/// machine that the clusters run on.
+/// Time between probes: a compromise between the precision of measurements and the load on the machine.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Waits until `probe` returns `Ok`, and returns its value. An `Err` of the probe means "not yet", and says what it
-/// saw instead.
+/// Calls `probe` until it returns `Ok`, and returns that value.
 ///
 /// # Errors
-/// `within` has passed: the error names what was waited for and what the probe saw last.
+/// `within` has passed. The error includes `what` and the probe's last error.
 pub async fn wait_until<T, F, P>(what: &str, within: Duration, mut probe: F) -> Result<T>
 where
     F: FnMut() -> P,

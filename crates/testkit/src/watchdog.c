@@ -1,9 +1,7 @@
-/* Preloaded into a program, makes a Linux watchdog device of one path: the Unix socket on which the test listens.
+/* A preload library that makes the test's Unix socket look like a Linux watchdog device.
  *
- * How requests are numbered and how their arguments are laid out is here, by the kernel's own header; what the device
- * does is in the test (watchdog.rs), which outlives the program as a device does. A write is a write to the socket, and
- * closing it, or dying, closes it. A request goes as a zero byte and a line, and is answered by a line: the error, and
- * the value. */
+ * This file decodes ioctls with the kernel's header. The device's behavior is in watchdog.rs, which outlives the program.
+ * Writes and closes go directly to the socket. An ioctl is sent as a zero byte and a line; the response is the line "ERRNO VALUE". */
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -18,7 +16,7 @@
 #include <sys/un.h>
 #include <unistd.h>
 
-/* As watchdog.rs has them. */
+/* Must match watchdog.rs. */
 #define VARIABLE "PRIMACY_TEST_WATCHDOG"
 #define CAN_SET_TIMEOUT 1
 #define CAN_BE_CLOSED 2
@@ -38,7 +36,7 @@ static int is_device(int fd) {
            is_device_path(peer.sun_path);
 }
 
-/* The value of the answer; -1 and errno if the device refuses. */
+/* Returns the value of the response, or -1 with errno set. */
 static int answer(int fd) {
     char line[64] = "";
     int error = EIO, value = -1;

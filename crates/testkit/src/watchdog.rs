@@ -1,11 +1,8 @@
-//! A watchdog device of a member, on machines that have none.
+//! Simulates a watchdog device.
 //!
-//! The agent opens it, sends it requests and writes to it by the same calls as a device in `/dev`: a library that is
-//! preloaded into its process (`watchdog.c`, compiled against the kernel's header) brings them here. Here is what the
-//! kernel's watchdog core does with them, as its documentation has it: a timeout that is set counts from that moment,
-//! any write is a ping, a `V` has the next close stop the device, and a close without one leaves it counting, such as
-//! that of a process that was killed. A device that was not pinged in time resets the machine, which is told here, and
-//! leaves the machine alone.
+//! A preloaded library (`watchdog.c`) redirects the agent's system calls to this module, which follows the kernel's documented behavior.
+//! Setting the timeout restarts the timer, and so does any write. Closing stops the timer only after a write of `V`, so killing the agent
+//! leaves it running. When the timer expires, the device logs a reset but does not perform one.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -23,19 +20,18 @@ use tokio::time::Instant;
 use crate::agent::Agent;
 use crate::scratch::Scratch;
 
-// As watchdog.c has them.
+// Must match watchdog.c.
 const VARIABLE: &str = "PRIMACY_TEST_WATCHDOG";
 const CAN_SET_TIMEOUT: i32 = 1;
 const CAN_BE_CLOSED: i32 = 2;
 
-/// What the device can do.
 #[derive(Clone, Copy, Debug)]
 pub struct Hardware {
     /// `WDIOF_SETTIMEOUT`.
     pub settable: bool,
-    /// Its timeouts are multiples of this, in seconds; others are rounded up.
+    /// The granularity in seconds. Timeouts are rounded up to a multiple of it.
     pub step: u32,
-    /// Its timeout until it is told another, in seconds.
+    /// The initial timeout in seconds.
     pub timeout: u32,
 }
 
@@ -49,15 +45,15 @@ impl Default for Hardware {
     }
 }
 
-/// What the device was told, and did.
+/// A request to the device, or a change of its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Told {
-    /// It counts from now on.
+    /// The device was opened, which starts the timer.
     Open {
-        /// The member's server was in recovery, and had still to be promoted if at all.
+        /// True if the member's server was a standby at that time.
         standby: bool,
     },
-    /// Somebody else has it open.
+    /// An open failed because the device was already open.
     Busy,
     /// `WDIOC_GETSUPPORT`
     GetSupport,
@@ -69,25 +65,25 @@ pub enum Told {
     Ping,
     /// A write of `V`.
     MagicClose,
-    /// It stopped counting with that.
+    /// The file was closed, and the timer stopped.
     Closed,
-    /// The file was closed, and it counts on.
+    /// The file was closed, but the timer keeps running.
     LeftCounting,
-    /// Here the machine was reset.
+    /// The timer expired. A real device would have reset the host.
     Reset,
 }
 
-/// All that a device was told, and when.
+/// The events of a device with their times.
 #[derive(Clone, Debug, Default)]
 pub struct Log(Vec<(Instant, Told)>);
 
 impl Log {
-    /// What it was told, without the times.
+    /// Returns the events without their times.
     pub fn told(&self) -> Vec<Told> {
         self.0.iter().map(|(_, told)| *told).collect()
     }
 
-    /// When it was told this for the last time.
+    /// Returns the time of the event's last occurrence.
     pub fn last(&self, what: Told) -> Option<Instant> {
         let found = self.0.iter().rfind(|(_, told)| *told == what);
         found.map(|(at, _)| *at)
@@ -105,7 +101,7 @@ impl fmt::Display for Log {
     }
 }
 
-/// A device, which is there until this is dropped.
+/// A simulated device that exists until it is dropped.
 #[derive(Debug)]
 pub struct WatchdogDevice {
     path: PathBuf,
@@ -117,12 +113,12 @@ pub struct WatchdogDevice {
 struct Shared {
     log: Mutex<Log>,
     hardware: Mutex<Hardware>,
-    /// In the data directory of a server that is in recovery.
+    /// The file that exists while the server is a standby.
     standby_signal: PathBuf,
 }
 
 impl WatchdogDevice {
-    /// Gives the member one, from its agent's next start on.
+    /// Creates a device that the agent can use after its next start.
     ///
     /// # Errors
     /// No C compiler, or no kernel headers.
@@ -149,17 +145,15 @@ impl WatchdogDevice {
         Ok(WatchdogDevice { path, shared, task })
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// From when it is opened again on, it is such a device.
+    /// Changes the device's capabilities. Call it before the device is opened again.
     pub fn replace(&self, hardware: Hardware) {
         *lock(&self.shared.hardware) = hardware;
     }
 
-    /// What it was told so far.
     pub fn log(&self) -> Log {
         lock(&self.shared.log).clone()
     }
@@ -171,7 +165,7 @@ impl Drop for WatchdogDevice {
     }
 }
 
-/// The library to preload, where the unprivileged account can read it.
+/// Compiles the preload library into a directory that the unprivileged account can read.
 fn library(scratch: &Scratch) -> Result<PathBuf> {
     let (source, library) = ("bin/watchdog.c", "bin/watchdog.so");
     let [source, library] = [source, library].map(|path| scratch.path().join(path));
@@ -200,13 +194,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
         .unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-/// The device itself.
 struct Device {
     shared: Arc<Shared>,
-    /// Whoever has it open.
+    /// The connection of the process that has the device open.
     open: Option<BufReader<UnixStream>>,
     timeout: Duration,
-    /// It counts.
+    /// The expiry time, if the timer is running.
     resets_at: Option<Instant>,
     stops_with_close: bool,
 }
@@ -336,7 +329,7 @@ fn line(answer: Result<i32, Errno>) -> Vec<u8> {
     format!("{error} {value}\n").into_bytes()
 }
 
-/// `None`: it was closed.
+/// Returns `None` when the connection is closed.
 async fn next_byte(open: &mut Option<BufReader<UnixStream>>) -> Option<u8> {
     match open {
         Some(stream) => stream.read_u8().await.ok(),

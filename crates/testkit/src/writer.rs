@@ -1,4 +1,4 @@
-//! Clients that commit small transactions all the time, and remember what they were told.
+//! Clients that continuously commit small transactions and record the outcomes.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -15,11 +15,10 @@ use crate::ledger::{Acknowledged, Entry, Ledger};
 use crate::sql;
 use crate::wait::wait_until;
 
-/// Whom a writer writes to.
+/// The destination of a writer's transactions.
 #[derive(Debug, Clone)]
 pub enum Target {
-    /// The server whose agent answers 200 to `OPTIONS /primary`, as a load balancer would choose: pairs of REST and
-    /// PostgreSQL port.
+    /// The server whose agent returns 200 for `OPTIONS /primary`. Contains each member's REST port and PostgreSQL port.
     Primary(Vec<(u16, u16)>),
     /// One server in any role. The session stays open while the server is a standby, because logins would keep a core busy.
     Server(u16),
@@ -27,20 +26,18 @@ pub enum Target {
     Port(u16),
 }
 
-/// Between two transactions. A few hundred commits per second per writer show an interleaving of acknowledgements, and
-/// leave the machine to the cluster.
+/// Time between transactions. It is short enough to reveal interleaved acknowledgements without overloading the machine.
 const PAUSE: Duration = Duration::from_millis(5);
-/// After a failed try.
+/// Time before the next attempt after a failure.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// An answer that takes longer is unknown. A synchronous commit waits this long for its standby at times.
+/// Maximum time for a commit, after which its outcome is unknown. A synchronous commit sometimes waits this long for its standby.
 const ANSWER_WITHIN: Duration = Duration::from_secs(4);
 const CHECK_WITHIN: Duration = Duration::from_millis(500);
 
-/// The commit tells which server made it, and on which timeline.
+/// Returns the server's port and timeline with each commit.
 const INSERT: &str = "insert into ledger (writer, seq) values ($1, $2) \
      returning inet_server_port(), substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8)";
 
-/// A running writer.
 #[derive(Debug)]
 pub struct Writer {
     shared: Arc<Mutex<Ledger>>,
@@ -49,8 +46,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Starts writing as writer number `number`, to whatever `target` is at the time. The ledger's table must be, or
-    /// come to be, there.
+    /// Starts a writer with the id `number`. It retries until the ledger table exists.
     pub fn start(number: i32, target: Target) -> Self {
         let shared = Arc::new(Mutex::new(Ledger::default()));
         let (stop, stopped) = watch::channel(false);
@@ -63,19 +59,19 @@ impl Writer {
         Self { shared, stop, task }
     }
 
-    /// How many commits are acknowledged by now.
+    /// Returns the number of acknowledged commits.
     pub fn acknowledged(&self) -> usize {
         lock(&self.shared).acknowledged.len()
     }
 
-    /// When the last acknowledgement came, and from which port.
+    /// Returns the last acknowledgement.
     pub fn last(&self) -> Option<Acknowledged> {
         lock(&self.shared).acknowledged.last().copied()
     }
 
-    /// Waits for a further acknowledgement, of a transaction that may have been under way at the call.
+    /// Waits until a transaction that started after this call is acknowledged.
     pub async fn wait_progress(&self, within: Duration) -> Result<()> {
-        // The first may have been on its way already, the second was sent after this call.
+        // Wait for two, because the first may already be in flight.
         let before = self.acknowledged();
         wait_until("further acknowledged commits", within, async || {
             let now = self.acknowledged();
@@ -86,7 +82,7 @@ impl Writer {
         .await
     }
 
-    /// Ends the writer and returns what it was told.
+    /// Stops the writer and returns its ledger.
     pub async fn stop(self) -> Result<Ledger> {
         let _ = self.stop.send(true);
         self.task.await.context("the writer failed")?;
@@ -172,7 +168,7 @@ async fn write(
             Ok(())
         }
         Ok(Err(error)) => {
-            // An ERROR is a rollback. A FATAL (a server shutting down) and a broken connection tell nothing.
+            // An ERROR means a rollback. After a FATAL error or a broken connection, the outcome is unknown.
             if error
                 .as_db_error()
                 .is_some_and(|error| error.severity() == "ERROR")

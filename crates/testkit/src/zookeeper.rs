@@ -19,16 +19,15 @@ use crate::network::{self, Machine, Network, free_port};
 use crate::scratch::Scratch;
 use crate::wait::wait_until;
 
-/// Debian's ZooKeeper, a part of Netty that it does not name, and what writes its log to the standard error.
+/// The class path: Debian's ZooKeeper, an undeclared Netty dependency, and a logger that writes to standard error.
 const CLASSES: &str = "/usr/share/java/zookeeper.jar:/usr/share/java/netty-codec.jar:/usr/share/java/slf4j-simple.jar";
 
-/// For three virtual machines to start, or for an election, on a busy machine.
+/// Maximum time for three JVMs to start, or for an election, on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// For one status report.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Three servers. Dropped, it takes its processes and its data with it.
+/// Three servers. Dropping the ensemble removes their processes and data.
 #[derive(Debug)]
 pub struct Ensemble {
     scratch: Scratch,
@@ -64,7 +63,7 @@ impl Server {
         network::address_of(&self.machine)
     }
 
-    /// Returns what the server says of itself.
+    /// Returns the output of the `srvr` command.
     async fn status(&self) -> Result<String> {
         let asking = async {
             let mut stream = TcpStream::connect((self.address(), self.client_port)).await?;
@@ -79,33 +78,21 @@ impl Server {
 
 impl Ensemble {
     /// Starts the ensemble, and waits until it has a leader.
-    ///
-    /// # Errors
-    /// ZooKeeper is not installed, or does not start.
     pub async fn start() -> Result<Self> {
         Self::run([None, None, None], false, false).await
     }
 
     /// As [`Ensemble::start`], with the data of each server on a disk that can hang.
-    ///
-    /// # Errors
-    /// As [`Ensemble::start`], and if the test may not mount.
     pub async fn start_on_disks() -> Result<Self> {
         Self::run([None, None, None], false, true).await
     }
 
     /// As [`Ensemble::start`]; the servers also have ports for TLS, where they ask for a certificate.
-    ///
-    /// # Errors
-    /// As [`Ensemble::start`].
     pub async fn start_with_tls() -> Result<Self> {
         Self::run([None, None, None], true, false).await
     }
 
     /// Starts one server on each of the network's first three machines.
-    ///
-    /// # Errors
-    /// As [`Ensemble::start`].
     pub async fn start_on(network: &Network) -> Result<Self> {
         let machines = [0, 1, 2].map(|index| Some(network.machine(index).clone()));
         Self::run(machines, false, false).await
@@ -148,13 +135,11 @@ impl Ensemble {
         self.certificates.as_ref()
     }
 
-    /// All ports that it uses.
     pub fn ports(&self) -> Vec<u16> {
         let ports = |it: &Server| [it.client_port, it.peer_port, it.election_port];
         self.servers.iter().flat_map(ports).collect()
     }
 
-    /// Where the servers keep their data.
     pub fn data_dirs(&self) -> Vec<PathBuf> {
         (0..self.servers.len())
             .map(|server| self.data_dir(server))
@@ -166,9 +151,6 @@ impl Ensemble {
     }
 
     /// Starts every server that does not run, with the data that it had if it ran before.
-    ///
-    /// # Errors
-    /// Java is not installed.
     pub fn start_all(&self) -> Result<()> {
         (0..self.servers.len()).try_for_each(|server| self.start_server(server))
     }
@@ -212,7 +194,7 @@ impl Ensemble {
         let log = self.scratch.path().join(format!("zookeeper{index}.log"));
         server.process.start(&log, || {
             let mut command = self.scratch.command_on(server.machine.as_ref(), "java");
-            // Small, and quick to start.
+            // Reduce memory use and startup time.
             command.args([
                 "-Xmx96m",
                 "-XX:+UseSerialGC",
@@ -227,9 +209,6 @@ impl Ensemble {
     }
 
     /// Kills a server. Nothing happens if it does not run.
-    ///
-    /// # Errors
-    /// The process cannot be waited for.
     pub fn kill_server(&self, server: usize) -> Result<()> {
         self.servers[server].process.kill()
     }
@@ -239,7 +218,6 @@ impl Ensemble {
         self.servers[server].process.signal(Signal::SIGSTOP);
     }
 
-    /// Lets a stopped server go on.
     pub fn thaw_server(&self, server: usize) {
         self.servers[server].process.signal(Signal::SIGCONT);
     }
@@ -253,15 +231,10 @@ impl Ensemble {
         disk.context("the server has no disk of its own")
     }
 
-    /// The process of a server that runs.
     pub fn pid(&self, server: usize) -> Option<Pid> {
         self.servers[server].process.pid()
     }
 
-    /// The server that leads.
-    ///
-    /// # Errors
-    /// No server says that it does.
     pub async fn leader(&self) -> Result<usize> {
         for (index, server) in self.servers.iter().enumerate() {
             let status = server.status().await.unwrap_or_default();
@@ -273,9 +246,6 @@ impl Ensemble {
     }
 
     /// Waits until every running server follows a leader or leads.
-    ///
-    /// # Errors
-    /// That does not come about.
     pub async fn wait_healthy(&self) -> Result<()> {
         wait_until("ZooKeeper to be healthy", TEST_TIMEOUT, async || {
             for server in self.servers.iter().filter(|it| it.process.is_running()) {

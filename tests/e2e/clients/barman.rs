@@ -1,5 +1,4 @@
-//! Barman: WAL and backups from whoever leads, replicas made from its backups, and a new cluster from them. What has it
-//! recover is a stand-in for pg-backup-api, which is no package; the recoveries are Barman's own.
+//! Barman: WAL streaming, backups, replica creation, and bootstrap. pg-backup-api is not packaged, so a mock of it runs the real Barman.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -18,9 +17,9 @@ use primacy_testkit::{
 use super::with_parts;
 
 const API: &str = include_str!("barman_api.py");
-/// Instead of ssh, whose first argument is the host.
+/// Replaces ssh: drops the host argument and runs the command locally.
 const SSH: &str = "shift\nexec sh -c \"$*\"\n";
-/// Of one command, and of several tries of it.
+/// Maximum time for a command, including retries.
 const WITHIN: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -35,14 +34,13 @@ async fn backs_up_and_restores() -> Result<()> {
     let marks = "select string_agg(mark, ', ' order by mark) from marks";
     let marks = sql::text(cluster.agents[leader].postgres_port, marks).await?;
     ensure!(marks == "after, before", "{marks}");
-    // What was restored has the old cluster's.
+    // The restored ledger has the old cluster's rows.
     sql::execute(cluster.agents[leader].postgres_port, "truncate ledger").await?;
     let ledger = TestCluster::collect([cluster.writer().await?]).await?;
     cluster.finish(ledger).await
 }
 
-/// A cluster whose replica comes from Barman once there is a backup, and whose lead moves. It leaves a row from before its
-/// last backup, and one from after it; then it is gone.
+/// Runs a cluster through a reinitialization from Barman and a switchover. Writes one row before the last backup and one after it.
 async fn lost_cluster(barman: &Barman) -> Result<()> {
     let two = crate::cluster(StoreKind::Embedded).members(2);
     let cluster = barman.cluster(two, &[]).await?;
@@ -57,7 +55,7 @@ async fn lost_cluster(barman: &Barman) -> Result<()> {
         ensure!(log.contains(&told), "no {told:?} in the log: {log}");
         Ok(())
     };
-    // Barman had nothing yet.
+    // There was no backup yet.
     made_by("basebackup")?;
     barman.run("backup --wait main").await?;
     let name = cluster.agents[replica].name.clone();
@@ -68,7 +66,7 @@ async fn lost_cluster(barman: &Barman) -> Result<()> {
     made_by("barman")?;
     restored(&cluster, replica)?;
 
-    // Barman goes where the lead goes.
+    // Barman follows the new leader.
     cluster
         .control_ok(&["switchover", SCOPE, "--force"])
         .await?;
@@ -150,7 +148,7 @@ impl Barman {
             .with("patroni_barman", &self.program.display().to_string())
     }
 
-    /// A cluster whose members come from here, with the parts of these samples as well.
+    /// Starts a cluster that is configured with barman.yml and the samples in `more`.
     async fn cluster(&self, builder: ClusterBuilder, more: &[&str]) -> Result<TestCluster> {
         let mut builder = with_parts(builder, self.sample("barman.yml")?)?;
         for name in more {
@@ -159,7 +157,7 @@ impl Barman {
         builder.start().await
     }
 
-    /// Has Barman take WAL from the cluster.
+    /// Makes Barman stream WAL from the cluster.
     async fn follow(&self, cluster: &TestCluster) -> Result<()> {
         let [first, second] = [0, 1].map(|member| cluster.agents[member].postgres_port);
         let bin_dir = programs::postgresql_bin_dir()?;
@@ -176,7 +174,7 @@ impl Barman {
         self.wait_streaming().await
     }
 
-    /// What its timer does each minute, until WAL arrives: whatever takes it ends with the server that it comes from.
+    /// Runs `barman cron` until WAL arrives. This restarts the WAL receiver, which exits when its server stops.
     async fn wait_streaming(&self) -> Result<()> {
         wait_until("Barman to take WAL", WITHIN, async || {
             self.run("cron").await?;
@@ -200,7 +198,7 @@ impl Barman {
     }
 }
 
-/// The member's data directory is what Barman made.
+/// Checks that Barman created the member's data directory.
 fn restored(cluster: &TestCluster, member: usize) -> Result<()> {
     let note = cluster.agents[member]
         .data_dir()

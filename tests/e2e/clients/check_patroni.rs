@@ -1,5 +1,4 @@
-//! check_patroni, the Nagios plugin: each of its checks says the same whoever is asked, an agent of ours or of Patroni's,
-//! in every role that either has.
+//! The Nagios plugin check_patroni must report the same results for Primacy and Patroni in every role.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,7 +18,7 @@ const OK: i32 = 0;
 const WARNING: i32 = 1;
 const CRITICAL: i32 = 2;
 
-/// The checks of a cluster that is whole, but for its third member. In maintenance is what this plugin calls fine.
+/// Expected results for two healthy members. The sample's thresholds assume three.
 const WHOLE: &[(&str, i32)] = &[
     ("cluster_node_count", WARNING),
     ("cluster_node_count -w 2: -c 1:", WARNING),
@@ -47,7 +46,7 @@ const PAUSED: &[(&str, i32)] = &[
     ("cluster_has_replica -w 1: -c 1:", OK),
 ];
 
-/// The checks of a node: what the primary's agent gets, and what the synchronous standby's.
+/// Node checks, with the expected results for the primary and for the synchronous standby.
 const NODE: &[(&str, i32, i32)] = &[
     ("node_is_alive", OK, OK),
     ("node_is_leader", OK, CRITICAL),
@@ -71,7 +70,7 @@ const NODE: &[(&str, i32, i32)] = &[
     ),
 ];
 
-/// The checks of a standby cluster of two, in which nobody is synchronous, as the sample wants it.
+/// Expected results for a standby cluster of two. It lacks the synchronous standby that the sample requires.
 const STANDBY_CLUSTER: &[(&str, i32)] = &[
     ("cluster_node_count", WARNING),
     ("cluster_has_leader", OK),
@@ -85,7 +84,7 @@ const STANDBY_CLUSTER: &[(&str, i32)] = &[
     ("cluster_has_scheduled_action", OK),
 ];
 
-/// What the standby leader's agent gets, and what the replica's.
+/// Node checks, with the expected results for the standby leader and for the replica.
 const STANDBY_NODE: &[(&str, i32, i32)] = &[
     ("node_is_alive", OK, OK),
     ("node_is_leader", OK, CRITICAL),
@@ -99,8 +98,7 @@ const STANDBY_NODE: &[(&str, i32, i32)] = &[
     ("node_patroni_version --patroni-version 4.1.5", OK, OK),
 ];
 
-/// Has all checks say of a standby cluster of one of each what they ought to, in the same words whoever is asked.
-/// Returns what those of a node say, to be compared when the other leads.
+/// Runs all checks on a mixed standby cluster. Returns the node checks' results for comparison after a change of leader.
 pub(crate) async fn of_standby_cluster(
     cluster: &TestCluster,
     leader: usize,
@@ -172,7 +170,7 @@ struct Check<'a> {
     config: PathBuf,
 }
 
-/// What a check ended with, and what it printed.
+/// The exit code and output of a check.
 pub(crate) type Said = (i32, String);
 
 impl<'a> Check<'a> {
@@ -192,7 +190,6 @@ impl<'a> Check<'a> {
         })
     }
 
-    /// Asks one member's agent.
     async fn run(&self, member: usize, check: &str) -> Result<Said> {
         let mut command = self.cluster.scratch().command(&self.program);
         command
@@ -204,7 +201,7 @@ impl<'a> Check<'a> {
         Ok((code, String::from_utf8_lossy(&output.stdout).into_owned()))
     }
 
-    /// Both members' agents say so of the cluster, in the same words. Positions move, so it may take another look.
+    /// Checks that both agents give the expected result with identical output. Retries because WAL positions change.
     async fn both_say(&self, checks: &[(&str, i32)]) -> Result<()> {
         for (check, expected) in checks {
             self.wait(0, check, *expected).await?;
@@ -227,7 +224,7 @@ impl<'a> Check<'a> {
         .await
     }
 
-    /// What the checks of a node say of the leader, and of the other member.
+    /// Returns the results of the node checks for the leader and the standby.
     async fn nodes(&self, leader: usize, checks: &[(&str, i32, i32)]) -> Result<Vec<(Said, Said)>> {
         let standby = 1 - leader;
         let mut told = Vec::new();
@@ -237,7 +234,7 @@ impl<'a> Check<'a> {
                 self.wait(standby, check, *of_standby),
             )?);
         }
-        // It moves with every switchover, so it is no part of what is compared.
+        // The timeline changes with every switchover, so it is not in the returned results.
         let status = self.cluster.agents[leader].get("/patroni").await?;
         for (timeline, expected) in [
             (status["timeline"].to_string(), OK),

@@ -1,4 +1,4 @@
-//! Clients behind HAProxy, which asks the agents who is who.
+//! Clients behind HAProxy, which routes by the agents' health checks.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ async fn by_http() -> Result<()> {
     client_survives_a_failover(cluster).await
 }
 
-/// The agents speak HTTPS and want certificates: from HAProxy, from each other, and from operators.
+/// The agents use HTTPS and require certificates from HAProxy, other agents, and operators.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn by_https_with_client_certificates() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Etcd3).with_certificates();
     let cluster = cluster.start().await?;
     for agent in &cluster.agents {
-        // Whoever shows none gets no answer at all, not even who is the primary.
+        // Even health checks require a certificate.
         let mut curl = cluster.scratch().command("curl");
         curl.args(["--silent", "--insecure", "--max-time", "5"])
             .arg(format!("https://127.0.0.1:{}/health", agent.rest_port));
@@ -56,7 +56,7 @@ async fn client_survives_a_failover(mut cluster: TestCluster) -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// Two checks in a row bring a server up, a second apart; a replica that lost its primary may be rewound first.
+/// Allows time for a rewind and for the two successful checks that mark a server as up.
 async fn replica_listener_leads_to_a_replica(cluster: &TestCluster, proxy: &HaProxy) -> Result<()> {
     wait_until(
         "the replica listener to lead to a replica",

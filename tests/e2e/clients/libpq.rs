@@ -72,8 +72,7 @@ async fn both_reach(cluster: &TestCluster, services: &Path, python: &Path) -> Re
             psql
         };
         reaches(cluster, service, psql).await?;
-        // Given a service with several hosts, psycopg 3.3.9 may wait for ever when a host refuses after one of the
-        // wrong kind; given the hosts themselves, it tries each.
+        // With a multi-host service, psycopg 3.3.9 may hang if a host refuses the connection after another had the wrong role.
         let hosts = connection_string(&text, service)?;
         let psycopg = || {
             let mut psycopg = cluster.scratch().command(python);
@@ -94,7 +93,7 @@ fn connection_string(services: &str, service: &str) -> Result<String> {
     Ok(settings.join(" "))
 }
 
-/// A standby may be rewound first, when its primary is lost.
+/// Retries, because a standby may need a rewind after a failover.
 async fn reaches(cluster: &TestCluster, service: &str, client: impl Fn() -> Command) -> Result<()> {
     let what = format!("a session of a {service}");
     wait_until(&what, cluster.timing.recovery(), async || {

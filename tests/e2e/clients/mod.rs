@@ -1,4 +1,4 @@
-//! What people run beside a cluster, unmodified, by the samples in `packaging/samples`.
+//! Tests unmodified third-party tools with the samples in `packaging/samples`.
 
 mod barman;
 pub(crate) mod check_patroni;

@@ -1,5 +1,4 @@
-//! pgBackRest: the archive, replicas made from its repository, and new clusters from its backups, all of it or up to a
-//! point in time.
+//! pgBackRest: archiving, replica creation, and bootstrap with full or point-in-time recovery.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,8 +19,7 @@ async fn archives_and_restores() -> Result<()> {
     from_a_point_in_time(&repository, &moment).await
 }
 
-/// A cluster that archives, whose replicas come from the repository once there is a backup. It leaves a row from before
-/// the moment that is returned, and one from after it; then it is gone.
+/// Runs a cluster that archives WAL and restores a replica from the repository. Writes one row before the returned time and one after it.
 async fn lost_cluster(repository: &Scratch) -> Result<String> {
     let cluster = start(
         crate::cluster(StoreKind::Embedded).members(2),
@@ -53,7 +51,7 @@ async fn lost_cluster(repository: &Scratch) -> Result<String> {
     ensure!(cluster.wait_healthy().await? == leader, "the lead moved");
     made_by("pgbackrest")?;
 
-    // The new primary archives on.
+    // The new primary continues to archive.
     cluster
         .control_ok(&["switchover", SCOPE, "--force"])
         .await?;
@@ -89,7 +87,7 @@ async fn from_a_point_in_time(repository: &Scratch, moment: &str) -> Result<()> 
     let two = crate::cluster(StoreKind::Embedded).members(2);
     let cluster = start(two, &[restored], repository).await?;
     ensure!(marks(&cluster).await? == "before");
-    // Nothing of the target is left that would stop a member's recovery from now on.
+    // No recovery target may remain, because it would stop later recoveries.
     let writer = cluster.writer().await?;
     for _ in 0..2 {
         cluster
@@ -125,13 +123,13 @@ async fn start(
     let mut cluster = builder.prepare().await?;
     for member in 0..cluster.agents.len() {
         let config = configure(&cluster, member, repository)?;
-        // Where it is /etc/pgbackrest/pgbackrest.conf, nobody needs to be told.
+        // Not needed with the default path, /etc/pgbackrest/pgbackrest.conf.
         cluster.agents[member].set_variable("PGBACKREST_CONFIG", &config.display().to_string());
     }
     cluster.start_all()?;
     let leader = cluster.wait_healthy().await?;
     cluster.create_ledger(leader).await?;
-    // What was restored has the old cluster's.
+    // The restored ledger has the old cluster's rows.
     sql::execute(cluster.agents[leader].postgres_port, "truncate ledger").await?;
     Ok(cluster)
 }
@@ -159,7 +157,6 @@ fn configure(cluster: &TestCluster, member: usize, repository: &Scratch) -> Resu
     Ok(config)
 }
 
-/// What an operator does on a member.
 async fn pgbackrest(cluster: &TestCluster, member: usize, arguments: &str) -> Result<()> {
     let mut command = cluster.scratch().command("pgbackrest");
     command

@@ -18,7 +18,7 @@ async fn behind_haproxy() -> Result<()> {
     let writer = Writer::start(100, Target::Port(proxy.primary_port));
     writer_reaches(&cluster, &writer, cluster.leader().await?).await?;
 
-    // The old primary runs on as a replica: its pooler has sessions with it, and new ones are welcome.
+    // After a switchover, the old primary's pooler still accepts sessions, now to a replica.
     let old = cluster.leader().await?;
     cluster
         .control_ok(&["switchover", SCOPE, "--force"])

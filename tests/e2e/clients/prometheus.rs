@@ -41,7 +41,7 @@ async fn scrapes_and_alerts() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// `promtool check metrics` ends with 3 where it would have chosen other names, and with 1 where it cannot read.
+/// `promtool check metrics` exits with 3 for naming complaints and with 1 for parse errors.
 async fn promtool_understands(cluster: &TestCluster, member: usize) -> Result<()> {
     let agent = &cluster.agents[member];
     let metrics = http::request(agent.rest_port, "GET", "/metrics", None, WITHIN).await?;
@@ -56,7 +56,7 @@ async fn promtool_understands(cluster: &TestCluster, member: usize) -> Result<()
     let code = output.status.code();
     let mut lines = printed.lines();
     ensure!(
-        // The names that it does not like are Patroni's.
+        // Complaints may concern only Patroni's metric names.
         matches!(code, Some(0 | 3)) && lines.all(|line| line.starts_with("patroni_")),
         "promtool ended with {code:?} for {}: {printed}",
         agent.name
@@ -117,7 +117,7 @@ impl Prometheus {
         .await
     }
 
-    /// Waits until every rule can be evaluated, and exactly these have something to say.
+    /// Waits until all rules are healthy and exactly these alerts are pending or firing.
     async fn wait_alerts(&self, expected: &[&str]) -> Result<()> {
         wait_until("alerts", WITHIN, async || {
             let answer = self.get("/api/v1/rules").await?;

@@ -1,5 +1,4 @@
-//! An address that follows the primary: vip-manager, which asks etcd or the agent, and keepalived with the usual check
-//! script. Every member has a machine of its own, which the address is given to and taken from.
+//! A virtual IP address follows the primary, with vip-manager (through etcd or the REST API) and with keepalived.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -12,7 +11,7 @@ use primacy_testkit::sql::{SUPERUSER, SUPERUSER_PASSWORD};
 use primacy_testkit::store::Store;
 use primacy_testkit::{Client, Sample, Signal, StoreKind, TestCluster, account, wait_until};
 
-/// Where `scripts/program.sh` puts it.
+/// Installed by `scripts/program.sh`.
 const VIP_MANAGER: &str = "/var/tmp/primacy-test-vip-manager2/usr/bin/vip-manager";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -35,7 +34,7 @@ async fn vip_manager_by_etcd() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn vip_manager_by_rest() -> Result<()> {
-    // While its agent does not answer, vip-manager 3.0.0 leaves things as they are.
+    // vip-manager 3.0.0 keeps the address while the agent does not respond.
     follows_the_primary(StoreKind::Embedded, Lost::Machine, |cluster, member| {
         let sample = Sample::read("vip-manager.yml")?
             .with("127.0.0.1:8008", &rest_address(cluster, member))?;
@@ -67,16 +66,16 @@ async fn keepalived() -> Result<()> {
     .await
 }
 
-/// What is lost of a machine.
+/// The extent of a failure.
 #[derive(PartialEq)]
 enum Lost {
-    /// Agent and server; the client is still there to give the address up.
+    /// The agent and the server. The client survives and releases the address.
     Agent,
-    /// The client and the address, too.
+    /// The whole machine, including the client and the address.
     Machine,
 }
 
-/// Runs a client on every member's machine, and moves the lead.
+/// Runs a client on every member's machine, and changes the leader.
 async fn follows_the_primary(
     store: StoreKind,
     lost: Lost,
@@ -110,7 +109,7 @@ async fn follows_the_primary(
 
     cluster.start_agent(second)?;
     cluster.wait_healthy().await?;
-    // vip-manager knows no other signal, and keepalived takes any for the end.
+    // vip-manager releases the address only on SIGINT, which also stops keepalived.
     for client in clients {
         client.stop(Signal::SIGINT).await?;
     }
@@ -133,7 +132,7 @@ async fn wait_address(cluster: &TestCluster, member: usize, clients: &[Client]) 
             let there = has_address(cluster, other, address).await?;
             ensure!(there == (other == member), "{name} has it: {there}");
         }
-        // From outside, as an application comes.
+        // Connect from outside, like an application.
         let mut psql = cluster.scratch().command("psql");
         psql.args(["-X", "-t", "-A", "-d", "postgres", "-U", SUPERUSER])
             .args(["-h", &address.to_string()])

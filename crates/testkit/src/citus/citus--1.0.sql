@@ -1,4 +1,4 @@
--- A stand-in for Citus, as far as whoever keeps its table of nodes can tell. It distributes nothing.
+-- A mock of Citus's node management. It distributes no data.
 
 CREATE SCHEMA citus;
 
@@ -9,7 +9,7 @@ CREATE TABLE citus.pg_dist_node (
     nodeport int NOT NULL,
     noderole text NOT NULL CHECK (noderole IN ('primary', 'secondary')),
     nodecluster name NOT NULL,
-    -- The transaction that last gave a primary another address: the others do not know of it yet.
+    -- The last transaction that changed this primary's address. It may not add or remove nodes.
     changed_by xid8,
     UNIQUE (nodename, nodeport)
 );
