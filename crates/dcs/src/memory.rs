@@ -57,7 +57,7 @@ struct State {
 
 struct Lease {
     ttl: Duration,
-    lapses: Instant,
+    expires: Instant,
 }
 
 impl MemoryStore {
@@ -134,9 +134,12 @@ impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        let lapsed = state.leases.iter().filter(|(_, lease)| lease.lapses <= now);
-        let lapsed: Vec<Session> = lapsed.map(|(session, _)| session.clone()).collect();
-        for session in &lapsed {
+        let expired = state
+            .leases
+            .iter()
+            .filter(|(_, lease)| lease.expires <= now);
+        let expired: Vec<Session> = expired.map(|(session, _)| session.clone()).collect();
+        for session in &expired {
             self.end_lease(&mut state, session);
         }
         state
@@ -251,18 +254,18 @@ impl State {
 }
 
 /// Expires the lease on time, even if no client calls.
-async fn lapse(shared: Weak<Shared>, session: Session) {
+async fn expire(shared: Weak<Shared>, session: Session) {
     loop {
-        let lapses = match shared.upgrade() {
+        let expires = match shared.upgrade() {
             Some(shared) => shared
                 .state()
                 .leases
                 .get(&session)
-                .map(|lease| lease.lapses),
+                .map(|lease| lease.expires),
             None => None,
         };
-        let Some(lapses) = lapses else { return };
-        sleep_until(lapses).await;
+        let Some(expires) = expires else { return };
+        sleep_until(expires).await;
     }
 }
 
@@ -314,10 +317,10 @@ impl Store for MemoryStore {
                 session.clone(),
                 Lease {
                     ttl,
-                    lapses: Instant::now() + ttl,
+                    expires: Instant::now() + ttl,
                 },
             );
-            tokio::spawn(lapse(Arc::downgrade(&self.shared), session.clone()));
+            tokio::spawn(expire(Arc::downgrade(&self.shared), session.clone()));
             Ok(session)
         })
         .await
@@ -329,7 +332,7 @@ impl Store for MemoryStore {
             let revision = Some(Version(state.revision));
             match state.leases.get_mut(lease) {
                 Some(lease) => {
-                    lease.lapses = Instant::now() + lease.ttl;
+                    lease.expires = Instant::now() + lease.ttl;
                     Ok(Renewal::Renewed { revision })
                 }
                 None => Ok(Renewal::Lapsed),

@@ -20,7 +20,7 @@ pub struct Mirror {
     base: String,
     known: Option<Known>,
     /// The events since the last [`WatchEvent::Reached`]. `None`: there were too many.
-    open: Option<Vec<WatchEvent>>,
+    pending: Option<Vec<WatchEvent>>,
     /// The revision up to which the watch has reported all changes.
     reached: Version,
     /// The number of times the watch may have missed changes.
@@ -33,7 +33,7 @@ struct Known {
 }
 
 /// Bounds the event buffer, because a store without revisions never reports `Reached`.
-const MOST_OPEN: usize = 128;
+const MAX_PENDING_EVENTS: usize = 128;
 
 /// The mirror's state at the start of a read.
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +47,7 @@ impl Mirror {
         Mirror {
             base: base.to_owned(),
             known: None,
-            open: Some(Vec::new()),
+            pending: Some(Vec::new()),
             reached: Version(0),
             gaps: 0,
         }
@@ -58,12 +58,12 @@ impl Mirror {
         match event {
             WatchEvent::Resync => {
                 self.known = None;
-                self.open = Some(Vec::new());
+                self.pending = Some(Vec::new());
                 self.reached = Version(0);
                 self.gaps += 1;
             }
             WatchEvent::Reached(revision) => {
-                let events = self.open.replace(Vec::new());
+                let events = self.pending.replace(Vec::new());
                 self.reached = self.reached.max(revision);
                 // A read may already include these events.
                 let outdated = self.known.take_if(|known| known.revision < revision);
@@ -76,10 +76,11 @@ impl Mirror {
                 }
             }
             change => {
-                if let Some(open) = self.open.as_mut() {
-                    open.push(change);
+                if let Some(pending) = self.pending.as_mut() {
+                    pending.push(change);
                 }
-                self.open.take_if(|open| open.len() > MOST_OPEN);
+                self.pending
+                    .take_if(|pending| pending.len() > MAX_PENDING_EVENTS);
             }
         }
     }
@@ -373,7 +374,7 @@ mod tests {
 
     #[test]
     fn more_changes_than_are_kept_have_it_read() {
-        for (changes, known) in [(MOST_OPEN, true), (MOST_OPEN + 1, false)] {
+        for (changes, known) in [(MAX_PENDING_EVENTS, true), (MAX_PENDING_EVENTS + 1, false)] {
             let mut mirror = mirror();
             for _ in 0..changes {
                 mirror.take(WatchEvent::Put(entry("members/a", "{}", None)));

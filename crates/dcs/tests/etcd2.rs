@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 
 const ENABLED: &[&str] = &["--enable-v2"];
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Etcd {
     cluster: EtcdCluster,
@@ -130,7 +130,7 @@ async fn lost_answers() {
 /// requires the version that the key had before.
 async fn a_renewal_without_a_response(etcd: &Etcd) {
     let store = &etcd.clients[0];
-    let lease = store.grant_lease(PATIENCE, soon()).await.unwrap();
+    let lease = store.grant_lease(TEST_TIMEOUT, soon()).await.unwrap();
     let write = |condition| Write {
         key: "/service/demo/initialize".into(),
         change: Change::Put {
@@ -191,7 +191,7 @@ async fn a_slow_store_is_waited_for() {
     let store = client(vec![format!("http://{}", relay.await.unwrap())], true);
     let store = ClusterStore::new(store, "service", "demo");
     let budget = || Instant::now() + Duration::from_secs(3);
-    let lease = store.grant_lease(PATIENCE, soon()).await.unwrap();
+    let lease = store.grant_lease(TEST_TIMEOUT, soon()).await.unwrap();
     let name = "pg1".into();
     let acquired = store.acquire_leader(&name, &lease, soon()).await;
     assert!(matches!(acquired, Ok(Outcome::Done(_))), "{acquired:?}");
@@ -253,7 +253,7 @@ async fn a_watch_that_was_cut_off() {
     etcd.clients[0] = client(vec![format!("http://{relay}")], true);
     let mut watch = etcd.clients[0].watch("/w/");
     let writer = &etcd.clients[1];
-    let mut next = async || timeout(PATIENCE, watch.recv()).await.unwrap().unwrap();
+    let mut next = async || timeout(TEST_TIMEOUT, watch.recv()).await.unwrap().unwrap();
     assert_eq!(next().await, WatchEvent::Resync);
     // More than etcd remembers.
     for (changes, is_missed) in [(5, false), (1100, true)] {
@@ -287,7 +287,7 @@ async fn users() {
     let port = cluster.ports()[0];
     let put_auth = async |path: &str, body: Value| {
         let path = format!("/v2/auth/{path}");
-        let answer = http::request(port, "PUT", &path, Some(&body), PATIENCE).await;
+        let answer = http::request(port, "PUT", &path, Some(&body), TEST_TIMEOUT).await;
         let answer = answer.unwrap();
         assert!(answer.status < 300, "{path}: {}", answer.body);
     };
@@ -323,7 +323,7 @@ async fn users() {
         assert!(text.contains("password in the section etcd"), "{text}");
     }
     store.authenticate_as(user("a b:c"));
-    let lease = store.grant_lease(PATIENCE, soon()).await.unwrap();
+    let lease = store.grant_lease(TEST_TIMEOUT, soon()).await.unwrap();
     let mut write = put("/service/demo/leader", "pg1", Condition::Absent);
     write.change = Change::Put {
         value: "pg1".into(),

@@ -175,7 +175,7 @@ fn put(key: &str) -> Write {
     }
 }
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn soon() -> Instant {
     Instant::now() + Duration::from_secs(10)
@@ -274,7 +274,7 @@ async fn a_watch_outlives_every_member() {
     let etcd = Etcd::start().await;
     let (writer, watcher) = (&etcd.clients[0], &etcd.clients[1]);
     let mut watch = watcher.watch("/w/");
-    let event = timeout(PATIENCE, watch.recv()).await.unwrap();
+    let event = timeout(TEST_TIMEOUT, watch.recv()).await.unwrap();
     assert_eq!(event, Some(WatchEvent::Resync), "the watch is live");
     let mut written = HashSet::new();
     let mut seen = HashSet::new();
@@ -287,7 +287,7 @@ async fn a_watch_outlives_every_member() {
             written.insert(key);
         }
         while !seen.is_superset(&written) {
-            let event = timeout(PATIENCE, watch.recv()).await;
+            let event = timeout(TEST_TIMEOUT, watch.recv()).await;
             match event.expect("the watch goes on").unwrap() {
                 WatchEvent::Put(entry) => drop(seen.insert(entry.key)),
                 WatchEvent::Resync => {
@@ -319,7 +319,7 @@ async fn a_store_that_was_created_again() {
     }
     for token in ["etcd-cluster", "another"] {
         etcd.cluster.create_again(token).await.unwrap();
-        let limit = Instant::now() + PATIENCE;
+        let limit = Instant::now() + TEST_TIMEOUT;
         let now = loop {
             match store.read("/w/", soon()).await {
                 Ok(now) => break now,
@@ -327,14 +327,14 @@ async fn a_store_that_was_created_again() {
             }
         };
         assert_eq!(now.entries, [], "{token}");
-        let lease = store.grant_lease(PATIENCE, soon()).await.unwrap();
+        let lease = store.grant_lease(TEST_TIMEOUT, soon()).await.unwrap();
         store.renew_lease(&lease, soon()).await.unwrap();
         // The watch reports the change, or that there may have been some. The latter may come first.
         while watch.try_recv().is_ok() {}
         let key = format!("/w/{token}");
         store.write(put(&key), soon()).await.unwrap();
         loop {
-            match timeout(PATIENCE, watch.recv()).await.unwrap().unwrap() {
+            match timeout(TEST_TIMEOUT, watch.recv()).await.unwrap().unwrap() {
                 WatchEvent::Put(entry) if entry.key == key => break,
                 WatchEvent::Resync => {
                     let now = store.read(&key, soon()).await.unwrap();
@@ -367,7 +367,7 @@ async fn unreachable_advertised_urls() {
     }
     for member in 0..2 {
         cluster.kill_member(member).unwrap();
-        let limit = Instant::now() + PATIENCE;
+        let limit = Instant::now() + TEST_TIMEOUT;
         while let Err(error) = store.read("/x/", soon()).await {
             assert!(Instant::now() < limit, "{error}");
         }
@@ -414,7 +414,7 @@ async fn a_mirror_is_what_a_read_shows() {
         let other = Mutex::new(writer.mirror());
         let (now, revision) = writer.read_mirrored(&other, soon()).await.unwrap();
         while mirror.lock().unwrap().revision() < revision {
-            let event = timeout(PATIENCE, watch.recv()).await.unwrap().unwrap();
+            let event = timeout(TEST_TIMEOUT, watch.recv()).await.unwrap().unwrap();
             mirror.lock().unwrap().take(event);
         }
         let mirror = mirror.lock().unwrap();
@@ -430,7 +430,7 @@ async fn a_watch_tells_of_what_it_has_missed() {
     let mut watch = cut_off.watch("/w/");
     let next = async |watch: &mut Receiver<WatchEvent>| {
         loop {
-            let event = timeout(PATIENCE, watch.recv()).await;
+            let event = timeout(TEST_TIMEOUT, watch.recv()).await;
             match event.expect("the watch goes on").unwrap() {
                 WatchEvent::Reached(_) => {}
                 event => return event,

@@ -14,7 +14,7 @@ use primacy_testkit::{Scratch, ports};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn soon() -> Instant {
     Instant::now() + Duration::from_secs(10)
@@ -193,7 +193,7 @@ async fn certificates_and_passwords() {
     let with_certificate = config(scratch.path(), &url);
     let store = Etcd3::new(with_certificate.clone()).unwrap();
     store
-        .write(put("/service/a", "1"), Instant::now() + PATIENCE)
+        .write(put("/service/a", "1"), Instant::now() + TEST_TIMEOUT)
         .await
         .unwrap();
 
@@ -294,7 +294,7 @@ async fn certificates_and_passwords() {
 
     // Tokens expire after three idle seconds. The agent logs in again transparently.
     let mut watch = agent.watch("/service/");
-    let event = timeout(PATIENCE, watch.recv()).await.unwrap();
+    let event = timeout(TEST_TIMEOUT, watch.recv()).await.unwrap();
     assert_eq!(event, Some(WatchEvent::Resync), "the watch is live");
     let lease = agent
         .grant_lease(Duration::from_secs(30), soon())
@@ -311,7 +311,7 @@ async fn certificates_and_passwords() {
             }
         }
     };
-    timeout(PATIENCE, seen)
+    timeout(TEST_TIMEOUT, seen)
         .await
         .expect("the watch sees the write");
     agent.revoke_lease(&lease, soon()).await.unwrap();
@@ -333,7 +333,7 @@ async fn other_users_change() {
     let mut agent = config(scratch.path(), &url);
     agent.credentials = Some(credentials("agent", "agent secret"));
     let agent = Etcd3::new(agent).unwrap();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     agent.write(put("/service/a", "0"), deadline).await.unwrap();
     let mut administrator = Administrator::new(&scratch, &url);
     administrator.enable_authentication().await;
@@ -356,13 +356,13 @@ async fn other_users_change() {
     agent.renew_lease(&lease, soon()).await.unwrap();
     change_users().await;
     let mut watch = agent.watch("/service/");
-    let event = timeout(PATIENCE, watch.recv()).await.unwrap();
+    let event = timeout(TEST_TIMEOUT, watch.recv()).await.unwrap();
     assert_eq!(event, Some(WatchEvent::Resync), "the watch is live");
     change_users().await;
     agent.revoke_lease(&lease, soon()).await.unwrap();
     change_users().await;
     agent.delete_prefix("/service/", soon()).await.unwrap();
-    let event = timeout(PATIENCE, watch.recv()).await.unwrap();
+    let event = timeout(TEST_TIMEOUT, watch.recv()).await.unwrap();
     assert!(
         matches!(event, Some(WatchEvent::Delete { .. })),
         "{event:?}"

@@ -57,7 +57,7 @@ impl Fixture for Fixed {
     }
 
     /// The servers wait for a frozen leader for five seconds before they elect another one, and for lost votes.
-    fn patience(&self) -> Duration {
+    fn recovery_timeout(&self) -> Duration {
         Duration::from_secs(40)
     }
 

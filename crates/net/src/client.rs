@@ -445,28 +445,16 @@ pub enum HttpError {
     },
     /// Connecting failed; nothing was sent.
     #[error("cannot connect to {endpoint}: {reason}")]
-    Connect {
-        endpoint: String,
-        reason: String,
-    },
+    Connect { endpoint: String, reason: String },
     /// TLS setup failed; the server has not acted on the request.
     #[error("no TLS connection to {endpoint}: {reason}")]
-    Tls {
-        endpoint: String,
-        reason: String,
-    },
+    Tls { endpoint: String, reason: String },
     /// The request may have been sent, and no complete response arrived. The outcome is unknown.
     #[error("no answer from {endpoint}: {reason}")]
-    NoAnswer {
-        endpoint: String,
-        reason: String,
-    },
+    NoAnswer { endpoint: String, reason: String },
     /// The answer was longer than allowed. The server has acted on the request.
     #[error("the answer of {endpoint} is longer than {limit} bytes")]
-    TooLong {
-        endpoint: String,
-        limit: usize,
-    },
+    TooLong { endpoint: String, limit: usize },
 }
 
 impl HttpError {

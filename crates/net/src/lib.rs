@@ -18,7 +18,7 @@ pub use hyper::{Method, Request, Response, StatusCode, Uri, Version, header};
 
 pub use client::{ClientOptions, HttpAnswer, HttpClient, HttpError, HttpStream};
 pub use connect::KeepAlive;
-pub use libpq::{Session, SessionError, SessionTls, SessionWay, may_take_another_way};
+pub use libpq::{ConnectionMethod, Session, SessionError, SessionTls, may_take_another_way};
 pub use server::{BodyError, Handler, HangUp, Peer, RequestBody, ServerLimits, serve};
 pub use srv::{SrvError, SrvResolver};
 pub use tls::{

@@ -43,7 +43,7 @@ pub enum SessionError {
 
 /// One connection method: with or without TLS.
 #[derive(Clone)]
-pub struct SessionWay {
+pub struct ConnectionMethod {
     mode: SslMode,
     /// `None` for an unencrypted connection.
     tls: Option<TlsClient>,
@@ -137,8 +137,8 @@ impl SessionTls {
     ///
     /// # Errors
     /// TLS is required, and a file cannot be used.
-    pub async fn ways(&self, host: &str) -> Result<Vec<SessionWay>, TlsError> {
-        let plain = SessionWay {
+    pub async fn ways(&self, host: &str) -> Result<Vec<ConnectionMethod>, TlsError> {
+        let plain = ConnectionMethod {
             mode: SslMode::Disable,
             tls: None,
         };
@@ -158,7 +158,7 @@ impl SessionTls {
             Err(error) if !self.ways.contains(&SslMode::Disable) => return Err(error),
             Err(_) => return Ok(vec![plain]),
         };
-        let way = |mode: &SslMode| SessionWay {
+        let way = |mode: &SslMode| ConnectionMethod {
             mode: *mode,
             tls: (*mode != SslMode::Disable).then(|| tls.clone()),
         };
@@ -166,7 +166,7 @@ impl SessionTls {
     }
 }
 
-impl SessionWay {
+impl ConnectionMethod {
     /// Negotiates TLS on a connection on which nothing has been sent yet.
     ///
     /// # Errors

@@ -27,7 +27,7 @@ use crate::{KeepAlive, TlsServer};
 const MAX_HEAD_BYTES: usize = 64 * 1024;
 
 /// Delay after a failed accept.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Disconnects a client that does not read its response for 30 seconds.
 const CLIENT_KEEP_ALIVE: KeepAlive = KeepAlive {
@@ -188,7 +188,7 @@ pub async fn serve<H: Handler>(
             Err(error) => {
                 // The client has disconnected, or file descriptors are exhausted. The latter takes time to clear.
                 tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }

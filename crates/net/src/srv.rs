@@ -10,7 +10,7 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout_at};
 
 /// Maximum time to wait for one name server before trying the next. A local one responds in milliseconds.
-const EACH: Duration = Duration::from_secs(2);
+const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
@@ -80,19 +80,19 @@ impl SrvResolver {
     }
 
     /// Returns the fully qualified names to query, in order. A name that ends with a dot is not expanded.
-    fn meanings(&self, name: &str) -> Vec<String> {
+    fn candidates(&self, name: &str) -> Vec<String> {
         if name.ends_with('.') {
             return vec![name.to_owned()];
         }
         let domains = self.search.iter().map(|domain| domain.trim_matches('.'));
-        let mut meanings: Vec<_> = domains.map(|domain| format!("{name}.{domain}")).collect();
+        let mut candidates: Vec<_> = domains.map(|domain| format!("{name}.{domain}")).collect();
         let as_it_is = if name.matches('.').count() < self.dots {
-            meanings.len()
+            candidates.len()
         } else {
             0
         };
-        meanings.insert(as_it_is, name.to_owned());
-        meanings
+        candidates.insert(as_it_is, name.to_owned());
+        candidates
     }
 
     /// Returns the hosts and ports in a name's records, if any. Priorities and weights are ignored, because a cluster's members are
@@ -108,13 +108,13 @@ impl SrvResolver {
         if Name::new(name.trim_end_matches('.')).is_err() {
             return Err(SrvError::NotAName(name.to_owned()));
         }
-        for meaning in self.meanings(name) {
+        for candidate in self.candidates(name) {
             let id = rand::random();
             // A long search domain can make the name too long.
-            let Some(query) = query(&meaning, id) else {
+            let Some(query) = query(&candidate, id) else {
                 continue;
             };
-            if let Some(hosts) = self.ask_for(&meaning, &query, id, deadline).await? {
+            if let Some(hosts) = self.ask_for(&candidate, &query, id, deadline).await? {
                 return Ok(hosts);
             }
         }
@@ -131,7 +131,7 @@ impl SrvResolver {
     ) -> Result<Option<Vec<(String, u16)>>, SrvError> {
         let mut reason = "there is none".to_owned();
         for server in &self.servers {
-            let until = deadline.min(Instant::now() + EACH);
+            let until = deadline.min(Instant::now() + SERVER_TIMEOUT);
             let answer = match timeout_at(until, ask(*server, query, id)).await {
                 Ok(Ok(answer)) => answer,
                 Ok(Err(error)) => {
@@ -355,25 +355,25 @@ mod tests {
     /// Follows `resolv.conf(5)` like dnspython, which Patroni uses.
     #[test]
     fn a_name_is_looked_for_in_the_domains_of_the_system() {
-        let meanings = |config: &str, name: &str| {
+        let candidates = |config: &str, name: &str| {
             let resolver = SrvResolver::of_config(config.as_bytes());
             assert_eq!(resolver.servers, ["192.0.2.1:53".parse().unwrap()]);
-            resolver.meanings(name)
+            resolver.candidates(name)
         };
         let config =
             "nameserver 192.0.2.1\nnonsense\ndomain x.example\nsearch a.example b.example.\n";
         assert_eq!(
-            meanings(config, "_etcd._tcp.db"),
+            candidates(config, "_etcd._tcp.db"),
             [
                 "_etcd._tcp.db",
                 "_etcd._tcp.db.a.example",
                 "_etcd._tcp.db.b.example"
             ]
         );
-        assert_eq!(meanings(config, "_etcd._tcp.db."), ["_etcd._tcp.db."]);
+        assert_eq!(candidates(config, "_etcd._tcp.db."), ["_etcd._tcp.db."]);
         let pod = format!("{config}options ndots:5\n");
         assert_eq!(
-            meanings(&pod, "_etcd._tcp.db"),
+            candidates(&pod, "_etcd._tcp.db"),
             [
                 "_etcd._tcp.db.a.example",
                 "_etcd._tcp.db.b.example",
@@ -381,7 +381,7 @@ mod tests {
             ]
         );
         let one = "domain x.example\nnameserver 192.0.2.1";
-        assert_eq!(meanings(one, "db"), ["db.x.example", "db"]);
+        assert_eq!(candidates(one, "db"), ["db.x.example", "db"]);
     }
 
     #[tokio::test]

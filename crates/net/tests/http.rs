@@ -15,10 +15,10 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn soon() -> Instant {
-    Instant::now() + PATIENCE
+    Instant::now() + TEST_TIMEOUT
 }
 
 async fn get(client: &HttpClient, url: &str, deadline: Instant) -> Result<String, HttpError> {
@@ -68,7 +68,7 @@ async fn raw(address: SocketAddr, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(bytes).await.unwrap();
     let mut answer = String::new();
-    timeout(PATIENCE, stream.read_to_string(&mut answer))
+    timeout(TEST_TIMEOUT, stream.read_to_string(&mut answer))
         .await
         .expect("it closes")
         .unwrap();
@@ -116,7 +116,7 @@ async fn requests_and_answers() {
     let head = head.unwrap();
     assert!(head.body.is_empty() && head.headers["content-length"] == "24");
     server.stop.cancel();
-    timeout(PATIENCE, server.serving)
+    timeout(TEST_TIMEOUT, server.serving)
         .await
         .expect("idle connections do not hold it")
         .unwrap();
@@ -216,12 +216,15 @@ async fn a_request_in_progress_is_answered_before_the_end() {
     server.stop.cancel();
     stream.write_all(b"b").await.unwrap();
     let mut answer = String::new();
-    timeout(PATIENCE, stream.read_to_string(&mut answer))
+    timeout(TEST_TIMEOUT, stream.read_to_string(&mut answer))
         .await
         .unwrap()
         .unwrap();
     assert!(answer.ends_with("\nab"), "{answer}");
-    timeout(PATIENCE, server.serving).await.unwrap().unwrap();
+    timeout(TEST_TIMEOUT, server.serving)
+        .await
+        .unwrap()
+        .unwrap();
 }
 
 /// Any failure after sending has an unknown outcome, and the request is not repeated.
@@ -313,7 +316,7 @@ async fn answers_are_bounded_and_connecting_takes_no_longer_than_allowed() {
         ..ClientOptions::default()
     });
     let error = timeout(
-        PATIENCE / 2,
+        TEST_TIMEOUT / 2,
         get(&client, &format!("http://{full}/"), soon()),
     )
     .await;

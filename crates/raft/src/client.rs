@@ -13,7 +13,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::command::Answer;
 use crate::config::node_id;
-use crate::disk::Standing;
+use crate::disk::PersistentState;
 use crate::faults::Faults;
 use crate::handshake::{Identity, Link};
 use crate::join::without_replaced;
@@ -21,17 +21,17 @@ use crate::members::{MemberChange, Membership, everyone, votes};
 use crate::message::{Body, Call, Question, Reply, Request, Response};
 use crate::peers::{AskError, Lane, Peers};
 use crate::recovery::{self, Remains};
-use crate::server::ALIVE;
+use crate::server::KEEPALIVE_INTERVAL;
 use crate::store::{RaftStore, Route};
 use crate::tls::Tls;
 use crate::watch::event;
 use crate::{RaftConfig, RaftError};
 
 /// Maximum time without a message before a watch tries another member.
-const DEAF: Duration = ALIVE.saturating_mul(3);
+const WATCH_SILENCE_TIMEOUT: Duration = KEEPALIVE_INTERVAL.saturating_mul(3);
 
 /// Time between attempts to start a watch or change the group.
-const REDIAL: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Maximum time for one step of a change of the group.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,9 +49,9 @@ struct Outside {
     peers: Peers,
     members: Vec<String>,
     /// Index of the member that receives the next request.
-    present: AtomicUsize,
+    current: AtomicUsize,
     /// For each member, the reason why it rejected this client.
-    denials: Mutex<Vec<Option<String>>>,
+    rejections: Mutex<Vec<Option<String>>>,
     #[cfg_attr(not(test), expect(dead_code, reason = "tests set them"))]
     faults: Arc<Faults>,
     _stop: DropGuard,
@@ -74,15 +74,15 @@ impl RaftClient {
         let tls = config.tls.as_ref().map(Tls::new).transpose()?.map(Arc::new);
         let identity = Arc::new(Identity::new(config, None).with_tls(tls));
         let peers = Peers::new(identity, stop.clone(), faults.clone());
-        let denials = Mutex::new(vec![None; members.len()]);
-        let present = AtomicUsize::new(0);
+        let rejections = Mutex::new(vec![None; members.len()]);
+        let current = AtomicUsize::new(0);
         let _stop = stop.drop_guard();
         Ok(RaftClient {
             outside: Arc::new(Outside {
                 peers,
                 members,
-                present,
-                denials,
+                current,
+                rejections,
                 faults,
                 _stop,
             }),
@@ -122,12 +122,12 @@ impl RaftClient {
                     error.to_string()
                 }
             };
-            if Instant::now() + REDIAL >= deadline {
+            if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(format!(
                     "the change is not complete: {reason}. Run the command again"
                 ));
             }
-            sleep(REDIAL).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -167,10 +167,10 @@ impl RaftClient {
                 Ok(_) => "the reply does not fit the request".into(),
                 Err(error) => error.to_string(),
             };
-            if Instant::now() + REDIAL >= deadline {
+            if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(reason);
             }
-            sleep(REDIAL).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -197,20 +197,23 @@ impl RaftClient {
 
 impl Outside {
     fn member(&self) -> (usize, &str) {
-        let which = self.present.load(Ordering::Relaxed) % self.members.len();
+        let which = self.current.load(Ordering::Relaxed) % self.members.len();
         (which, &self.members[which])
     }
 
     fn try_next(&self, after: usize) {
-        self.present
+        self.current
             .store((after + 1) % self.members.len(), Ordering::Relaxed);
     }
 
     /// Records or clears a member's rejection. Returns all reasons once every member has rejected this client.
-    fn denied(&self, which: usize, words: Option<String>) -> Option<String> {
-        let mut denials = self.denials.lock().unwrap_or_else(PoisonError::into_inner);
-        denials[which] = words;
-        denials
+    fn denied(&self, which: usize, message: Option<String>) -> Option<String> {
+        let mut rejections = self
+            .rejections
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        rejections[which] = message;
+        rejections
             .iter()
             .cloned()
             .collect::<Option<Vec<_>>>()
@@ -218,12 +221,15 @@ impl Outside {
     }
 
     /// Appends the reasons for which members have refused this client.
-    fn with_denials(&self, reason: String) -> String {
-        let denials = self.denials.lock().unwrap_or_else(PoisonError::into_inner);
-        denials
+    fn with_rejections(&self, reason: String) -> String {
+        let rejections = self
+            .rejections
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        rejections
             .iter()
             .flatten()
-            .fold(reason, |all, denial| format!("{all}; {denial}"))
+            .fold(reason, |all, rejection| format!("{all}; {rejection}"))
     }
 
     /// Watches one member until the connection fails. Starts with `Resync`, because earlier changes may have been missed.
@@ -266,7 +272,7 @@ impl Outside {
             .map_err(|error| lost(&error.to_string()))?;
         let mut begun = false;
         loop {
-            let Response { reply, .. } = timeout(DEAF, receiver.receive())
+            let Response { reply, .. } = timeout(WATCH_SILENCE_TIMEOUT, receiver.receive())
                 .await
                 .map_err(|_| lost("nothing heard"))?
                 .map_err(|error| lost(&error.to_string()))?;
@@ -291,14 +297,14 @@ impl Outside {
 }
 
 /// Derives each member's role. The leader is the node in the newest committed vote.
-fn states(standings: Vec<(String, Option<Standing>)>) -> Vec<StoreMember> {
+fn states(standings: Vec<(String, Option<PersistentState>)>) -> Vec<StoreMember> {
     let votes = standings
         .iter()
         .filter_map(|(_, standing)| standing.as_ref()?.vote);
     let confirmed = votes.filter(|vote| vote.committed);
     let leader = confirmed.map(|vote| (vote.leader_id.term, vote.leader_id.node_id));
     let leader = leader.max().map(|(_, node)| node);
-    let member = |(address, standing): (String, Option<Standing>)| StoreMember {
+    let member = |(address, standing): (String, Option<PersistentState>)| StoreMember {
         state: match standing {
             None => StoreMemberState::Silent,
             Some(standing) if standing.recovering.is_some() => StoreMemberState::CatchingUp,
@@ -315,7 +321,7 @@ impl Outside {
     async fn standings(
         &self,
         deadline: Instant,
-    ) -> (Vec<(String, Option<Standing>)>, Option<Membership>) {
+    ) -> (Vec<(String, Option<PersistentState>)>, Option<Membership>) {
         let ask = async |member: &String| {
             let asked = self
                 .peers
@@ -375,14 +381,16 @@ impl Route for RaftClient {
             self.outside.try_next(which);
         }
         match reply {
-            Err(AskError::Denied(words)) => match self.outside.denied(which, Some(words.clone())) {
-                Some(all) => Err(AskError::Denied(all)),
-                None => Err(AskError::NotSent(words)),
-            },
+            Err(AskError::Denied(message)) => {
+                match self.outside.denied(which, Some(message.clone())) {
+                    Some(all) => Err(AskError::Denied(all)),
+                    None => Err(AskError::NotSent(message)),
+                }
+            }
             // A member that is down must not hide that another one refuses the password.
             Err(AskError::NotSent(reason)) => {
                 self.outside.denied(which, None);
-                Err(AskError::NotSent(self.outside.with_denials(reason)))
+                Err(AskError::NotSent(self.outside.with_rejections(reason)))
             }
             other => {
                 self.outside.denied(which, None);
@@ -405,7 +413,7 @@ impl Route for RaftClient {
                 }
                 tokio::select! {
                     () = events.closed() => return,
-                    () = sleep(REDIAL) => {}
+                    () = sleep(RETRY_DELAY) => {}
                 }
             }
         });

@@ -17,7 +17,7 @@ pub(crate) fn boottime() -> Duration {
 
 /// The period in which one member leads. Group time advances from `base` at the rate of this host's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Reign {
+pub(crate) struct LeaderEpoch {
     /// Log index of the entry that began the epoch.
     pub(crate) index: u64,
     /// Group time at the start of the epoch.
@@ -26,7 +26,7 @@ pub(crate) struct Reign {
     pub(crate) anchor: Duration,
 }
 
-impl Reign {
+impl LeaderEpoch {
     /// Converts a reading of the boot-time clock to group time, rounded down.
     pub(crate) fn at(&self, now: Duration) -> Millis {
         let elapsed = now.saturating_sub(self.anchor).as_millis();

@@ -11,10 +11,10 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::clock::{Reign, boottime};
+use crate::clock::{LeaderEpoch, boottime};
 use crate::command::{Action, Answer, Command};
 use crate::config::node_id;
-use crate::disk::{Disk, DiskError, Standing};
+use crate::disk::{Disk, DiskError, PersistentState};
 use crate::faults::Faults;
 use crate::handshake::Identity;
 use crate::level;
@@ -23,7 +23,7 @@ use crate::message::{Body, Call, Reply, Request};
 use crate::peers::{AskError, Lane, Peers};
 use crate::recovery;
 use crate::replica::{Notice, Replica};
-use crate::reports::Reports;
+use crate::reports::ProblemLog;
 use crate::types::{LogId, Metrics, Raft, Snapshot};
 use crate::watch::event;
 
@@ -40,10 +40,10 @@ pub(crate) struct Core {
     /// The members of the group, if it runs without this host. This host then forwards its requests to them.
     pub(crate) outside: Mutex<Option<Vec<String>>>,
     pub(crate) identity: Arc<Identity>,
-    pub(crate) life: RwLock<Arc<Life>>,
+    pub(crate) incarnation: RwLock<Arc<Incarnation>>,
     pub(crate) peers: Arc<Peers>,
     /// Set while this member leads and may serve requests.
-    pub(crate) reign: Mutex<Option<Reign>>,
+    pub(crate) epoch: Mutex<Option<LeaderEpoch>>,
     /// The member's file was lost or old, and the member has not caught up.
     pub(crate) recovering: AtomicBool,
     /// The member stopped participating, usually because of its disk, and has not rejoined.
@@ -59,12 +59,12 @@ pub(crate) struct Core {
     pub(crate) stop: CancellationToken,
     pub(crate) tasks: TaskTracker,
     pub(crate) faults: Arc<Faults>,
-    pub(crate) reports: Reports,
+    pub(crate) problems: ProblemLog,
 }
 
 /// A member's state from opening its file to closing it. openraft stops permanently after a disk error. The member then starts a new
 /// incarnation from the file, as if its process had restarted.
-pub(crate) struct Life {
+pub(crate) struct Incarnation {
     pub(crate) disk: Arc<Disk>,
     pub(crate) replica: Replica,
     /// Set once the member has joined.
@@ -73,9 +73,9 @@ pub(crate) struct Life {
     pub(crate) membership: Option<Membership>,
 }
 
-impl Life {
-    pub(crate) fn new(disk: Arc<Disk>, replica: Replica) -> Result<Arc<Life>, DiskError> {
-        Ok(Arc::new(Life {
+impl Incarnation {
+    pub(crate) fn new(disk: Arc<Disk>, replica: Replica) -> Result<Arc<Incarnation>, DiskError> {
+        Ok(Arc::new(Incarnation {
             membership: disk.membership()?,
             disk,
             replica,
@@ -86,15 +86,18 @@ impl Life {
 
 impl Core {
     /// Returns the current incarnation. It has its own replica and file handle, so that earlier incarnations cannot affect it.
-    pub(crate) fn life(&self) -> Arc<Life> {
-        self.life
+    pub(crate) fn incarnation(&self) -> Arc<Incarnation> {
+        self.incarnation
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
     }
 
-    pub(crate) fn begin(&self, life: Arc<Life>) {
-        *self.life.write().unwrap_or_else(PoisonError::into_inner) = life;
+    pub(crate) fn begin(&self, incarnation: Arc<Incarnation>) {
+        *self
+            .incarnation
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = incarnation;
     }
 
     /// Answers a partner (`from` is its address) or a client.
@@ -104,7 +107,7 @@ impl Core {
         request: Request,
         deadline: Instant,
     ) -> Reply {
-        let life = self.life();
+        let incarnation = self.incarnation();
         match request {
             Request::Call(_) | Request::ChangeMembers { .. }
                 if from.is_some() && lock(&self.outside).is_some() =>
@@ -124,7 +127,7 @@ impl Core {
             }
             Request::Watch { .. } => unavailable("a watch needs a connection of its own"),
             _ if from.is_none() => unavailable("only members take part in the consensus"),
-            request => match life.raft.get() {
+            request => match incarnation.raft.get() {
                 Some(raft) => self.take_part(raft, request).await,
                 None => unavailable(self.trouble().unwrap_or_else(|| "still joining".into())),
             },
@@ -173,7 +176,7 @@ impl Core {
     fn may_vote_for(&self, candidate: Option<LogId>) -> bool {
         !self.recovering.load(Ordering::Relaxed)
             || self
-                .life()
+                .incarnation()
                 .disk
                 .standing()
                 .is_ok_and(|standing| candidate >= standing.recovering)
@@ -181,26 +184,26 @@ impl Core {
 
     /// Members whose files come from different groups must not mix their logs.
     fn foreign(&self, theirs: Option<&str>) -> Option<String> {
-        let ours = self.life().replica.group()?;
+        let ours = self.incarnation().replica.group()?;
         let theirs = theirs.filter(|theirs| *theirs != ours)?;
         let reason = format!(
             "{} belongs to group {ours}, not to group {theirs}: one of the two is an older group of this store. \
              Stop the members of the older group, and delete their store files",
             self.addr
         );
-        self.reports.trouble(theirs, format!("raft: {reason}"));
+        self.problems.report(theirs, format!("raft: {reason}"));
         Some(reason)
     }
 
     /// Returns this member's vote, log position, and membership.
-    pub(crate) fn standing(&self) -> Result<Standing, DiskError> {
-        let life = self.life();
-        Ok(Standing {
+    pub(crate) fn standing(&self) -> Result<PersistentState, DiskError> {
+        let incarnation = self.incarnation();
+        Ok(PersistentState {
             membership: self.membership(),
-            applied: life.replica.applied(),
-            replaced: life.replica.read(|state| state.replaced.clone()),
+            applied: incarnation.replica.applied(),
+            replaced: incarnation.replica.read(|state| state.replaced.clone()),
             level: self.identity.level,
-            ..life.disk.standing()?
+            ..incarnation.disk.standing()?
         })
     }
 
@@ -221,8 +224,9 @@ impl Core {
     }
 
     /// Announces the group's actual members in future handshakes, once the group is established.
-    pub(crate) fn present_group(&self) {
-        if let (Some(_), Some(membership)) = (self.life().replica.group(), self.membership()) {
+    pub(crate) fn announce_group(&self) {
+        if let (Some(_), Some(membership)) = (self.incarnation().replica.group(), self.membership())
+        {
             self.identity.set_group(everyone(&membership));
         }
     }
@@ -241,9 +245,9 @@ impl Core {
         forwarded: bool,
         deadline: Instant,
     ) -> Reply {
-        let life = self.life();
-        let leads = self.lock_reign().is_some();
-        if let Some(raft) = life.raft.get().filter(|_| leads) {
+        let incarnation = self.incarnation();
+        let leads = self.lock_epoch().is_some();
+        if let Some(raft) = incarnation.raft.get().filter(|_| leads) {
             return members::change(self, raft, &change).await;
         }
         let others = match self.leader().filter(|leader| *leader != self.addr) {
@@ -297,20 +301,22 @@ impl Core {
         if let Some(reason) = self.foreign(call.group.as_deref()) {
             return Reply::Unavailable { reason };
         }
-        let life = self.life();
-        let Some(raft) = life.raft.get() else {
+        let incarnation = self.incarnation();
+        let Some(raft) = incarnation.raft.get() else {
             return unavailable("this member has not joined yet");
         };
-        let reign = *self.lock_reign();
-        if let Some(reign) = reign {
+        let epoch = *self.lock_epoch();
+        if let Some(epoch) = epoch {
             return match call.body {
-                Body::Read { prefix } => self.read(&life, raft, &prefix, deadline).await,
-                Body::Change { op, .. } if op.level() > life.replica.read(|state| state.level) => {
+                Body::Read { prefix } => self.read(&incarnation, raft, &prefix, deadline).await,
+                Body::Change { op, .. }
+                    if op.level() > incarnation.replica.read(|state| state.level) =>
+                {
                     refused(level::missing(self))
                 }
                 Body::Change { id, op } => {
                     let action = Action::Serve { id, op };
-                    match propose(raft, reign, action, deadline).await {
+                    match propose(raft, epoch, action, deadline).await {
                         Ok(Answer::Superseded) => unavailable("the leader has just changed"),
                         Ok(answer) => Reply::Answer(answer),
                         Err(reply) => reply,
@@ -326,7 +332,7 @@ impl Core {
         }
         let request = Request::Call(Call {
             forwarded: true,
-            group: life.replica.group(),
+            group: incarnation.replica.group(),
             ..call
         });
         // A leader that hangs or is cut off never responds. The caller repeats the request as soon as there is another one.
@@ -344,9 +350,15 @@ impl Core {
         }
     }
 
-    async fn read(&self, life: &Life, raft: &Raft, prefix: &str, deadline: Instant) -> Reply {
+    async fn read(
+        &self,
+        incarnation: &Incarnation,
+        raft: &Raft,
+        prefix: &str,
+        deadline: Instant,
+    ) -> Reply {
         match timeout_at(deadline, raft.ensure_linearizable()).await {
-            Ok(Ok(_)) => Reply::Items(life.replica.read(|state| {
+            Ok(Ok(_)) => Reply::Items(incarnation.replica.read(|state| {
                 let below = state.keys.range(prefix.to_owned()..);
                 let below = below.take_while(|(key, _)| key.starts_with(prefix));
                 below
@@ -361,7 +373,7 @@ impl Core {
     /// Reports changes below the prefix from now on.
     pub(crate) fn watch(&self, prefix: &str) -> mpsc::Receiver<WatchEvent> {
         let (events, receiver) = mpsc::channel(WATCH_QUEUE);
-        let mut notices = self.life().replica.subscribe();
+        let mut notices = self.incarnation().replica.subscribe();
         let prefix = prefix.to_owned();
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
@@ -399,7 +411,7 @@ impl Core {
     }
 
     pub(crate) fn metrics(&self) -> Option<Metrics> {
-        Some(self.life().raft.get()?.metrics().borrow().clone())
+        Some(self.incarnation().raft.get()?.metrics().borrow().clone())
     }
 
     /// Returns why this member does not participate, or `None` if it does.
@@ -423,8 +435,8 @@ impl Core {
         lock(&self.successor)
     }
 
-    pub(crate) fn lock_reign(&self) -> MutexGuard<'_, Option<Reign>> {
-        self.reign.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn lock_epoch(&self) -> MutexGuard<'_, Option<LeaderEpoch>> {
+        self.epoch.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -435,24 +447,24 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Puts a command in the log and waits until it is applied.
 pub(crate) async fn propose(
     raft: &Raft,
-    reign: Reign,
+    epoch: LeaderEpoch,
     action: Action,
     deadline: Instant,
 ) -> Result<Answer, Reply> {
-    propose_at_level(raft, reign, action, 0, deadline).await
+    propose_at_level(raft, epoch, action, 0, deadline).await
 }
 
 /// Like [`propose`], and also records that every member supports `level`.
 pub(crate) async fn propose_at_level(
     raft: &Raft,
-    reign: Reign,
+    epoch: LeaderEpoch,
     action: Action,
     level: u32,
     deadline: Instant,
 ) -> Result<Answer, Reply> {
     let command = Command {
-        reign: reign.index,
-        at: reign.at(boottime()),
+        reign: epoch.index,
+        at: epoch.at(boottime()),
         action,
         level,
     };

@@ -56,7 +56,7 @@ pub(crate) async fn call(core: &Core, body: Body, deadline: Instant) -> Reply {
 }
 
 fn is_needed(core: &Core) -> bool {
-    let hangs = core.life().disk.write_duration() > WRITE_TIMEOUT;
+    let hangs = core.incarnation().disk.write_duration() > WRITE_TIMEOUT;
     // The group of a member that is outside may have been replaced, and must not be used then.
     (hangs || core.has_failed.load(Ordering::Relaxed)) && !core.is_outside()
 }
@@ -66,7 +66,7 @@ async fn ask_others(core: &Core, body: &Body, deadline: Instant) -> Option<Reply
     let request = Request::Call(Call {
         body: body.clone(),
         forwarded: true,
-        group: Some(core.life().replica.group()?),
+        group: Some(core.incarnation().replica.group()?),
     });
     let others = core.contacts();
     let mut replies: FuturesUnordered<_> = others

@@ -71,7 +71,7 @@ pub(crate) struct DiskError {
 
 /// A member's vote and log position. Members of release 0.1.0 neither send nor read `group` and `changes`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Standing {
+pub(crate) struct PersistentState {
     pub(crate) vote: Option<Vote>,
     pub(crate) last_log: Option<LogId>,
     /// The entry that a member must catch up to after its file was lost or old. Until it has applied this entry, it must not vote for a
@@ -96,7 +96,7 @@ pub(crate) struct Standing {
     pub(crate) replaced: BTreeSet<String>,
 }
 
-impl Standing {
+impl PersistentState {
     /// Returns true if the file has neither a vote nor a log entry.
     pub(crate) fn is_fresh(&self) -> bool {
         self.vote.is_none() && self.last_log.is_none()
@@ -108,13 +108,13 @@ impl Standing {
     }
 
     /// Whether this member knows more changes of `member`'s file than `own`, which `member` read from that file.
-    pub(crate) fn counts_more_changes(&self, member: &str, own: &Standing) -> bool {
+    pub(crate) fn counts_more_changes(&self, member: &str, own: &PersistentState) -> bool {
         self.changes.get(member) > own.changes.get(member)
     }
 
     /// Whether this member has entries or a vote that `member` itself must have made, and that are missing in `own`, which
     /// `member` read from its file. A leader and a candidate save them before they send them.
-    pub(crate) fn has_later_work_of(&self, member: &str, own: &Standing) -> bool {
+    pub(crate) fn has_later_work_of(&self, member: &str, own: &PersistentState) -> bool {
         let made = |node: u64| node == node_id(member);
         let log = self.last_log.filter(|log| made(log.leader_id.node_id));
         let vote = self.vote.filter(|vote| made(vote.leader_id.node_id));
@@ -259,15 +259,15 @@ impl Disk {
         })
     }
 
-    pub(crate) fn standing(&self) -> Result<Standing, DiskError> {
-        Ok(Standing {
+    pub(crate) fn standing(&self) -> Result<PersistentState, DiskError> {
+        Ok(PersistentState {
             vote: self.vote()?,
             last_log: self.last_log()?,
             recovering: self.get::<Option<LogId>>("recovering")?.flatten(),
             group: self.group()?,
             changes: self.lock_changes().clone(),
             level: LEVEL,
-            ..Standing::default()
+            ..PersistentState::default()
         })
     }
 
@@ -312,7 +312,7 @@ impl Disk {
     }
 
     /// Makes this member the only one of a new group, which keeps everything in this file ([`crate::recovery`]).
-    pub(crate) fn found_group(&self, group: &str) -> Result<(), DiskError> {
+    pub(crate) fn create_group(&self, group: &str) -> Result<(), DiskError> {
         let (vote, last) = (self.vote()?, self.last_log()?);
         let id = node_id(&self.member);
         let terms = [

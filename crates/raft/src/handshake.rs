@@ -42,7 +42,7 @@ pub(crate) struct Identity {
     group: Mutex<Option<Vec<String>>>,
     key: Key,
     has_password: bool,
-    patience: Duration,
+    timeout: Duration,
     /// This end's feature level; see [`crate::level`].
     pub(crate) level: u32,
     tls: Option<Arc<Tls>>,
@@ -110,7 +110,7 @@ impl Identity {
             group: Mutex::default(),
             key: stretch(password),
             has_password: !password.is_empty(),
-            patience: config.timings.connection_timeout,
+            timeout: config.timings.connection_timeout,
             #[cfg(test)]
             level: config.level,
             #[cfg(not(test))]
@@ -139,12 +139,12 @@ impl Identity {
 
     /// Connects to a member.
     pub(crate) async fn dial(&self, addr: &str) -> Result<Link, HandshakeError> {
-        timeout(self.patience, self.dial_patiently(addr))
+        timeout(self.timeout, self.client_handshake(addr))
             .await
             .unwrap_or_else(|_| {
                 Err(HandshakeError::Lost(format!(
                     "no answer within {:?}",
-                    self.patience
+                    self.timeout
                 )))
             })
     }
@@ -183,7 +183,7 @@ impl Identity {
         Ok((secure_halves(stream), true))
     }
 
-    async fn dial_patiently(&self, addr: &str) -> Result<Link, HandshakeError> {
+    async fn client_handshake(&self, addr: &str) -> Result<Link, HandshakeError> {
         let (mut receiver, mut sender) = self.open(addr).await?;
         let (members, is_at_work) = self.members();
         let hello = serde_json::to_vec(&Hello {
@@ -225,17 +225,17 @@ impl Identity {
 
     /// Performs the server side of the handshake.
     pub(crate) async fn welcome(&self, stream: TcpStream) -> Result<Link, HandshakeError> {
-        timeout(self.patience, self.welcome_patiently(stream))
+        timeout(self.timeout, self.server_handshake(stream))
             .await
             .unwrap_or_else(|_| {
                 Err(HandshakeError::Lost(format!(
                     "it did not introduce itself within {:?}",
-                    self.patience
+                    self.timeout
                 )))
             })
     }
 
-    async fn welcome_patiently(&self, stream: TcpStream) -> Result<Link, HandshakeError> {
+    async fn server_handshake(&self, stream: TcpStream) -> Result<Link, HandshakeError> {
         let ((mut receiver, mut sender), is_secure) = self.secure(stream).await?;
         let greeting = receiver.receive_bytes().await?;
         let hello: Hello = serde_json::from_slice(&greeting).map_err(FrameError::from)?;

@@ -10,7 +10,7 @@
 //!
 //! Votes are affected too: B may forget its vote for A in term 5, and then acknowledge entries from the deposed leader of term 4.
 //!
-//! A member with a new file therefore requests the votes and log positions of all others ([`Standing`]):
+//! A member with a new file therefore requests the votes and log positions of all others ([`PersistentState`]):
 //!
 //! - If no member knows an established group and a majority is reachable, the members create the group. Each writes the same first entry.
 //! - If the group is established, the member waits until *every* other member has responded. It adopts the highest reported vote, because
@@ -60,7 +60,7 @@ use tokio::time::{Instant, sleep};
 use crate::RaftError;
 use crate::config::node_id;
 use crate::core::Core;
-use crate::disk::{Disk, Standing};
+use crate::disk::{Disk, PersistentState};
 use crate::level;
 use crate::log::blocking;
 use crate::members;
@@ -69,17 +69,17 @@ use crate::peers::Lane;
 use crate::types::{LogId, Raft, Vote};
 
 /// Time between rounds of probes while the member waits to join.
-const PAUSE: Duration = Duration::from_millis(250);
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum time to wait for the response to a probe.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time between exchanges of change counts. It bounds the lost writes that can go undetected.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether and how the member may join.
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+enum JoinDecision {
     /// The group is being created, or the file is current.
     TakePart,
     /// The file is new or old, and the group is established.
@@ -100,14 +100,18 @@ enum Verdict {
 }
 
 /// Decides how `member` may join, from its state `own` and the states of the others. `None` means no response.
-fn judge(member: &str, own: &Standing, others: &[(String, Option<Standing>)]) -> Verdict {
+fn decide(
+    member: &str,
+    own: &PersistentState,
+    others: &[(String, Option<PersistentState>)],
+) -> JoinDecision {
     if let Some(successor) = successor(own, others.iter().filter_map(|it| it.1.as_ref())) {
         let group = successor.membership.iter().flat_map(members::everyone);
-        return Verdict::Replaced(group.collect());
+        return JoinDecision::Replaced(group.collect());
     }
     let others = match of_one_group(own, &without_replaced(others)) {
         Ok(others) => others,
-        Err(reason) => return Verdict::Wait(reason),
+        Err(reason) => return JoinDecision::Wait(reason),
     };
     let standings = || {
         others
@@ -118,10 +122,10 @@ fn judge(member: &str, own: &Standing, others: &[(String, Option<Standing>)]) ->
     let memberships = standings().filter_map(|standing| standing.membership.as_ref());
     let Some(newest) = memberships.max_by_key(|membership| *membership.log_id()) else {
         // Members of release 0.1.0 do not report a membership, and their group never changes.
-        return judge_in_group(member, own, &others);
+        return decide_in_group(member, own, &others);
     };
     if newest.membership().get_node(&node_id(member)).is_none() {
-        return Verdict::Outside(members::everyone(newest));
+        return JoinDecision::Outside(members::everyone(newest));
     }
     // Only voters count. A voter that was not probed is treated as unresponsive.
     let answer = |address: String| {
@@ -135,27 +139,27 @@ fn judge(member: &str, own: &Standing, others: &[(String, Option<Standing>)]) ->
     let voters: Vec<_> = voters.into_iter().map(answer).collect();
     let answered = voters.iter().filter(|(_, answer)| answer.is_some()).count();
     if own.is_fresh() && !is_voter && answered > total / 2 {
-        return Verdict::Learn;
+        return JoinDecision::Learn;
     }
-    judge_in_group(member, own, &voters)
+    decide_in_group(member, own, &voters)
 }
 
 /// Returns the answer of a member whose group has replaced that of this one.
 fn successor<'a>(
-    own: &Standing,
-    mut others: impl Iterator<Item = &'a Standing>,
-) -> Option<&'a Standing> {
+    own: &PersistentState,
+    mut others: impl Iterator<Item = &'a PersistentState>,
+) -> Option<&'a PersistentState> {
     let group = own.group.as_ref()?;
     others.find(|answer| answer.replaced.contains(group))
 }
 
 /// Drops the answers of members whose group was replaced.
 pub(crate) fn without_replaced(
-    answers: &[(String, Option<Standing>)],
-) -> Vec<(String, Option<Standing>)> {
+    answers: &[(String, Option<PersistentState>)],
+) -> Vec<(String, Option<PersistentState>)> {
     let known = answers.iter().filter_map(|(_, answer)| answer.as_ref());
     let replaced: BTreeSet<&String> = known.flat_map(|answer| &answer.replaced).collect();
-    let counts = |answer: &Standing| {
+    let counts = |answer: &PersistentState| {
         answer
             .group
             .as_ref()
@@ -170,10 +174,11 @@ pub(crate) fn without_replaced(
 /// Drops the responses of members of another group, whose votes and logs are irrelevant to this one. Fails if this member's group is
 /// unknown and the others belong to several groups.
 fn of_one_group(
-    own: &Standing,
-    others: &[(String, Option<Standing>)],
-) -> Result<Vec<(String, Option<Standing>)>, String> {
-    let group_of = |answer: &Option<Standing>| answer.as_ref().and_then(|it| it.group.clone());
+    own: &PersistentState,
+    others: &[(String, Option<PersistentState>)],
+) -> Result<Vec<(String, Option<PersistentState>)>, String> {
+    let group_of =
+        |answer: &Option<PersistentState>| answer.as_ref().and_then(|it| it.group.clone());
     let groups: BTreeSet<String> = others.iter().filter_map(|it| group_of(&it.1)).collect();
     if own.group.is_none() && groups.len() > 1 {
         let groups = others
@@ -184,7 +189,7 @@ fn of_one_group(
             groups.collect::<Vec<_>>().join(", ")
         ));
     }
-    let is_own = |answer: &Standing| {
+    let is_own = |answer: &PersistentState| {
         own.group.is_none() || answer.group.is_none() || answer.group == own.group
     };
     let answers = others.iter();
@@ -193,7 +198,11 @@ fn of_one_group(
         .collect())
 }
 
-fn judge_in_group(member: &str, own: &Standing, others: &[(String, Option<Standing>)]) -> Verdict {
+fn decide_in_group(
+    member: &str,
+    own: &PersistentState,
+    others: &[(String, Option<PersistentState>)],
+) -> JoinDecision {
     let total = others.len() + 1;
     let majority = total / 2 + 1;
     let silent: Vec<&str> = others
@@ -205,13 +214,13 @@ fn judge_in_group(member: &str, own: &Standing, others: &[(String, Option<Standi
     let answers = || others.iter().filter_map(|(_, answer)| answer.as_ref());
     let is_majority = 1 + answers().count() >= majority;
     let problem = if own.is_fresh() {
-        let at_work =
+        let is_established =
             answers().any(|standing| standing.is_founded() || standing.recovering.is_some());
-        match (at_work, is_majority) {
+        match (is_established, is_majority) {
             (true, _) => "new, but the group is at work".to_owned(),
-            (false, true) => return Verdict::TakePart,
+            (false, true) => return JoinDecision::TakePart,
             (false, false) => {
-                return Verdict::Wait(format!(
+                return JoinDecision::Wait(format!(
                     "the group is not founded: {majority} of {total} members must be up, waiting for {silent}"
                 ));
             }
@@ -223,16 +232,16 @@ fn judge_in_group(member: &str, own: &Standing, others: &[(String, Option<Standi
                 .is_some_and(|answer| proves_old(answer, member, own))
         }) {
             Some((witness, _)) => format!("older than {witness} remembers it"),
-            None if is_majority => return Verdict::TakePart,
+            None if is_majority => return JoinDecision::TakePart,
             None => {
-                return Verdict::Wait(format!(
+                return JoinDecision::Wait(format!(
                     "{majority} of {total} members must be up, waiting for {silent}"
                 ));
             }
         }
     };
     if !silent.is_empty() {
-        return Verdict::Wait(format!(
+        return JoinDecision::Wait(format!(
             "this member's file is {problem}: every other member must say what this one may have promised, waiting for \
              {silent}"
         ));
@@ -245,25 +254,25 @@ fn judge_in_group(member: &str, own: &Standing, others: &[(String, Option<Standi
     let vote = vote.map(|(term, node)| Vote::new(term, node));
     let newest = answers().filter_map(|standing| standing.last_log).max();
     if !own.is_fresh() && own.last_log >= newest {
-        return Verdict::Recover { vote, target: None };
+        return JoinDecision::Recover { vote, target: None };
     }
     let lost = 1 + answers()
         .filter(|standing| standing.is_fresh() || standing.recovering.is_some())
         .count();
     if lost >= majority {
-        return Verdict::Wait(format!(
+        return JoinDecision::Wait(format!(
             "{lost} of {total} members have lost their files: what the group had agreed on cannot be known; to begin \
              anew with an empty store, stop all members and move away their files"
         ));
     }
-    Verdict::Recover {
+    JoinDecision::Recover {
         vote,
         target: newest,
     }
 }
 
 /// Whether the answer of another member of this group proves that the file of `member` is old.
-fn proves_old(answer: &Standing, member: &str, own: &Standing) -> bool {
+fn proves_old(answer: &PersistentState, member: &str, own: &PersistentState) -> bool {
     // A recovering member is already known to lack its own earlier entries and votes.
     let lacks_own_work = own.recovering.is_none() && answer.has_later_work_of(member, own);
     answer.counts_more_changes(member, own) || lacks_own_work
@@ -273,12 +282,12 @@ fn proves_old(answer: &Standing, member: &str, own: &Standing) -> bool {
 ///
 /// Returns whether this member may create the group if its file is new.
 pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
-    let disk = core.life().disk.clone();
+    let disk = core.incarnation().disk.clone();
     let disk_error = |error: crate::disk::DiskError| RaftError::Disk {
         path: disk.path().into(),
         reason: error.to_string(),
     };
-    let mut may_found = true;
+    let mut may_create = true;
     loop {
         let others = ask_all(core).await;
         let own = core.standing().map_err(disk_error)?;
@@ -287,13 +296,13 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
             let changes = answers.filter_map(|answer| answer.changes.get(&core.addr));
             changes.max().copied().unwrap_or_default()
         };
-        match judge(&core.addr, &own, &others) {
-            Verdict::TakePart => {
+        match decide(&core.addr, &own, &others) {
+            JoinDecision::TakePart => {
                 core.recovering
                     .store(own.recovering.is_some(), Ordering::Relaxed);
                 break;
             }
-            Verdict::Recover { vote, target } => {
+            JoinDecision::Recover { vote, target } => {
                 let target = target.max(own.recovering);
                 disk.adopt(vote, target, remembered()).map_err(disk_error)?;
                 core.recovering.store(target.is_some(), Ordering::Relaxed);
@@ -307,31 +316,31 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
                 tracing::warn!("raft: {} {state}", core.addr);
                 break;
             }
-            Verdict::Learn => {
+            JoinDecision::Learn => {
                 // A former member with this address may have had another file.
                 disk.adopt(None, None, remembered()).map_err(disk_error)?;
-                may_found = false;
+                may_create = false;
                 tracing::info!(
                     "raft: {} was added to the store, and copies its data",
                     core.addr
                 );
                 break;
             }
-            Verdict::Outside(group) => {
+            JoinDecision::Outside(group) => {
                 let reason = outside_reason(core, &own, &group);
                 stay_outside(core, reason, group).await;
             }
-            Verdict::Replaced(group) => {
+            JoinDecision::Replaced(group) => {
                 let reason = replaced_reason(core, disk.path(), &group);
                 stay_outside(core, reason, group).await;
             }
-            Verdict::Wait(reason) => {
+            JoinDecision::Wait(reason) => {
                 core.set_outside(None);
                 if core.trouble().as_ref() != Some(&reason) {
                     tracing::info!("raft: {}: {reason}", core.addr);
                 }
                 core.set_trouble(Some(reason));
-                sleep(PAUSE).await;
+                sleep(PROBE_INTERVAL).await;
             }
         }
     }
@@ -340,20 +349,20 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
     }
     core.set_trouble(None);
     core.set_outside(None);
-    Ok(may_found)
+    Ok(may_create)
 }
 
 /// Forwards this host's requests to the members of `group`, and waits before the next attempt to join.
 async fn stay_outside(core: &Core, reason: String, group: Vec<String>) {
-    core.reports.trouble("own", format!("raft: {reason}"));
+    core.problems.report("own", format!("raft: {reason}"));
     core.set_trouble(Some(reason));
     core.set_outside(Some(group));
     sleep(EXCHANGE_INTERVAL).await;
     // This host receives no log entries, so its watchers must read the store again.
-    core.life().replica.announce_replacement();
+    core.incarnation().replica.announce_replacement();
 }
 
-fn outside_reason(core: &Core, own: &Standing, group: &[String]) -> String {
+fn outside_reason(core: &Core, own: &PersistentState, group: &[String]) -> String {
     let (address, group) = (&core.addr, group.join(", "));
     if own.is_fresh() {
         format!(
@@ -380,8 +389,8 @@ fn replaced_reason(core: &Core, file: &Path, group: &[String]) -> String {
 }
 
 /// Probes all known members, and records the member addresses that they report.
-async fn ask_all(core: &Core) -> Vec<(String, Option<Standing>)> {
-    core.present_group();
+async fn ask_all(core: &Core) -> Vec<(String, Option<PersistentState>)> {
+    core.announce_group();
     let answers = ask(core, core.contacts()).await;
     let standings = answers.iter().filter_map(|(_, answer)| answer.as_ref());
     core.learn_contacts(standings.filter_map(|standing| standing.membership.as_ref()));
@@ -389,10 +398,13 @@ async fn ask_all(core: &Core) -> Vec<(String, Option<Standing>)> {
 }
 
 /// Requests the persistent state of these members.
-pub(crate) async fn ask(core: &Core, members: Vec<String>) -> Vec<(String, Option<Standing>)> {
+pub(crate) async fn ask(
+    core: &Core,
+    members: Vec<String>,
+) -> Vec<(String, Option<PersistentState>)> {
     let others = members.into_iter().filter(|member| *member != core.addr);
     join_all(others.map(async |member| {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + PROBE_TIMEOUT;
         let answer = core
             .peers
             .ask(&member, Lane::Calls, &Request::Probe, deadline)
@@ -409,7 +421,7 @@ pub(crate) async fn ask(core: &Core, members: Vec<String>) -> Vec<(String, Optio
 /// Exchanges the counts of changes with the other members. Returns if one of them proves that the file of this running
 /// member is old, as after a reset of its host to a snapshot.
 pub(crate) async fn wait_until_file_is_old(core: &Core) -> String {
-    let disk = core.life().disk.clone();
+    let disk = core.incarnation().disk.clone();
     loop {
         sleep(EXCHANGE_INTERVAL).await;
         // Usually this file has changed since the last exchange, which saved what was learned then.
@@ -427,9 +439,10 @@ pub(crate) async fn wait_until_file_is_old(core: &Core) -> String {
         if successor(&own, answers.iter().filter_map(|it| it.1.as_ref())).is_some() {
             return "an operator has replaced its group".into();
         }
-        let is_of_this_group = |answer: &Standing| own.group.is_some() && answer.group == own.group;
+        let is_of_this_group =
+            |answer: &PersistentState| own.group.is_some() && answer.group == own.group;
         let standings = answers.iter().filter_map(|(_, answer)| answer.as_ref());
-        let standings: Vec<&Standing> = standings
+        let standings: Vec<&PersistentState> = standings
             .filter(|answer| is_of_this_group(answer))
             .collect();
         if is_removed(core, &standings) {
@@ -448,7 +461,7 @@ pub(crate) async fn wait_until_file_is_old(core: &Core) -> String {
 }
 
 /// Returns true if the newest known committed membership excludes this member.
-fn is_removed(core: &Core, others: &[&Standing]) -> bool {
+fn is_removed(core: &Core, others: &[&PersistentState]) -> bool {
     let Ok(own) = core.standing() else {
         return false;
     };
@@ -465,8 +478,8 @@ fn is_removed(core: &Core, others: &[&Standing]) -> bool {
 
 /// Lets a member whose file was lost or old vote again once it has caught up.
 pub(crate) async fn recover(core: Arc<Core>, raft: Raft) {
-    let disk = core.life().disk.clone();
-    let Ok(Standing {
+    let disk = core.incarnation().disk.clone();
+    let Ok(PersistentState {
         recovering: Some(target),
         ..
     }) = disk.standing()
@@ -504,75 +517,81 @@ mod tests {
     }
 
     /// A member that follows node 1.
-    fn at(term: u64, index: u64) -> Standing {
-        Standing {
+    fn at(term: u64, index: u64) -> PersistentState {
+        PersistentState {
             vote: Some(Vote::new_committed(term, 1)),
             last_log: Some(log(term, index)),
-            ..Standing::default()
+            ..PersistentState::default()
         }
     }
 
-    fn standing(term: u64, index: u64) -> Option<Standing> {
+    fn standing(term: u64, index: u64) -> Option<PersistentState> {
         Some(at(term, index))
     }
 
-    fn fresh() -> Option<Standing> {
-        Some(Standing::default())
+    fn fresh() -> Option<PersistentState> {
+        Some(PersistentState::default())
     }
 
-    fn recovering() -> Option<Standing> {
-        Some(Standing {
+    fn recovering() -> Option<PersistentState> {
+        Some(PersistentState {
             recovering: Some(log(3, 9)),
-            ..Standing::default()
+            ..PersistentState::default()
         })
     }
 
     /// With this count of changes of [`ME`].
-    fn counting(standing: Standing, changes: u64) -> Standing {
-        Standing {
+    fn counting(standing: PersistentState, changes: u64) -> PersistentState {
+        PersistentState {
             changes: [(ME.to_owned(), changes)].into(),
             ..standing
         }
     }
 
-    fn judged(own: &Standing, answers: &[Option<Standing>]) -> Verdict {
+    fn judged(own: &PersistentState, answers: &[Option<PersistentState>]) -> JoinDecision {
         let named = answers
             .iter()
             .enumerate()
             .map(|(number, answer)| (format!("m{number}"), answer.clone()));
-        judge(ME, own, &named.collect::<Vec<_>>())
+        decide(ME, own, &named.collect::<Vec<_>>())
     }
 
     #[test]
     fn a_former_group_does_not_count() {
-        let of = |group: &str, standing: Standing| {
-            Some(Standing {
+        let of = |group: &str, standing: PersistentState| {
+            Some(PersistentState {
                 group: Some(group.to_owned()),
                 ..standing
             })
         };
         let (current, former) = (of("new", at(1, 5)), of("old", at(12, 900)));
         // The group of the lost file is unknown.
-        let lost = judged(&Standing::default(), &[current.clone(), former.clone()]);
+        let lost = judged(
+            &PersistentState::default(),
+            &[current.clone(), former.clone()],
+        );
         assert!(waits(&lost, "different groups"), "{lost:?}");
         let own = current.clone().unwrap();
-        assert_eq!(judged(&own, &[current, former.clone()]), Verdict::TakePart);
+        assert_eq!(
+            judged(&own, &[current, former.clone()]),
+            JoinDecision::TakePart
+        );
         assert!(waits(&judged(&own, &[former, None]), "waiting for m0, m1"));
     }
 
-    fn verdict(answers: &[Option<Standing>]) -> Verdict {
-        judged(&Standing::default(), answers)
+    fn verdict(answers: &[Option<PersistentState>]) -> JoinDecision {
+        judged(&PersistentState::default(), answers)
     }
 
-    fn waits(verdict: &Verdict, why: &str) -> bool {
-        matches!(verdict, Verdict::Wait(reason) if reason.contains(why))
+    fn waits(verdict: &JoinDecision, why: &str) -> bool {
+        matches!(verdict, JoinDecision::Wait(reason) if reason.contains(why))
     }
 
     #[test]
     fn a_new_group_needs_a_majority() {
-        assert_eq!(verdict(&[]), Verdict::TakePart);
-        assert_eq!(verdict(&[fresh(), None]), Verdict::TakePart);
-        assert_eq!(verdict(&[standing(0, 0), None]), Verdict::TakePart);
+        assert_eq!(verdict(&[]), JoinDecision::TakePart);
+        assert_eq!(verdict(&[fresh(), None]), JoinDecision::TakePart);
+        assert_eq!(verdict(&[standing(0, 0), None]), JoinDecision::TakePart);
         assert!(waits(&verdict(&[None, None]), "not founded"));
         assert!(waits(&verdict(&[None]), "not founded"));
     }
@@ -580,7 +599,7 @@ mod tests {
     #[test]
     fn a_group_at_work_is_joined_when_all_have_answered() {
         assert!(waits(&verdict(&[standing(3, 7), None]), "waiting for m1"));
-        let joined = Verdict::Recover {
+        let joined = JoinDecision::Recover {
             vote: Some(Vote::new(5, 1)),
             target: Some(log(5, 2)),
         };
@@ -607,13 +626,13 @@ mod tests {
     #[test]
     fn a_current_file_needs_a_majority_and_no_more() {
         let own = counting(at(3, 7), 20);
-        assert_eq!(judged(&own, &[]), Verdict::TakePart);
+        assert_eq!(judged(&own, &[]), JoinDecision::TakePart);
         assert!(waits(&judged(&own, &[None, None]), "2 of 3 members"));
         // Neither lag nor a response without change counts proves that the file is old.
         for other in [at(3, 7), at(9, 99), counting(at(9, 99), 20)] {
-            assert_eq!(judged(&own, &[Some(other), None]), Verdict::TakePart);
+            assert_eq!(judged(&own, &[Some(other), None]), JoinDecision::TakePart);
         }
-        let foreign = |group: &str, standing: Standing| Standing {
+        let foreign = |group: &str, standing: PersistentState| PersistentState {
             group: Some(group.into()),
             ..standing
         };
@@ -621,7 +640,7 @@ mod tests {
         let friend = foreign("present", at(3, 7));
         assert_eq!(
             judged(&foreign("present", own), &[Some(other), Some(friend)]),
-            Verdict::TakePart
+            JoinDecision::TakePart
         );
     }
 
@@ -631,11 +650,11 @@ mod tests {
         let mine = CommittedLeaderId::new(3, node_id(ME));
         let proofs = [
             counting(at(9, 99), 21),
-            Standing {
+            PersistentState {
                 last_log: Some(LogId::new(mine, 8)),
                 ..at(3, 7)
             },
-            Standing {
+            PersistentState {
                 vote: Some(Vote::new(4, node_id(ME))),
                 ..at(3, 7)
             },
@@ -645,27 +664,27 @@ mod tests {
             assert!(waits(&alone, "older than m1 remembers it"), "{alone:?}");
             assert!(waits(&alone, "waiting for m0"), "{alone:?}");
             let joined = judged(&own, &[standing(10, 100), Some(proof)]);
-            let expected = Verdict::Recover {
+            let expected = JoinDecision::Recover {
                 vote: Some(Vote::new(10, 1)),
                 target: Some(log(10, 100)),
             };
             assert_eq!(joined, expected);
         }
-        let catching_up = Standing {
+        let catching_up = PersistentState {
             recovering: Some(log(3, 8)),
             ..own.clone()
         };
-        let before = Standing {
+        let before = PersistentState {
             last_log: Some(LogId::new(mine, 8)),
             ..at(3, 7)
         };
         assert_eq!(
             judged(&catching_up, &[Some(before), None]),
-            Verdict::TakePart
+            JoinDecision::TakePart
         );
         // No member has a newer log, so there is no catch-up target, however many files are old.
         let newest = judged(&own, &[Some(counting(at(2, 9), 21)), recovering()]);
-        let expected = Verdict::Recover {
+        let expected = JoinDecision::Recover {
             vote: Some(Vote::new(3, 1)),
             target: None,
         };

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::command::{Action, Command, Op};
 use crate::core::{Core, propose_at_level};
-use crate::disk::Standing;
+use crate::disk::PersistentState;
 use crate::members::everyone;
 use crate::message::{Body, Call, Request};
 use crate::types::AppendRequest;
@@ -75,9 +75,9 @@ fn entries_level(rpc: &AppendRequest) -> u32 {
 }
 
 /// Records the level of this release in the log once every other member has reported it, if this member leads.
-pub(crate) async fn raise(core: &Core, answers: &[(String, Option<Standing>)]) {
-    let life = core.life();
-    if core.identity.level < LEVEL || life.replica.read(|state| state.level) >= LEVEL {
+pub(crate) async fn raise(core: &Core, answers: &[(String, Option<PersistentState>)]) {
+    let incarnation = core.incarnation();
+    if core.identity.level < LEVEL || incarnation.replica.read(|state| state.level) >= LEVEL {
         return;
     }
     // The configuration may list hosts that are not members.
@@ -93,11 +93,12 @@ pub(crate) async fn raise(core: &Core, answers: &[(String, Option<Standing>)]) {
     behind.retain(|member| *member != core.addr && !has_reported(member));
     let is_complete = behind.is_empty();
     *lock(&core.behind) = behind;
-    let (Some(reign), Some(raft), true) = (*core.lock_reign(), life.raft.get(), is_complete) else {
+    let (Some(epoch), Some(raft), true) = (*core.lock_epoch(), incarnation.raft.get(), is_complete)
+    else {
         return;
     };
     let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-    if let Err(reply) = propose_at_level(raft, reign, Action::Tick, LEVEL, deadline).await {
+    if let Err(reply) = propose_at_level(raft, epoch, Action::Tick, LEVEL, deadline).await {
         tracing::debug!("raft: the level of the group is not recorded yet: {reply:?}");
     }
 }

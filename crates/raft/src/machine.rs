@@ -20,7 +20,7 @@ pub(crate) const MAX_TOTAL_BYTES: usize = 16 << 20;
 const MAX_OPEN_ANSWERS: usize = 1024;
 
 /// Maximum group time for which an idle client is remembered. It far exceeds the lifetime of a request, so no duplicate can arrive later.
-const CLIENT_MEMORY: Millis = 3_600_000;
+const CLIENT_MAX_AGE: Millis = 3_600_000;
 
 /// Everything that the members agree on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +82,7 @@ impl State {
         events: &mut Vec<Event>,
     ) -> Answer {
         match command.action {
-            Action::Lead { group } => return self.begin_reign(index, group),
+            Action::Lead { group } => return self.begin_epoch(index, group),
             Action::Replace { group } => {
                 self.replaced.extend(self.group.replace(group));
                 self.level = self.level.max(command.level);
@@ -107,7 +107,7 @@ impl State {
     }
 
     /// Restarts every lease, because a new leader cannot know how much of it has elapsed. Group time does not advance between epochs.
-    fn begin_reign(&mut self, index: u64, group: String) -> Answer {
+    fn begin_epoch(&mut self, index: u64, group: String) -> Answer {
         self.group.get_or_insert(group);
         self.reign = index;
         for lease in self.leases.values_mut() {
@@ -124,17 +124,17 @@ impl State {
     fn pass_time(&mut self, at: Millis, events: &mut Vec<Event>) {
         self.now = self.now.max(at);
         let now = self.now;
-        let lapsed: Vec<String> = self
+        let expired: Vec<String> = self
             .leases
             .iter()
             .filter(|(_, lease)| lease.deadline < now)
             .map(|(id, _)| id.clone())
             .collect();
-        for id in lapsed {
+        for id in expired {
             self.end_lease(&id, events);
         }
         self.clients
-            .retain(|_, client| client.seen.saturating_add(CLIENT_MEMORY) >= now);
+            .retain(|_, client| client.seen.saturating_add(CLIENT_MAX_AGE) >= now);
     }
 
     fn end_lease(&mut self, id: &str, events: &mut Vec<Event>) {
@@ -142,13 +142,17 @@ impl State {
         self.remove_keys(events, |_, item| item.lease.as_deref() == Some(id));
     }
 
-    fn remove_keys(&mut self, events: &mut Vec<Event>, doomed: impl Fn(&str, &Item) -> bool) {
+    fn remove_keys(
+        &mut self,
+        events: &mut Vec<Event>,
+        should_remove: impl Fn(&str, &Item) -> bool,
+    ) {
         self.keys.retain(|key, item| {
-            let goes = doomed(key, item);
-            if goes {
+            let is_removed = should_remove(key, item);
+            if is_removed {
                 events.push(Event::Delete(key.clone()));
             }
-            !goes
+            !is_removed
         });
     }
 

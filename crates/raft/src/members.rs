@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::command::Answer;
 use crate::config::{canonical, node_id};
 use crate::core::{Core, refused, unavailable};
-use crate::disk::Standing;
+use crate::disk::PersistentState;
 use crate::join::ask;
 use crate::level::{self, LEVEL};
 use crate::message::Reply;
@@ -76,7 +76,7 @@ impl Core {
     pub(crate) fn membership(&self) -> Option<Membership> {
         let known = match self.metrics() {
             Some(metrics) => Some(metrics.membership_config.as_ref().clone()),
-            None => self.life().membership.clone(),
+            None => self.incarnation().membership.clone(),
         };
         known.filter(|membership| membership.log_id().is_some())
     }
@@ -91,7 +91,7 @@ impl Core {
         }
         let group = everyone(&membership);
         if group == self.configured {
-            self.reports.well("configuration", || {
+            self.problems.resolve("configuration", || {
                 "raft: the configuration lists the members of the store".into()
             });
             return;
@@ -101,7 +101,7 @@ impl Core {
             .map(String::as_str)
             .filter(|it| *it != self.addr)
             .collect();
-        self.reports.trouble(
+        self.problems.report(
             "configuration",
             format!(
                 "raft: the members of the store are {}, but the configuration lists {}. The store's list counts. Set \
@@ -116,7 +116,7 @@ impl Core {
 
 /// Performs the next step of a change on the leader. `Noted` means that the change is complete.
 pub(crate) async fn change(core: &Core, raft: &Raft, change: &MemberChange) -> Reply {
-    if core.life().replica.read(|state| state.level) < LEVEL
+    if core.incarnation().replica.read(|state| state.level) < LEVEL
         && !removes_last_old(core, change).await
     {
         return refused(level::missing(core));
@@ -160,7 +160,7 @@ async fn add(core: &Core, raft: &Raft, membership: &Membership, address: &str) -
     if membership.membership().get_node(&id).is_none() {
         let mut after = voters(membership);
         after.push(address.to_owned());
-        let responds = |standings: &[(String, Option<Standing>)]| {
+        let responds = |standings: &[(String, Option<PersistentState>)]| {
             let mut responding = standings.iter().filter(|(_, standing)| standing.is_some());
             responding.any(|(member, _)| member == address)
         };
@@ -172,8 +172,8 @@ async fn add(core: &Core, raft: &Raft, membership: &Membership, address: &str) -
             standings = ask(core, after.clone()).await;
         }
         let new = standings.iter().find(|(member, _)| member == address);
-        let own_group = core.life().replica.group();
-        if let Some(reason) = unfit(
+        let own_group = core.incarnation().replica.group();
+        if let Some(reason) = rejection_reason(
             address,
             new.and_then(|it| it.1.as_ref()),
             own_group.as_deref(),
@@ -227,7 +227,11 @@ async fn remove(core: &Core, raft: &Raft, membership: &Membership, address: &str
 }
 
 /// Returns why a host cannot become a member, if so.
-fn unfit(address: &str, standing: Option<&Standing>, group: Option<&str>) -> Option<String> {
+fn rejection_reason(
+    address: &str,
+    standing: Option<&PersistentState>,
+    group: Option<&str>,
+) -> Option<String> {
     let Some(standing) = standing else {
         return Some(format!(
             "{address} does not respond: first start the agent or the witness there, with this address as raft.self_addr, \
@@ -251,7 +255,7 @@ fn unfit(address: &str, standing: Option<&Standing>, group: Option<&str>) -> Opt
 fn lacks_quorum(
     core: &Core,
     after: &[String],
-    standings: &[(String, Option<Standing>)],
+    standings: &[(String, Option<PersistentState>)],
 ) -> Option<String> {
     let is_able = |member: &&String| {
         **member == core.addr

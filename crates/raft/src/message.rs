@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Answer, Op, RequestId};
-use crate::disk::Standing;
+use crate::disk::PersistentState;
 use crate::machine::{Event, Item, State};
 use crate::members::MemberChange;
 use crate::types::{
@@ -83,7 +83,7 @@ pub(crate) enum Reply {
     Appended(AppendResponse),
     Voted(VoteResponse),
     Installed(SnapshotResponse),
-    Standing(Standing),
+    Standing(PersistentState),
     /// The result of a read.
     Items(Vec<(String, Item)>),
     Answer(Answer),

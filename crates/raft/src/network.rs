@@ -19,7 +19,7 @@ use crate::types::{
 };
 
 /// Time between attempts to reach a member. A returning member must receive a heartbeat before its election timeout.
-const BACKOFF: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Creates a client for each of the other members.
 pub(crate) struct Network {
@@ -28,22 +28,22 @@ pub(crate) struct Network {
 }
 
 /// Sends Raft requests to one member.
-pub(crate) struct Way {
+pub(crate) struct PeerClient {
     addr: String,
     peers: Arc<Peers>,
     replica: Replica,
 }
 
-enum WayError {
+enum PeerError {
     Unreachable(Unreachable),
     Network(NetworkError),
 }
 
 impl RaftNetworkFactory<Group> for Network {
-    type Network = Way;
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, _target: u64, node: &BasicNode) -> Way {
-        Way {
+    async fn new_client(&mut self, _target: u64, node: &BasicNode) -> PeerClient {
+        PeerClient {
             addr: node.addr.clone(),
             peers: self.peers.clone(),
             replica: self.replica.clone(),
@@ -51,20 +51,20 @@ impl RaftNetworkFactory<Group> for Network {
     }
 }
 
-impl Way {
+impl PeerClient {
     async fn ask(
         &self,
         lane: Lane,
         request: &Request,
         option: &RPCOption,
-    ) -> Result<Reply, WayError> {
+    ) -> Result<Reply, PeerError> {
         let deadline = Instant::now() + option.hard_ttl();
         let far =
-            |reason: String| WayError::Unreachable(Unreachable::new(&AnyError::error(reason)));
+            |reason: String| PeerError::Unreachable(Unreachable::new(&AnyError::error(reason)));
         match self.peers.ask(&self.addr, lane, request, deadline).await {
             Ok(Reply::Unavailable { reason }) => Err(far(reason)),
             Ok(reply) => Ok(reply),
-            Err(AskError::Lost(reason)) => Err(WayError::Network(NetworkError::new(
+            Err(AskError::Lost(reason)) => Err(PeerError::Network(NetworkError::new(
                 &AnyError::error(reason),
             ))),
             Err(error) => Err(far(error.to_string())),
@@ -72,31 +72,31 @@ impl Way {
     }
 }
 
-fn unexpected() -> WayError {
-    WayError::Unreachable(Unreachable::new(&AnyError::error(
+fn unexpected() -> PeerError {
+    PeerError::Unreachable(Unreachable::new(&AnyError::error(
         "the reply does not fit the question",
     )))
 }
 
-impl<E: std::error::Error> From<WayError> for RPCError<u64, BasicNode, RaftError<u64, E>> {
-    fn from(error: WayError) -> Self {
+impl<E: std::error::Error> From<PeerError> for RPCError<u64, BasicNode, RaftError<u64, E>> {
+    fn from(error: PeerError) -> Self {
         match error {
-            WayError::Unreachable(error) => RPCError::Unreachable(error),
-            WayError::Network(error) => RPCError::Network(error),
+            PeerError::Unreachable(error) => RPCError::Unreachable(error),
+            PeerError::Network(error) => RPCError::Network(error),
         }
     }
 }
 
-impl From<WayError> for StreamingError<Group, Fatal<u64>> {
-    fn from(error: WayError) -> Self {
+impl From<PeerError> for StreamingError<Group, Fatal<u64>> {
+    fn from(error: PeerError) -> Self {
         match error {
-            WayError::Unreachable(error) => StreamingError::Unreachable(error),
-            WayError::Network(error) => StreamingError::Network(error),
+            PeerError::Unreachable(error) => StreamingError::Unreachable(error),
+            PeerError::Network(error) => StreamingError::Network(error),
         }
     }
 }
 
-impl RaftNetwork<Group> for Way {
+impl RaftNetwork<Group> for PeerClient {
     async fn append_entries(
         &mut self,
         rpc: AppendRequest,
@@ -149,6 +149,6 @@ impl RaftNetwork<Group> for Way {
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(BACKOFF))
+        Backoff::new(std::iter::repeat(RETRY_DELAY))
     }
 }

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::{canonical, node_id};
-use crate::core::{Core, Life};
+use crate::core::{Core, Incarnation};
 use crate::disk::{Disk, DiskError};
 use crate::faults::Faults;
 use crate::handshake::Identity;
@@ -26,7 +26,7 @@ use crate::network::Network;
 use crate::peers::Peers;
 use crate::reign;
 use crate::replica::Replica;
-use crate::reports::Reports;
+use crate::reports::ProblemLog;
 use crate::server;
 use crate::store::RaftStore;
 use crate::tls::Tls;
@@ -43,13 +43,13 @@ const KEEP_ENTRIES: u64 = 100;
 const ENTRIES_AT_ONCE: u64 = 16;
 
 /// Time between attempts to reopen the file after a failure. Space may be freed at any time, but each attempt reads the whole file.
-const AGAIN: Duration = Duration::from_secs(1);
+const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time between two readings of the certificates, which are renewed long before they expire.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum time to wait for the member to stop.
-const LEAVE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A member of the group, in an agent or in a witness without PostgreSQL.
 ///
@@ -96,7 +96,8 @@ impl RaftNode {
         let tls = config.tls.as_ref().map(Tls::new).transpose()?.map(Arc::new);
         let disk = Arc::new(Disk::open(&config.data_dir, &addr, &members)?);
         let replica = Replica::load(disk.clone()).map_err(|error| unreadable(&disk, &error))?;
-        let life = Life::new(disk.clone(), replica).map_err(|error| unreadable(&disk, &error))?;
+        let incarnation =
+            Incarnation::new(disk.clone(), replica).map_err(|error| unreadable(&disk, &error))?;
         let bind = config.bind_addr.clone().unwrap_or_else(|| addr.clone());
         let listener = TcpListener::bind(&bind)
             .await
@@ -110,9 +111,9 @@ impl RaftNode {
             learned: Mutex::default(),
             outside: Mutex::default(),
             identity: identity.clone(),
-            life: RwLock::new(life),
+            incarnation: RwLock::new(incarnation),
             peers: Arc::new(Peers::new(identity.clone(), stop.clone(), faults.clone())),
-            reign: Mutex::new(None),
+            epoch: Mutex::new(None),
             recovering: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
             trouble: Mutex::new(None),
@@ -122,14 +123,14 @@ impl RaftNode {
             stop,
             tasks: TaskTracker::new(),
             faults,
-            reports: Reports::default(),
+            problems: ProblemLog::default(),
         });
         core.tasks
             .spawn(server::serve(core.clone(), identity, listener));
         if let Some(tls) = tls {
             core.tasks.spawn(renew_certificates(core.clone(), tls));
         }
-        core.tasks.spawn(live(core.clone(), config));
+        core.tasks.spawn(run(core.clone(), config));
         Ok(RaftNode { core })
     }
 
@@ -171,8 +172,14 @@ impl RaftNode {
     /// Stops the member, and waits until the file and the port are released.
     pub async fn shutdown(self) {
         self.core.stop.cancel();
-        if timeout(LEAVE, self.core.tasks.wait()).await.is_err() {
-            tracing::warn!("raft: {} did not stop within {LEAVE:?}", self.core.addr);
+        if timeout(SHUTDOWN_TIMEOUT, self.core.tasks.wait())
+            .await
+            .is_err()
+        {
+            tracing::warn!(
+                "raft: {} did not stop within {SHUTDOWN_TIMEOUT:?}",
+                self.core.addr
+            );
         }
     }
 
@@ -195,10 +202,10 @@ async fn renew_certificates(core: Arc<Core>, tls: Arc<Tls>) {
             sleep(CERTIFICATE_INTERVAL).await;
             let tls = tls.clone();
             match spawn_blocking(move || tls.reload()).await {
-                Ok(Ok(())) => core.reports.well("certificates", || {
+                Ok(Ok(())) => core.problems.resolve("certificates", || {
                     "raft: the certificates can be used again".into()
                 }),
-                Ok(Err(error)) => core.reports.trouble(
+                Ok(Err(error)) => core.problems.report(
                     "certificates",
                     format!("raft: the former certificates stay in use: {error}"),
                 ),
@@ -210,8 +217,8 @@ async fn renew_certificates(core: Arc<Core>, tls: Arc<Tls>) {
 }
 
 /// Runs one incarnation after another until the member is stopped.
-async fn live(core: Arc<Core>, config: RaftConfig) {
-    let lives = async {
+async fn run(core: Arc<Core>, config: RaftConfig) {
+    let incarnations = async {
         loop {
             let failure = tokio::select! {
                 failure = take_part(&core, config.timings) => {
@@ -222,17 +229,17 @@ async fn live(core: Arc<Core>, config: RaftConfig) {
                     reason: "an operator has this member found a new group".into(),
                 },
             };
-            *core.lock_reign() = None;
+            *core.lock_epoch() = None;
             let reason = format!("raft: {} cannot take part: {failure}", core.addr);
-            core.reports.trouble("own", reason);
+            core.problems.report("own", reason);
             core.set_trouble(Some(failure.to_string()));
-            end_life(&core).await;
-            begin_again(&core, &config).await;
+            end_incarnation(&core).await;
+            reopen(&core, &config).await;
         }
     };
-    core.stop.run_until_cancelled(lives).await;
-    *core.lock_reign() = None;
-    end_life(&core).await;
+    core.stop.run_until_cancelled(incarnations).await;
+    *core.lock_epoch() = None;
+    end_incarnation(&core).await;
     core.tasks.close();
 }
 
@@ -244,8 +251,8 @@ async fn take_part(core: &Arc<Core>, timings: RaftTimings) -> RaftError {
     };
     core.set_trouble(None);
     core.has_failed.store(false, Ordering::Relaxed);
-    core.reports
-        .well("own", || format!("raft: {} takes part again", core.addr));
+    core.problems
+        .resolve("own", || format!("raft: {} takes part again", core.addr));
     let part = async {
         tokio::join!(
             reign::lead(core.clone(), raft.clone()),
@@ -271,46 +278,46 @@ async fn take_part(core: &Arc<Core>, timings: RaftTimings) -> RaftError {
 }
 
 /// Stops openraft and closes the file.
-async fn end_life(core: &Core) {
-    let life = core.life();
-    if let Some(raft) = life.raft.get()
-        && timeout(LEAVE, raft.shutdown()).await.is_err()
+async fn end_incarnation(core: &Core) {
+    let incarnation = core.incarnation();
+    if let Some(raft) = incarnation.raft.get()
+        && timeout(SHUTDOWN_TIMEOUT, raft.shutdown()).await.is_err()
     {
         tracing::warn!(
-            "raft: the core of {} did not stop within {LEAVE:?}",
+            "raft: the core of {} did not stop within {SHUTDOWN_TIMEOUT:?}",
             core.addr
         );
     }
-    life.disk.close();
+    incarnation.disk.close();
 }
 
 /// Reopens the file, and retries until it succeeds.
-async fn begin_again(core: &Core, config: &RaftConfig) {
+async fn reopen(core: &Core, config: &RaftConfig) {
     loop {
-        sleep(AGAIN).await;
+        sleep(REOPEN_INTERVAL).await;
         let (config, addr, members) = (config.clone(), core.addr.clone(), core.configured.clone());
-        let former = core.life().replica.clone();
+        let former = core.incarnation().replica.clone();
         let successor = core.lock_successor().clone();
         let opened = spawn_blocking(move || {
             let disk = Arc::new(Disk::open(&config.data_dir, &addr, &members)?);
             if let Some(group) = successor {
-                let founded = disk.found_group(&group);
+                let founded = disk.create_group(&group);
                 founded.map_err(|error| unreadable(&disk, &error))?;
             }
             let replica = former.load_again(disk.clone());
             let replica = replica.map_err(|error| unreadable(&disk, &error))?;
-            Life::new(disk.clone(), replica).map_err(|error| unreadable(&disk, &error))
+            Incarnation::new(disk.clone(), replica).map_err(|error| unreadable(&disk, &error))
         });
         match opened.await {
-            Ok(Ok(life)) => {
+            Ok(Ok(incarnation)) => {
                 core.recovering.store(false, Ordering::Relaxed);
                 core.lock_successor().take();
-                core.begin(life);
+                core.begin(incarnation);
                 return;
             }
             Ok(Err(error)) => {
                 let reason = format!("raft: {} cannot open its file: {error}", core.addr);
-                core.reports.trouble("file", reason);
+                core.problems.report("file", reason);
                 core.set_trouble(Some(error.to_string()));
             }
             Err(error) => core.set_trouble(Some(error.to_string())),
@@ -326,28 +333,28 @@ fn unreadable(disk: &Disk, error: &DiskError) -> RaftError {
 }
 
 async fn join(core: Arc<Core>, timings: RaftTimings) -> Result<Raft, RaftError> {
-    let may_found = join::consult(&core).await?;
-    let life = core.life();
+    let may_create = join::consult(&core).await?;
+    let incarnation = core.incarnation();
     let fatal = |error: &dyn std::error::Error| RaftError::Core {
         reason: error.to_string(),
     };
     let config = library_config(timings, !core.recovering.load(Ordering::Relaxed))?;
     let network = Network {
         peers: core.peers.clone(),
-        replica: life.replica.clone(),
+        replica: incarnation.replica.clone(),
     };
-    let log = Log::new(life.disk.clone());
+    let log = Log::new(incarnation.disk.clone());
     let raft = Raft::new(
         node_id(&core.addr),
         Arc::new(config),
         network,
         log,
-        life.replica.clone(),
+        incarnation.replica.clone(),
     )
     .await
     .map_err(|error| fatal(&error))?;
-    life.raft.get_or_init(|| raft.clone());
-    if may_found
+    incarnation.raft.get_or_init(|| raft.clone());
+    if may_create
         && !core.recovering.load(Ordering::Relaxed)
         && !raft.is_initialized().await.map_err(|error| fatal(&error))?
     {

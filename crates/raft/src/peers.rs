@@ -17,19 +17,19 @@ use crate::faults::Faults;
 use crate::frame::{Receiver, Sender};
 use crate::handshake::{HandshakeError, Identity, Link};
 use crate::message::{Question, Reply, Request, Response};
-use crate::reports::Reports;
+use crate::reports::ProblemLog;
 
 /// Maximum requests waiting to be written. A full queue reveals a peer that does not read.
 const QUEUE: usize = 64;
 
 /// Maximum silence after a request before the connection is replaced. TCP alone takes minutes to detect a silent failure.
-const STALL: Duration = Duration::from_secs(3);
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Delay before reconnecting to an unreachable member.
-const REDIAL: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// Delay before reconnecting after a rejection, which an operator must resolve.
-const REDIAL_REFUSED: Duration = Duration::from_secs(1);
+const REJECTED_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// A class of traffic with its own connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -60,7 +60,7 @@ pub(crate) enum AskError {
 pub(crate) struct Peers {
     identity: Arc<Identity>,
     slots: Mutex<HashMap<(String, Lane), Slot>>,
-    reports: Arc<Reports>,
+    problems: Arc<ProblemLog>,
     stop: CancellationToken,
     faults: Arc<Faults>,
 }
@@ -77,7 +77,7 @@ impl Peers {
         Peers {
             identity,
             slots: Mutex::default(),
-            reports: Arc::default(),
+            problems: Arc::default(),
             stop,
             faults,
         }
@@ -144,9 +144,9 @@ impl Peers {
 
     fn start_dialling(&self, addr: String) -> Slot {
         let (done, slot) = watch::channel(None);
-        let (identity, reports, faults) = (
+        let (identity, problems, faults) = (
             self.identity.clone(),
-            self.reports.clone(),
+            self.problems.clone(),
             self.faults.clone(),
         );
         let stop = self.stop.clone();
@@ -157,14 +157,14 @@ impl Peers {
             };
             let _ = done.send(Some(match dialled {
                 Ok(link) => {
-                    reports.well(&addr, || format!("raft: connected with {addr}"));
+                    problems.resolve(&addr, || format!("raft: connected with {addr}"));
                     Ok(Connection::start(link, stop.child_token(), faults))
                 }
                 Err(error) => {
-                    reports.trouble(&addr, format!("raft: no connection with {addr}: {error}"));
+                    problems.report(&addr, format!("raft: no connection with {addr}: {error}"));
                     let pause = match error {
-                        HandshakeError::Lost(_) => REDIAL,
-                        HandshakeError::Refused(_) => REDIAL_REFUSED,
+                        HandshakeError::Lost(_) => RECONNECT_DELAY,
+                        HandshakeError::Refused(_) => REJECTED_RECONNECT_DELAY,
                     };
                     Err((error, Instant::now() + pause))
                 }
@@ -264,7 +264,7 @@ impl Connection {
             pending.silent_since.get_or_insert_with(Instant::now);
             pending.replies.insert(id, reply);
         }
-        let _forget = Forget {
+        let _guard = PendingGuard {
             id,
             pending: &self.pending,
         };
@@ -280,12 +280,12 @@ impl Connection {
 }
 
 /// Removes a pending request when dropped.
-struct Forget<'a> {
+struct PendingGuard<'a> {
     id: u64,
     pending: &'a Mutex<Pending>,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
         lock(self.pending).replies.remove(&self.id);
     }
@@ -298,7 +298,10 @@ fn lock(pending: &Mutex<Pending>) -> MutexGuard<'_, Pending> {
 /// Writes until the other end is gone or does not read.
 async fn write(mut sender: Sender, mut outgoing: mpsc::Receiver<Vec<u8>>) {
     while let Some(frame) = outgoing.recv().await {
-        if !matches!(timeout(STALL, sender.send_bytes(&frame)).await, Ok(Ok(()))) {
+        if !matches!(
+            timeout(STALL_TIMEOUT, sender.send_bytes(&frame)).await,
+            Ok(Ok(()))
+        ) {
             return;
         }
     }
@@ -311,8 +314,8 @@ async fn read(mut receiver: Receiver, pending: &Mutex<Pending>, faults: &Faults)
         let response = loop {
             tokio::select! {
                 response = &mut frame => break response,
-                () = sleep(STALL) => {
-                    if lock(pending).silent_since.is_some_and(|since| since.elapsed() > STALL) {
+                () = sleep(STALL_TIMEOUT) => {
+                    if lock(pending).silent_since.is_some_and(|since| since.elapsed() > STALL_TIMEOUT) {
                         return;
                     }
                 }

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use crate::command::Answer;
 use crate::config::node_id;
 use crate::core::{Core, refused, unavailable};
-use crate::disk::Standing;
+use crate::disk::PersistentState;
 use crate::join::ask;
 use crate::members::{Membership, voters};
 use crate::message::Reply;
@@ -37,7 +37,7 @@ pub struct Remains {
 /// Why there is nothing to recover, or nothing to recover from.
 pub(crate) fn assess(
     membership: &Membership,
-    standings: &[(String, Option<Standing>)],
+    standings: &[(String, Option<PersistentState>)],
 ) -> Result<Remains, String> {
     let voters = voters(membership);
     // Members of other groups have no part in this one.
@@ -47,7 +47,7 @@ pub(crate) fn assess(
     let newest =
         known.max_by_key(|standing| standing.membership.as_ref().and_then(|it| *it.log_id()));
     let group = newest.and_then(|standing| standing.group.clone());
-    let able: Vec<(&String, &Standing)> = standings
+    let able: Vec<(&String, &PersistentState)> = standings
         .iter()
         .filter(|(member, _)| voters.contains(member))
         .filter_map(|(member, standing)| Some((member, standing.as_ref()?)))
@@ -97,7 +97,7 @@ pub(crate) async fn recover(core: &Core, group: &str, lost: &[String]) -> Reply 
         Ok(own) => own,
         Err(error) => return unavailable(error),
     };
-    if own.replaced.contains(group) && core.lock_reign().is_some() {
+    if own.replaced.contains(group) && core.lock_epoch().is_some() {
         return Reply::Answer(Answer::Noted);
     }
     if core.lock_successor().is_some() || own.group.as_deref() != Some(group) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use openraft::ServerState;
 use tokio::time::{Instant, sleep};
 
-use crate::clock::{Reign, boottime};
+use crate::clock::{LeaderEpoch, boottime};
 use crate::command::{Action, Answer, Command};
 use crate::core::{Core, propose};
 use crate::members;
@@ -15,10 +15,10 @@ use crate::types::{Raft, Vote};
 
 /// Maximum time between checks for the next lease deadline. A lease with a longer TTL expires on the millisecond. Timers stop during
 /// suspension, so this also bounds the delay after the host resumes.
-const LOOK: Duration = Duration::from_millis(500);
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum time to wait for the leader's own proposal before it is repeated.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the leader's tasks whenever this member leads, until the member stops.
 pub(crate) async fn lead(core: Arc<Core>, raft: Raft) {
@@ -31,14 +31,14 @@ pub(crate) async fn lead(core: Arc<Core>, raft: Raft) {
             return;
         };
         match take_over(&raft).await {
-            Some(reign) => {
+            Some(epoch) => {
                 tracing::info!("raft: {} leads the group", core.addr);
-                *core.lock_reign() = Some(reign);
+                *core.lock_epoch() = Some(epoch);
                 tokio::select! {
-                    () = keep(&core, &raft, reign, vote) => {}
+                    () = expire_leases(&core, &raft, epoch, vote) => {}
                     () = members::complete(&raft) => {}
                 }
-                *core.lock_reign() = None;
+                *core.lock_epoch() = None;
                 tracing::info!("raft: {} leads the group no more", core.addr);
             }
             None => sleep(Duration::from_millis(100)).await,
@@ -46,7 +46,7 @@ pub(crate) async fn lead(core: Arc<Core>, raft: Raft) {
     }
 }
 
-async fn take_over(raft: &Raft) -> Option<Reign> {
+async fn take_over(raft: &Raft) -> Option<LeaderEpoch> {
     let group = format!("{:032x}", rand::random::<u128>());
     let command = Command {
         reign: 0,
@@ -54,11 +54,11 @@ async fn take_over(raft: &Raft) -> Option<Reign> {
         action: Action::Lead { group },
         level: 0,
     };
-    let written = tokio::time::timeout(PATIENCE, raft.client_write(command)).await;
+    let written = tokio::time::timeout(PROPOSAL_TIMEOUT, raft.client_write(command)).await;
     match written.ok()?.ok()?.data {
         // Start the clock after the entry was applied, so that it never overestimates elapsed time.
-        Answer::Led { reign, now } => Some(Reign {
-            index: reign,
+        Answer::Led { reign: epoch, now } => Some(LeaderEpoch {
+            index: epoch,
             base: now,
             anchor: boottime(),
         }),
@@ -67,29 +67,29 @@ async fn take_over(raft: &Raft) -> Option<Reign> {
 }
 
 /// Expires leases on time until the leader epoch ends.
-async fn keep(core: &Core, raft: &Raft, reign: Reign, vote: Vote) {
+async fn expire_leases(core: &Core, raft: &Raft, epoch: LeaderEpoch, vote: Vote) {
     let mut metrics = raft.server_metrics();
-    let replica = core.life().replica.clone();
+    let replica = core.incarnation().replica.clone();
     loop {
         let leading = {
             let metrics = metrics.borrow_and_update();
             metrics.state == ServerState::Leader && metrics.vote == vote
         };
         let (present, next) = replica.read(|state| (state.reign, state.next_deadline()));
-        if !leading || present != reign.index {
+        if !leading || present != epoch.index {
             return;
         }
-        let now = reign.at(boottime());
+        let now = epoch.at(boottime());
         let pause = match next {
             Some(deadline) if deadline < now => {
-                match propose(raft, reign, Action::Tick, Instant::now() + PATIENCE).await {
+                match propose(raft, epoch, Action::Tick, Instant::now() + PROPOSAL_TIMEOUT).await {
                     Ok(_) => continue,
                     Err(Reply::Lost { .. }) => Duration::ZERO,
                     Err(_) => Duration::from_millis(50),
                 }
             }
-            Some(deadline) => LOOK.min(Duration::from_millis(deadline - now + 1)),
-            None => LOOK,
+            Some(deadline) => EXPIRY_CHECK_INTERVAL.min(Duration::from_millis(deadline - now + 1)),
+            None => EXPIRY_CHECK_INTERVAL,
         };
         tokio::select! {
             () = sleep(pause) => {}

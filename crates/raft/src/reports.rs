@@ -4,36 +4,36 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Bounds memory use, because unknown peers may connect from many addresses.
-const MOST: usize = 256;
+const MAX_SUBJECTS: usize = 256;
 
 /// The last message logged for each subject.
 #[derive(Default)]
-pub(crate) struct Reports {
-    told: Mutex<HashMap<String, String>>,
+pub(crate) struct ProblemLog {
+    logged: Mutex<HashMap<String, String>>,
 }
 
-impl Reports {
+impl ProblemLog {
     /// Logs a warning unless it repeats the last one for this subject.
-    pub(crate) fn trouble(&self, whom: &str, what: String) {
-        let mut told = self.lock();
-        if told.get(whom) == Some(&what) {
+    pub(crate) fn report(&self, subject: &str, message: String) {
+        let mut logged = self.lock();
+        if logged.get(subject) == Some(&message) {
             return;
         }
-        if told.len() >= MOST {
-            told.clear();
+        if logged.len() >= MAX_SUBJECTS {
+            logged.clear();
         }
-        tracing::warn!("{what}");
-        told.insert(whom.to_owned(), what);
+        tracing::warn!("{message}");
+        logged.insert(subject.to_owned(), message);
     }
 
     /// Logs the message if a problem was reported for this subject, and clears the problem.
-    pub(crate) fn well(&self, whom: &str, what: impl FnOnce() -> String) {
-        if self.lock().remove(whom).is_some() {
-            tracing::info!("{}", what());
+    pub(crate) fn resolve(&self, subject: &str, message: impl FnOnce() -> String) {
+        if self.lock().remove(subject).is_some() {
+            tracing::info!("{}", message());
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, String>> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+        self.logged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -13,25 +13,25 @@ use crate::frame::{Receiver, Sender};
 use crate::handshake::{HandshakeError, Identity, Link};
 use crate::machine::{Event, Item};
 use crate::message::{Question, Reply, Request, Response};
-use crate::reports::Reports;
+use crate::reports::ProblemLog;
 
 /// Connections at a time: three lanes for each of a handful of members, and many clients.
 const MAX_CONNECTIONS: usize = 512;
 
 /// Maximum concurrent requests per connection.
-const MAX_UNDER_WAY: usize = 256;
+const MAX_IN_FLIGHT: usize = 256;
 
 /// Replies of one connection that wait to be written.
 const QUEUE: usize = 64;
 
 /// Maximum time without a request before a connection is closed. The peer reconnects when needed.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum time to write a frame. It allows for the largest frame on a slow link.
-const WRITE: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time between keepalives on a watch.
-pub(crate) const ALIVE: Duration = Duration::from_secs(2);
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum time for a request, regardless of the sender's budget.
 const MAX_BUDGET: Duration = Duration::from_secs(300);
@@ -39,7 +39,7 @@ const MAX_BUDGET: Duration = Duration::from_secs(300);
 /// Serves until the member stops.
 pub(crate) async fn serve(core: Arc<Core>, identity: Arc<Identity>, listener: TcpListener) {
     let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    let reports = Arc::new(Reports::default());
+    let problems = Arc::new(ProblemLog::default());
     loop {
         let accepted = tokio::select! {
             () = core.stop.cancelled() => return,
@@ -49,7 +49,7 @@ pub(crate) async fn serve(core: Arc<Core>, identity: Arc<Identity>, listener: Tc
             Ok(accepted) => accepted,
             Err(error) => {
                 // Out of file descriptors, most likely: others may be closed meanwhile.
-                reports.trouble(
+                problems.report(
                     "accept",
                     format!("raft: cannot accept connections: {error}"),
                 );
@@ -58,29 +58,29 @@ pub(crate) async fn serve(core: Arc<Core>, identity: Arc<Identity>, listener: Tc
             }
         };
         let Ok(place) = places.clone().try_acquire_owned() else {
-            reports.trouble(
+            problems.report(
                 "accept",
                 format!("raft: more than {MAX_CONNECTIONS} connections"),
             );
             continue;
         };
-        let (core, identity, reports) = (core.clone(), identity.clone(), reports.clone());
+        let (core, identity, problems) = (core.clone(), identity.clone(), problems.clone());
         core.tasks.clone().spawn(async move {
             let _place = place;
             let stop = core.stop.clone();
             stop.run_until_cancelled(async {
                 match meet(&identity, stream).await {
                     Ok(link) => {
-                        reports.well(&peer.ip().to_string(), || {
+                        problems.resolve(&peer.ip().to_string(), || {
                             format!("raft: {peer} is welcome now")
                         });
-                        converse(core, link).await;
+                        serve_connection(core, link).await;
                     }
                     Err(HandshakeError::Lost(_)) => {}
                     Err(HandshakeError::Refused(reason)) => {
                         let what =
                             format!("raft: refused a connection from {}: {reason}", peer.ip());
-                        reports.trouble(&peer.ip().to_string(), what);
+                        problems.report(&peer.ip().to_string(), what);
                     }
                 }
             })
@@ -94,7 +94,7 @@ async fn meet(identity: &Identity, stream: TcpStream) -> Result<Link, HandshakeE
 }
 
 /// Serves the requests of one connection.
-async fn converse(core: Arc<Core>, link: Link) {
+async fn serve_connection(core: Arc<Core>, link: Link) {
     let Link {
         mut receiver,
         sender,
@@ -104,11 +104,12 @@ async fn converse(core: Arc<Core>, link: Link) {
     let member: Option<Arc<str>> = member.map(Arc::from);
     let (replies, outgoing) = mpsc::channel::<Response>(QUEUE);
     let faults = core.faults.clone();
-    let places = Arc::new(Semaphore::new(MAX_UNDER_WAY));
+    let places = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
     let mut sender = Some(sender);
     let mut outgoing = Some(outgoing);
     loop {
-        let Ok(Ok(question)) = timeout(IDLE, receiver.receive::<Question<Request>>()).await else {
+        let Ok(Ok(question)) = timeout(IDLE_TIMEOUT, receiver.receive::<Question<Request>>()).await
+        else {
             return;
         };
         if faults.deaf() {
@@ -122,7 +123,7 @@ async fn converse(core: Arc<Core>, link: Link) {
         if let Request::Watch { prefix } = request {
             // A connection is for one watch, or for everything else.
             if let Some(sender) = sender.take() {
-                feed(core, id, prefix, receiver, sender).await;
+                serve_watch(core, id, prefix, receiver, sender).await;
             }
             return;
         }
@@ -148,7 +149,7 @@ async fn converse(core: Arc<Core>, link: Link) {
             // After this time the sender has stopped waiting.
             let answered = core
                 .stop
-                .run_until_cancelled(timeout(budget + ALIVE, answering))
+                .run_until_cancelled(timeout(budget + KEEPALIVE_INTERVAL, answering))
                 .await;
             if let Some(Ok(reply)) = answered
                 && !faults.mute()
@@ -163,14 +164,17 @@ async fn converse(core: Arc<Core>, link: Link) {
 
 async fn write(mut sender: Sender, mut outgoing: mpsc::Receiver<Response>) {
     while let Some(response) = outgoing.recv().await {
-        if !matches!(timeout(WRITE, sender.send(&response)).await, Ok(Ok(()))) {
+        if !matches!(
+            timeout(WRITE_TIMEOUT, sender.send(&response)).await,
+            Ok(Ok(()))
+        ) {
             return;
         }
     }
 }
 
 /// Sends changes to a client until it disconnects.
-async fn feed(
+async fn serve_watch(
     core: Arc<Core>,
     id: u64,
     prefix: String,
@@ -178,7 +182,7 @@ async fn feed(
     mut sender: Sender,
 ) {
     let mut events = core.watch(&prefix);
-    let mut alive = interval(ALIVE);
+    let mut alive = interval(KEEPALIVE_INTERVAL);
     let hung_up = async { while receiver.receive::<Question<Request>>().await.is_ok() {} };
     let feeding = async {
         loop {
@@ -207,7 +211,7 @@ async fn feed(
                 continue;
             }
             if !matches!(
-                timeout(WRITE, sender.send(&Response { id, reply })).await,
+                timeout(WRITE_TIMEOUT, sender.send(&Response { id, reply })).await,
                 Ok(Ok(()))
             ) {
                 return;

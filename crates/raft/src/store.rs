@@ -25,11 +25,11 @@ use crate::watch::entry;
 const KIND: &str = "raft";
 
 /// Time between attempts. An election spans several of them.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Maximum time to wait for a response before the request is sent again. It is longer than an election, so the next attempt reaches the new
 /// leader.
-const PATIENCE: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A route to the leader: through the local member, or from outside the group.
 #[async_trait]
@@ -89,7 +89,7 @@ impl<R: Route> RaftStore<R> {
         let mut lost = None;
         let mut refused = "the deadline of the request had passed".to_owned();
         while Instant::now() < deadline {
-            let until = deadline.min(Instant::now() + PATIENCE);
+            let until = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
             let attempt = timeout_at(until, self.route.attempt(body.clone(), until)).await;
             match attempt {
                 Ok(Ok(Reply::Items(items))) => return Ok(Settled::Items(items)),
@@ -113,10 +113,10 @@ impl<R: Route> RaftStore<R> {
                 Ok(Ok(_)) => lost = Some("the reply does not fit the question".to_owned()),
                 Err(_) => lost = Some("no answer in time".to_owned()),
             }
-            if deadline.saturating_duration_since(Instant::now()) <= PAUSE {
+            if deadline.saturating_duration_since(Instant::now()) <= RETRY_DELAY {
                 break;
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
         Err(match lost {
             Some(reason) if matches!(body, Body::Change { .. }) => StoreError::Unknown {
@@ -152,7 +152,7 @@ impl<R: Route> RaftStore<R> {
                 lease_lapsed: false,
             }),
             Settled::Answer(answer) => Ok(answer),
-            Settled::Items(_) => Err(misfit()),
+            Settled::Items(_) => Err(unexpected_answer()),
         }
     }
 }
@@ -195,7 +195,7 @@ impl Drop for Open<'_> {
 }
 
 /// Returns the error for a result of the wrong type, perhaps from another release. The request was applied.
-fn misfit() -> StoreError {
+fn unexpected_answer() -> StoreError {
     StoreError::Unknown {
         store: KIND,
         reason: "the answer does not fit the request".into(),
@@ -232,7 +232,7 @@ impl<R: Route> Store for RaftStore<R> {
         match self.change(write.into(), deadline).await? {
             Answer::Done { version } => Ok(Outcome::Done(Version(version))),
             Answer::ConditionFailed => Ok(Outcome::ConditionFailed),
-            _ => Err(misfit()),
+            _ => Err(unexpected_answer()),
         }
     }
 
@@ -250,7 +250,7 @@ impl<R: Route> Store for RaftStore<R> {
         match self.change(op, deadline).await? {
             Answer::Done { version } => Ok(Outcome::Done(Version(version))),
             Answer::ConditionFailed => Ok(Outcome::ConditionFailed),
-            _ => Err(misfit()),
+            _ => Err(unexpected_answer()),
         }
     }
 
@@ -264,7 +264,7 @@ impl<R: Route> Store for RaftStore<R> {
             .await?
         {
             Answer::Granted { lease } => Ok(Session(lease)),
-            _ => Err(misfit()),
+            _ => Err(unexpected_answer()),
         }
     }
 
@@ -280,7 +280,7 @@ impl<R: Route> Store for RaftStore<R> {
         {
             Answer::Renewed => Ok(Renewal::Renewed { revision: None }),
             Answer::Lapsed => Ok(Renewal::Lapsed),
-            _ => Err(misfit()),
+            _ => Err(unexpected_answer()),
         }
     }
 
@@ -295,7 +295,7 @@ impl<R: Route> Store for RaftStore<R> {
             .await?
         {
             Answer::Done { .. } => Ok(()),
-            _ => Err(misfit()),
+            _ => Err(unexpected_answer()),
         }
     }
 
@@ -310,7 +310,7 @@ impl<R: Route> Store for RaftStore<R> {
             .await?
         {
             Answer::Done { .. } => Ok(()),
-            _ => Err(misfit()),
+            _ => Err(unexpected_answer()),
         }
     }
 

@@ -12,10 +12,10 @@ use crate::conformance::{
 use crate::{Condition, Outcome, Renewal, StoreError, WatchEvent};
 
 /// A short deadline: long enough to send, too short to be mistaken for something else.
-const SHORT: Duration = Duration::from_secs(3);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time between two renewals.
-const POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A write whose response is lost has an unknown outcome and is applied at most once. A read reveals the outcome.
 ///
@@ -34,17 +34,23 @@ pub async fn lost_answers(fixture: &dyn Fixture) {
         fixture.lose_answers(0, true).await;
         let text = round.to_string();
         let attempt = put(&key, &text, condition.clone());
-        let error = within(SHORT, "a write", |deadline| deaf.write(attempt, deadline)).await;
+        let error = within(SHORT_TIMEOUT, "a write", |deadline| {
+            deaf.write(attempt, deadline)
+        })
+        .await;
         let error = error.expect_err("there was no answer");
         assert!(
             error.is_unknown(),
             "round {round}: may have been applied, but: {error}"
         );
-        let read = within(SHORT, "a read", |deadline| deaf.read(&base, deadline)).await;
+        let read = within(SHORT_TIMEOUT, "a read", |deadline| {
+            deaf.read(&base, deadline)
+        })
+        .await;
         assert!(read.is_err(), "there was no answer");
         fixture.lose_answers(0, false).await;
 
-        let limit = Instant::now() + fixture.patience();
+        let limit = Instant::now() + fixture.recovery_timeout();
         while value(&*other, &key).await.as_deref() != Some(text.as_str()) {
             assert!(
                 Instant::now() < limit,
@@ -59,10 +65,13 @@ pub async fn lost_answers(fixture: &dyn Fixture) {
     // With `Always`, no condition would prevent a second application.
     fixture.lose_answers(0, true).await;
     let attempt = put(&key, "once", Condition::Always);
-    let error = within(SHORT, "a write", |deadline| deaf.write(attempt, deadline)).await;
+    let error = within(SHORT_TIMEOUT, "a write", |deadline| {
+        deaf.write(attempt, deadline)
+    })
+    .await;
     assert!(error.is_err_and(|error| error.is_unknown()));
     fixture.lose_answers(0, false).await;
-    let limit = Instant::now() + fixture.patience();
+    let limit = Instant::now() + fixture.recovery_timeout();
     while value(&*other, &key).await.as_deref() != Some("once") {
         assert!(
             Instant::now() < limit,
@@ -75,7 +84,7 @@ pub async fn lost_answers(fixture: &dyn Fixture) {
     done(&*other, put(&format!("{prefix}end"), "", Condition::Always)).await;
     let mut seen = Vec::new();
     loop {
-        match next(&mut watch, fixture.patience()).await {
+        match next(&mut watch, fixture.recovery_timeout()).await {
             WatchEvent::Put(entry) if entry.key == key => seen.push(entry.version),
             WatchEvent::Put(entry) if entry.key.ends_with("/end") => break,
             _ => {}
@@ -94,11 +103,11 @@ pub async fn frozen_member(fixture: &dyn Fixture) {
         let mut expected = BTreeMap::new();
         for client in 0..3 {
             let (store, key) = (fixture.client(client), format!("{base}/{member}/{client}"));
-            let limit = Instant::now() + fixture.patience();
+            let limit = Instant::now() + fixture.recovery_timeout();
             // A write that went to the silent member is unknown; the next one must find another.
             let outcome = loop {
                 let attempt = put(&key, "x", Condition::Absent);
-                match within(AMPLE_WRITE, "a write", |deadline| {
+                match within(WRITE_TIMEOUT, "a write", |deadline| {
                     store.write(attempt, deadline)
                 })
                 .await
@@ -108,7 +117,7 @@ pub async fn frozen_member(fixture: &dyn Fixture) {
                 }
             };
             expected.insert(key, outcome);
-            let read = within(AMPLE_WRITE, "a read", |deadline| {
+            let read = within(WRITE_TIMEOUT, "a read", |deadline| {
                 store.read(&base, deadline)
             })
             .await;
@@ -126,7 +135,7 @@ pub async fn frozen_member(fixture: &dyn Fixture) {
 }
 
 /// Enough to try every member of three.
-const AMPLE_WRITE: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The disk of the store's own leader hangs, and the other members elect another one. A confirmed renewal still keeps
 /// its keys for the whole time to live, and a lease that is renewed all the time never expires.
@@ -152,7 +161,7 @@ pub async fn hanging_leader(fixture: &dyn Fixture) {
         let mut valid_until = None;
         while Instant::now() < end {
             let sent = Instant::now();
-            let renewal = within(SHORT, "a renewal", |deadline| {
+            let renewal = within(SHORT_TIMEOUT, "a renewal", |deadline| {
                 store.renew_lease(lease, deadline)
             });
             match renewal.await {
@@ -160,13 +169,16 @@ pub async fn hanging_leader(fixture: &dyn Fixture) {
                 Ok(Renewal::Lapsed) => valid_until = None,
                 Err(_) => {}
             }
-            let read = within(SHORT, "a read", |deadline| other.read(key, deadline)).await;
+            let read = within(SHORT_TIMEOUT, "a read", |deadline| {
+                other.read(key, deadline)
+            })
+            .await;
             let is_gone = read.is_ok_and(|snapshot| snapshot.entries.is_empty());
             assert!(
                 !is_gone || valid_until.is_none_or(|until| until <= Instant::now()),
                 "client {client}: the key is gone although its lease was renewed"
             );
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         assert!(
             valid_until.is_some_and(|until| until > Instant::now()),
@@ -187,7 +199,7 @@ pub async fn leader_loss(fixture: &dyn Fixture) {
     let base = scratch("leader");
     let prefix = format!("{base}/");
     let mut watch = established(&*writer, &*watcher, &prefix).await;
-    let ttl = fixture.ttl() + fixture.patience();
+    let ttl = fixture.ttl() + fixture.recovery_timeout();
     let lease = writer
         .grant_lease(ttl, soon())
         .await
@@ -206,7 +218,10 @@ pub async fn leader_loss(fixture: &dyn Fixture) {
         }
         let key = format!("{prefix}{number:03}");
         let attempt = put(&key, "x", Condition::Absent);
-        let answer = within(SHORT, "a write", |deadline| writer.write(attempt, deadline)).await;
+        let answer = within(SHORT_TIMEOUT, "a write", |deadline| {
+            writer.write(attempt, deadline)
+        })
+        .await;
         answers.insert(key, answer);
     }
     until_writable(fixture, &*writer, &format!("{base}-recovered")).await;
@@ -217,13 +232,13 @@ pub async fn leader_loss(fixture: &dyn Fixture) {
     );
     fixture.restore().await;
     until_writable(fixture, &*watcher, &format!("{prefix}~end")).await;
-    told_the_truth(fixture, &prefix, &answers).await;
+    check_outcomes(fixture, &prefix, &answers).await;
 
     // Collect the events up to the marker. A resync is acceptable too, because it forces a read.
     let mut seen = Vec::new();
     let mut resync = false;
     loop {
-        match next(&mut watch, fixture.patience()).await {
+        match next(&mut watch, fixture.recovery_timeout()).await {
             WatchEvent::Put(entry) if entry.key.ends_with("~end") => break,
             WatchEvent::Put(entry) if !entry.key.ends_with("marker") => seen.push(entry.key),
             WatchEvent::Resync => {
@@ -272,7 +287,7 @@ pub async fn quorum_loss(fixture: &dyn Fixture) {
     let ttl = match fixture.stores_empty_leases() {
         true => fixture.ttl(),
         // The client itself knows when this lease has expired, so it must outlast the test.
-        false => fixture.patience() * 10,
+        false => fixture.recovery_timeout() * 10,
     };
     let lease = fixture.client(0).grant_lease(ttl, soon()).await;
     let lease = lease.expect("a lease");
@@ -293,14 +308,20 @@ pub async fn quorum_loss(fixture: &dyn Fixture) {
     for round in 0..3 {
         for client in 0..3 {
             let store = fixture.client(client);
-            let read = within(SHORT, "a read", |deadline| store.read(&base, deadline)).await;
+            let read = within(SHORT_TIMEOUT, "a read", |deadline| {
+                store.read(&base, deadline)
+            })
+            .await;
             assert!(
                 read.is_err(),
                 "round {round}: a read was served without a quorum"
             );
             let key = format!("{prefix}{round}-{client}");
             let attempt = put(&key, "x", Condition::Absent);
-            let answer = within(SHORT, "a write", |deadline| store.write(attempt, deadline)).await;
+            let answer = within(SHORT_TIMEOUT, "a write", |deadline| {
+                store.write(attempt, deadline)
+            })
+            .await;
             assert!(
                 answer.is_err(),
                 "round {round}: {answer:?} without a quorum"
@@ -309,12 +330,12 @@ pub async fn quorum_loss(fixture: &dyn Fixture) {
         }
     }
     let store = fixture.client(0);
-    let renewal = within(SHORT, "a renewal", |deadline| {
+    let renewal = within(SHORT_TIMEOUT, "a renewal", |deadline| {
         store.renew_lease(&lease, deadline)
     })
     .await;
     assert!(renewal.is_err(), "{renewal:?} without a quorum");
-    let granted = within(SHORT, "a grant", |deadline| {
+    let granted = within(SHORT_TIMEOUT, "a grant", |deadline| {
         store.grant_lease(fixture.ttl(), deadline)
     })
     .await;
@@ -331,11 +352,11 @@ pub async fn quorum_loss(fixture: &dyn Fixture) {
         value(&*store, &format!("{prefix}before")).await.is_some(),
         "a write was lost"
     );
-    told_the_truth(fixture, &prefix, &answers).await;
+    check_outcomes(fixture, &prefix, &answers).await;
 }
 
 /// Checks that successful writes are present and refused writes are absent. Writes with unknown outcome may be either.
-async fn told_the_truth(
+async fn check_outcomes(
     fixture: &dyn Fixture,
     prefix: &str,
     answers: &BTreeMap<String, Result<Outcome, StoreError>>,

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use crate::conformance::{Fixture, done, put, put_leased, read, scratch, soon, value};
 use crate::{Condition, Renewal, Store, Write};
 
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Keys vanish with their lease and not before; renewing keeps them; an expired lease stays expired.
 pub async fn leases(fixture: &dyn Fixture) {
@@ -28,7 +28,7 @@ async fn grant(fixture: &dyn Fixture, store: &dyn Store) -> Session {
 /// Grants a lease that does not expire even on a slow machine.
 pub(super) async fn grant_lasting(fixture: &dyn Fixture, store: &dyn Store) -> Session {
     store
-        .grant_lease(fixture.ttl() + fixture.patience(), soon())
+        .grant_lease(fixture.ttl() + fixture.recovery_timeout(), soon())
         .await
         .expect("a lease can be had")
 }
@@ -53,10 +53,10 @@ async fn lapse(fixture: &dyn Fixture) {
     ));
     while value(&*other, &key).await.is_some() {
         assert!(
-            begin.elapsed() < fixture.ttl() + fixture.patience(),
+            begin.elapsed() < fixture.ttl() + fixture.recovery_timeout(),
             "the key outlives its lease"
         );
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
     assert!(
         begin.elapsed() >= fixture.ttl(),

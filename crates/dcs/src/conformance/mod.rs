@@ -41,7 +41,7 @@ pub trait Fixture: Send + Sync {
     }
 
     /// How long a key may outlive its lease, and how long the store may take to work again after a fault.
-    fn patience(&self) -> Duration {
+    fn recovery_timeout(&self) -> Duration {
         Duration::from_secs(20)
     }
 
@@ -93,13 +93,13 @@ pub trait Fixture: Send + Sync {
 }
 
 /// Time by which a call may exceed its deadline, for scheduling on a busy machine.
-const SCHEDULING: Duration = Duration::from_secs(5);
+const SCHEDULING_MARGIN: Duration = Duration::from_secs(5);
 
 /// The deadline of a call that is expected to succeed.
-const AMPLE: Duration = Duration::from_secs(15);
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 fn soon() -> Instant {
-    Instant::now() + AMPLE
+    Instant::now() + CALL_TIMEOUT
 }
 
 /// Returns a unique prefix.
@@ -181,7 +181,7 @@ async fn within<T, F: Future<Output = Result<T, StoreError>>>(
     let answer = call(begin + time).await;
     let took = begin.elapsed();
     assert!(
-        took < time + SCHEDULING,
+        took < time + SCHEDULING_MARGIN,
         "{what} had {time:?} and took {took:?}"
     );
     answer
@@ -189,11 +189,11 @@ async fn within<T, F: Future<Output = Result<T, StoreError>>>(
 
 /// Waits for the store to work again: tries until a write is done.
 async fn until_writable(fixture: &dyn Fixture, store: &dyn Store, key: &str) {
-    let limit = Instant::now() + fixture.patience();
+    let limit = Instant::now() + fixture.recovery_timeout();
     loop {
         let attempt = store.write(
             put(key, "works", Condition::Always),
-            Instant::now() + AMPLE / 5,
+            Instant::now() + CALL_TIMEOUT / 5,
         );
         match attempt.await {
             Ok(_) => return,

@@ -17,7 +17,7 @@ pub async fn watches(fixture: &dyn Fixture) {
     let key = format!("{prefix}a");
     let version = done(&*store, put(&key, "1", Condition::Always)).await;
     done(&*store, put(&beside, "x", Condition::Always)).await;
-    match next(&mut watch, fixture.patience()).await {
+    match next(&mut watch, fixture.recovery_timeout()).await {
         WatchEvent::Put(entry) => {
             assert_eq!((&entry.key, &entry.value[..]), (&key, &b"1"[..]));
             assert_eq!(entry.version, version);
@@ -26,7 +26,7 @@ pub async fn watches(fixture: &dyn Fixture) {
     }
     done(&*store, delete(&key, Condition::Always)).await;
     assert_eq!(
-        next(&mut watch, fixture.patience()).await,
+        next(&mut watch, fixture.recovery_timeout()).await,
         WatchEvent::Delete { key: key.clone() }
     );
 
@@ -35,11 +35,11 @@ pub async fn watches(fixture: &dyn Fixture) {
         .await
         .expect("a lease can be had");
     done(&*store, put_leased(&key, "2", &lease)).await;
-    match next(&mut watch, fixture.patience()).await {
+    match next(&mut watch, fixture.recovery_timeout()).await {
         WatchEvent::Put(entry) => assert!(fixture.shows(&entry, &lease)),
         other => panic!("{other:?} instead of a put"),
     }
-    let lapse = next(&mut watch, fixture.ttl() + fixture.patience()).await;
+    let lapse = next(&mut watch, fixture.ttl() + fixture.recovery_timeout()).await;
     let gone = WatchEvent::Delete { key: key.clone() };
     assert_eq!(lapse, gone, "a lapse is a deletion");
 
@@ -53,7 +53,7 @@ pub async fn watches(fixture: &dyn Fixture) {
             ),
         );
         let version = version.await;
-        match next(&mut watch, fixture.patience()).await {
+        match next(&mut watch, fixture.recovery_timeout()).await {
             WatchEvent::Put(entry) => assert_eq!(entry.version, version, "missed or out of order"),
             other => panic!("{other:?} instead of a put"),
         }
@@ -65,7 +65,7 @@ pub async fn watches(fixture: &dyn Fixture) {
     if now.is_ok_and(|now| now.revision.is_some()) {
         let mut reached = None;
         while reached < Some(last) {
-            match timeout(fixture.patience(), watch.recv()).await {
+            match timeout(fixture.recovery_timeout(), watch.recv()).await {
                 Ok(Some(WatchEvent::Reached(revision))) => reached = Some(revision),
                 Ok(Some(_)) => {}
                 _ => panic!("the watch does not tell how far it has got"),
@@ -106,9 +106,12 @@ pub(super) async fn established(
 }
 
 /// Returns the next change or `Resync`.
-pub(super) async fn next(watch: &mut Receiver<WatchEvent>, patience: Duration) -> WatchEvent {
+pub(super) async fn next(
+    watch: &mut Receiver<WatchEvent>,
+    recovery_timeout: Duration,
+) -> WatchEvent {
     loop {
-        match timeout(patience, watch.recv()).await {
+        match timeout(recovery_timeout, watch.recv()).await {
             Ok(Some(WatchEvent::Reached(_))) => {}
             Ok(event) => return event.expect("a watch does not end"),
             Err(_) => panic!("the watch is silent"),

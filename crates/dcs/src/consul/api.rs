@@ -258,10 +258,10 @@ impl Api {
             true => Failure::MaybeDone(error.to_string()),
             false => Failure::NotDone(error.to_string()),
         })?;
-        self.judge(answer, has_index)
+        self.classify(answer, has_index)
     }
 
-    fn judge(&self, answer: HttpAnswer, has_index: bool) -> Result<Response, Failure> {
+    fn classify(&self, answer: HttpAnswer, has_index: bool) -> Result<Response, Failure> {
         let HttpAnswer {
             status,
             headers,

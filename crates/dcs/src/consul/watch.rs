@@ -13,10 +13,10 @@ use super::{relative, transaction};
 use crate::{Entry, WatchEvent};
 
 /// Maximum time that one query waits for a change. A query that goes unanswered is noticed after it.
-const WAIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum time for a query. Consul adds up to a sixteenth of the wait time as jitter, and the rest covers network delay.
-const TIMEOUT: Duration = Duration::from_secs(37);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(37);
 
 /// Delay after a failed query, and minimum time between two queries that show no change.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -27,8 +27,8 @@ pub(super) async fn run(api: Arc<Api>, prefix: String, events: mpsc::Sender<Watc
     let watching = async {
         loop {
             let asked = Instant::now();
-            let limit = asked + TIMEOUT;
-            let query = api.wait_for_change(relative(&prefix), state.index, WAIT, limit);
+            let limit = asked + QUERY_TIMEOUT;
+            let query = api.wait_for_change(relative(&prefix), state.index, WAIT_TIMEOUT, limit);
             match query.await {
                 Ok(response) => {
                     let index = response.index().unwrap_or(0);

@@ -35,12 +35,12 @@ impl Discovery {
         http: &HttpClient,
         deadline: Instant,
     ) -> Result<Vec<String>, String> {
-        let told = |error: SrvError| match std::error::Error::source(&error) {
+        let describe = |error: SrvError| match std::error::Error::source(&error) {
             Some(source) => format!("{error}: {source}"),
             None => error.to_string(),
         };
         let resolver = match self.name_servers.as_slice() {
-            [] => SrvResolver::of_system().await.map_err(told)?,
+            [] => SrvResolver::of_system().await.map_err(describe)?,
             servers => SrvResolver::new(servers.to_vec()),
         };
         let mut why = format!("the domain {} has no SRV records of etcd", self.domain);
@@ -52,7 +52,7 @@ impl Discovery {
                 Ok(hosts) => hosts,
                 // Some name servers refuse queries for unknown names.
                 Err(error) => {
-                    why = told(error);
+                    why = describe(error);
                     continue;
                 }
             };

@@ -16,7 +16,7 @@ use crate::etcd::{Freshness, Header, Pool, Repeat};
 use crate::{Entry, WatchEvent};
 
 /// Maximum time that one request waits for a change. Then another member is asked, since this one may hang.
-const WAIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum time for response headers, and for a read.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -103,7 +103,7 @@ impl Watch {
             }
             Ok::<(), String>(())
         };
-        let is_silent = match timeout(WAIT, read).await {
+        let is_silent = match timeout(WAIT_TIMEOUT, read).await {
             Ok(read) => read.map(|()| body.is_empty())?,
             Err(_) => true,
         };

@@ -14,13 +14,13 @@ use crate::WatchEvent;
 use crate::etcd::{Api, Failure, Freshness, Pool, Repeat};
 
 /// Maximum time to open the stream or to probe an endpoint.
-const OPENING: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay after a failed attempt.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Maximum time without an event before the member is checked.
-const SILENCE: Duration = Duration::from_secs(30);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A message larger than this cannot be a cluster's state.
 const LONGEST_MESSAGE: usize = 16 * 1024 * 1024;
@@ -42,7 +42,7 @@ pub(super) async fn run(
             if let Err(reason) = watch.follow().await {
                 tracing::debug!(%reason, "the watch of etcd was interrupted");
                 watch.failures += 1;
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
         }
     };
@@ -91,7 +91,7 @@ impl Watch {
         let mut request = wire::range(&self.prefix);
         request["progress_notify"] = json!(true);
         let request = json!({"create_request": request});
-        let limit = Instant::now() + OPENING;
+        let limit = Instant::now() + REQUEST_TIMEOUT;
         let opened = self
             .pool
             .api
@@ -109,7 +109,7 @@ impl Watch {
                     }
                     continue;
                 }
-                piece = timeout(SILENCE, stream.next()) => piece,
+                piece = timeout(SILENCE_TIMEOUT, stream.next()) => piece,
             };
             match piece {
                 Ok(Some(Ok(piece))) => received.extend_from_slice(&piece),
@@ -179,7 +179,7 @@ impl Watch {
     /// Checks that the member reaches the majority. One that hangs keeps its connections, and may still answer other
     /// requests.
     async fn is_current(&self, endpoint: &str) -> Result<(), String> {
-        let limit = Instant::now() + OPENING;
+        let limit = Instant::now() + REQUEST_TIMEOUT;
         let probe = self.pool.api.probe();
         let answer = self.pool.ask(endpoint, &probe, Repeat::Freely, limit);
         answer.await.map(drop).map_err(Failure::reason)

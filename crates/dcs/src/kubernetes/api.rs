@@ -259,10 +259,10 @@ impl Api {
                 false => Failure::NotDone(error.to_string()),
             }
         })?;
-        self.judge(request, &server, &answer)
+        self.classify(request, &server, &answer)
     }
 
-    fn judge(
+    fn classify(
         &self,
         request: &Request<'_>,
         server: &str,

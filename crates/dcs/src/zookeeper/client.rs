@@ -217,7 +217,7 @@ impl Client {
         let opened =
             self.connector
                 .open(&server, None, SESSION_TTL, Purpose::Requests, events, limit);
-        self.judge(&server, opened.await)
+        self.classify(&server, opened.await)
     }
 
     /// Begins the session of a lease, or continues it at this server.
@@ -235,10 +235,10 @@ impl Client {
         let opened = self
             .connector
             .open(&server, session, ttl, Purpose::Lease, None, limit);
-        self.judge(&server, opened.await)
+        self.classify(&server, opened.await)
     }
 
-    fn judge(
+    fn classify(
         &self,
         server: &HostPort,
         opened: Result<Connection, OpenError>,

@@ -110,8 +110,10 @@ impl Leases {
 
     async fn renew_once(&self, lease: &Lease, limit: Limit) -> Result<(), Failure> {
         // A write that hangs does not hold up the renewal for long. It loses its connection.
-        let patience = Instant::now() + limit.silence / 2;
-        let slot = timeout_at(patience, lease.connection.lock()).await.ok();
+        let lock_deadline = Instant::now() + limit.silence / 2;
+        let slot = timeout_at(lock_deadline, lease.connection.lock())
+            .await
+            .ok();
         let connection = self.resume(lease, limit).await?;
         if let Some(mut slot) = slot {
             *slot = Some(connection);

@@ -185,7 +185,7 @@ impl Fixture for Clients<'_> {
     }
 
     /// After a long outage, the API server waits up to two minutes before it connects to an etcd server again.
-    fn patience(&self) -> Duration {
+    fn recovery_timeout(&self) -> Duration {
         Duration::from_secs(if self.etcd.members() > 1 { 150 } else { 20 })
     }
 

@@ -147,7 +147,7 @@ impl TlsClient {
         TlsConnector::from(Arc::clone(&self.config))
             .connect(name, stream)
             .await
-            .map_err(in_words)
+            .map_err(explain)
     }
 }
 
@@ -170,7 +170,7 @@ fn roots(roots: &Roots) -> Result<Trusted, TlsError> {
 }
 
 /// Replaces the library's certificate error with a more helpful message, if there is one.
-fn in_words(error: io::Error) -> io::Error {
+fn explain(error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
     match inner.and_then(refused) {
         Some(refused) => io::Error::new(

@@ -13,7 +13,7 @@ use super::{TlsClient, TlsClientOptions, TlsError};
 
 /// Maximum time that a connection waits for a reload if previous certificates exist. The leader renews its lease over such connections, and
 /// must not lose it because of a hung disk.
-const PATIENCE: Duration = Duration::from_secs(1);
+const CERT_RELOAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A TLS client that is reloaded when its files change.
 pub(crate) struct CurrentTls {
@@ -25,7 +25,7 @@ pub(crate) struct CurrentTls {
 struct State {
     good: Option<Loaded>,
     /// The reload in progress. There is at most one, so that a hung disk blocks only one thread.
-    look: Option<(Instant, JoinHandle<Result<Loaded, TlsError>>)>,
+    reload: Option<(Instant, JoinHandle<Result<Loaded, TlsError>>)>,
     /// The last problem that was logged.
     problem: Option<String>,
 }
@@ -54,20 +54,20 @@ impl CurrentTls {
         let mut state = self.state.lock().await;
         let State {
             good,
-            look,
+            reload,
             problem,
         } = &mut *state;
-        let (since, looking) = look.get_or_insert_with(|| {
+        let (since, reloading) = reload.get_or_insert_with(|| {
             let (options, known) = (self.options.clone(), good.clone());
-            let look = tokio::task::spawn_blocking(move || look_at(&options, known));
-            (Instant::now(), look)
+            let reload = tokio::task::spawn_blocking(move || load_if_changed(&options, known));
+            (Instant::now(), reload)
         });
         let found = match good {
-            None => Ok(looking.await),
-            Some(_) => timeout_at(*since + PATIENCE, looking).await,
+            None => Ok(reloading.await),
+            Some(_) => timeout_at(*since + CERT_RELOAD_TIMEOUT, reloading).await,
         };
         if found.is_ok() {
-            *look = None;
+            *reload = None;
         }
         let found = match found {
             Ok(Ok(found)) => found,
@@ -81,10 +81,10 @@ impl CurrentTls {
             }
             (Err(error), None) => Err(error),
             (Err(error), Some(before)) => {
-                let told = error.to_string();
-                if problem.as_ref() != Some(&told) {
-                    tracing::warn!("certificates stay those of before: {told}");
-                    *problem = Some(told);
+                let message = error.to_string();
+                if problem.as_ref() != Some(&message) {
+                    tracing::warn!("certificates stay those of before: {message}");
+                    *problem = Some(message);
                 }
                 Ok(before.client.clone())
             }
@@ -93,7 +93,7 @@ impl CurrentTls {
 }
 
 /// Loads the files if they have changed. Blocks.
-fn look_at(options: &TlsClientOptions, known: Option<Loaded>) -> Result<Loaded, TlsError> {
+fn load_if_changed(options: &TlsClientOptions, known: Option<Loaded>) -> Result<Loaded, TlsError> {
     // Read the metadata first, so that a change during loading triggers another reload.
     let files: Vec<_> = options.files().into_iter().flat_map(identities).collect();
     match known {

@@ -53,7 +53,7 @@ impl Fixture for Three {
         self.stores[number].clone()
     }
 
-    fn patience(&self) -> Duration {
+    fn recovery_timeout(&self) -> Duration {
         Duration::from_secs(30)
     }
 

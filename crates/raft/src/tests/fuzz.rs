@@ -8,7 +8,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::command::Command;
-use crate::disk::{Standing, StoredSnapshot};
+use crate::disk::{PersistentState, StoredSnapshot};
 use crate::frame::{Key, Receiver};
 use crate::machine::State;
 use crate::message::{Question, Request, Response};
@@ -61,7 +61,7 @@ fn messages_and_records() {
         let read = [
             reads::<Question<Request>>(input),
             reads::<Response>(input),
-            reads::<Standing>(input),
+            reads::<PersistentState>(input),
             reads::<StoredSnapshot>(input),
             reads::<State>(input),
             reads::<Entry<Group>>(input),

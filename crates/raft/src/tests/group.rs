@@ -92,8 +92,8 @@ async fn all_members_restart_after_snapshot_and_purge() {
 
 /// Makes a snapshot of everything applied and removes the log before it.
 async fn purge(group: &TestGroup, number: usize) {
-    let life = group.node(number).core().life();
-    let raft = life.raft.get().unwrap();
+    let incarnation = group.node(number).core().incarnation();
+    let raft = incarnation.raft.get().unwrap();
     raft.trigger().snapshot().await.unwrap();
     let taken = eventually("a snapshot", || raft.metrics().borrow().snapshot).await;
     raft.trigger().purge_log(taken.index).await.unwrap();
@@ -121,7 +121,7 @@ async fn a_member_that_was_away_for_long_catches_up_by_snapshot_and_says_resync(
     group.cut(away, false);
     let resync =
         async { while watch.recv().await.expect("the watch goes on") != WatchEvent::Resync {} };
-    timeout(super::PATIENCE, resync)
+    timeout(super::TEST_TIMEOUT, resync)
         .await
         .expect("a snapshot is announced");
     assert_eq!(get(&*group.store(away), "/k").await.as_deref(), Some("19"));
@@ -129,7 +129,7 @@ async fn a_member_that_was_away_for_long_catches_up_by_snapshot_and_says_resync(
         group
             .node(away)
             .core()
-            .life()
+            .incarnation()
             .replica
             .read(|state| state.keys["/k"].value.0.clone())
     };
@@ -197,7 +197,10 @@ async fn a_lease_outlives_its_leader_and_lapses_under_the_next() {
     group.store(other).write(write, soon()).await.unwrap();
     group.stop(old).await;
     while get(&*group.store(other), "/leader").await.is_some() {
-        assert!(begun.elapsed() < super::PATIENCE, "the lease never lapses");
+        assert!(
+            begun.elapsed() < super::TEST_TIMEOUT,
+            "the lease never lapses"
+        );
         sleep(Duration::from_millis(50)).await;
     }
     assert!(begun.elapsed() >= ttl, "lapsed after {:?}", begun.elapsed());
@@ -296,7 +299,7 @@ async fn a_member_of_a_former_group_is_kept_out() {
         group
             .node(2)
             .core()
-            .life()
+            .incarnation()
             .replica
             .read(|state| state.keys.contains_key("/k"))
     };
@@ -319,7 +322,13 @@ async fn a_member_of_a_former_group_is_kept_out() {
 /// Waits until `other` remembers every change that the file of `number` has had.
 async fn wait_until_remembered(group: &TestGroup, number: usize, other: usize) {
     let count = |at: usize| {
-        let saved = group.node(at).core().life().disk.saved_changes().unwrap();
+        let saved = group
+            .node(at)
+            .core()
+            .incarnation()
+            .disk
+            .saved_changes()
+            .unwrap();
         saved.get(&group.addrs[number]).copied()
     };
     eventually("an exchange of counts", || {
@@ -387,12 +396,12 @@ async fn a_group_whose_files_are_all_old_goes_on_with_the_newest() {
         let value = number.to_string();
         set(&*group.store(0), "/k", &value).await;
         let holds = |other: usize| {
-            let life = group.node(other).core().life();
+            let incarnation = group.node(other).core().incarnation();
             let read = |state: &State| {
                 let item = state.keys.get("/k");
                 item.is_some_and(|item| item.value.0 == value.as_bytes())
             };
-            life.replica.read(read)
+            incarnation.replica.read(read)
         };
         eventually("the write", || (0..3).all(holds).then_some(())).await;
         // The saved files differ in their change counts, too.
@@ -425,11 +434,11 @@ async fn a_running_member_notices_that_its_file_is_old() {
     let old = (group.wait_for_leader().await + 1) % 3;
     let later = 1_000_000;
     let addr = group.addrs[old].clone();
-    let witness = group.node((old + 1) % 3).core().life();
+    let witness = group.node((old + 1) % 3).core().incarnation();
     witness.disk.learn_changes(&[(addr.clone(), later)].into());
     let core = group.node(old).core();
     eventually("a new beginning", || {
-        let standing = core.life().disk.standing().ok()?;
+        let standing = core.incarnation().disk.standing().ok()?;
         (standing.changes[&addr] > later).then_some(())
     })
     .await;
@@ -451,7 +460,7 @@ async fn the_file_stays_small() {
     for number in 0..2500 {
         set(&*store, &format!("/k/{}", number % 10), &value).await;
     }
-    let size = fs::metadata(group.node(0).core().life().disk.path())
+    let size = fs::metadata(group.node(0).core().incarnation().disk.path())
         .unwrap()
         .len();
     assert!(size < 12 << 20, "{size} bytes");
@@ -482,11 +491,11 @@ async fn a_member_whose_disk_failed_says_why_and_begins_again() {
     let mut watch = group.store(0).watch("/");
     // The disk fails under the running member, and cannot be opened again.
     let core = group.node(0).core();
-    let path = core.life().disk.path().to_owned();
+    let path = core.incarnation().disk.path().to_owned();
     let aside = path.with_extension("aside");
     fs::rename(&path, &aside).unwrap();
     fs::write(&path, "unreadable").unwrap();
-    core.life().disk.close();
+    core.incarnation().disk.close();
     let failed = group
         .store(0)
         .write(put("/k", "2", Condition::Always), short())

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use crate::clock::{Reign, millis};
+use crate::clock::{LeaderEpoch, millis};
 use crate::command::{Action, Answer, Blob, Change, Command, Condition, Millis, Op, RequestId};
 use crate::machine::{Event, State};
 
@@ -306,7 +306,7 @@ fn what_is_too_big_is_refused() {
 
 #[test]
 fn the_leaders_clock_counts_from_its_own_start() {
-    let reign = Reign {
+    let reign = LeaderEpoch {
         index: 7,
         base: 500,
         anchor: Duration::from_millis(90_000),

@@ -27,10 +27,10 @@ use crate::level::LEVEL;
 use crate::{RaftClient, RaftConfig, RaftNode};
 
 /// Generous: the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn soon() -> Instant {
-    Instant::now() + PATIENCE
+    Instant::now() + TEST_TIMEOUT
 }
 
 /// Members with a directory and a port each.
@@ -107,7 +107,7 @@ impl TestGroup {
     /// The member that leads and serves, among those that are not cut off.
     fn leader(&self) -> Option<usize> {
         let serves =
-            |node: &RaftNode| !node.core().faults.mute() && node.core().lock_reign().is_some();
+            |node: &RaftNode| !node.core().faults.mute() && node.core().lock_epoch().is_some();
         self.nodes
             .iter()
             .position(|node| node.as_ref().is_some_and(serves))
@@ -127,7 +127,7 @@ impl TestGroup {
 
     /// Waits until the group has recorded this release's feature level.
     async fn wait_for_level(&self) {
-        let level = |node: &RaftNode| node.core().life().replica.read(|state| state.level);
+        let level = |node: &RaftNode| node.core().incarnation().replica.read(|state| state.level);
         eventually("an agreement on the release", || {
             let mut running = self.nodes.iter().flatten();
             running.all(|node| level(node) == LEVEL).then_some(())

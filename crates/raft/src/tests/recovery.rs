@@ -107,8 +107,10 @@ async fn the_newest_data_survives() {
     restore(&group, 0, &old);
     let (newest, lost) = (1, [2, 3, 4]);
     let holds = || {
-        let life = group.node(newest).core().life();
-        life.replica.read(|state| state.keys.contains_key("/k"))
+        let incarnation = group.node(newest).core().incarnation();
+        incarnation
+            .replica
+            .read(|state| state.keys.contains_key("/k"))
     };
     eventually("the write", || holds().then_some(())).await;
     for number in lost {
@@ -176,7 +178,7 @@ async fn a_new_group_gets_a_backup() {
 
     group.start(2).await;
     let core = group.node(0).core();
-    let level = || core.life().replica.read(|state| state.level);
+    let level = || core.incarnation().replica.read(|state| state.level);
     eventually("an agreement on the release", || {
         (level() > 0).then_some(())
     })
