@@ -32,7 +32,7 @@ pub enum SrvError {
     #[error("{0} is not a domain name")]
     NotAName(String),
     /// No name server answered, or all refused.
-    #[error("no name server tells of {name}: {reason}")]
+    #[error("cannot look up {name}: {reason}")]
     NoAnswer {
         name: String,
         /// The failure of the last name server tried.
@@ -347,7 +347,7 @@ mod tests {
         assert_eq!(lookup(vec![absent.await, good]).await.unwrap(), []);
         let error = lookup(vec![broken]).await.unwrap_err();
         assert!(
-            error.starts_with("no name server tells of _etcd._tcp.example: 127.0.0.1:"),
+            error.starts_with("cannot look up _etcd._tcp.example: 127.0.0.1:"),
             "{error}"
         );
     }

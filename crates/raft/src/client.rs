@@ -274,7 +274,7 @@ impl Outside {
         loop {
             let Response { reply, .. } = timeout(WATCH_SILENCE_TIMEOUT, receiver.receive())
                 .await
-                .map_err(|_| lost("nothing heard"))?
+                .map_err(|_| lost("the watch timed out"))?
                 .map_err(|error| lost(&error.to_string()))?;
             if !begun {
                 begun = true;

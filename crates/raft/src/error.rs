@@ -6,9 +6,7 @@ use std::path::PathBuf;
 pub enum RaftError {
     /// The configuration contradicts itself.
     #[error("raft configuration: {what}")]
-    Config {
-        what: String,
-    },
+    Config { what: String },
     /// The directory cannot be made or written.
     #[error("raft data_dir {path} cannot be written: make it a directory of the agent's user")]
     DataDir {
@@ -20,13 +18,11 @@ pub enum RaftError {
     #[error(
         "another process has {path} open: is a second agent or witness running with this data_dir?"
     )]
-    InUse {
-        path: PathBuf,
-    },
+    InUse { path: PathBuf },
     /// The file was written by another release, or is not a store file.
     #[error(
         "{path} has format {found}, this release reads format {expected}: start the release that wrote it, or \
-             move the file away to let the member join again with nothing"
+             move the file away to let the member rejoin without data"
     )]
     Format {
         path: PathBuf,
@@ -48,16 +44,10 @@ pub enum RaftError {
         "{path} is damaged and was not changed: {reason}. If the other members of the store work, move the file away, and this \
              member copies their data. If this was the only member, restore the file from a copy"
     )]
-    Damaged {
-        path: PathBuf,
-        reason: String,
-    },
+    Damaged { path: PathBuf, reason: String },
     /// The file cannot be read or written.
     #[error("{path}: {reason}")]
-    Disk {
-        path: PathBuf,
-        reason: String,
-    },
+    Disk { path: PathBuf, reason: String },
     /// The address cannot be listened on.
     #[error("cannot listen on {addr} for the raft group")]
     Bind {
@@ -67,7 +57,5 @@ pub enum RaftError {
     },
     /// The consensus core did not start or has died.
     #[error("the raft core stopped: {reason}")]
-    Core {
-        reason: String,
-    },
+    Core { reason: String },
 }

@@ -217,7 +217,7 @@ fn decide_in_group(
         let is_established =
             answers().any(|standing| standing.is_founded() || standing.recovering.is_some());
         match (is_established, is_majority) {
-            (true, _) => "new, but the group is at work".to_owned(),
+            (true, _) => "new, but the group already exists".to_owned(),
             (false, true) => return JoinDecision::TakePart,
             (false, false) => {
                 return JoinDecision::Wait(format!(
@@ -242,7 +242,7 @@ fn decide_in_group(
     };
     if !silent.is_empty() {
         return JoinDecision::Wait(format!(
-            "this member's file is {problem}: every other member must say what this one may have promised, waiting for \
+            "this member's file is {problem}: every other member must report its vote and log position, waiting for \
              {silent}"
         ));
     }

@@ -89,7 +89,7 @@ impl RaftNode {
             && !config.partner_addrs.is_empty()
         {
             tracing::warn!(
-                "raft: no password is set: whoever reaches {addr} can read and change the store"
+                "raft: no password is set: anyone who can connect to {addr} can read and change the cluster state"
             );
         }
         let members = config.members();
@@ -226,7 +226,7 @@ async fn run(core: Arc<Core>, config: RaftConfig) {
                     failure
                 }
                 () = core.succession.notified() => RaftError::Core {
-                    reason: "an operator has this member found a new group".into(),
+                    reason: "an operator requested a new group on this member".into(),
                 },
             };
             *core.lock_epoch() = None;

@@ -32,14 +32,14 @@ pub(crate) async fn lead(core: Arc<Core>, raft: Raft) {
         };
         match take_over(&raft).await {
             Some(epoch) => {
-                tracing::info!("raft: {} leads the group", core.addr);
+                tracing::info!("raft: {} is the leader of the store", core.addr);
                 *core.lock_epoch() = Some(epoch);
                 tokio::select! {
                     () = expire_leases(&core, &raft, epoch, vote) => {}
                     () = members::complete(&raft) => {}
                 }
                 *core.lock_epoch() = None;
-                tracing::info!("raft: {} leads the group no more", core.addr);
+                tracing::info!("raft: {} is no longer the leader of the store", core.addr);
             }
             None => sleep(Duration::from_millis(100)).await,
         }

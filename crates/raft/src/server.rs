@@ -72,7 +72,7 @@ pub(crate) async fn serve(core: Arc<Core>, identity: Arc<Identity>, listener: Tc
                 match meet(&identity, stream).await {
                     Ok(link) => {
                         problems.resolve(&peer.ip().to_string(), || {
-                            format!("raft: {peer} is welcome now")
+                            format!("raft: accepted a connection from {peer}")
                         });
                         serve_connection(core, link).await;
                     }

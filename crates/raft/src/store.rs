@@ -94,7 +94,7 @@ impl<R: Route> RaftStore<R> {
             match attempt {
                 Ok(Ok(Reply::Items(items))) => return Ok(Settled::Items(items)),
                 Ok(Ok(Reply::Answer(Answer::Forgotten))) => {
-                    lost = Some("the group has forgotten what came of it".to_owned());
+                    lost = Some("the store no longer has the request's result".to_owned());
                     break;
                 }
                 Ok(Ok(Reply::Answer(answer))) => return Ok(Settled::Answer(answer)),
@@ -143,7 +143,7 @@ impl<R: Route> RaftStore<R> {
         match self.settle(body, deadline).await? {
             Settled::Answer(Answer::NoSuchLease) => Err(StoreError::Refused {
                 store: KIND,
-                reason: "the lease that the key shall hang on is gone".into(),
+                reason: "the key's lease has expired or was revoked".into(),
                 lease_lapsed: true,
             }),
             Settled::Answer(Answer::Refused { reason }) => Err(StoreError::Refused {

@@ -168,7 +168,7 @@ impl Gateway {
             .iter()
             .find_map(|version| parse_version(version.as_str()?));
         let version = version
-            .ok_or_else(|| not_done(format!("{endpoint}/version does not tell a version")))?;
+            .ok_or_else(|| not_done(format!("{endpoint}/version does not report a version")))?;
         let prefix = match version {
             (..3, _) => return Err(not_done(format!("{endpoint} is older than etcd 3.0"))),
             (3, ..3) => "/v3alpha",

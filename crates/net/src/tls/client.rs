@@ -204,7 +204,7 @@ pub(crate) fn refused_by_peer(error: &(dyn Error + 'static)) -> Option<String> {
                     | AlertDescription::UnknownCA
             );
             return about_certificate
-                .then(|| format!("the server refused our certificate or its lack ({alert:?})"));
+                .then(|| format!("the server requires a valid client certificate ({alert:?})"));
         }
         next = error.source();
     }

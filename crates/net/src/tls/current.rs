@@ -83,7 +83,7 @@ impl CurrentTls {
             (Err(error), Some(before)) => {
                 let message = error.to_string();
                 if problem.as_ref() != Some(&message) {
-                    tracing::warn!("certificates stay those of before: {message}");
+                    tracing::warn!("keeping the previous certificates: {message}");
                     *problem = Some(message);
                 }
                 Ok(before.client.clone())
