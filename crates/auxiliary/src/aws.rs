@@ -14,9 +14,9 @@ use ec2::{Ec2, Ec2Error};
 use metadata::{Metadata, MetadataError};
 
 /// Maximum time to retry each set of tags, as in Patroni. It outlasts EC2's request throttling.
-const PERSIST: Duration = Duration::from_secs(300);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Initial and maximum time between attempts.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
+const RETRY_INTERVALS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
 /// Maximum random delay added to each retry, so that members do not retry at the same time.
 const JITTER: Duration = Duration::from_millis(800);
 
@@ -73,7 +73,7 @@ async fn tag(role: &str, cluster: &str, log: &mut Log) -> Result<(), TagError> {
     let given_up = || TagError::GivenUp(instance.id.clone());
     let ec2 = Ec2::of(&variable, &instance.region);
 
-    persist(log, || async {
+    retry_until_deadline(log, || async {
         let credentials = metadata.credentials(&variable).await?;
         let tags = [("Role", role)];
         ec2.tag(&credentials, std::slice::from_ref(&instance.id), &tags)
@@ -85,7 +85,7 @@ async fn tag(role: &str, cluster: &str, log: &mut Log) -> Result<(), TagError> {
 
     let name = format!("spilo_{cluster}");
     let tags = [("Name", &*name), ("Role", role), ("Instance", &instance.id)];
-    let volumes = persist(log, || async {
+    let volumes = retry_until_deadline(log, || async {
         let credentials = metadata.credentials(&variable).await?;
         let volumes = ec2.volumes(&credentials, &instance.id).await?;
         // EC2 rejects an empty resource list, and an instance may have no EBS volumes.
@@ -117,12 +117,12 @@ enum AttemptError {
 }
 
 /// Retries until an attempt succeeds. Returns `None` when the time is up.
-async fn persist<T, E: Display>(
+async fn retry_until_deadline<T, E: Display>(
     log: &mut Log,
     mut attempt: impl AsyncFnMut() -> Result<T, E>,
 ) -> Option<T> {
-    let end = Instant::now() + PERSIST;
-    let (mut pause, longest) = PAUSE;
+    let end = Instant::now() + RETRY_TIMEOUT;
+    let (mut pause, longest) = RETRY_INTERVALS;
     loop {
         let error = match attempt().await {
             Ok(done) => return Some(done),
@@ -147,7 +147,7 @@ mod tests {
         let began = Instant::now();
         let mut attempts = Vec::new();
         let mut log = Log::on_stderr();
-        let done = persist(&mut log, async || {
+        let done = retry_until_deadline(&mut log, async || {
             attempts.push(began.elapsed());
             Err::<(), _>("refused")
         })
@@ -156,12 +156,12 @@ mod tests {
         assert!((15..30).contains(&attempts.len()), "{attempts:?}");
         let last = attempts.last().copied().unwrap_or_default();
         assert!(
-            last < PERSIST && last > Duration::from_secs(260),
+            last < RETRY_TIMEOUT && last > Duration::from_secs(260),
             "{attempts:?}"
         );
 
         let mut left = 3;
-        let done = persist(&mut log, async || {
+        let done = retry_until_deadline(&mut log, async || {
             left -= 1;
             if left > 0 { Err("refused") } else { Ok("done") }
         })

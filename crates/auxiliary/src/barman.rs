@@ -20,9 +20,9 @@ const NO_COMMAND: u8 = 255;
 const API_NOT_OK: u8 = 254;
 
 /// Maximum time for a response. The API only registers an operation and does not wait for it.
-const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between status checks of a configuration switch, which takes seconds.
-const SWITCH_LOOK: Duration = Duration::from_secs(5);
+const SWITCH_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) fn command() -> Command {
     Command::new("barman")
@@ -275,7 +275,7 @@ impl<'a> Api<'a> {
             "destination_directory": text("data-directory"),
         });
         match self
-            .carry_out(
+            .run_operation(
                 "recovery",
                 text("barman-server"),
                 &operation,
@@ -316,11 +316,11 @@ impl<'a> Api<'a> {
             }
         };
         match self
-            .carry_out(
+            .run_operation(
                 "config switch",
                 text("barman-server"),
                 &Value::Object(operation),
-                SWITCH_LOOK,
+                SWITCH_POLL_INTERVAL,
             )
             .await
         {
@@ -331,26 +331,29 @@ impl<'a> Api<'a> {
     }
 
     /// Starts an operation on the Barman host and waits until it ends. Returns `None` if the API fails.
-    async fn carry_out(
+    async fn run_operation(
         &mut self,
         what: &str,
         server: &str,
         operation: &Value,
-        look: Duration,
+        poll_interval: Duration,
     ) -> Option<Status> {
         let path = format!("servers/{server}/operations");
         let id = self
-            .persist(Method::POST, &path, Some(operation), operation_id)
+            .request_with_retries(Method::POST, &path, Some(operation), operation_id)
             .await?;
         self.log
             .info(&format!("Created the {what} operation with ID {id}"));
         let path = format!("{path}/{id}");
         loop {
-            match self.persist(Method::GET, &path, None, status).await? {
+            match self
+                .request_with_retries(Method::GET, &path, None, status)
+                .await?
+            {
                 Status::InProgress => {
                     self.log
                         .info(&format!("The {what} operation {id} is still in progress"));
-                    sleep(look).await;
+                    sleep(poll_interval).await;
                 }
                 Status::Failed => {
                     self.log.error(&format!("The {what} operation {id} failed"));
@@ -366,7 +369,7 @@ impl<'a> Api<'a> {
     }
 
     /// Sends a request until the response is valid, at most `max_retries` times.
-    async fn persist<T>(
+    async fn request_with_retries<T>(
         &mut self,
         method: Method,
         path: &str,
@@ -409,7 +412,7 @@ impl<'a> Api<'a> {
         let body = body
             .map(|body| Bytes::from(body.to_string()))
             .unwrap_or_default();
-        let deadline = Instant::now() + ANSWER_WITHIN;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let answer = self
             .client
             .request(method, &url, headers, body, deadline)

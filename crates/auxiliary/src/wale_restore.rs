@@ -153,7 +153,7 @@ impl Restore {
         if !output.status.success() {
             self.log.error(&format!(
                 "wal-e cannot tell its latest backup: {}",
-                complaint(&output)
+                last_error_line(&output)
             ));
             return Err(RETRY_LATER);
         }
@@ -223,7 +223,7 @@ impl Restore {
             .await
             .map_err(|error| format!("cannot run psql: {error}"))?;
         if !output.status.success() {
-            return Err(complaint(&output));
+            return Err(last_error_line(&output));
         }
         let text = String::from_utf8_lossy(&output.stdout);
         let bytes: i64 = text
@@ -297,7 +297,7 @@ impl Restore {
 }
 
 /// Returns the last line of a program's standard error, with its exit status.
-fn complaint(output: &Output) -> String {
+fn last_error_line(output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stderr);
     let last = text.lines().rfind(|line| !line.trim().is_empty());
     format!(

@@ -29,7 +29,7 @@ fn of_postgresql() -> Vec<&'static str> {
 }
 
 /// Groups of aliases. The first alias with a value takes precedence.
-const SPELLINGS: [&[&str]; 3] = [
+const ALIASES: [&[&str]; 3] = [
     &["primary_start_timeout", "master_start_timeout"],
     &["primary_stop_timeout", "master_stop_timeout"],
     &["permanent_replication_slots", "permanent_slots", "slots"],
@@ -37,49 +37,49 @@ const SPELLINGS: [&[&str]; 3] = [
 
 /// Checks the member's local configuration.
 pub(crate) fn of_member(tree: &Map, warnings: &mut Vec<Warning>) {
-    let mut tell = Teller(warnings);
+    let mut warn = Warnings(warnings);
     for key in only_in(Layer::Cluster, "").filter(|key| given(tree, key)) {
-        tell.useless(
+        warn.no_effect(
             key,
             "it is a setting of the whole cluster, changed by `edit-config`",
         );
     }
-    tell.belongs_under(tree, "", "postgresql", &of_postgresql());
+    warn.belongs_under(tree, "", "postgresql", &of_postgresql());
     if tree
         .get("citus")
         .is_some_and(|value| truthy(value) && local::citus(value).is_none())
     {
-        tell.useless(
+        warn.no_effect(
             "citus",
             "group must be an integer, without quotes, and database text",
         );
     }
-    tell.of_no_effect(tree);
+    warn.of_no_effect(tree);
     let mut stores = STORES.iter().filter(|store| tree.contains_key(**store));
     if let Some(used) = stores.next() {
         for store in stores {
             let reason =
                 format!("two stores are configured, and {used} is used: remove one of them");
-            tell.useless(store, &reason);
+            warn.no_effect(store, &reason);
         }
     }
-    tell.of_restapi(object(tree, "restapi"));
-    tell.of_postgresql(object(tree, "postgresql"));
-    tell.of_bootstrap(tree);
-    tell.flags(tree);
+    warn.of_restapi(object(tree, "restapi"));
+    warn.of_postgresql(object(tree, "postgresql"));
+    warn.of_bootstrap(tree);
+    warn.flags(tree);
 }
 
 /// Checks the dynamic configuration.
 pub(crate) fn of_cluster(tree: &Map, warnings: &mut Vec<Warning>) {
     warnings.extend(invisible::warnings(tree));
-    let mut tell = Teller(warnings);
+    let mut warn = Warnings(warnings);
     for key in only_in(Layer::Member, "").filter(|key| given(tree, key)) {
-        tell.useless(
+        warn.no_effect(
             &format!("{key} in the dynamic configuration"),
             "it is read from each member's own configuration",
         );
     }
-    tell.belongs_under(
+    warn.belongs_under(
         tree,
         "the dynamic configuration",
         "postgresql",
@@ -87,56 +87,56 @@ pub(crate) fn of_cluster(tree: &Map, warnings: &mut Vec<Warning>) {
     );
     let postgresql = object(tree, "postgresql");
     for key in only_in(Layer::Member, "postgresql").filter(|key| given(postgresql, key)) {
-        tell.useless(
+        warn.no_effect(
             &format!("postgresql.{key} in the dynamic configuration"),
             "it is read from each member's own configuration",
         );
     }
     for key in only_in(Layer::Cluster, "").filter(|key| given(postgresql, key)) {
-        tell.useless(
+        warn.no_effect(
             &format!("postgresql.{key} in the dynamic configuration"),
             "it belongs to the top",
         );
     }
-    for spellings in SPELLINGS {
+    for spellings in ALIASES {
         let mut filled = spellings
             .iter()
             .filter(|key| tree.get(**key).is_some_and(truthy));
         let counts = filled.next();
         for (ignored, counts) in filled.zip(counts.into_iter().cycle()) {
-            tell.useless(
+            warn.no_effect(
                 &format!("{ignored} in the dynamic configuration"),
                 &format!("{counts} is what counts where both are given"),
             );
         }
     }
     let standby_cluster = object(tree, "standby_cluster");
-    if !standby_cluster.is_empty() && !follows(tree) {
-        tell.useless(
+    if !standby_cluster.is_empty() && !is_standby_cluster(tree) {
+        warn.no_effect(
             "standby_cluster",
             "it needs a host, a port or a restore_command",
         );
     }
-    tell.of_remote(standby_cluster);
-    tell.of_slots(tree);
+    warn.of_remote(standby_cluster);
+    warn.of_slots(tree);
     for key in standby_cluster
         .keys()
         .filter(|key| !settings::has("standby_cluster", key))
     {
-        tell.useless(
+        warn.no_effect(
             &format!("standby_cluster.{key}"),
             "there is no such setting",
         );
     }
-    tell.flags(tree);
+    warn.flags(tree);
 }
 
 /// Checks for settings that lose their effect when the layers are merged. `effective` is the merged tree.
 pub(crate) fn of_both(effective: &Map, dynamic: &Map, warnings: &mut Vec<Warning>) {
     let methods = object(effective, "postgresql").get("create_replica_methods");
     let own = object(dynamic, "standby_cluster").get("create_replica_methods");
-    if follows(dynamic) && methods.is_some_and(truthy) && !own.is_some_and(truthy) {
-        Teller(warnings).useless(
+    if is_standby_cluster(dynamic) && methods.is_some_and(truthy) && !own.is_some_and(truthy) {
+        Warnings(warnings).no_effect(
             "postgresql.create_replica_methods",
             "in a standby cluster standby_cluster.create_replica_methods counts, and without it basebackup",
         );
@@ -144,16 +144,16 @@ pub(crate) fn of_both(effective: &Map, dynamic: &Map, warnings: &mut Vec<Warning
 }
 
 /// Whether the cluster is a standby cluster.
-fn follows(dynamic: &Map) -> bool {
+fn is_standby_cluster(dynamic: &Map) -> bool {
     let section = object(dynamic, "standby_cluster");
     let filled = |key: &&str| section.get(*key).is_some_and(truthy);
     ["host", "port", "restore_command"].iter().any(filled)
 }
 
-struct Teller<'a>(&'a mut Vec<Warning>);
+struct Warnings<'a>(&'a mut Vec<Warning>);
 
-impl Teller<'_> {
-    fn useless(&mut self, what: &str, why: &str) {
+impl Warnings<'_> {
+    fn no_effect(&mut self, what: &str, why: &str) {
         self.0.push(Warning(format!("{what} has no effect: {why}")));
     }
 
@@ -164,7 +164,7 @@ impl Teller<'_> {
             format!(" in {place}")
         };
         for key in keys.iter().filter(|key| given(tree, key)) {
-            self.useless(
+            self.no_effect(
                 &format!("{key}{place}"),
                 &format!("it belongs under {section}"),
             );
@@ -177,7 +177,7 @@ impl Teller<'_> {
             if let TakesEffect::Never(reason) = entry.setting.takes_effect
                 && entry.value_in(tree).is_some_and(|value| !value.is_null())
             {
-                self.useless(&entry.key, reason);
+                self.no_effect(&entry.key, reason);
             }
         }
     }
@@ -202,16 +202,16 @@ impl Teller<'_> {
 
     /// Warns about permanent slots that are created in spite of their `cluster_type`.
     fn of_slots(&mut self, tree: &Map) {
-        if follows(tree) {
+        if is_standby_cluster(tree) {
             return;
         }
-        let mut maps = SPELLINGS[2].iter().map(|key| (key, object(tree, key)));
+        let mut maps = ALIASES[2].iter().map(|key| (key, object(tree, key)));
         let Some((key, slots)) = maps.find(|(_, slots)| !slots.is_empty()) else {
             return;
         };
         for (name, slot) in slots {
             if slot.get("cluster_type").and_then(Value::as_str) == Some("standby") {
-                self.useless(
+                self.no_effect(
                     &format!("{key}.{name}.cluster_type"),
                     "the members of a cluster that is no standby cluster have the slot all the same",
                 );
@@ -238,7 +238,7 @@ impl Teller<'_> {
         }
         for key in ["verify_client", "ciphers", "https_extra_headers"] {
             if given(restapi, key) && !restapi.get("certfile").is_some_and(truthy) {
-                self.useless(
+                self.no_effect(
                     &format!("restapi.{key}"),
                     "without restapi.certfile there is no HTTPS",
                 );
@@ -250,7 +250,7 @@ impl Teller<'_> {
         let cluster_wide = only_in(Layer::Cluster, "").chain(only_in(Layer::Cluster, "postgresql"));
         for key in cluster_wide {
             if given(postgresql, key) {
-                self.useless(
+                self.no_effect(
                     &format!("postgresql.{key}"),
                     "it is a setting of the whole cluster, changed by `edit-config`",
                 );
@@ -264,11 +264,11 @@ impl Teller<'_> {
                 (_, "cluster_name") => "it is taken from scope",
                 _ => "it must be the same on all members, and is changed by `edit-config`",
             };
-            self.useless(&format!("postgresql.parameters.{name}"), why);
+            self.no_effect(&format!("postgresql.parameters.{name}"), why);
         }
         let recovery = parameters.keys().find(|name| is_recovery_parameter(name));
         if let Some(name) = recovery.filter(|_| given(postgresql, "recovery_conf")) {
-            self.useless(
+            self.no_effect(
                 "postgresql.recovery_conf",
                 &format!("postgresql.parameters.{name} stands in its place, with all others of recovery there"),
             );
@@ -277,7 +277,7 @@ impl Teller<'_> {
             let credentials = object(object(postgresql, "authentication"), role);
             for key in credentials.keys() {
                 if !settings::has(&format!("postgresql.authentication.{role}"), key) {
-                    self.useless(
+                    self.no_effect(
                         &format!("postgresql.authentication.{role}.{key}"),
                         "there is no such setting",
                     );
@@ -289,13 +289,13 @@ impl Teller<'_> {
     fn of_bootstrap(&mut self, tree: &Map) {
         let bootstrap = object(tree, "bootstrap");
         for key in only_in(Layer::Cluster, "").filter(|key| given(bootstrap, key)) {
-            self.useless(
+            self.no_effect(
                 &format!("bootstrap.{key}"),
                 "it belongs under bootstrap.dcs",
             );
         }
         if bootstrap.get("users").is_some_and(truthy) {
-            self.useless(
+            self.no_effect(
                 "bootstrap.users",
                 "create users by the script of bootstrap.post_bootstrap",
             );
@@ -305,7 +305,7 @@ impl Teller<'_> {
             .and_then(Value::as_str)
             .unwrap_or("initdb");
         if method != "initdb" && !object(bootstrap, method).get("command").is_some_and(truthy) {
-            self.useless(
+            self.no_effect(
                 "bootstrap.method",
                 &format!(
                     "bootstrap.{method}.command is not defined; a new cluster is made by initdb"
@@ -314,7 +314,7 @@ impl Teller<'_> {
         }
         let lists = |section: &Map| section.get("pg_hba").is_some_and(truthy);
         if lists(bootstrap) && lists(object(tree, "postgresql")) {
-            self.useless("bootstrap.pg_hba", "postgresql.pg_hba is the whole file");
+            self.no_effect("bootstrap.pg_hba", "postgresql.pg_hba is the whole file");
         }
     }
 

@@ -145,9 +145,9 @@ mod tests {
         // Deep enough that a relative path from the working directory to the root does not work from here.
         let data_dir = place.path().join("d/".repeat(depth)).join("data");
         std::fs::create_dir_all(&data_dir).unwrap();
-        let told = place.path().join("told");
+        let calls = place.path().join("told");
         let script = |path: &Path| {
-            let text = format!("#!/bin/sh\necho \"$PWD $1\" >> {}\n", told.display());
+            let text = format!("#!/bin/sh\necho \"$PWD $1\" >> {}\n", calls.display());
             std::fs::write(path, text).unwrap();
             std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
         };
@@ -155,21 +155,21 @@ mod tests {
         script(&data_dir.join("archive"));
         let run = async |command: &str| {
             let result = run_command(command, "0A", &data_dir, Path::new("pg_wal"), &soon()).await;
-            let told = std::fs::read_to_string(&told).unwrap_or_default();
-            (result, told.lines().last().unwrap_or_default().to_owned())
+            let calls = std::fs::read_to_string(&calls).unwrap_or_default();
+            (result, calls.lines().last().unwrap_or_default().to_owned())
         };
 
-        let (result, told) = run("./archive %p").await;
+        let (result, calls) = run("./archive %p").await;
         result.unwrap();
-        assert_eq!(told, format!("{} pg_wal/0A", data_dir.display()));
+        assert_eq!(calls, format!("{} pg_wal/0A", data_dir.display()));
 
         let to_root = "../".repeat(depth - 1);
         let from_here = format!("{to_root}{}/archive", place.path().display());
-        let (result, told) = run(&format!("{} %p", from_here.replace("//", "/"))).await;
+        let (result, calls) = run(&format!("{} %p", from_here.replace("//", "/"))).await;
         result.unwrap();
         let wal = data_dir.join("pg_wal/0A");
         assert_eq!(
-            told,
+            calls,
             format!("{} {}", working_directory.display(), wal.display())
         );
 
@@ -177,8 +177,8 @@ mod tests {
         let error = result.unwrap_err().to_string();
         assert!(error.contains("exit status: 127"), "{error}");
         // A command that was found and failed is not run again.
-        let (result, told) = run("./archive once; exit 1").await;
+        let (result, calls) = run("./archive once; exit 1").await;
         result.unwrap_err();
-        assert_eq!(told, format!("{} once", data_dir.display()));
+        assert_eq!(calls, format!("{} once", data_dir.display()));
     }
 }

@@ -35,9 +35,9 @@ pub(crate) const QUIET: &str = "SET synchronous_commit TO local; \
     ('credcheck.encrypted_password_allowed', 'on')) AS quiet (name, value) USING (name)";
 
 /// Maximum time to read the control file.
-const SHORT: Duration = Duration::from_secs(30);
+const CONTROL_FILE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for each shutdown mode in the restart after a custom bootstrap.
-const RESTART: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A custom bootstrap method.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -302,7 +302,7 @@ impl Server {
         let stop = StopRequest {
             mode: StopMode::Fast,
             checkpoint: true,
-            timeout: Some(RESTART),
+            timeout: Some(STOP_TIMEOUT),
             events: None,
         };
         self.stop(stop).await?;
@@ -315,7 +315,7 @@ impl Server {
 
     pub async fn system_identifier(&self, deadline: Instant) -> Result<SystemIdentifier, Error> {
         let control = self
-            .control_file(deadline.min(Instant::now() + SHORT))
+            .control_file(deadline.min(Instant::now() + CONTROL_FILE_TIMEOUT))
             .await?;
         control
             .data

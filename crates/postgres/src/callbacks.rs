@@ -12,7 +12,7 @@ use crate::settings::Callbacks;
 use crate::{CommandError, Server, Until};
 
 /// Maximum run time of a callback. Starting another callback also ends it.
-const LONGEST: Duration = Duration::from_secs(24 * 3600);
+const CALLBACK_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Callback {
@@ -85,7 +85,7 @@ impl CallbackRunner {
         let before = lane.take();
         let cancel = CancellationToken::new();
         let until = Until {
-            deadline: Instant::now() + LONGEST,
+            deadline: Instant::now() + CALLBACK_TIMEOUT,
             cancel: cancel.clone(),
         };
         let task = tokio::spawn(async move {

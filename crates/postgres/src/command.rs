@@ -63,13 +63,9 @@ pub enum CommandError {
         output: String,
     },
     #[error("{program} did not end in time and was killed")]
-    Deadline {
-        program: PathBuf,
-    },
+    Deadline { program: PathBuf },
     #[error("{program} was cancelled")]
-    Cancelled {
-        program: PathBuf,
-    },
+    Cancelled { program: PathBuf },
     #[error("cannot split the command {0:?} into words")]
     Words(String),
 }
@@ -311,19 +307,19 @@ impl Output {
 }
 
 /// Names of the environment variables that the agent has read as configuration.
-static UNDERSTOOD: OnceLock<BTreeSet<String>> = OnceLock::new();
+static CONSUMED_VARIABLES: OnceLock<BTreeSet<String>> = OnceLock::new();
 
 /// Hides these environment variables from future child processes. Only the first call has an effect: the environment is read once.
 pub fn withhold(names: BTreeSet<String>) {
-    UNDERSTOOD.get_or_init(|| names);
+    CONSUMED_VARIABLES.get_or_init(|| names);
 }
 
 /// Returns whether an environment variable must be hidden from child processes: configuration, secrets, and systemd's notification
 /// variables. A server started by a script would otherwise notify systemd too.
 pub(crate) fn is_withheld(name: &OsStr, value: &OsStr) -> bool {
     let name = name.to_string_lossy();
-    let understood = UNDERSTOOD.get();
-    if understood.is_some_and(|names| names.contains(name.as_ref())) {
+    let consumed = CONSUMED_VARIABLES.get();
+    if consumed.is_some_and(|names| names.contains(name.as_ref())) {
         return true;
     }
     let is_secret = || {

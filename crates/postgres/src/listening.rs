@@ -3,24 +3,27 @@
 
 use primacy_model::PostmasterIdentity;
 
-use crate::postmaster::Listens;
+use crate::postmaster::ListenAddresses;
 use crate::settings::{LocalAddress, Settings};
 
 /// Replaces the configured addresses with those that a running postmaster reports. If it reports only its first address and that address is
 /// configured, the configured list is kept.
-pub(crate) fn adopt(settings: &mut Settings, told: &Listens) {
-    settings.port = told.port.unwrap_or(settings.port);
+pub(crate) fn adopt(settings: &mut Settings, reported: &ListenAddresses) {
+    settings.port = reported.port.unwrap_or(settings.port);
     let configured = &settings.listen_addresses;
-    let addresses = told.addresses.as_ref().filter(|told_addresses| {
-        let as_configured = match told.all {
-            true => configured == *told_addresses,
+    let addresses = reported.addresses.as_ref().filter(|reported_addresses| {
+        let as_configured = match reported.all {
+            true => configured == *reported_addresses,
             false => configured
                 .split(',')
-                .any(|one| one.trim() == told_addresses.as_str()),
+                .any(|one| one.trim() == reported_addresses.as_str()),
         };
-        !as_configured && !told_addresses.is_empty()
+        !as_configured && !reported_addresses.is_empty()
     });
-    let directory = told.socket_directory.as_ref().filter(|it| it.is_absolute());
+    let directory = reported
+        .socket_directory
+        .as_ref()
+        .filter(|it| it.is_absolute());
     for local in [&mut settings.local, &mut settings.local_replication] {
         match (&*local, addresses, directory) {
             (LocalAddress::Tcp(_), Some(addresses), _) => {
@@ -50,7 +53,7 @@ fn local_host(addresses: &str) -> &str {
 
 /// The listen settings in effect for a postmaster, recorded when the agent first saw it.
 #[derive(Clone, Debug)]
-pub(crate) struct Listening {
+pub(crate) struct ActiveListenSettings {
     postmaster: PostmasterIdentity,
     addresses: String,
     port: u16,
@@ -58,9 +61,9 @@ pub(crate) struct Listening {
     local_replication: LocalAddress,
 }
 
-impl Listening {
+impl ActiveListenSettings {
     pub(crate) fn new(postmaster: PostmasterIdentity, settings: &Settings) -> Self {
-        Listening {
+        ActiveListenSettings {
             postmaster,
             addresses: settings.listen_addresses.clone(),
             port: settings.port,
@@ -82,7 +85,7 @@ impl Listening {
             settings.local = self.local.clone();
             settings.local_replication = self.local_replication.clone();
         } else {
-            *self = Listening::new(self.postmaster, &settings);
+            *self = ActiveListenSettings::new(self.postmaster, &settings);
         }
         settings
     }
@@ -121,7 +124,7 @@ mod tests {
             pid: 7,
             start_ticks: 7,
         };
-        for (before, now, in_force) in [
+        for (before, now, in_effect) in [
             (("a", 1, tcp("a")), ("a", 1, tcp("a")), (1, tcp("a"))),
             (("a", 1, tcp("a")), ("a", 2, tcp("a")), (1, tcp("a"))),
             (("a", 1, tcp("a")), ("b", 1, tcp("b")), (1, tcp("a"))),
@@ -130,12 +133,12 @@ mod tests {
         ] {
             let (addresses, port, local) = before.clone();
             let before = settings(addresses, port, local);
-            let mut listening = Listening::new(postmaster, &before);
+            let mut listening = ActiveListenSettings::new(postmaster, &before);
             // Applying the same settings again gives the same result.
             for _ in 0..2 {
                 let (addresses, port, local) = now.clone();
                 let held = listening.hold(settings(addresses, port, local));
-                assert_eq!((held.port, held.local), in_force, "{now:?}");
+                assert_eq!((held.port, held.local), in_effect, "{now:?}");
             }
             let back = listening.hold(before.clone());
             assert_eq!((back.port, back.local), (before.port, before.local));
@@ -148,7 +151,7 @@ mod tests {
         let unix = |directory: &str| LocalAddress::Unix(PathBuf::from(directory));
         let two = || settings("10.0.0.1,127.0.0.1", 1, tcp("localhost"));
         let (as_configured, moved) = ("10.0.0.1,127.0.0.1", "10.0.0.2");
-        for (mut configured, told, all, in_force) in [
+        for (mut configured, reported, all, in_effect) in [
             (
                 two(),
                 (1, "/a", "127.0.0.1"),
@@ -194,22 +197,22 @@ mod tests {
                 ("b", 1, unix("/a")),
             ),
         ] {
-            let (port, directory, addresses) = told;
-            let told = Listens {
+            let (port, directory, addresses) = reported;
+            let reported = ListenAddresses {
                 port: Some(port),
                 socket_directory: Some(directory.into()),
                 addresses: Some(addresses.into()),
                 all,
             };
-            adopt(&mut configured, &told);
+            adopt(&mut configured, &reported);
             let found = (
                 configured.listen_addresses.as_str(),
                 configured.port,
                 configured.local,
             );
-            assert_eq!(found, in_force, "{told:?}");
+            assert_eq!(found, in_effect, "{reported:?}");
         }
-        let silent = Listens {
+        let silent = ListenAddresses {
             port: None,
             socket_directory: None,
             addresses: None,

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::backup_label::is_backup;
 use crate::copy_marker;
-use crate::postmaster::Listens;
+use crate::postmaster::ListenAddresses;
 use crate::unfinished::Unfinished;
 use crate::wal_marker::WalMarker;
 use crate::{Error, Server, postmaster, promoting, read_only, session};
@@ -29,7 +29,7 @@ struct Files {
     data_directory: DataDirectory,
     major_version: Option<u32>,
     process: Process,
-    listens: Option<Listens>,
+    listens: Option<ListenAddresses>,
     recovery_signal: bool,
     /// The agent wrote `standby.signal` when it stopped a primary.
     left_read_only: bool,
@@ -49,14 +49,14 @@ impl Server {
         let last = self.memory(|memory| memory.postmaster);
         // Reserve half of the time for querying the server, in case the disk hangs.
         let half = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-        let look = self
+        let result = self
             .disk("looking at the data directory", half, move || {
-                Ok(look(&data_dir, last))
+                Ok(read_files(&data_dir, last))
             })
             .await;
-        let files = match look {
+        let files = match result {
             Ok(files) => {
-                self.saw(files.process, files.listens.as_ref());
+                self.record_process(files.process, files.listens.as_ref());
                 self.memory(|memory| memory.major = files.major_version.or(memory.major));
                 files
             }
@@ -185,7 +185,7 @@ impl Server {
     }
 }
 
-fn look(data_dir: &Path, last: Option<PostmasterIdentity>) -> Files {
+fn read_files(data_dir: &Path, last: Option<PostmasterIdentity>) -> Files {
     let process = postmaster::find(data_dir, last);
     let unreadable = process
         .as_ref()
@@ -205,7 +205,7 @@ fn look(data_dir: &Path, last: Option<PostmasterIdentity>) -> Files {
             .ok()
             .and_then(|process| process.postmaster())
             .and_then(|postmaster| postmaster::listens(data_dir, postmaster)),
-        process: process.unwrap_or_else(|_| postmaster::as_seen(last)),
+        process: process.unwrap_or_else(|_| postmaster::current_state(last)),
         recovery_signal: ["standby.signal", "recovery.signal"]
             .iter()
             .any(|name| data_dir.join(name).exists()),

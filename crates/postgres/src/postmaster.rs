@@ -21,7 +21,7 @@ use crate::settings::Settings;
 /// Maximum difference, in seconds, between the start time in `postmaster.pid` and that of the process.
 const START_TIME_TOLERANCE: u64 = 3;
 /// Time between liveness checks when no pidfd is available.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// `postmaster.pid`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub(crate) fn parse_pid_file(text: &str) -> Option<PidFile> {
 
 /// The addresses that a running postmaster reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Listens {
+pub(crate) struct ListenAddresses {
     pub(crate) port: Option<u16>,
     /// The first entry of `unix_socket_directories`.
     pub(crate) socket_directory: Option<PathBuf>,
@@ -79,7 +79,7 @@ pub(crate) struct Listens {
 
 /// Reads a postmaster's addresses from `postmaster.pid` and from its command line. Returns `None` if the file does not name this
 /// postmaster. May block on disk I/O.
-pub(crate) fn listens(data_dir: &Path, postmaster: PostmasterIdentity) -> Option<Listens> {
+pub(crate) fn listens(data_dir: &Path, postmaster: PostmasterIdentity) -> Option<ListenAddresses> {
     let text = read_lossy(data_dir.join("postmaster.pid")).ok()?;
     let file = parse_pid_file(&text).filter(|file| file.pid == postmaster.pid)?;
     let command_line = Proc::new(postmaster.pid).and_then(|process| process.cmdline());
@@ -87,7 +87,7 @@ pub(crate) fn listens(data_dir: &Path, postmaster: PostmasterIdentity) -> Option
         let given = |argument: &String| Some(argument.strip_prefix("--listen_addresses=")?.into());
         arguments.iter().find_map(given)
     });
-    Some(Listens {
+    Some(ListenAddresses {
         port: file.port,
         socket_directory: file.socket_directory,
         all: given.is_some(),
@@ -111,17 +111,17 @@ pub(crate) fn find(data_dir: &Path, last: Option<PostmasterIdentity>) -> io::Res
     };
     let single_user = file.is_some_and(|file| file.single_user);
     Ok(match named {
-        Some(identity) if is_doomed(identity) => Process::Dying(identity),
+        Some(identity) if is_killed_but_blocked(identity) => Process::Dying(identity),
         Some(identity) if single_user => Process::SingleUser(identity),
         Some(identity) => Process::Running(identity),
-        None => as_seen(last),
+        None => current_state(last),
     })
 }
 
 /// Returns the current state of a known postmaster, without disk I/O.
-pub(crate) fn as_seen(last: Option<PostmasterIdentity>) -> Process {
+pub(crate) fn current_state(last: Option<PostmasterIdentity>) -> Process {
     match last.filter(|identity| is_alive(*identity)) {
-        Some(identity) if is_doomed(identity) => Process::Dying(identity),
+        Some(identity) if is_killed_but_blocked(identity) => Process::Dying(identity),
         Some(identity) => Process::Running(identity),
         None => Process::Absent,
     }
@@ -183,11 +183,12 @@ fn boot_time() -> u64 {
 
 /// Whether this process made that segment of System V shared memory.
 fn made_shared_memory(pid: i32, id: i32) -> bool {
-    std::fs::read_to_string("/proc/sysvipc/shm").is_ok_and(|table| maker(&table, id) == Some(pid))
+    std::fs::read_to_string("/proc/sysvipc/shm")
+        .is_ok_and(|table| segment_creator(&table, id) == Some(pid))
 }
 
 /// Returns the PID that created a segment. `table` is the content of `/proc/sysvipc/shm`.
-fn maker(table: &str, id: i32) -> Option<i32> {
+fn segment_creator(table: &str, id: i32) -> Option<i32> {
     table.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         (fields.get(1)?.parse() == Ok(id)).then(|| fields.get(4)?.parse().ok())?
@@ -218,7 +219,7 @@ pub(crate) fn is_alive(identity: PostmasterIdentity) -> bool {
 
 /// Returns whether the process has SIGKILL pending but still exists, typically because it is blocked on disk I/O. It will never run again,
 /// and neither will its descendants: [`kill_now`] kills them before the postmaster.
-pub(crate) fn is_doomed(identity: PostmasterIdentity) -> bool {
+pub(crate) fn is_killed_but_blocked(identity: PostmasterIdentity) -> bool {
     const SIGKILL: u64 = 1 << (9 - 1);
     let status = Proc::new(identity.pid).and_then(|process| process.status());
     status.is_ok_and(|status| (status.sigpnd | status.shdpnd) & SIGKILL != 0) && is_alive(identity)
@@ -242,7 +243,7 @@ pub async fn postmaster_death(identity: PostmasterIdentity) {
     }
     // No pidfd (an old kernel, or descriptors ran out).
     while is_alive(identity) {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -531,10 +532,10 @@ mod tests {
         let table = "       key      shmid perms                  size  cpid  lpid nattch\n    \
                      6160408          7   600                    56 24870 24873      6\n  \
                      -12345678          8   600                    56   311   311      1\n";
-        assert_eq!(maker(table, 7), Some(24870));
-        assert_eq!(maker(table, 8), Some(311));
-        assert_eq!(maker(table, 600), None);
-        assert_eq!(maker("", 7), None);
+        assert_eq!(segment_creator(table, 7), Some(24870));
+        assert_eq!(segment_creator(table, 8), Some(311));
+        assert_eq!(segment_creator(table, 600), None);
+        assert_eq!(segment_creator("", 7), None);
     }
 
     #[test]

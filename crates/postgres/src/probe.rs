@@ -26,17 +26,17 @@ use crate::settings::{LocalAddress, Settings};
 use crate::{Error, Server, postmaster};
 
 /// Time between rounds while all probes succeed. Each round costs the server a new process, a query, and an fsync.
-const PAUSE: Duration = Duration::from_secs(5);
+const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// Time between rounds while a probe gets no response. It is short, so that recovery is noticed quickly.
-const PAUSE_IN_TROUBLE: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for the first byte on a new connection. The postmaster needs milliseconds, or longer if it has a connection backlog.
-const CONNECTION: Duration = Duration::from_secs(3);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time for the query, including the wait for the pooled session.
-const QUERY: Duration = Duration::from_secs(6);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum time for the write and fsync. A busy disk takes seconds.
-const DISK: Duration = Duration::from_secs(5);
+const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum that one round adds to the time without a response: the length of a round plus the interval before it.
-const ROUND: Duration = Duration::from_secs(8);
+const MAX_ROUND_TIME: Duration = Duration::from_secs(8);
 
 /// This SQLSTATE shows that all connections are in use, but not whether they make progress.
 const TOO_MANY_CONNECTIONS: &str = "53300";
@@ -51,12 +51,12 @@ const PROGRESS: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN NULL ELSE pg_c
 
 /// The result of one probe in one round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answer<T = ()> {
-    Given(T),
+enum ProbeResult<T = ()> {
+    Responded(T),
     /// The probe timed out.
-    Missing,
+    TimedOut,
     /// The probe could not be sent; its previous state still applies.
-    Unasked,
+    Skipped,
 }
 
 /// The result of the [`PROGRESS`] query.
@@ -71,9 +71,9 @@ struct Progress {
 /// The results of one round.
 #[derive(Clone, Copy, Debug)]
 struct Round {
-    connection: Answer,
-    query: Answer<Progress>,
-    disk: Answer,
+    connection: ProbeResult,
+    query: ProbeResult<Progress>,
+    disk: ProbeResult,
 }
 
 /// The accumulated results of all rounds.
@@ -86,24 +86,24 @@ struct Tally {
 impl Tally {
     /// Adds a round. `elapsed` is the time since the previous round ended, and `lasted` is the duration of this round.
     fn add(&mut self, round: Round, elapsed: Duration, lasted: Duration) {
-        let (elapsed, lasted) = (elapsed.min(ROUND), lasted.min(ROUND));
+        let (elapsed, lasted) = (elapsed.min(MAX_ROUND_TIME), lasted.min(MAX_ROUND_TIME));
         // The first failed round counts only its own duration, because the probe succeeded before it.
         let longer = |before: Option<Duration>| match before {
             Some(before) => before + elapsed,
             None => lasted,
         };
-        let next = |before: Option<Duration>, answer: Answer| match answer {
-            Answer::Given(()) => None,
-            Answer::Missing => Some(longer(before)),
-            Answer::Unasked => before.map(|before| longer(Some(before))),
+        let next = |before: Option<Duration>, answer: ProbeResult| match answer {
+            ProbeResult::Responded(()) => None,
+            ProbeResult::TimedOut => Some(longer(before)),
+            ProbeResult::Skipped => before.map(|before| longer(Some(before))),
         };
         let probes = &mut self.probes;
         probes.connection = next(probes.connection, round.connection);
         probes.disk = next(probes.disk, round.disk);
         let (query, progress) = match round.query {
-            Answer::Given(progress) => (Answer::Given(()), Some(progress)),
-            Answer::Missing => (Answer::Missing, None),
-            Answer::Unasked => (Answer::Unasked, None),
+            ProbeResult::Responded(progress) => (ProbeResult::Responded(()), Some(progress)),
+            ProbeResult::TimedOut => (ProbeResult::TimedOut, None),
+            ProbeResult::Skipped => (ProbeResult::Skipped, None),
         };
         probes.query = next(probes.query, query);
         let moved = progress.is_some_and(|progress| progress.flushed != self.flushed);
@@ -177,9 +177,9 @@ impl Server {
                 changed();
             }
             sleep(if is.is_empty() {
-                PAUSE
+                ROUND_INTERVAL
             } else {
-                PAUSE_IN_TROUBLE
+                RETRY_INTERVAL
             })
             .await;
         }
@@ -193,30 +193,30 @@ impl Server {
 
     /// Returns the state of the last known postmaster, without disk I/O.
     pub(crate) fn last_process(&self) -> Process {
-        postmaster::as_seen(self.memory(|memory| memory.postmaster))
+        postmaster::current_state(self.memory(|memory| memory.postmaster))
     }
 
     async fn round(&self, disk: &mut DiskProbe) -> Round {
         let settings = self.settings();
         let began = Instant::now();
         let ask = async {
-            let address = Address::of(&settings, began + CONNECTION).await;
-            let query = self.ask_for_progress(began + QUERY);
+            let address = Address::of(&settings, began + CONNECTION_TIMEOUT).await;
+            let query = self.probe_query(began + QUERY_TIMEOUT);
             let Some(address) = address else {
                 // The query may need a new session, which also depends on name resolution.
                 let query = match query.await {
-                    Answer::Missing => Answer::Unasked,
+                    ProbeResult::TimedOut => ProbeResult::Skipped,
                     answer => answer,
                 };
-                return (Answer::Unasked, query);
+                return (ProbeResult::Skipped, query);
             };
             tokio::join!(
-                ask_for_a_process(&address, Instant::now() + CONNECTION),
+                probe_connection(&address, Instant::now() + CONNECTION_TIMEOUT),
                 query
             )
         };
         let ((connection, query), disk) =
-            tokio::join!(ask, disk.ask(&settings.data_dir, began + DISK));
+            tokio::join!(ask, disk.ask(&settings.data_dir, began + DISK_TIMEOUT));
         Round {
             connection,
             query,
@@ -224,21 +224,21 @@ impl Server {
         }
     }
 
-    async fn ask_for_progress(&self, deadline: Instant) -> Answer<Progress> {
+    async fn probe_query(&self, deadline: Instant) -> ProbeResult<Progress> {
         match self.query(PROGRESS, deadline).await {
             Ok(rows) => {
                 let field = |index| rows.first().and_then(|row| row.get(index));
-                Answer::Given(Progress {
+                ProbeResult::Responded(Progress {
                     flushed: field(0).and_then(|text| text.parse().ok()),
                     awaited: field(1).is_some_and(|count| count != "0"),
                 })
             }
             Err(Error::Refused { code, .. }) if code != TOO_MANY_CONNECTIONS => {
-                Answer::Given(Progress::default())
+                ProbeResult::Responded(Progress::default())
             }
-            Err(Error::NoAnswer { .. }) => Answer::Missing,
+            Err(Error::NoAnswer { .. }) => ProbeResult::TimedOut,
             // The session could not be opened or was lost. The connection probe covers this case.
-            Err(_) => Answer::Unasked,
+            Err(_) => ProbeResult::Skipped,
         }
     }
 }
@@ -281,7 +281,7 @@ pub async fn responds_to_connections(host: &str, port: u16, deadline: Instant) -
     matches!(timeout_at(deadline, ask).await, Ok(Ok(_)))
 }
 
-async fn ask_for_a_process(address: &Address, deadline: Instant) -> Answer {
+async fn probe_connection(address: &Address, deadline: Instant) -> ProbeResult {
     let ask = async {
         let mut stream = address.connect().await?;
         stream.write_all(&SSL_REQUEST).await?;
@@ -289,10 +289,10 @@ async fn ask_for_a_process(address: &Address, deadline: Instant) -> Answer {
     };
     match timeout_at(deadline, ask).await {
         // The listen backlog is full: the postmaster does not accept connections.
-        Ok(Err(error)) if error.kind() == io::ErrorKind::WouldBlock => Answer::Missing,
+        Ok(Err(error)) if error.kind() == io::ErrorKind::WouldBlock => ProbeResult::TimedOut,
         // A byte, a closed connection, and a refusal by the kernel all count as a response.
-        Ok(_) => Answer::Given(()),
-        Err(_) => Answer::Missing,
+        Ok(_) => ProbeResult::Responded(()),
+        Err(_) => ProbeResult::TimedOut,
     }
 }
 
@@ -303,7 +303,7 @@ struct DiskProbe {
 }
 
 impl DiskProbe {
-    async fn ask(&mut self, data_dir: &Path, deadline: Instant) -> Answer {
+    async fn ask(&mut self, data_dir: &Path, deadline: Instant) -> ProbeResult {
         let mut pending = match self.pending.take() {
             Some(pending) => pending,
             None => {
@@ -325,16 +325,16 @@ impl DiskProbe {
                             let _ = done.send(());
                         });
                 if thread.is_err() {
-                    return Answer::Unasked;
+                    return ProbeResult::Skipped;
                 }
                 pending
             }
         };
         match timeout_at(deadline, &mut pending).await {
-            Ok(_) => Answer::Given(()),
+            Ok(_) => ProbeResult::Responded(()),
             Err(_) => {
                 self.pending = Some(pending);
-                Answer::Missing
+                ProbeResult::TimedOut
             }
         }
     }
@@ -366,7 +366,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn round(connection: Answer, query: Answer<Progress>, disk: Answer) -> Round {
+    fn round(connection: ProbeResult, query: ProbeResult<Progress>, disk: ProbeResult) -> Round {
         Round {
             connection,
             query,
@@ -374,8 +374,8 @@ mod tests {
         }
     }
 
-    fn progress(flushed: u64, awaited: bool) -> Answer<Progress> {
-        Answer::Given(Progress {
+    fn progress(flushed: u64, awaited: bool) -> ProbeResult<Progress> {
+        ProbeResult::Responded(Progress {
             flushed: Some(Lsn(flushed)),
             awaited,
         })
@@ -384,7 +384,11 @@ mod tests {
     #[test]
     fn rounds_without_an_answer_add_up_and_an_answer_ends_them() {
         let mut tally = Tally::default();
-        let silent = round(Answer::Missing, progress(1, false), Answer::Given(()));
+        let silent = round(
+            ProbeResult::TimedOut,
+            progress(1, false),
+            ProbeResult::Responded(()),
+        );
         tally.add(silent, 5 * SECOND, 3 * SECOND);
         assert_eq!(
             tally.probes.connection,
@@ -395,7 +399,11 @@ mod tests {
         assert_eq!(tally.probes.connection, Some(7 * SECOND));
         assert_eq!(tally.probes.disk, None);
         tally.add(
-            round(Answer::Given(()), progress(1, false), Answer::Given(())),
+            round(
+                ProbeResult::Responded(()),
+                progress(1, false),
+                ProbeResult::Responded(()),
+            ),
             SECOND,
             SECOND,
         );
@@ -406,22 +414,34 @@ mod tests {
     fn a_frozen_agent_calls_nobody_hung() {
         let mut tally = Tally::default();
         let hour = 3600 * SECOND;
-        let silent = round(Answer::Missing, Answer::Missing, Answer::Missing);
+        let silent = round(
+            ProbeResult::TimedOut,
+            ProbeResult::TimedOut,
+            ProbeResult::TimedOut,
+        );
         tally.add(silent, hour, hour);
         tally.add(silent, hour, hour);
-        assert_eq!(tally.probes.connection, Some(2 * ROUND));
-        assert_eq!(tally.probes.query, Some(2 * ROUND));
-        assert_eq!(tally.probes.disk, Some(2 * ROUND));
+        assert_eq!(tally.probes.connection, Some(2 * MAX_ROUND_TIME));
+        assert_eq!(tally.probes.query, Some(2 * MAX_ROUND_TIME));
+        assert_eq!(tally.probes.disk, Some(2 * MAX_ROUND_TIME));
     }
 
     #[test]
     fn exhausted_connections_neither_begin_a_hang_nor_end_one() {
         let mut tally = Tally::default();
-        let unasked = round(Answer::Given(()), Answer::Unasked, Answer::Given(()));
+        let unasked = round(
+            ProbeResult::Responded(()),
+            ProbeResult::Skipped,
+            ProbeResult::Responded(()),
+        );
         tally.add(unasked, SECOND, SECOND);
         assert!(tally.probes.is_answered());
         tally.add(
-            round(Answer::Given(()), Answer::Missing, Answer::Given(())),
+            round(
+                ProbeResult::Responded(()),
+                ProbeResult::TimedOut,
+                ProbeResult::Responded(()),
+            ),
             SECOND,
             SECOND,
         );
@@ -434,9 +454,9 @@ mod tests {
         let mut tally = Tally::default();
         let wal = |flushed, awaited| {
             round(
-                Answer::Given(()),
+                ProbeResult::Responded(()),
                 progress(flushed, awaited),
-                Answer::Given(()),
+                ProbeResult::Responded(()),
             )
         };
         tally.add(wal(10, true), SECOND, SECOND);
@@ -473,10 +493,10 @@ mod tests {
         probe.pending = Some(pending);
         let soon = || Instant::now() + Duration::from_millis(10);
         let nowhere = Path::new("/nonexistent");
-        assert_eq!(probe.ask(nowhere, soon()).await, Answer::Missing);
-        assert_eq!(probe.ask(nowhere, soon()).await, Answer::Missing);
+        assert_eq!(probe.ask(nowhere, soon()).await, ProbeResult::TimedOut);
+        assert_eq!(probe.ask(nowhere, soon()).await, ProbeResult::TimedOut);
         done.send(()).unwrap();
-        assert_eq!(probe.ask(nowhere, soon()).await, Answer::Given(()));
+        assert_eq!(probe.ask(nowhere, soon()).await, ProbeResult::Responded(()));
         assert!(probe.pending.is_none());
     }
 
@@ -486,13 +506,13 @@ mod tests {
         let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let address = Address::Tcp(vec![listener.local_addr().unwrap()]);
         assert_eq!(
-            ask_for_a_process(&address, deadline()).await,
-            Answer::Missing
+            probe_connection(&address, deadline()).await,
+            ProbeResult::TimedOut
         );
         drop(listener);
         assert_eq!(
-            ask_for_a_process(&address, deadline()).await,
-            Answer::Given(())
+            probe_connection(&address, deadline()).await,
+            ProbeResult::Responded(())
         );
     }
 }

@@ -17,13 +17,13 @@ use crate::{CommandError, Error, Server, Until, pgpass};
 
 /// Attempts of pg_basebackup, and the time between them.
 const ATTEMPTS: u32 = 2;
-const BETWEEN_ATTEMPTS: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Maximum time to empty the data directory after a failure. The caller's deadline may have passed by then.
-const CLEAN_UP: Duration = Duration::from_secs(3600);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum time for operations on small files.
-const FILES: Duration = Duration::from_secs(30);
+const FILES_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for the checks before a copy.
-const QUESTIONS: Duration = Duration::from_secs(60);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 const NO_METHOD: &str = "no replica creation method can be used without a source";
 
@@ -68,7 +68,7 @@ impl Server {
                 continue;
             }
             let attempt = async {
-                let soon = until.deadline.min(Instant::now() + QUESTIONS);
+                let soon = until.deadline.min(Instant::now() + CHECK_TIMEOUT);
                 self.check_method(&method, &request, soon).await?;
                 let places = match &request.source {
                     Some(source) if !method.keep_data => self.places(&method, source, soon).await?,
@@ -86,7 +86,7 @@ impl Server {
             match attempt {
                 Ok(()) => {
                     tracing::info!("replica has been created using {}", method.name);
-                    let soon = Instant::now() + FILES;
+                    let soon = Instant::now() + FILES_TIMEOUT;
                     // A method with `keep_data` has repaired any damage from an interrupted rewind.
                     self.mark_finished(Unfinished::Rewind, soon).await?;
                     self.forget_places(soon).await?;
@@ -139,14 +139,15 @@ impl Server {
             };
             let over = until.cancel.is_cancelled() || Instant::now() >= until.deadline;
             if over || attempt == ATTEMPTS {
-                self.wipe_data_directory(Instant::now() + CLEAN_UP).await?;
+                self.wipe_data_directory(Instant::now() + CLEANUP_TIMEOUT)
+                    .await?;
                 return Err(error);
             }
             attempt += 1;
             tracing::warn!("{error}; trying again");
             tokio::select! {
                 () = until.cancel.cancelled() => {}
-                () = sleep(BETWEEN_ATTEMPTS) => {}
+                () = sleep(RETRY_DELAY) => {}
             }
         }
     }
@@ -250,7 +251,8 @@ impl Server {
         }
         let result = run.success(until).await;
         if result.is_err() && !method.keep_data {
-            self.wipe_data_directory(Instant::now() + CLEAN_UP).await?;
+            self.wipe_data_directory(Instant::now() + CLEANUP_TIMEOUT)
+                .await?;
         }
         result.map(drop).map_err(Error::from)
     }

@@ -22,7 +22,7 @@ const NO_PERMISSION: &str = "42501";
 /// The message that `pg_rewind --progress` prints just before it starts to write. Before version 12 it goes to standard output.
 const BEGINS_TO_WRITE: &str = "need to copy";
 /// Maximum time for operations on small files.
-const FILES: Duration = Duration::from_secs(30);
+const FILES_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug)]
 pub struct RewindSource {
@@ -135,7 +135,7 @@ impl Server {
         }
         let writes = AtomicBool::new(false);
         let run = self.run_rewind(source, &writes, &until).await;
-        let soon = Instant::now() + FILES;
+        let soon = Instant::now() + FILES_TIMEOUT;
         self.disk("restoring the modes of files", soon, move || {
             drop(changed_modes);
             Ok(())

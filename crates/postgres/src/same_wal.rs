@@ -18,7 +18,7 @@ use crate::wal::{ValidWal, segment_name};
 use crate::{Error, Server};
 
 /// Maximum number of bytes compared before the position.
-const COMPARED: u64 = 16 << 20;
+const MAX_COMPARED_BYTES: u64 = 16 << 20;
 
 impl Server {
     /// Compares the last WAL segment, up to the local position, with the primary's. The primary may have the segment on any timeline from
@@ -132,7 +132,7 @@ impl Part {
     fn before(position: Lsn, segment_size: u64) -> Option<Part> {
         let last = position.0.checked_sub(1)?;
         let end = last.checked_rem(segment_size)? + 1;
-        let length = end.min(COMPARED);
+        let length = end.min(MAX_COMPARED_BYTES);
         Some(Part {
             last: Lsn(last),
             segment_size,
@@ -163,7 +163,10 @@ mod tests {
         assert_eq!((boundary.offset, boundary.length), (0, 16 << 20));
         let large = part(0x1_3000_0000, 1 << 30);
         assert_eq!(large.file(Timeline(1)), "000000010000000100000000");
-        assert_eq!((large.offset, large.length), (0x2f00_0000, COMPARED));
+        assert_eq!(
+            (large.offset, large.length),
+            (0x2f00_0000, MAX_COMPARED_BYTES)
+        );
         assert_eq!(Part::before(Lsn(0), 16 << 20), None);
         assert_eq!(Part::before(Lsn(1), 0), None);
     }

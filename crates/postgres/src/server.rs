@@ -8,8 +8,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 
 use crate::connection::Connection;
-use crate::listening::{self, Listening};
-use crate::postmaster::Listens;
+use crate::listening::{self, ActiveListenSettings};
+use crate::postmaster::ListenAddresses;
 use crate::server_log::StartLog;
 use crate::settings::{LoginRole, Settings};
 use crate::{Error, postmaster};
@@ -48,7 +48,7 @@ pub(crate) struct Memory {
     /// The latest configured settings, including address changes that wait for a restart.
     pub(crate) configured: Option<Arc<Settings>>,
     /// The addresses of the last known postmaster.
-    pub(crate) listening: Option<Listening>,
+    pub(crate) listening: Option<ActiveListenSettings>,
     /// The major version of the data directory, once it was seen.
     pub(crate) major: Option<u32>,
     /// Cache of the replay timeline: postmaster start time, WAL position, and timeline.
@@ -110,22 +110,22 @@ impl Server {
                 None => settings,
             }
         });
-        self.put_in_force(Arc::new(settings));
+        self.apply_settings(Arc::new(settings));
     }
 
     /// Returns whether the running server still listens on the addresses of an earlier configuration.
     pub fn listens_elsewhere(&self) -> bool {
         let configured = self.memory(|memory| memory.configured.clone());
-        let in_force = self.settings();
+        let in_effect = self.settings();
         configured.is_some_and(|configured| {
-            configured.port != in_force.port
-                || configured.listen_addresses != in_force.listen_addresses
-                || configured.local != in_force.local
-                || configured.local_replication != in_force.local_replication
+            configured.port != in_effect.port
+                || configured.listen_addresses != in_effect.listen_addresses
+                || configured.local != in_effect.local
+                || configured.local_replication != in_effect.local_replication
         })
     }
 
-    fn put_in_force(&self, settings: Arc<Settings>) {
+    fn apply_settings(&self, settings: Arc<Settings>) {
         *self
             .inner
             .settings
@@ -189,7 +189,7 @@ impl Server {
             .await;
         match found {
             Ok((process, listens)) => {
-                self.saw(process, listens.as_ref());
+                self.record_process(process, listens.as_ref());
                 Ok(process)
             }
             Err(error @ Error::Deadline { .. }) => match self.last_process() {
@@ -201,9 +201,9 @@ impl Server {
     }
 
     /// Records the postmaster and its actual addresses. The configuration may have changed while no agent ran.
-    pub(crate) fn saw(&self, process: Process, listens: Option<&Listens>) {
+    pub(crate) fn record_process(&self, process: Process, listens: Option<&ListenAddresses>) {
         let postmaster = process.postmaster();
-        let anew = self.memory(|memory| {
+        let updated = self.memory(|memory| {
             let last = memory.postmaster;
             // An observation that began before the postmaster started must not erase it.
             memory.postmaster = postmaster.or(last.filter(|last| postmaster::is_alive(*last)));
@@ -214,16 +214,16 @@ impl Server {
             }
             let configured = memory.configured.clone();
             let configured = configured.unwrap_or_else(|| self.settings());
-            let mut in_force = Settings::clone(&configured);
+            let mut in_effect = Settings::clone(&configured);
             if let Some(listens) = listens {
-                listening::adopt(&mut in_force, listens);
+                listening::adopt(&mut in_effect, listens);
             }
             memory.configured = Some(configured);
-            memory.listening = Some(Listening::new(postmaster, &in_force));
-            Some(in_force)
+            memory.listening = Some(ActiveListenSettings::new(postmaster, &in_effect));
+            Some(in_effect)
         });
-        if let Some(settings) = anew {
-            self.put_in_force(Arc::new(settings));
+        if let Some(settings) = updated {
+            self.apply_settings(Arc::new(settings));
             if let Some(postmaster) = postmaster.filter(|postmaster| discards_log(postmaster.pid)) {
                 tracing::warn!(
                     "PostgreSQL (process {}) was started without a place for its log, which is lost unless log_destination \

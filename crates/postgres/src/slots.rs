@@ -91,7 +91,7 @@ impl Server {
         }
         match self.query(&advance(name, to), deadline).await {
             Ok(rows) => Ok(first_lsn(&rows).unwrap_or(current)),
-            Err(error) => Err(because(name, error)),
+            Err(error) => Err(advance_error(name, error)),
         }
     }
 
@@ -139,7 +139,7 @@ impl LogicalSlotSession {
     /// Moves a slot forward.
     pub async fn advance(&self, name: &str, to: Lsn, deadline: Instant) -> Result<(), SlotError> {
         let moved = self.connection.query(&advance(name, to), deadline).await;
-        moved.map(drop).map_err(|error| because(name, error))
+        moved.map(drop).map_err(|error| advance_error(name, error))
     }
 }
 
@@ -155,7 +155,7 @@ fn first_lsn(rows: &[SimpleQueryRow]) -> Option<Lsn> {
 }
 
 /// Classifies an error from advancing a slot.
-fn because(name: &str, error: Error) -> SlotError {
+fn advance_error(name: &str, error: Error) -> SlotError {
     let Error::Refused { code, .. } = &error else {
         return error.into();
     };

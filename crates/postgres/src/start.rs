@@ -19,7 +19,7 @@ use crate::arguments::{RaisedParameter, arguments, config_file_argument};
 use crate::backup_label::is_backup;
 use crate::command::{Run, is_withheld};
 use crate::control::ControlFile;
-use crate::postmaster::Listens;
+use crate::postmaster::ListenAddresses;
 use crate::recovery::RecoveryTarget;
 use crate::server_log::StartLog;
 use crate::settings::Settings;
@@ -28,11 +28,11 @@ use crate::working_settings::set_start_error;
 use crate::{Error, Server, Until, files, postmaster, read_lossy, read_only, session};
 
 /// Time between readiness checks.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum total time to write the files, read the control file, and spawn the postmaster.
-const PREPARE: Duration = Duration::from_secs(30);
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for one readiness check.
-const PROBE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Parameters that a standby must not have lower than its primary had, with their names in the control
 /// file.
@@ -96,7 +96,7 @@ impl Server {
     /// Errors: [`Error::Exited`] with the end of its log, [`Error::NotReady`] when a timeout was given.
     /// Cancel safety: dropping the future leaves a started server running.
     pub async fn start(&self, request: StartRequest) -> Result<Started, Error> {
-        let prepare = Instant::now() + PREPARE;
+        let prepare = Instant::now() + PREPARE_TIMEOUT;
         self.refuse_root()?;
         self.close_session(prepare).await;
         let identity = match self.process(prepare).await? {
@@ -133,14 +133,14 @@ impl Server {
             Err(error) => error,
         };
         set_start_error(Some(error.to_string()));
-        let deadline = Instant::now() + PREPARE;
+        let deadline = Instant::now() + PREPARE_TIMEOUT;
         let log = self.memory(|memory| memory.start_log.clone());
         let Some((postmaster, _)) = log else {
             return Err(error);
         };
         let may_repeat = matches!(error, Error::Exited { .. })
             && !request.cancel.is_cancelled()
-            && self.gave_up(postmaster, deadline).await;
+            && self.exited_by_itself(postmaster, deadline).await;
         let older = match may_repeat {
             true => self.changed_since_last_start(deadline).await,
             false => Vec::new(),
@@ -176,7 +176,7 @@ impl Server {
         request: &StartRequest,
         older: &[RaisedParameter],
     ) -> Result<Started, Error> {
-        let prepare = Instant::now() + PREPARE;
+        let prepare = Instant::now() + PREPARE_TIMEOUT;
         self.check(prepare).await?;
         let raised = self
             .prepare(request.recovery.as_ref(), older, prepare)
@@ -187,7 +187,7 @@ impl Server {
             });
         }
         let (identity, gate) = self.spawn(&raised, prepare).await?;
-        self.saw(Process::Running(identity), listens_with(older).as_ref());
+        self.record_process(Process::Running(identity), listens_with(older).as_ref());
         self.begin(identity, gate, request, prepare).await?;
         let state = self
             .wait_ready(identity, self.ready_deadline(request), request)
@@ -238,12 +238,12 @@ impl Server {
             if !postmaster::is_alive(identity) {
                 return Err(self.exited(identity).await);
             }
-            let probe = deadline.min(Instant::now() + PROBE);
+            let probe = deadline.min(Instant::now() + PROBE_TIMEOUT);
             if session::readiness(&settings, probe).await == Readiness::Accepting
                 && postmaster::is_alive(identity)
             {
                 self.memory(|memory| memory.start_log = None);
-                self.keep_what_it_runs_with().await;
+                self.save_working_configuration().await;
                 return Ok(StartedState::Ready);
             }
             if Instant::now() >= deadline {
@@ -258,24 +258,25 @@ impl Server {
                 () = request.cancel.cancelled() => {
                     return Err(Error::Cancelled { what: "waiting for PostgreSQL to start".into() });
                 }
-                () = sleep(POLL) => {}
+                () = sleep(POLL_INTERVAL) => {}
             }
         }
     }
 
     /// Saves the configuration of a successful start for later restoration. Failures are only logged.
-    async fn keep_what_it_runs_with(&self) {
+    async fn save_working_configuration(&self) {
         if self.memory(|memory| memory.bootstrap.is_some()) {
             return;
         }
-        if let Err(error) = self.save_backups(Instant::now() + PREPARE).await {
+        if let Err(error) = self.save_backups(Instant::now() + PREPARE_TIMEOUT).await {
             tracing::warn!("the configuration files were not backed up: {error}");
         }
         // The copy marker still exists if the previous agent exited right after the copy.
-        if let Err(error) = self.forget_places(Instant::now() + PREPARE).await {
+        if let Err(error) = self.forget_places(Instant::now() + PREPARE_TIMEOUT).await {
             tracing::warn!("{error}");
         }
-        self.remember_working_settings(Instant::now() + PROBE).await;
+        self.remember_working_settings(Instant::now() + PROBE_TIMEOUT)
+            .await;
     }
 
     /// Writes the configuration and signal files and creates directories. Returns the parameters whose values were overridden.
@@ -427,10 +428,11 @@ impl Server {
         deadline: Instant,
     ) -> Result<(), Error> {
         if let Some(sender) = &request.spawned {
-            let (begin, told) = oneshot::channel();
+            let (begin, registered) = oneshot::channel();
             let _ = sender.send(Spawning { identity, begin });
-            let told = timeout_at(deadline, told).await;
-            told.map_err(|_| Error::deadline("the start of PostgreSQL"))?
+            let registered = timeout_at(deadline, registered).await;
+            registered
+                .map_err(|_| Error::deadline("the start of PostgreSQL"))?
                 .map_err(|_| Error::NotPossible("the fence cannot be told of it".into()))?;
         }
         if request.cancel.is_cancelled() {
@@ -468,7 +470,7 @@ impl Server {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(stderr);
-        hand_on(std::env::vars_os(), &mut command);
+        filter_environment(std::env::vars_os(), &mut command);
         if let Some(pid) = stale {
             command.env("PG_GRANDPARENT_PID", pid.to_string());
         }
@@ -535,7 +537,10 @@ fn is_agents_own(name: &str) -> bool {
 }
 
 /// Filters the agent's environment for the postmaster.
-fn hand_on(environment: impl Iterator<Item = (OsString, OsString)>, command: &mut Command) {
+fn filter_environment(
+    environment: impl Iterator<Item = (OsString, OsString)>,
+    command: &mut Command,
+) {
     for (name, value) in environment {
         if is_agents_own(&name.to_string_lossy()) || is_withheld(&name, &value) {
             command.env_remove(&name);
@@ -547,14 +552,14 @@ fn hand_on(environment: impl Iterator<Item = (OsString, OsString)>, command: &mu
 }
 
 /// Where a server listens that starts with older settings than configured.
-fn listens_with(older: &[RaisedParameter]) -> Option<Listens> {
+fn listens_with(older: &[RaisedParameter]) -> Option<ListenAddresses> {
     let value = |name: &str| {
         let parameter = older.iter().find(|parameter| parameter.name == name)?;
         Some(parameter.control.clone())
     };
     let directories = value("unix_socket_directories");
     let directory = directories.and_then(|all| all.split(',').next().map(|one| one.trim().into()));
-    let listens = Listens {
+    let listens = ListenAddresses {
         port: value("port").and_then(|port| port.parse().ok()),
         socket_directory: directory,
         addresses: value("listen_addresses"),
@@ -681,7 +686,7 @@ mod tests {
         ];
         let mut command = Command::new("postgres");
         let words = |(name, value): (&str, &str)| (name.into(), value.into());
-        hand_on(agents.into_iter().map(words), &mut command);
+        filter_environment(agents.into_iter().map(words), &mut command);
         // Everything that is not named here is inherited.
         let mut changed: Vec<_> = command
             .as_std()

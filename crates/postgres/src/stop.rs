@@ -10,23 +10,23 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::{Error, Server, Until, postmaster, session};
 
 /// Maximum time for a short step of the stop, such as reading files.
-const PREPARE: Duration = Duration::from_secs(10);
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to read the settings of a server before it is stopped.
 const REMEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for the CHECKPOINT before the signal, if the request has no timeout. The shutdown checkpoint writes the rest.
-const CHECKPOINT: Duration = Duration::from_secs(300);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum time for the `before_stop` hook, if the request has no timeout.
-const HOOK: Duration = Duration::from_secs(300);
+const HOOK_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum time for an immediate shutdown. On a healthy host, the postmaster kills its remaining children after 5 s.
-const IMMEDIATE: Duration = Duration::from_secs(20);
+const IMMEDIATE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time after SIGKILL at which the agent checks whether the postmaster is blocked in the kernel.
-const DYING: Duration = Duration::from_secs(1);
+const BLOCKED_CHECK_DELAY: Duration = Duration::from_secs(1);
 /// Maximum time for a killed postmaster to exit.
-const KILLED: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between checks for client backends.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time between reads of the control file.
-const CONTROL_POLL: Duration = Duration::from_millis(200);
+const CONTROL_FILE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// PostgreSQL's shutdown modes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,7 +109,7 @@ impl Server {
             no_backends: false,
             checkpoint: false,
         };
-        let prepare = Instant::now() + PREPARE;
+        let prepare = Instant::now() + STEP_TIMEOUT;
         let identity = match self.process(prepare).await? {
             Process::Running(identity) => {
                 if request.checkpoint {
@@ -146,15 +146,17 @@ impl Server {
         self.before_signal(&request).await;
         announcement.await;
         // Our own session would keep a smart shutdown waiting.
-        self.close_session(Instant::now() + PREPARE).await;
+        self.close_session(Instant::now() + STEP_TIMEOUT).await;
         self.signal(identity, request.mode.signal())?;
         let deadline = match (request.mode, request.timeout) {
-            (StopMode::Immediate, timeout) => Some(Instant::now() + timeout.unwrap_or(IMMEDIATE)),
+            (StopMode::Immediate, timeout) => {
+                Some(Instant::now() + timeout.unwrap_or(IMMEDIATE_TIMEOUT))
+            }
             (_, timeout) => timeout.map(|timeout| Instant::now() + timeout),
         };
         let mut mode = Some(request.mode);
         if !self
-            .descend(identity, request.mode, deadline, &mut events)
+            .wait_for_shutdown(identity, request.mode, deadline, &mut events)
             .await
         {
             mode = self
@@ -162,14 +164,14 @@ impl Server {
                 .await?;
         }
         // A postmaster that was killed may leave backends.
-        match self.kill_leftovers(Instant::now() + PREPARE).await {
+        match self.kill_leftovers(Instant::now() + STEP_TIMEOUT).await {
             // The backends were killed with the postmaster. Only the check timed out, because the disk hangs.
             Err(error @ Error::Deadline { .. }) if mode.is_none() => tracing::warn!("{error}"),
             result => drop(result?),
         }
         events.no_backends();
         if mode == Some(StopMode::Fast) || mode == Some(StopMode::Smart) {
-            self.look_for_checkpoint(Instant::now() + PREPARE, &mut events)
+            self.look_for_checkpoint(Instant::now() + STEP_TIMEOUT, &mut events)
                 .await;
         }
         events.send(StopEvent::Stopped);
@@ -181,7 +183,7 @@ impl Server {
 
     async fn before_signal(&self, request: &StopRequest) {
         if request.checkpoint {
-            let deadline = Instant::now() + request.timeout.unwrap_or(CHECKPOINT);
+            let deadline = Instant::now() + request.timeout.unwrap_or(CHECKPOINT_TIMEOUT);
             if let Err(error) = self.checkpoint(deadline).await {
                 tracing::warn!("no checkpoint before the stop: {error}");
             }
@@ -190,7 +192,7 @@ impl Server {
             return;
         };
         let server = self.clone();
-        let until = Until::deadline(Instant::now() + request.timeout.unwrap_or(HOOK));
+        let until = Until::deadline(Instant::now() + request.timeout.unwrap_or(HOOK_TIMEOUT));
         let run = async move {
             if let Err(error) = server.run_hook(&hook, until).await {
                 tracing::warn!("before_stop: {error}");
@@ -205,7 +207,7 @@ impl Server {
     }
 
     /// Waits for the shutdown and reports its stages. Returns whether it finished in time.
-    async fn descend(
+    async fn wait_for_shutdown(
         &self,
         identity: PostmasterIdentity,
         mode: StopMode,
@@ -217,9 +219,9 @@ impl Server {
                 self.until_no_backends(identity).await;
                 events.no_backends();
                 while events.sender.is_some() && !events.checkpoint {
-                    self.look_for_checkpoint(Instant::now() + PREPARE, events)
+                    self.look_for_checkpoint(Instant::now() + STEP_TIMEOUT, events)
                         .await;
-                    sleep(CONTROL_POLL).await;
+                    sleep(CONTROL_FILE_INTERVAL).await;
                 }
             }
             std::future::pending::<()>().await;
@@ -242,12 +244,13 @@ impl Server {
     /// Waits until the postmaster refuses connections and no client backend is left.
     async fn until_no_backends(&self, identity: PostmasterIdentity) {
         let settings = self.settings();
-        while session::readiness(&settings, Instant::now() + PREPARE).await == Readiness::Accepting
+        while session::readiness(&settings, Instant::now() + STEP_TIMEOUT).await
+            == Readiness::Accepting
         {
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         while !postmaster::client_backends(identity.pid, &settings).is_empty() {
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -285,7 +288,7 @@ impl Server {
         mode: StopMode,
         timeout: Option<Duration>,
     ) -> Result<Option<StopMode>, Error> {
-        let limit = timeout.unwrap_or(IMMEDIATE);
+        let limit = timeout.unwrap_or(IMMEDIATE_TIMEOUT);
         if mode != StopMode::Immediate {
             tracing::warn!("PostgreSQL did not stop in time; stopping it with mode immediate");
             self.signal(identity, StopMode::Immediate.signal())?;
@@ -298,17 +301,20 @@ impl Server {
         postmaster::kill_now(identity)
             .map_err(|error| Error::NotPossible(format!("cannot kill the postmaster: {error}")))?;
         let gone = || postmaster::postmaster_death(identity);
-        if timeout_at(Instant::now() + DYING, gone()).await.is_ok() {
+        if timeout_at(Instant::now() + BLOCKED_CHECK_DELAY, gone())
+            .await
+            .is_ok()
+        {
             return Ok(None);
         }
-        if postmaster::is_doomed(identity) {
+        if postmaster::is_killed_but_blocked(identity) {
             tracing::warn!(
                 "the killed postmaster {} cannot end before its disk answers",
                 identity.pid
             );
             return Ok(None);
         }
-        match timeout_at(Instant::now() + KILLED, gone()).await {
+        match timeout_at(Instant::now() + KILL_TIMEOUT, gone()).await {
             Ok(()) => Ok(None),
             Err(_) => Err(Error::deadline(format!(
                 "the end of the killed postmaster {}",

@@ -53,7 +53,7 @@ impl Server {
             empty(&data_dir)?;
             Unfinished::Rewind.unmark(&data_dir)?;
             copy_marker::forget(&data_dir)?;
-            close(&data_dir)
+            restrict_mode(&data_dir)
         })
         .await?;
         self.memory(|memory| memory.places.clear());
@@ -93,7 +93,7 @@ impl Server {
             if link.is_some() {
                 std::fs::create_dir_all(&target).map_err(Error::file("create", &target))?;
             }
-            close(&data_dir)?;
+            restrict_mode(&data_dir)?;
             Unfinished::Rewind.unmark(&data_dir)
         })
         .await
@@ -114,7 +114,7 @@ fn remove_control_file(data_dir: &Path) -> Result<(), Error> {
 }
 
 /// Restricts the mode of the data directory. Copy tools keep an existing mode, and PostgreSQL refuses a world-accessible directory.
-fn close(data_dir: &Path) -> Result<(), Error> {
+fn restrict_mode(data_dir: &Path) -> Result<(), Error> {
     let Ok(metadata) = std::fs::metadata(data_dir) else {
         return Ok(());
     };

@@ -143,7 +143,11 @@ impl Server {
     }
 
     /// Whether the postmaster has ended by itself. One that was killed leaves its `postmaster.pid`.
-    pub(crate) async fn gave_up(&self, postmaster: PostmasterIdentity, deadline: Instant) -> bool {
+    pub(crate) async fn exited_by_itself(
+        &self,
+        postmaster: PostmasterIdentity,
+        deadline: Instant,
+    ) -> bool {
         let path = self.settings().data_dir.join("postmaster.pid");
         let text = self.disk("reading postmaster.pid", deadline, move || {
             Ok(std::fs::read_to_string(path).unwrap_or_default())

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 /// The version of the EC2 API.
 const VERSION: &str = "2016-11-15";
 /// Maximum time for a response. EC2 normally needs less than a second.
-const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The content type of requests. The signed value must match the one sent.
 const FORM: &str = "application/x-www-form-urlencoded; charset=utf-8";
 
@@ -31,7 +31,7 @@ pub(super) enum Ec2Error {
         reason: String,
     },
     #[error("EC2's answer to {action} is not understood")]
-    Unintelligible { action: &'static str },
+    Malformed { action: &'static str },
     /// The signing library's error is omitted, because it might reveal credentials.
     #[error(
         "{action} cannot be signed: look at the credentials and the endpoint for characters that do not belong there"
@@ -86,8 +86,7 @@ impl Ec2 {
             ];
             parameters.extend(page.map(|token| ("NextToken".to_owned(), token)));
             let answer = self.call(action, &parameters, credentials).await?;
-            page =
-                read_volumes(&answer, &mut volumes).ok_or(Ec2Error::Unintelligible { action })?;
+            page = read_volumes(&answer, &mut volumes).ok_or(Ec2Error::Malformed { action })?;
             if page.is_none() {
                 return Ok(volumes);
             }
@@ -129,7 +128,7 @@ impl Ec2 {
         let headers = self
             .signed(&body, credentials, SystemTime::now())
             .ok_or(Ec2Error::NotSigned { action })?;
-        let deadline = Instant::now() + ANSWER_WITHIN;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let asked = self.client.request(
             Method::POST,
             &self.endpoint,

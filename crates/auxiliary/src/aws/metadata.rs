@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// Maximum time for a response. The service is local, so it responds quickly or not at all. A token may never reach a container, because
 /// its response has a hop limit of one.
-const ANSWER_WITHIN: Duration = Duration::from_millis(2100);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(2100);
 
 const TOKEN: HeaderName = HeaderName::from_static("x-aws-ec2-metadata-token");
 const TOKEN_TTL: HeaderName = HeaderName::from_static("x-aws-ec2-metadata-token-ttl-seconds");
@@ -34,9 +34,9 @@ pub(super) enum MetadataError {
     #[error("/{path} is answered with status {status}")]
     Refused { path: String, status: StatusCode },
     #[error("/{path} is not as it should be: {problem}")]
-    Unintelligible { path: String, problem: &'static str },
+    Malformed { path: String, problem: &'static str },
     #[error("AWS_ACCESS_KEY_ID is set, but AWS_SECRET_ACCESS_KEY is not")]
-    HalfOfThem,
+    MissingSecretKey,
 }
 
 /// The service of this instance.
@@ -92,7 +92,8 @@ impl Metadata {
         variable: &dyn Fn(&str) -> Option<String>,
     ) -> Result<Credentials, MetadataError> {
         if let Some(id) = variable("AWS_ACCESS_KEY_ID") {
-            let secret = variable("AWS_SECRET_ACCESS_KEY").ok_or(MetadataError::HalfOfThem)?;
+            let secret =
+                variable("AWS_SECRET_ACCESS_KEY").ok_or(MetadataError::MissingSecretKey)?;
             let session = variable("AWS_SESSION_TOKEN");
             return Ok(Credentials::new(id, secret, session, None, "environment"));
         }
@@ -138,7 +139,7 @@ impl Metadata {
         }
         let text = std::str::from_utf8(&answer.body).unwrap_or_default();
         if text.is_empty() {
-            return Err(unintelligible(path, "it is no text"));
+            return Err(malformed(path, "it is no text"));
         }
         Ok(text.to_owned())
     }
@@ -150,7 +151,7 @@ impl Metadata {
         headers: HeaderMap,
     ) -> Result<HttpAnswer, MetadataError> {
         let base = self.base.as_ref().ok_or(MetadataError::Disabled)?;
-        let deadline = Instant::now() + ANSWER_WITHIN;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let url = format!("{base}{path}");
         let asked = self
             .client
@@ -167,8 +168,7 @@ struct Document<'a> {
 
 impl<'a> Document<'a> {
     fn read(path: &'a str, text: &str) -> Result<Self, MetadataError> {
-        let fields =
-            serde_json::from_str(text).map_err(|_| unintelligible(path, "it is not JSON"))?;
+        let fields = serde_json::from_str(text).map_err(|_| malformed(path, "it is not JSON"))?;
         Ok(Document { path, fields })
     }
 
@@ -180,12 +180,12 @@ impl<'a> Document<'a> {
     }
 
     fn problem(&self, problem: &'static str) -> MetadataError {
-        unintelligible(self.path, problem)
+        malformed(self.path, problem)
     }
 }
 
-fn unintelligible(path: &str, problem: &'static str) -> MetadataError {
-    MetadataError::Unintelligible {
+fn malformed(path: &str, problem: &'static str) -> MetadataError {
+    MetadataError::Malformed {
         path: path.to_owned(),
         problem,
     }

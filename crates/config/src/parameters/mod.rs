@@ -10,7 +10,7 @@ use primacy_model::Role;
 
 use self::rules::Table;
 pub use self::values::is_recovery_parameter;
-use self::values::judged;
+use self::values::validated;
 use crate::command_line::{self, ENFORCED};
 use crate::scalar::{parse_bool, parse_int, parse_int_in, python_str};
 use crate::{Effective, GucMap, SynchronousMode, Warning};
@@ -121,8 +121,8 @@ pub fn server_parameters(
         .map(|(name, value)| (name.to_owned(), value.clone()))
         .collect();
     let recovery_conf = (!recovery.is_empty()).then(|| {
-        let (settings, told) = recovery_parameters(&recovery, server_version);
-        warnings.extend(told);
+        let (settings, recovery_warnings) = recovery_parameters(&recovery, server_version);
+        warnings.extend(recovery_warnings);
         settings
     });
 
@@ -135,7 +135,7 @@ pub fn server_parameters(
             let listed = managed.known_to_server.unwrap_or_default();
             name.contains('.') || listed.iter().any(|known| known.eq_ignore_ascii_case(name))
         };
-        if let Some(text) = judged(
+        if let Some(text) = validated(
             Table::ordinary(),
             name,
             value,
@@ -186,7 +186,7 @@ pub fn recovery_parameters(
     let mut written = IndexMap::new();
     for (name, value) in settings.iter() {
         let known = |name: &str| server_version < 120_000 && Table::recovery().contains(name);
-        if let Some(text) = judged(
+        if let Some(text) = validated(
             Table::recovery(),
             name,
             value,

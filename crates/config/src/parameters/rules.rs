@@ -42,7 +42,7 @@ struct Range {
 }
 
 /// The result of validating a value.
-pub(super) enum Verdict {
+pub(super) enum Validation {
     /// Written as given.
     Kept(String),
     /// Written as the nearest bound.
@@ -70,7 +70,7 @@ impl Table {
     }
 
     /// Validates a value for this server version.
-    pub(super) fn judge(&self, name: &str, value: &Value, server_version: u32) -> Verdict {
+    pub(super) fn validate(&self, name: &str, value: &Value, server_version: u32) -> Validation {
         let rules = self
             .0
             .get(&name.to_ascii_lowercase())
@@ -79,7 +79,7 @@ impl Table {
             rule.from <= server_version && rule.till.is_none_or(|till| server_version < till)
         };
         let Some(rule) = rules.iter().find(fits) else {
-            return Verdict::Unknown;
+            return Validation::Unknown;
         };
         let text = python_str(value);
         let one_of = |words: &[&str]| words.contains(&text.to_lowercase().as_str());
@@ -90,14 +90,14 @@ impl Table {
             Accepts::EnumBool(words) => ("enum", parse_bool(value).is_some() || one_of(words)),
             Accepts::Int(range) => {
                 let number = parse_int_in(value, range.unit).map(|number| number as f64);
-                return range.judge("integer", name, text, number);
+                return range.validate("integer", name, text, number);
             }
             Accepts::Real(range) => {
-                return range.judge("real", name, text, parse_real_in(value, range.unit));
+                return range.validate("real", name, text, parse_real_in(value, range.unit));
             }
         };
         if accepted {
-            Verdict::Kept(text)
+            Validation::Kept(text)
         } else {
             removed(kind, name, &text)
         }
@@ -116,22 +116,22 @@ impl Table {
 }
 
 impl Range {
-    fn judge(&self, kind: &str, name: &str, text: String, number: Option<f64>) -> Verdict {
+    fn validate(&self, kind: &str, name: &str, text: String, number: Option<f64>) -> Validation {
         let bound = |bound: &str| bound.parse::<f64>().unwrap_or_default();
         let unit = self.unit.unwrap_or_default();
         let (change, to) = match number {
             None => return removed(kind, name, &text),
             Some(number) if number < bound(self.min) => ("too low, increasing", self.min),
             Some(number) if number > bound(self.max) => ("too big, decreasing", self.max),
-            Some(_) => return Verdict::Kept(text),
+            Some(_) => return Validation::Kept(text),
         };
-        let told = format!("Value={text} of parameter={name} is {change} to {to}{unit}");
-        Verdict::Clamped(to.to_owned(), Warning(told))
+        let message = format!("Value={text} of parameter={name} is {change} to {to}{unit}");
+        Validation::Clamped(to.to_owned(), Warning(message))
     }
 }
 
-fn removed(kind: &str, name: &str, text: &str) -> Verdict {
-    Verdict::Removed(Warning(format!(
+fn removed(kind: &str, name: &str, text: &str) -> Validation {
+    Validation::Removed(Warning(format!(
         "Removing {kind} parameter={name} from the config due to the invalid value={text}"
     )))
 }
@@ -215,13 +215,13 @@ mod tests {
 
     #[test]
     fn values_are_judged_by_version() {
-        let judge = |name: &str, value: Value, version| match Table::ordinary()
-            .judge(name, &value, version)
+        let validate = |name: &str, value: Value, version| match Table::ordinary()
+            .validate(name, &value, version)
         {
-            Verdict::Kept(text) => format!("kept {text}"),
-            Verdict::Clamped(text, warning) => format!("clamped {text}: {warning}"),
-            Verdict::Removed(warning) => format!("removed: {warning}"),
-            Verdict::Unknown => "unknown".to_owned(),
+            Validation::Kept(text) => format!("kept {text}"),
+            Validation::Clamped(text, warning) => format!("clamped {text}: {warning}"),
+            Validation::Removed(warning) => format!("removed: {warning}"),
+            Validation::Unknown => "unknown".to_owned(),
         };
         for (name, value, version, expected) in [
             ("Work_Mem", json!("4MB"), 150_018, "kept 4MB"),
@@ -278,7 +278,7 @@ mod tests {
             ("ssl_max_protocol_version", json!(""), 150_018, "kept "),
             ("nonsense", json!(1), 150_018, "unknown"),
         ] {
-            assert_eq!(judge(name, value, version), expected);
+            assert_eq!(validate(name, value, version), expected);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::rules::{Table, Verdict};
+use super::rules::{Table, Validation};
 use crate::scalar::python_str;
 use crate::{Map, Warning};
 
@@ -12,7 +12,7 @@ pub(crate) fn recovery_parameter(
     value: &Value,
     warnings: &mut Vec<Warning>,
 ) -> Option<String> {
-    judged(
+    validated(
         Table::recovery(),
         name,
         value,
@@ -25,14 +25,14 @@ pub(crate) fn recovery_parameter(
 /// Returns a warning for each parameter whose value no server accepts and that is therefore left out.
 pub(crate) fn unusable_values(parameters: &Map) -> Vec<Warning> {
     let newest = u32::MAX - 1;
-    let judged = parameters
+    let validated = parameters
         .iter()
         .filter(|(_, value)| !value.is_null())
-        .map(|(name, value)| Table::ordinary().judge(name, value, newest));
-    judged
-        .filter_map(|verdict| match verdict {
-            Verdict::Removed(warning) => Some(warning),
-            Verdict::Kept(_) | Verdict::Clamped(..) | Verdict::Unknown => None,
+        .map(|(name, value)| Table::ordinary().validate(name, value, newest));
+    validated
+        .filter_map(|validation| match validation {
+            Validation::Removed(warning) => Some(warning),
+            Validation::Kept(_) | Validation::Clamped(..) | Validation::Unknown => None,
         })
         .collect()
 }
@@ -43,7 +43,7 @@ pub fn is_recovery_parameter(name: &str) -> bool {
 }
 
 /// Validates a value and returns the text to write, if any. `known` decides whether a parameter without a rule is kept.
-pub(super) fn judged(
+pub(super) fn validated(
     table: &Table,
     name: &str,
     value: &Value,
@@ -55,18 +55,18 @@ pub(super) fn judged(
     if value.is_null() {
         return None;
     }
-    match table.judge(name, value, server_version) {
-        Verdict::Kept(text) => Some(text),
-        Verdict::Clamped(text, warning) => {
+    match table.validate(name, value, server_version) {
+        Validation::Kept(text) => Some(text),
+        Validation::Clamped(text, warning) => {
             warnings.push(warning);
             Some(text)
         }
-        Verdict::Removed(warning) => {
+        Validation::Removed(warning) => {
             warnings.push(warning);
             None
         }
-        Verdict::Unknown if known(name) => Some(python_str(value)),
-        Verdict::Unknown => {
+        Validation::Unknown if known(name) => Some(python_str(value)),
+        Validation::Unknown => {
             warnings.push(Warning(format!(
                 "Removing unexpected parameter={name} value={} from the config",
                 python_str(value)

@@ -14,7 +14,7 @@ use tokio_postgres::SimpleQueryRow;
 use crate::{Error, Server, postmaster};
 
 /// Time between checks while waiting for a process to react.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The first major version in which a promotion ends a pause of replay, and `pg_stat_activity` shows that replay waits for
 /// queries.
 const PROMOTION_ENDS_PAUSE: u32 = 13;
@@ -64,7 +64,7 @@ impl Server {
                 // The startup process checks these sessions at intervals of up to a second. Until it does, younger sessions appear to block
                 // it.
                 self.signal(startup.identity, Signal::HUP)?;
-                sleep(LOOK_INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
         let Some(startup) = startup() else {
@@ -101,7 +101,7 @@ impl Server {
                     "the end of the sessions that replay waits for",
                 ));
             }
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
