@@ -36,7 +36,7 @@ pub(crate) fn command() -> Command {
                 .required(true)
                 .value_parser(["on_start", "on_stop", "on_role_change"]),
         )
-        .arg(Arg::new("role").required(true).help("The role to tell"))
+        .arg(Arg::new("role").required(true).help("The role to put in the tags"))
         .arg(
             Arg::new("name")
                 .required(true)

@@ -152,7 +152,7 @@ impl Restore {
         };
         if !output.status.success() {
             self.log.error(&format!(
-                "wal-e cannot tell its latest backup: {}",
+                "wal-e cannot list its latest backup: {}",
                 last_error_line(&output)
             ));
             return Err(RETRY_LATER);
@@ -163,7 +163,7 @@ impl Restore {
         match (lines.next(), lines.next()) {
             (Some(row), None) => parse(header, row).ok_or_else(|| {
                 self.log
-                    .error("wal-e does not tell the backup's size and where its WAL begins");
+                    .error("wal-e did not report the backup's size and WAL start position");
                 RETRY_LATER
             }),
             (None, _) => {
@@ -194,7 +194,7 @@ impl Restore {
             match self.ask_leader(&sql).await {
                 Ok(distance) => return Some(distance),
                 Err(problem) => self.log.error(&format!(
-                    "the leader does not tell its WAL position: {problem}"
+                    "cannot query the leader's WAL position: {problem}"
                 )),
             }
             if attempt < self.retries {
@@ -302,7 +302,7 @@ fn last_error_line(output: &Output) -> String {
     let last = text.lines().rfind(|line| !line.trim().is_empty());
     format!(
         "{} ({})",
-        last.unwrap_or("it says nothing").trim(),
+        last.unwrap_or("no error output").trim(),
         output.status
     )
 }

@@ -274,7 +274,7 @@ impl Server {
         });
         if same == Some(false) {
             tracing::warn!(
-                "the WAL before {} is another one than the primary's: timeline {} was begun twice",
+                "the WAL before {} differs from the primary's: two members created timeline {}",
                 local.lsn,
                 local.timeline
             );
@@ -292,7 +292,7 @@ impl Server {
         candidates: &Conninfo,
         deadline: Instant,
     ) -> Result<(Conninfo, Connection), Error> {
-        let mut failure = Error::NotPossible(format!("{} is no address", candidates.address()));
+        let mut failure = Error::NotPossible(format!("{} is not an address", candidates.address()));
         for (host, port) in candidates.addresses() {
             let one = candidates
                 .clone()

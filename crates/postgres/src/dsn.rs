@@ -57,7 +57,7 @@ fn from_url(rest: &str) -> Result<Conninfo, ConninfoError> {
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
         {
-            return Err(ConninfoError(format!("{keyword:?} is no keyword")));
+            return Err(ConninfoError(format!("{keyword:?} is not a keyword")));
         }
         conninfo.set(&keyword, &decode(value)?);
     }

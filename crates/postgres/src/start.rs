@@ -103,7 +103,7 @@ impl Server {
             Process::Running(identity) => identity,
             Process::Dying(identity) => {
                 return Err(Error::NotPossible(format!(
-                    "the killed postmaster {} cannot end before its disk answers",
+                    "postmaster {} was killed but is blocked on disk I/O",
                     identity.pid
                 )));
             }
@@ -433,7 +433,9 @@ impl Server {
             let registered = timeout_at(deadline, registered).await;
             registered
                 .map_err(|_| Error::deadline("the start of PostgreSQL"))?
-                .map_err(|_| Error::NotPossible("the fence cannot be told of it".into()))?;
+                .map_err(|_| {
+                    Error::NotPossible("cannot register the postmaster with the fence".into())
+                })?;
         }
         if request.cancel.is_cancelled() {
             return Err(Error::Cancelled {

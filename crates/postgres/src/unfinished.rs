@@ -97,7 +97,7 @@ impl Server {
     pub(crate) async fn mark_begun(&self, what: Unfinished, by: Instant) -> Result<(), Error> {
         self.memory(|memory| memory.rewinding |= what == Unfinished::Rewind);
         let data_dir = self.settings().data_dir.clone();
-        self.disk("marking what is begun", by, move || what.mark(&data_dir))
+        self.disk("writing a marker", by, move || what.mark(&data_dir))
             .await
     }
 

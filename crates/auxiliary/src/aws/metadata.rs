@@ -78,7 +78,7 @@ impl Metadata {
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
         {
-            return Err(document.problem("region is none"));
+            return Err(document.problem("the region is invalid"));
         }
         Ok(Instance {
             id: document.text("instanceId")?,

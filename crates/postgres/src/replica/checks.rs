@@ -163,7 +163,7 @@ fn check_program(command: &str) -> Result<(), Error> {
     let words = shell_words::split(command).unwrap_or_default();
     let Some(program) = words.first() else {
         return Err(Error::Configuration(format!(
-            "\"{command}\" is no command: correct create_replica_methods"
+            "\"{command}\" is not a command: correct create_replica_methods"
         )));
     };
     let path = std::env::var_os("PATH").unwrap_or_default();

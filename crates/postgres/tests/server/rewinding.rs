@@ -191,7 +191,7 @@ server_test!(
         one.server.checkpoint(soon()).await.unwrap();
         let outcome = other.server.rewind(&source, until()).await.unwrap();
         assert!(
-            matches!(&outcome, RewindOutcome::Failed(why) if why.contains("begun twice")),
+            matches!(&outcome, RewindOutcome::Failed(why) if why.contains("two members created timeline")),
             "{outcome:?}"
         );
     }
