@@ -27,7 +27,7 @@ on_both_stores!(
 );
 
 /// Maximum time for a failing process to exit. It allows for a slow start on a busy machine.
-const EXIT_WITHIN: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Prepares one member and its store without starting the agent.
 async fn lone_member(store: StoreKind) -> Result<TestCluster> {
@@ -93,7 +93,7 @@ fn disk(directory: &Path) -> Result<BTreeMap<String, (u64, SystemTime)>> {
 async fn refuses(mut cluster: TestCluster, says: &[&str]) -> Result<()> {
     let before = disk(&cluster.agents[0].dir)?;
     cluster.start_agent(0)?;
-    let status = cluster.agents[0].wait_exit(EXIT_WITHIN).await?;
+    let status = cluster.agents[0].wait_exit(EXIT_TIMEOUT).await?;
     ensure!(!status.success(), "the agent ended with {status}");
     check_sentence(&cluster.agents[0].log(), says)?;
     ensure!(
@@ -255,7 +255,7 @@ async fn data_directory_of_another_cluster(store: StoreKind) -> Result<()> {
 
     let before = disk(&data_dir)?;
     cluster.start_agent(1)?;
-    let status = cluster.agents[1].wait_exit(EXIT_WITHIN).await?;
+    let status = cluster.agents[1].wait_exit(EXIT_TIMEOUT).await?;
     ensure!(!status.success(), "the agent ended with {status}");
     let log = cluster.agents[1].log();
     ensure!(log.contains("belongs to a different cluster"), "{log}");
@@ -295,7 +295,7 @@ async fn store_does_not_answer(store: StoreKind) -> Result<()> {
         disk(&cluster.agents[0].dir)? == before,
         "something changed on disk"
     );
-    cluster.agents[0].sigterm(EXIT_WITHIN).await?;
+    cluster.agents[0].sigterm(EXIT_TIMEOUT).await?;
     cluster.pass();
     Ok(())
 }
@@ -331,7 +331,7 @@ async fn started_as_root(store: StoreKind) -> Result<()> {
         .stdin(Stdio::null());
     primacy_testkit::processes::mark(&mut command, cluster.scratch().path());
     let mut command = tokio::process::Command::from(command);
-    let output = tokio::time::timeout(EXIT_WITHIN, command.kill_on_drop(true).output()).await??;
+    let output = tokio::time::timeout(EXIT_TIMEOUT, command.kill_on_drop(true).output()).await??;
     ensure!(!output.status.success(), "{output:?}");
     check_sentence(&String::from_utf8_lossy(&output.stderr), &["root"])?;
     ensure!(disk(&agent.dir)? == before, "something changed on disk");
@@ -376,7 +376,7 @@ async fn a_namesake_that_runs(store: StoreKind) -> Result<()> {
     .await?;
     let mut command = cluster.scratch().command(&cluster.executable);
     command.arg("agent").arg(&agent.config);
-    let output = client::output(command, 2 * EXIT_WITHIN).await?;
+    let output = client::output(command, 2 * EXIT_TIMEOUT).await?;
     ensure!(!output.status.success(), "two agents of one name run");
     let errors = String::from_utf8_lossy(&output.stderr);
     // With the embedded store, the lock on its file detects the duplicate first.

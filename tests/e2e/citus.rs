@@ -18,7 +18,7 @@ const DATABASE: &str = "app";
 /// Members: the coordinator's group, then the worker's.
 const GROUPS: [u32; 4] = [0, 0, 1, 1];
 /// Longer than any pause that a switchover imposes on clients.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TEST_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_wait_for_workers_that_switch_over() -> Result<()> {
@@ -94,7 +94,7 @@ fn mate(member: usize) -> usize {
 async fn wait_synchronous(cluster: &TestCluster, leader: usize) -> Result<()> {
     let other = &cluster.agents[mate(leader)].name;
     let what = format!("{other} to be a synchronous standby");
-    wait_until(&what, PATIENCE, async || {
+    wait_until(&what, TEST_TIMEOUT, async || {
         let document = cluster.agents[leader].get("/cluster").await?;
         let members = document["members"].as_array().into_iter().flatten();
         let mut members = members.filter(|member| member["name"] == **other);
@@ -233,7 +233,7 @@ impl Client {
     /// Waits for further writes.
     async fn progress(&self) -> Result<()> {
         let before = self.written.load(Ordering::Relaxed);
-        wait_until("the client to write", PATIENCE, async || {
+        wait_until("the client to write", TEST_TIMEOUT, async || {
             ensure!(!self.task.is_finished(), "the client has failed");
             let now = self.written.load(Ordering::Relaxed);
             (now > before + 1)
@@ -246,7 +246,7 @@ impl Client {
     /// Stops the client and returns its error, if any.
     async fn finish(self) -> Result<()> {
         self.ends.store(true, Ordering::Relaxed);
-        timeout(PATIENCE, self.task)
+        timeout(TEST_TIMEOUT, self.task)
             .await
             .context("the client hangs")??
     }
@@ -270,7 +270,7 @@ async fn write(
             };
             let sql = "select nodename, nodeport from pg_dist_node \
                        where groupid = 1 and noderole = 'primary' for share";
-            let row = timeout(PATIENCE, transaction.query_one(sql, &[]))
+            let row = timeout(TEST_TIMEOUT, transaction.query_one(sql, &[]))
                 .await
                 .context("no answer from the coordinator")?;
             let Ok(row) = row else {

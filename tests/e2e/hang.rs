@@ -14,7 +14,7 @@ use tokio::time::Instant;
 /// Shorter than the five seconds that probes need to detect a hang, so the failover starts on detection.
 const HANG_TIMEOUT_S: u64 = 4;
 /// Maximum time to detect the start or end of a hang: one probe round, its interval, and a margin for a busy machine.
-const NOTICED: Duration = Duration::from_secs(40);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A replica with a stopped postmaster reports itself as unavailable. A primary gives up leadership and rejoins as a replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -29,31 +29,39 @@ async fn stopped_postmaster_is_handed_over() -> Result<()> {
 
     let replica = cluster.others(leader)[0];
     let stopped = signal_postmaster(&cluster, replica, Signal::SIGSTOP)?;
-    wait_until("the replica's hang to be seen", NOTICED, async || {
-        let status = cluster.agents[replica].get("/patroni").await?;
-        ensure!(status["hang"]["connection"].is_u64(), "{status}");
-        ensure!(status.get("xlog").is_none(), "{status}");
-        ensure!(cluster.agents[replica].check("/replica").await? == 503);
-        Ok(())
-    })
+    wait_until(
+        "the replica's hang to be seen",
+        DETECTION_TIMEOUT,
+        async || {
+            let status = cluster.agents[replica].get("/patroni").await?;
+            ensure!(status["hang"]["connection"].is_u64(), "{status}");
+            ensure!(status.get("xlog").is_none(), "{status}");
+            ensure!(cluster.agents[replica].check("/replica").await? == 503);
+            Ok(())
+        },
+    )
     .await?;
     processes::signal(stopped, Signal::SIGCONT);
     ensure!(cluster.wait_healthy().await? == leader);
 
     let stopped = signal_postmaster(&cluster, leader, Signal::SIGSTOP)?;
-    wait_until("the primary's hang to be told", NOTICED, async || {
-        let listed = cluster.control_ok(&["list", "-f", "json", SCOPE]).await?;
-        let rows: Value = serde_json::from_str(&listed)?;
-        // The replica's hang may still be listed.
-        let is_leader = |row: &&Value| row["Member"] == *cluster.agents[leader].name;
-        let row = rows.as_array().into_iter().flatten().find(is_leader);
-        let hang = row.and_then(|row| row["Hang"].as_str()).unwrap_or_default();
-        ensure!(hang.starts_with("connection"), "{listed}");
-        Ok(())
-    })
+    wait_until(
+        "the primary's hang to be told",
+        DETECTION_TIMEOUT,
+        async || {
+            let listed = cluster.control_ok(&["list", "-f", "json", SCOPE]).await?;
+            let rows: Value = serde_json::from_str(&listed)?;
+            // The replica's hang may still be listed.
+            let is_leader = |row: &&Value| row["Member"] == *cluster.agents[leader].name;
+            let row = rows.as_array().into_iter().flatten().find(is_leader);
+            let hang = row.and_then(|row| row["Hang"].as_str()).unwrap_or_default();
+            ensure!(hang.starts_with("connection"), "{listed}");
+            Ok(())
+        },
+    )
     .await?;
     let new = cluster
-        .wait_leader_other_than(leader, cluster.timing.failover() + NOTICED)
+        .wait_leader_other_than(leader, cluster.timing.failover() + DETECTION_TIMEOUT)
         .await?;
     ensure!(
         !processes::alive(stopped),
@@ -110,19 +118,27 @@ async fn a_primary_that_must_stay_stays() -> Result<()> {
         signal_postmaster(&cluster, other, Signal::SIGSTOP)?;
     }
     for other in cluster.others(leader) {
-        wait_until("the standby's hang to be seen", NOTICED, async || {
-            let status = cluster.agents[other].get("/patroni").await?;
-            ensure!(status["hang"]["connection"].is_u64(), "{status}");
-            Ok(())
-        })
+        wait_until(
+            "the standby's hang to be seen",
+            DETECTION_TIMEOUT,
+            async || {
+                let status = cluster.agents[other].get("/patroni").await?;
+                ensure!(status["hang"]["connection"].is_u64(), "{status}");
+                Ok(())
+            },
+        )
         .await?;
     }
     let stopped = signal_postmaster(&cluster, leader, Signal::SIGSTOP)?;
-    wait_until("the leader to say that it stays", NOTICED, async || {
-        let journal = agent.get("/journal").await?.to_string();
-        ensure!(journal.contains("nobody can take over"), "{journal}");
-        Ok(())
-    })
+    wait_until(
+        "the leader to say that it stays",
+        DETECTION_TIMEOUT,
+        async || {
+            let journal = agent.get("/journal").await?.to_string();
+            ensure!(journal.contains("nobody can take over"), "{journal}");
+            Ok(())
+        },
+    )
     .await?;
     ensure!(processes::alive(stopped) && cluster.leader().await? == leader);
     for member in 0..cluster.agents.len() {
@@ -157,7 +173,7 @@ async fn a_disk_that_hangs_is_handed_over() -> Result<()> {
 
     disks[leader].freeze()?;
     let new = cluster
-        .wait_leader_other_than(leader, cluster.timing.failover() + NOTICED)
+        .wait_leader_other_than(leader, cluster.timing.failover() + DETECTION_TIMEOUT)
         .await?;
     writer.wait_progress(cluster.timing.failover()).await?;
     let old = &cluster.agents[leader];

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::mixed_tags::{set_tags, wait_synchronous, wait_upstream};
 use crate::synchrony::configure;
-use crate::tags::{wait_nobody_leads, wait_told};
+use crate::tags::{wait_journal_entry, wait_nobody_leads};
 
 /// Writes more WAL than either lag limit allows.
 const MUCH: &str = "set synchronous_commit = local; \
@@ -79,9 +79,9 @@ async fn who_is_behind_is_passed_over() -> Result<()> {
     cluster.agents[old].kill_node().await?;
     for standby in [behind, ahead] {
         let reason = "> maximum_lag_on_failover 1048576";
-        wait_told(&cluster, standby, reason).await?;
+        wait_journal_entry(&cluster, standby, reason).await?;
         let reason = format!("< primary_race_backoff {BACKOFF} s");
-        wait_told(&cluster, standby, &reason).await?;
+        wait_journal_entry(&cluster, standby, &reason).await?;
     }
     wait_nobody_leads(&cluster).await?;
     let more = json!({"maximum_lag_on_failover": 100_000_000});
@@ -104,7 +104,7 @@ async fn who_is_behind_is_passed_over() -> Result<()> {
     wait_history(&cluster, third).await?;
     set_tags(&cluster, second, json!({"nofailover": true})).await?;
     cluster.agents[third].kill_node().await?;
-    wait_told(&cluster, late, "check_timeline: my timeline ").await?;
+    wait_journal_entry(&cluster, late, "check_timeline: my timeline ").await?;
     wait_nobody_leads(&cluster).await?;
     set_tags(&cluster, second, json!({})).await?;
     ensure!(cluster.wait_new_leader(third).await? == second);

@@ -30,7 +30,7 @@ async fn wait_for_pending(agent: &Agent, within: Duration, reasons: Value) -> Re
 }
 
 /// Returns the PostgreSQL port that the member publishes.
-async fn told_port(agent: &Agent) -> Result<Value> {
+async fn published_port(agent: &Agent) -> Result<Value> {
     Ok(agent.get("/cluster").await?["members"][0]["port"].clone())
 }
 
@@ -125,7 +125,7 @@ async fn a_configuration_changes() -> Result<()> {
         Ok(())
     })
     .await?;
-    ensure!(told_port(agent).await? == json!(old_port));
+    ensure!(published_port(agent).await? == json!(old_port));
     ensure!(
         agent.check("/primary").await? == 200,
         "it does not lead any more"
@@ -197,7 +197,7 @@ async fn a_configuration_changes() -> Result<()> {
     wait_for_pending(agent, within, Value::Null).await?;
     ensure!(sql::text(new_port, "SHOW shared_buffers").await? == "24MB");
     wait_until("the others to be told", within, async || {
-        ensure!(told_port(agent).await? == json!(new_port));
+        ensure!(published_port(agent).await? == json!(new_port));
         Ok(())
     })
     .await?;
@@ -239,7 +239,7 @@ async fn a_configuration_changes() -> Result<()> {
     wait_for_pending(agent, within, Value::Null).await?;
     let new_port = last_port;
     wait_until("the others to be told", within, async || {
-        ensure!(told_port(agent).await? == json!(new_port));
+        ensure!(published_port(agent).await? == json!(new_port));
         Ok(())
     })
     .await?;

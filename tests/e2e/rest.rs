@@ -16,7 +16,7 @@ const DESCRIPTION: &str = include_str!("../../crates/agent/src/api/openapi.json"
 const PATRONI: usize = 1;
 
 /// Maximum time for a request. Even a refused switchover queries the members first.
-const WITHIN: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Headers that may differ between the implementations.
 const OWN_HEADERS: [&str; 5] = [
@@ -299,7 +299,7 @@ async fn interview(cluster: &TestCluster, leader: usize, member: usize) -> Resul
                 length.unwrap_or_default(),
                 body.unwrap_or_default()
             );
-            let answer = http::exchange(agent.rest_port, &request, WITHIN).await?;
+            let answer = http::exchange(agent.rest_port, &request, TEST_TIMEOUT).await?;
             let answer = (!answer.is_empty())
                 .then(|| http::parse(&answer))
                 .transpose()?;
@@ -361,7 +361,7 @@ async fn configure(
     for agent in &cluster.agents {
         let what = format!("{} to obey {change}", agent.name);
         wait_until(&what, cluster.timing.recovery(), async || {
-            let answer = http::request(agent.rest_port, method, path, None, WITHIN).await?;
+            let answer = http::request(agent.rest_port, method, path, None, TEST_TIMEOUT).await?;
             ensure!(shown(&answer), "{answer:?}");
             Ok(())
         })

@@ -9,7 +9,7 @@ use primacy_testkit::{StoreKind, TestCluster, sql, wait_until};
 use serde_json::{Value, json};
 
 /// Lead time of scheduled operations: enough for the command to finish and the HA loops to become idle.
-const AHEAD: Duration = Duration::from_secs(12);
+const SCHEDULE_DELAY: Duration = Duration::from_secs(12);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_and_switchovers_happen_when_they_are_due() -> Result<()> {
@@ -140,7 +140,7 @@ async fn primary_start_timeout_decides_who_goes_on() -> Result<()> {
     cluster.agents[first].sigkill_postmaster()?;
     let second = cluster.wait_new_leader(first).await?;
     ensure!(cluster.wait_healthy().await? == second, "the lead moved on");
-    told(&cluster, first, |entry| {
+    find_entry(&cluster, first, |entry| {
         entry.text == "stopped PostgreSQL to fail over after a crash"
     })
     .await?;
@@ -175,7 +175,7 @@ async fn primary_start_timeout_decides_who_goes_on() -> Result<()> {
     )
     .await?;
     ensure!(cluster.wait_healthy().await? == second, "the lead moved");
-    told(&cluster, second, |entry| {
+    find_entry(&cluster, second, |entry| {
         entry.text == "starting primary after failure"
     })
     .await?;
@@ -212,7 +212,7 @@ async fn wait_pending(cluster: &TestCluster, member: usize, reason: &Value) -> R
 async fn scheduled_restart(cluster: &TestCluster, member: usize) -> Result<()> {
     let agent = &cluster.agents[member];
     let before = agent.postmaster_pid();
-    let due = Timestamp::now() + AHEAD;
+    let due = Timestamp::now() + SCHEDULE_DELAY;
     let arguments = [
         "restart",
         SCOPE,
@@ -234,7 +234,7 @@ async fn scheduled_restart(cluster: &TestCluster, member: usize) -> Result<()> {
     ensure!(again.status == 409, "{again:?}");
     wait_until(
         "the scheduled restart",
-        AHEAD + cluster.timing.failover(),
+        SCHEDULE_DELAY + cluster.timing.failover(),
         async || {
             ensure!(
                 agent
@@ -247,7 +247,7 @@ async fn scheduled_restart(cluster: &TestCluster, member: usize) -> Result<()> {
         },
     )
     .await?;
-    let restarted = told(cluster, member, |entry| {
+    let restarted = find_entry(cluster, member, |entry| {
         entry.text == "restarting on request"
     })
     .await?;
@@ -264,7 +264,7 @@ async fn scheduled_switchover(cluster: &TestCluster, leader: usize) -> Result<()
         let due = schedule_switchover(cluster, leader, candidate).await?;
         wait_until(
             "the switchover to be due",
-            AHEAD + cluster.timing.failover(),
+            SCHEDULE_DELAY + cluster.timing.failover(),
             async || {
                 let document = cluster.agents[leader].get("/cluster").await?;
                 ensure!(document["scheduled_switchover"].is_null(), "{document}");
@@ -272,7 +272,7 @@ async fn scheduled_switchover(cluster: &TestCluster, leader: usize) -> Result<()
             },
         )
         .await?;
-        let dropped = told(cluster, leader, |entry| {
+        let dropped = find_entry(cluster, leader, |entry| {
             entry.at >= due && entry.text == "clearing the failover request"
         });
         if dropped.await.is_err() {
@@ -281,7 +281,7 @@ async fn scheduled_switchover(cluster: &TestCluster, leader: usize) -> Result<()
     };
     let new = cluster.wait_new_leader(leader).await?;
     ensure!(new == candidate, "not the candidate leads");
-    let demoted = told(cluster, leader, |entry| {
+    let demoted = find_entry(cluster, leader, |entry| {
         entry.text == "switchover: demoting myself"
     })
     .await?;
@@ -299,7 +299,7 @@ async fn schedule_switchover(
     leader: usize,
     candidate: usize,
 ) -> Result<Timestamp> {
-    let due = Timestamp::now() + AHEAD;
+    let due = Timestamp::now() + SCHEDULE_DELAY;
     let (from, to) = (
         &cluster.agents[leader].name,
         &cluster.agents[candidate].name,
@@ -332,11 +332,11 @@ async fn released_first(
     stopping: &str,
 ) -> Result<()> {
     let name = &cluster.agents[standby].name;
-    let stopped = told(cluster, standby, |entry| {
+    let stopped = find_entry(cluster, standby, |entry| {
         entry.text == stopping && entry.step.starts_with("start: ")
     })
     .await?;
-    let asked = told(cluster, standby, |entry| {
+    let asked = find_entry(cluster, standby, |entry| {
         entry.step == "ask to leave synchronous replication"
     })
     .await?;
@@ -381,7 +381,7 @@ async fn entries(cluster: &TestCluster, member: usize) -> Result<Vec<Entry>> {
 }
 
 /// Returns the newest matching journal entry.
-async fn told(
+async fn find_entry(
     cluster: &TestCluster,
     member: usize,
     like: impl Fn(&Entry) -> bool,

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use primacy_testkit::{StoreKind, TestCluster, settings, sql, wait_until};
 use serde_json::{Value, json};
 
-use crate::tags::wait_told;
+use crate::tags::wait_journal_entry;
 
 /// Returns the default `postgresql` section with logical decoding enabled.
 pub(crate) fn decoding() -> Value {
@@ -315,7 +315,7 @@ async fn a_lost_slot_is_made_anew() -> Result<()> {
         Ok(())
     })
     .await?;
-    wait_told(&cluster, 0, "backup lost WAL that it had to keep").await?;
+    wait_journal_entry(&cluster, 0, "backup lost WAL that it had to keep").await?;
     let ledger = TestCluster::collect([writer]).await?;
     cluster.finish(ledger).await
 }

@@ -102,7 +102,7 @@ async fn round(
     for member in &hit {
         let fault = *FAULTS.choose(dice).unwrap_or(&Fault::Lost);
         println!("{}: {fault:?}", cluster.agents[*member].name);
-        frozen.extend(strike(cluster, *member, fault).await?);
+        frozen.extend(inject(cluster, *member, fault).await?);
     }
     if hit.contains(&primary) {
         // There may be no eligible candidate.
@@ -146,7 +146,7 @@ const FAULTS: [Fault; 10] = [
 ];
 
 /// Injects the fault and returns the frozen processes.
-async fn strike(cluster: &mut TestCluster, member: usize, fault: Fault) -> Result<BTreeSet<Pid>> {
+async fn inject(cluster: &mut TestCluster, member: usize, fault: Fault) -> Result<BTreeSet<Pid>> {
     let store = cluster.store.ports();
     match fault {
         Fault::Lost => cluster.agents[member].kill_node().await?,

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 /// Time between reads of the primary's configuration file.
-const LOOK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A store client that reads and watches `/sync`.
 pub(crate) struct Records {
@@ -157,7 +157,7 @@ impl Moments {
             if written || Instant::now() > deadline {
                 return written;
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

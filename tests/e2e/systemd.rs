@@ -11,7 +11,7 @@ use tokio::net::UnixDatagram;
 use tokio::time::timeout;
 
 /// Much longer than the agent needs for a keep-alive, and much shorter than the test's timeouts.
-const PATIENCE: Duration = Duration::from_secs(3);
+const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn systemd_is_told() -> Result<()> {
@@ -28,7 +28,7 @@ async fn systemd_is_told() -> Result<()> {
         Path::new("/usr/bin/env"),
         &[
             &format!("NOTIFY_SOCKET={}", path.display()),
-            &format!("WATCHDOG_USEC={}", PATIENCE.as_micros()),
+            &format!("WATCHDOG_USEC={}", WATCHDOG_TIMEOUT.as_micros()),
             &executable,
             "agent",
         ],
@@ -129,7 +129,7 @@ impl Listener {
 
     /// Waits until no message arrives for the watchdog timeout.
     async fn wait_silence(&mut self) -> Result<()> {
-        let silent = async { while timeout(PATIENCE, self.next()).await.is_ok() {} };
+        let silent = async { while timeout(WATCHDOG_TIMEOUT, self.next()).await.is_ok() {} };
         timeout(Duration::from_secs(60), silent)
             .await
             .context("it goes on speaking")

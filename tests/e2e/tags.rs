@@ -66,9 +66,9 @@ async fn who_leads_and_who_is_synchronous() -> Result<()> {
         ensure!(answer.status == 412, "{path}: {answer:?}");
     }
     cluster.agents[leader].kill_node().await?;
-    wait_told(&cluster, preferred, "tagged nofailover").await?;
+    wait_journal_entry(&cluster, preferred, "tagged nofailover").await?;
     for member in [first, rest] {
-        wait_told(&cluster, member, "I am not in /sync").await?;
+        wait_journal_entry(&cluster, member, "I am not in /sync").await?;
     }
     wait_nobody_leads(&cluster).await?;
     set_tags(&cluster, preferred, json!({"sync_priority": 2})).await?;
@@ -166,7 +166,11 @@ async fn who_streams_from_whom() -> Result<()> {
 }
 
 /// Waits until any entry of the member's journal, even an old one, contains the text.
-pub(crate) async fn wait_told(cluster: &TestCluster, member: usize, text: &str) -> Result<()> {
+pub(crate) async fn wait_journal_entry(
+    cluster: &TestCluster,
+    member: usize,
+    text: &str,
+) -> Result<()> {
     let agent = &cluster.agents[member];
     let what = format!("{} to tell {text:?}", agent.name);
     let within = cluster.timing.recovery();

@@ -10,7 +10,7 @@ use primacy_testkit::{StoreKind, TestCluster};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-const WITHIN: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const CLEAR: &str = "\u{1b}[2J";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -148,7 +148,7 @@ impl Terminal {
     /// Reads more output. Returns false at the end.
     async fn read(&mut self) -> Result<bool> {
         let mut bytes = [0; 4096];
-        let read = tokio::time::timeout(WITHIN, self.screen.read(&mut bytes)).await;
+        let read = tokio::time::timeout(TEST_TIMEOUT, self.screen.read(&mut bytes)).await;
         let length = read.with_context(|| format!("nothing more than {:?}", self.shown))??;
         self.shown
             .push_str(&String::from_utf8_lossy(&bytes[..length]));

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::settings::SCOPE;
-use primacy_testkit::watchdog::{Hardware, Told};
+use primacy_testkit::watchdog::{DeviceEvent, Hardware};
 use primacy_testkit::{Agent, StoreKind, TestCluster, WatchdogDevice, wait_until};
 use serde_json::json;
 
@@ -41,32 +41,39 @@ async fn a_required_watchdog_decides_who_leads() -> Result<()> {
     let within = cluster.timing.failover();
     let timeout = u32::try_from(ttl - SAFETY_MARGIN)?;
     // After a late response from the store, the agent first sets the timeout to the rest of the lease.
-    let activates = |told: &[Told], standby| {
-        told.starts_with(&[Told::Open { standby }, Told::GetSupport])
-            && told
-                .windows(3)
-                .any(|told| told == [Told::SetTimeout(timeout), Told::GetTimeout, Told::Ping])
+    let activates = |events: &[DeviceEvent], standby| {
+        events.starts_with(&[DeviceEvent::Open { standby }, DeviceEvent::GetSupport])
+            && events.windows(3).any(|events| {
+                events
+                    == [
+                        DeviceEvent::SetTimeout(timeout),
+                        DeviceEvent::GetTimeout,
+                        DeviceEvent::Ping,
+                    ]
+            })
     };
     wait_until("pings", within, async || {
-        let told = devices[first].log().told();
-        let pings = told.ends_with(&[Told::Ping; 2]);
-        ensure!(pings && activates(&told, false), "{told:?}");
+        let events = devices[first].log().events();
+        let pings = events.ends_with(&[DeviceEvent::Ping; 2]);
+        ensure!(pings && activates(&events, false), "{events:?}");
         Ok(())
     })
     .await?;
     for other in cluster.others(first) {
-        let told = devices[other].log().told();
-        ensure!(told.is_empty(), "a replica's device was told {told:?}");
+        let events = devices[other].log().events();
+        ensure!(events.is_empty(), "a replica's device received {events:?}");
     }
 
     cluster.control_ok(&["pause", SCOPE, "--wait"]).await?;
     wait_stopped(&cluster, &devices[first]).await?;
     cluster.control_ok(&["resume", SCOPE, "--wait"]).await?;
     wait_until("the device to be set again", within, async || {
-        let told = devices[first].log().told();
-        let closed = told.iter().rposition(|told| *told == Told::Closed);
-        let since = &told[closed.context("never closed")? + 1..];
-        ensure!(activates(since, false), "{told:?}");
+        let events = devices[first].log().events();
+        let closed = events
+            .iter()
+            .rposition(|events| *events == DeviceEvent::Closed);
+        let since = &events[closed.context("never closed")? + 1..];
+        ensure!(activates(since, false), "{events:?}");
         Ok(())
     })
     .await?;
@@ -76,17 +83,18 @@ async fn a_required_watchdog_decides_who_leads() -> Result<()> {
     let second = cluster.wait_new_leader(first).await?;
     let (left, taken) = (devices[first].log(), devices[second].log());
     ensure!(
-        left.told().ends_with(&[Told::LeftCounting, Told::Reset]),
+        left.events()
+            .ends_with(&[DeviceEvent::LeftCounting, DeviceEvent::Reset]),
         "{left}"
     );
-    let told = taken.told();
+    let events = taken.events();
     ensure!(
-        told.starts_with(&[Told::Open { standby: true }, Told::GetSupport]),
+        events.starts_with(&[DeviceEvent::Open { standby: true }, DeviceEvent::GetSupport]),
         "{taken}"
     );
     let (reset, opened) = (
-        left.last(Told::Reset),
-        taken.last(Told::Open { standby: true }),
+        left.last(DeviceEvent::Reset),
+        taken.last(DeviceEvent::Open { standby: true }),
     );
     ensure!(reset < opened, "the lease ended first:\n{left}{taken}");
     cluster.start_agent(first)?;
@@ -107,10 +115,10 @@ async fn a_required_watchdog_decides_who_leads() -> Result<()> {
     });
     wait_failed(&cluster, missing).await?;
     cluster.agents[second].sigterm(within).await?;
-    let told = devices[second].log().told();
+    let events = devices[second].log().events();
     ensure!(
-        told.ends_with(&[Told::MagicClose, Told::Closed]),
-        "{told:?}"
+        events.ends_with(&[DeviceEvent::MagicClose, DeviceEvent::Closed]),
+        "{events:?}"
     );
     wait_until("the refusal to lead", within, async || {
         let journal = cluster.agents[third].get("/journal").await?.to_string();
@@ -120,18 +128,18 @@ async fn a_required_watchdog_decides_who_leads() -> Result<()> {
     })
     .await?;
     wait_failed(&cluster, &cluster.agents[third]).await?;
-    let told = devices[third].log().told();
+    let events = devices[third].log().events();
     let refused = [
-        Told::Open { standby: true },
-        Told::GetSupport,
-        Told::GetTimeout,
-        Told::MagicClose,
-        Told::Closed,
+        DeviceEvent::Open { standby: true },
+        DeviceEvent::GetSupport,
+        DeviceEvent::GetTimeout,
+        DeviceEvent::MagicClose,
+        DeviceEvent::Closed,
     ];
-    let tries = told.chunks(refused.len());
+    let tries = events.chunks(refused.len());
     ensure!(
-        tries.len() > 0 && tries.into_iter().all(|told| told == refused),
-        "{told:?}"
+        tries.len() > 0 && tries.into_iter().all(|events| events == refused),
+        "{events:?}"
     );
     cluster.start_agent(second)?;
     ensure!(cluster.wait_healthy().await? == second);
@@ -145,7 +153,7 @@ async fn a_required_watchdog_decides_who_leads() -> Result<()> {
         pings(&devices[second]) <= before + 1,
         "{before} pings:\n{log}"
     );
-    ensure!(!log.told().contains(&Told::Reset), "{log}");
+    ensure!(!log.events().contains(&DeviceEvent::Reset), "{log}");
     cluster.pass();
     Ok(())
 }
@@ -164,7 +172,7 @@ fn require(cluster: &TestCluster, agent: &Agent, device: &Path) -> Result<()> {
 /// Waits until the member reports `watchdog_failed`.
 async fn wait_failed(cluster: &TestCluster, agent: &Agent) -> Result<()> {
     let within = cluster.timing.failover();
-    wait_until("the device's failure to be told", within, async || {
+    wait_until("the device's failure to be reported", within, async || {
         let status = agent.get("/patroni").await?;
         ensure!(status["watchdog_failed"] == true, "{status}");
         Ok(())
@@ -175,15 +183,18 @@ async fn wait_failed(cluster: &TestCluster, agent: &Agent) -> Result<()> {
 async fn wait_stopped(cluster: &TestCluster, device: &WatchdogDevice) -> Result<()> {
     let within = cluster.timing.failover();
     wait_until("the device to be stopped", within, async || {
-        let told = device.log().told();
-        let stopped = [Told::MagicClose, Told::Closed];
-        ensure!(told.ends_with(&stopped), "{told:?}");
+        let events = device.log().events();
+        let stopped = [DeviceEvent::MagicClose, DeviceEvent::Closed];
+        ensure!(events.ends_with(&stopped), "{events:?}");
         Ok(())
     })
     .await
 }
 
 fn pings(device: &WatchdogDevice) -> usize {
-    let told = device.log().told();
-    told.iter().filter(|told| **told == Told::Ping).count()
+    let events = device.log().events();
+    events
+        .iter()
+        .filter(|events| **events == DeviceEvent::Ping)
+        .count()
 }

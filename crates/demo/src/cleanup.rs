@@ -18,12 +18,12 @@ use crate::process::{of_demo, postmaster, runs_server, signal};
 use crate::setup::{DIRECTORY_PREFIX, data_directories};
 
 /// Maximum time for a clean shutdown. Small servers need far less, but the last agent may wait for a store that has lost its quorum.
-const ORDERLY: Duration = Duration::from_secs(3);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time for a server to free its shared memory after SIGQUIT.
-const IMMEDIATE: Duration = Duration::from_secs(2);
+const QUIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time for a process to exit after SIGKILL.
-const KILLED: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(20);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The cleanup process. Dropping this value starts the cleanup and waits for it.
 pub(crate) struct Cleaner {
@@ -52,9 +52,9 @@ impl Cleaner {
 impl Drop for Cleaner {
     fn drop(&mut self) {
         drop(self.process.stdin.take());
-        let deadline = Instant::now() + ORDERLY + IMMEDIATE + KILLED * 2;
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT + QUIT_TIMEOUT + KILL_TIMEOUT * 2;
         while Instant::now() < deadline && matches!(self.process.try_wait(), Ok(None)) {
-            sleep(PAUSE);
+            sleep(POLL_INTERVAL);
         }
     }
 }
@@ -86,7 +86,7 @@ fn stop_everything(directory: &Path) {
         signal(agent, Signal::SIGTERM);
         signal(agent, Signal::SIGCONT);
     }
-    wait_until_none(directory, ORDERLY);
+    wait_until_none(directory, SHUTDOWN_TIMEOUT);
     for agent in of_demo(directory)
         .into_iter()
         .filter(|pid| !runs_server(*pid))
@@ -99,8 +99,8 @@ fn stop_everything(directory: &Path) {
             signal(pid, Signal::SIGQUIT);
         }
     }
-    wait_until_none(directory, IMMEDIATE);
-    let deadline = Instant::now() + KILLED;
+    wait_until_none(directory, QUIT_TIMEOUT);
+    let deadline = Instant::now() + KILL_TIMEOUT;
     while Instant::now() < deadline {
         let left = of_demo(directory);
         if left.is_empty() {
@@ -109,7 +109,7 @@ fn stop_everything(directory: &Path) {
         for pid in left {
             signal(pid, Signal::SIGKILL);
         }
-        sleep(PAUSE);
+        sleep(POLL_INTERVAL);
     }
     segments.extend(shared_memory(directory));
     release(&segments);
@@ -118,7 +118,7 @@ fn stop_everything(directory: &Path) {
 fn wait_until_none(directory: &Path, within: Duration) {
     let deadline = Instant::now() + within;
     while Instant::now() < deadline && !of_demo(directory).is_empty() {
-        sleep(PAUSE);
+        sleep(POLL_INTERVAL);
     }
 }
 
@@ -156,11 +156,11 @@ fn release(segments: &[Segment]) {
 
 /// Removes the directory with retries, because a dying process may still create a file.
 fn remove(directory: &Path) -> io::Result<()> {
-    let deadline = Instant::now() + KILLED;
+    let deadline = Instant::now() + KILL_TIMEOUT;
     loop {
         match fs::remove_dir_all(directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(_) if Instant::now() < deadline => sleep(PAUSE),
+            Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL),
             result => return result,
         }
     }

@@ -18,11 +18,11 @@ use tokio::time::Instant;
 use tokio_postgres::{Config, NoTls};
 
 use crate::events::{DEMO, Events};
-use crate::process::{self, Life, signal};
-use crate::setup::{Place, Setup};
+use crate::process::{self, ProcessState, signal};
+use crate::setup::{MemberLayout, Setup};
 
 /// `POST /switchover` polls for up to 20 s before it answers.
-const SWITCHOVER_ANSWER: Duration = Duration::from_secs(25);
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(25);
 /// Number of log bytes to show when an agent exits unexpectedly.
 const LOG_TAIL: i64 = 2048;
 
@@ -49,7 +49,7 @@ impl Cluster {
     }
 
     /// Returns the members. Other methods identify a member by its index in this slice.
-    pub(crate) fn members(&self) -> &[Place] {
+    pub(crate) fn members(&self) -> &[MemberLayout] {
         &self.setup.members
     }
 
@@ -107,12 +107,14 @@ impl Cluster {
         matches!(agent.try_wait(), Ok(None)).then(|| Pid::from_raw(agent.id() as i32))
     }
 
-    pub(crate) fn agent_life(&self, member: usize) -> Life {
-        self.agent_pid(member).map_or(Life::Dead, process::life)
+    pub(crate) fn agent_state(&self, member: usize) -> ProcessState {
+        self.agent_pid(member)
+            .map_or(ProcessState::Dead, process::state)
     }
 
-    pub(crate) fn postmaster_life(&self, member: usize) -> Life {
-        process::postmaster(&self.members()[member].data_dir()).map_or(Life::Dead, process::life)
+    pub(crate) fn postmaster_state(&self, member: usize) -> ProcessState {
+        process::postmaster(&self.members()[member].data_dir())
+            .map_or(ProcessState::Dead, process::state)
     }
 
     pub(crate) fn kill_node(&self, member: usize) {
@@ -158,9 +160,9 @@ impl Cluster {
 
     /// Restarts a dead agent or resumes a frozen one. A running agent restarts its own server.
     pub(crate) fn bring_back(&self, member: usize) -> anyhow::Result<()> {
-        match self.agent_life(member) {
-            Life::Alive => {}
-            Life::Frozen => {
+        match self.agent_state(member) {
+            ProcessState::Alive => {}
+            ProcessState::Frozen => {
                 if let Some(agent) = self.agent_pid(member) {
                     signal(agent, Signal::SIGCONT);
                 }
@@ -169,7 +171,7 @@ impl Cluster {
                     format!("let the agent of {} go on: SIGCONT", self.name(member)),
                 );
             }
-            Life::Dead => {
+            ProcessState::Dead => {
                 self.start_agent(member)?;
                 self.events.add(
                     DEMO,
@@ -192,7 +194,7 @@ impl Cluster {
                 Method::POST,
                 "/switchover",
                 body.into(),
-                SWITCHOVER_ANSWER,
+                SWITCHOVER_TIMEOUT,
             )
             .await
             .context("the switchover got no answer")?;
@@ -280,7 +282,7 @@ impl Cluster {
     }
 }
 
-fn log_tail(place: &Place) -> String {
+fn log_tail(place: &MemberLayout) -> String {
     let mut tail = Vec::new();
     if let Ok(mut log) = File::open(place.log()) {
         // If the log is shorter, the seek fails and the whole log is read.

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use jiff::Timestamp;
 
 /// Enough for hours of faults.
-const KEPT: usize = 1000;
+const MAX_EVENTS: usize = 1000;
 
 /// Event source for the demo's own actions.
 pub(crate) const DEMO: &str = "demo";
@@ -43,7 +43,7 @@ impl Events {
         {
             return;
         }
-        if events.len() == KEPT {
+        if events.len() == MAX_EVENTS {
             events.pop_front();
         }
         events.push_back(event);

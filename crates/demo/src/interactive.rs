@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use crate::Fault;
 use crate::events::{DEMO, WRITER};
-use crate::process::Life;
+use crate::process::ProcessState;
 use crate::report::Report;
 use crate::scenario::Demo;
 use crate::status::MemberStatus;
@@ -106,9 +106,9 @@ impl Extension for Controls<'_> {
     fn press(&mut self, key: char) {
         match key {
             _ if !self.is_complete.get() => {}
-            'k' => self.strike(Fault::KillNode),
-            'p' => self.strike(Fault::KillPostgres),
-            's' => self.strike(Fault::Switchover),
+            'k' => self.inject(Fault::KillNode),
+            'p' => self.inject(Fault::KillPostgres),
+            's' => self.inject(Fault::Switchover),
             'f' => self.freeze_or_release(),
             'b' => self.bring_all_back(),
             _ => {}
@@ -145,16 +145,16 @@ impl Controls<'_> {
     }
 
     /// Injects a fault and waits for the takeover in the background.
-    fn strike(&mut self, fault: Fault) {
-        let mut strike = match self.demo.strike(fault) {
-            Ok(strike) => strike,
+    fn inject(&mut self, fault: Fault) {
+        let mut injected = match self.demo.inject(fault) {
+            Ok(injected) => injected,
             Err(error) => return self.say(&format!("{error:#}")),
         };
         let demo = self.demo.clone();
         self.observers.spawn(async move {
-            let taken_over = demo.takeover(&mut strike).await;
+            let taken_over = demo.takeover(&mut injected).await;
             let mut report = demo
-                .report(&strike, taken_over.as_ref().ok().copied())
+                .report(&injected, taken_over.as_ref().ok().copied())
                 .await;
             if let Err(error) = taken_over {
                 report.problem = Some(format!("{error:#}"));
@@ -164,23 +164,23 @@ impl Controls<'_> {
     }
 
     fn freeze_or_release(&mut self) {
-        if !self.bring_back(|life| life == Life::Frozen) {
-            self.strike(Fault::FreezeAgent);
+        if !self.bring_back(|state| state == ProcessState::Frozen) {
+            self.inject(Fault::FreezeAgent);
         }
     }
 
     fn bring_all_back(&self) {
-        if !self.bring_back(|life| life != Life::Alive) {
+        if !self.bring_back(|state| state != ProcessState::Alive) {
             self.say("every agent lives");
         }
     }
 
     /// Restarts or resumes the agents whose state matches. Returns false if none matches.
-    fn bring_back(&self, wanted: impl Fn(Life) -> bool) -> bool {
+    fn bring_back(&self, wanted: impl Fn(ProcessState) -> bool) -> bool {
         let cluster = &self.demo.cluster;
         let mut any = false;
         for member in 0..cluster.members().len() {
-            if wanted(cluster.agent_life(member)) {
+            if wanted(cluster.agent_state(member)) {
                 any = true;
                 if let Err(error) = cluster.bring_back(member) {
                     self.say(&format!("{error:#}"));
@@ -198,10 +198,10 @@ impl Controls<'_> {
 /// Returns the member's name and a note, if one of its processes does not run.
 fn process_note(status: &MemberStatus) -> Option<(String, String)> {
     let processes = [("agent", status.agent), ("postmaster", status.postmaster)];
-    let notes = processes.iter().filter_map(|(process, life)| match life {
-        Life::Alive => None,
-        Life::Frozen => Some(format!("{process} frozen")),
-        Life::Dead => Some(format!("no {process}")),
+    let notes = processes.iter().filter_map(|(process, state)| match state {
+        ProcessState::Alive => None,
+        ProcessState::Frozen => Some(format!("{process} frozen")),
+        ProcessState::Dead => Some(format!("no {process}")),
     });
     let note = Vec::from_iter(notes).join(", ");
     (!note.is_empty()).then(|| (status.name.clone(), note))

@@ -13,7 +13,7 @@ pub(crate) const MARKER: &str = "PRIMACY_DEMO_DIRECTORY";
 
 /// The state of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Life {
+pub(crate) enum ProcessState {
     Alive,
     /// Stopped by SIGSTOP.
     Frozen,
@@ -21,18 +21,18 @@ pub(crate) enum Life {
     Dead,
 }
 
-pub(crate) fn life(pid: Pid) -> Life {
+pub(crate) fn state(pid: Pid) -> ProcessState {
     let Ok(stat) = fs::read_to_string(format!("/proc/{pid}/stat")) else {
-        return Life::Dead;
+        return ProcessState::Dead;
     };
     // The name in parentheses may hold anything; the state is the first letter after it.
     match stat
         .rsplit_once(") ")
         .and_then(|(_, rest)| rest.chars().next())
     {
-        None | Some('Z' | 'X') => Life::Dead,
-        Some('T') => Life::Frozen,
-        Some(_) => Life::Alive,
+        None | Some('Z' | 'X') => ProcessState::Dead,
+        Some('T') => ProcessState::Frozen,
+        Some(_) => ProcessState::Alive,
     }
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn signal(pid: Pid, signal: Signal) {
 pub(crate) fn postmaster(data_dir: &Path) -> Option<Pid> {
     let file = fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
     let pid = Pid::from_raw(file.lines().next()?.trim().parse().ok()?);
-    (life(pid) != Life::Dead && is_server_in(pid, data_dir)).then_some(pid)
+    (state(pid) != ProcessState::Dead && is_server_in(pid, data_dir)).then_some(pid)
 }
 
 /// Returns all live processes of the demo. Finds PostgreSQL's by working directory, because their titles overwrite the environment.
@@ -66,7 +66,7 @@ pub(crate) fn of_demo(directory: &Path) -> Vec<Pid> {
         .flatten()
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
         .map(Pid::from_raw)
-        .filter(|pid| life(*pid) != Life::Dead)
+        .filter(|pid| state(*pid) != ProcessState::Dead)
         .filter(|pid| marked(*pid) || is_server_in(*pid, directory))
         .collect()
 }
@@ -102,16 +102,16 @@ mod tests {
             .spawn()
             .unwrap();
         let pid = Pid::from_raw(child.id() as i32);
-        assert_eq!(life(pid), Life::Alive);
+        assert_eq!(state(pid), ProcessState::Alive);
         signal(pid, Signal::SIGSTOP);
-        while life(pid) != Life::Frozen {
+        while state(pid) != ProcessState::Frozen {
             std::thread::yield_now();
         }
         assert_eq!(of_demo(directory.path()), [pid]);
         assert_eq!(of_demo(&directory.path().join("other")), []);
         signal(pid, Signal::SIGKILL);
         child.wait().unwrap();
-        assert_eq!(life(pid), Life::Dead);
+        assert_eq!(state(pid), ProcessState::Dead);
         assert_eq!(of_demo(directory.path()), []);
     }
 

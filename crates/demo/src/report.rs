@@ -128,21 +128,21 @@ pub(crate) async fn timeline(cluster: &Cluster, since: Timestamp) -> Vec<Timelin
             .and_then(|answer| parse_journal(&answer.body, &place.name));
         let log = std::fs::read(place.log()).unwrap_or_default();
         let log = parse_log(&String::from_utf8_lossy(&log), &place.name);
-        let told = match journal {
+        let entries = match journal {
             // The journal has the decisions and their reasons. The log adds warnings and errors.
-            Some(mut told) => {
-                told.extend(
+            Some(mut entries) => {
+                entries.extend(
                     log.into_iter()
                         .filter(|(level, _)| *level != Level::Usual)
                         .map(|(_, event)| event),
                 );
-                told.sort_by_key(|event| event.at);
-                told
+                entries.sort_by_key(|event| event.at);
+                entries
             }
             // A member that is dead or frozen, or keeps no journal.
             None => log.into_iter().map(|(_, event)| event).collect(),
         };
-        events.extend(news(told, since));
+        events.extend(notable_events(entries, since));
     }
     merge(events, since)
 }
@@ -214,9 +214,10 @@ fn parse_log(log: &str, member: &str) -> Vec<(Level, Event)> {
 }
 
 /// Returns one member's events from `since` on, without duplicates and routine messages.
-fn news(told: Vec<Event>, since: Timestamp) -> Vec<Event> {
+fn notable_events(entries: Vec<Event>, since: Timestamp) -> Vec<Event> {
     let mut recent: VecDeque<String> = VecDeque::new();
-    told.into_iter()
+    entries
+        .into_iter()
         .filter(|event| {
             let is_new = !recent.contains(&event.text);
             if recent.len() == REPEATS_WITHIN {
@@ -283,7 +284,7 @@ Traceback (most recent call last):
             event("2026-01-01T10:00:02.5Z", "writer", "writes to pg2"),
         ];
         let log = parse_log(LOG, "pg2");
-        events.extend(news(
+        events.extend(notable_events(
             log.into_iter().map(|(_, event)| event).collect(),
             since,
         ));

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use crate::Fault;
 use crate::cluster::Cluster;
 use crate::events::DEMO;
-use crate::process::Life;
+use crate::process::ProcessState;
 use crate::report::{Report, timeline};
 use crate::setup::Setup;
 use crate::status::{self, MemberStatus};
@@ -22,12 +22,12 @@ use crate::writer::{Writer, count_missing, streaming_standbys};
 // The three timeouts add up to less than two minutes.
 
 /// Maximum time for initdb, two base backups, and the choice of a synchronous standby.
-const READY: Duration = Duration::from_secs(45);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(45);
 /// Maximum time for the lease to expire (`ttl` is 5 s), an election in the store, and a promotion.
-const TAKEOVER: Duration = Duration::from_secs(30);
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for crash recovery, pg_rewind, and possibly a new base backup.
-const REJOIN: Duration = Duration::from_secs(40);
-const PAUSE: Duration = Duration::from_millis(50);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of transactions that the complete cluster must acknowledge before the first fault.
 const WARM_UP: u64 = 100;
 
@@ -38,7 +38,7 @@ pub(crate) struct Demo {
     _followers: JoinSet<()>,
 }
 
-pub(crate) struct Strike {
+pub(crate) struct InjectedFault {
     fault: Fault,
     old_leader: usize,
     at: Timestamp,
@@ -69,23 +69,24 @@ impl Demo {
         let complete = async {
             loop {
                 self.cluster.check_agents()?;
-                let synchronous = self
-                    .statuses
-                    .borrow()
-                    .iter()
-                    .any(|status| status.told.as_ref().is_some_and(|told| told.sync_standby));
+                let synchronous = self.statuses.borrow().iter().any(|status| {
+                    status
+                        .reported
+                        .as_ref()
+                        .is_some_and(|reported| reported.sync_standby)
+                });
                 if synchronous && self.all_stream().await {
                     break;
                 }
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
             let before = self.writer.tally().acknowledged.len();
             while self.writer.tally().acknowledged.len() < before + WARM_UP {
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
             anyhow::Ok(())
         };
-        self.within(READY, "the cluster was not complete", complete)
+        self.within(STARTUP_TIMEOUT, "the cluster was not complete", complete)
             .await
     }
 
@@ -95,14 +96,14 @@ impl Demo {
         let Some(primary) = status::primary(&statuses, None) else {
             return false;
         };
-        let timeline = |status: &MemberStatus| status.told.as_ref()?.timeline;
+        let timeline = |status: &MemberStatus| status.reported.as_ref()?.timeline;
         let healthy = statuses.iter().all(|status| {
-            status.agent == Life::Alive
-                && status.postmaster == Life::Alive
+            status.agent == ProcessState::Alive
+                && status.postmaster == ProcessState::Alive
                 && status
-                    .told
+                    .reported
                     .as_ref()
-                    .is_some_and(|told| told.state == "running")
+                    .is_some_and(|reported| reported.state == "running")
                 && timeline(status) == timeline(&statuses[primary])
         });
         if !healthy {
@@ -118,7 +119,7 @@ impl Demo {
     }
 
     /// Injects a fault into the primary.
-    pub(crate) fn strike(&self, fault: Fault) -> anyhow::Result<Strike> {
+    pub(crate) fn inject(&self, fault: Fault) -> anyhow::Result<InjectedFault> {
         let old_leader = self.primary().context("there is no primary now")?;
         let (at, instant) = (Timestamp::now(), Instant::now());
         let mut request = None;
@@ -133,7 +134,7 @@ impl Demo {
                 }));
             }
         }
-        Ok(Strike {
+        Ok(InjectedFault {
             fault,
             old_leader,
             at,
@@ -143,21 +144,23 @@ impl Demo {
     }
 
     /// Waits until another member leads and the writer has an acknowledgement from it.
-    pub(crate) async fn takeover(&self, strike: &mut Strike) -> anyhow::Result<usize> {
+    pub(crate) async fn takeover(&self, injected: &mut InjectedFault) -> anyhow::Result<usize> {
         let taken_over = async {
             loop {
-                let leader = self.primary().filter(|leader| *leader != strike.old_leader);
+                let leader = self
+                    .primary()
+                    .filter(|leader| *leader != injected.old_leader);
                 let written = self.writer.tally().last.map(|last| last.member);
                 if let Some(leader) = leader
                     && written == Some(leader)
                 {
                     return leader;
                 }
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         let refused = async {
-            if let Some(request) = &mut strike.request
+            if let Some(request) = &mut injected.request
                 && let Ok(Err(error)) = request.await
             {
                 return error;
@@ -170,18 +173,19 @@ impl Demo {
                 error = refused => Err(error),
             }
         };
-        self.within(TAKEOVER, "nobody took over", outcome).await
+        self.within(TAKEOVER_TIMEOUT, "nobody took over", outcome)
+            .await
     }
 
     /// Waits until all standbys stream, including the former leader.
     async fn rejoin(&self) -> anyhow::Result<()> {
         let rejoined = async {
             while !self.all_stream().await {
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
             Ok(())
         };
-        self.within(REJOIN, "not all members stream", rejoined)
+        self.within(REJOIN_TIMEOUT, "not all members stream", rejoined)
             .await
     }
 
@@ -206,15 +210,19 @@ impl Demo {
     }
 
     /// Builds the report, counting the acknowledged transactions that are missing on `new_leader`.
-    pub(crate) async fn report(&self, strike: &Strike, new_leader: Option<usize>) -> Report {
+    pub(crate) async fn report(
+        &self,
+        injected: &InjectedFault,
+        new_leader: Option<usize>,
+    ) -> Report {
         let tally = self.writer.tally();
         let name = |member: usize| self.cluster.name(member).to_owned();
         let mut report = Report {
-            scenario: strike.fault,
-            outage_ms: new_leader.map(|_| tally.outage_since(strike.instant).as_millis() as u64),
+            scenario: injected.fault,
+            outage_ms: new_leader.map(|_| tally.outage_since(injected.instant).as_millis() as u64),
             acknowledged: tally.acknowledged.len(),
             lost: None,
-            old_leader: name(strike.old_leader),
+            old_leader: name(injected.old_leader),
             new_leader: new_leader.map(name),
             rejoined: false,
             timeline: Vec::new(),
@@ -227,7 +235,7 @@ impl Demo {
                 Err(error) => report.problem = Some(format!("{error:#}")),
             }
         }
-        report.timeline = timeline(&self.cluster, strike.at).await;
+        report.timeline = timeline(&self.cluster, injected.at).await;
         report
     }
 }
@@ -237,23 +245,23 @@ fn describe(status: &MemberStatus) -> String {
         name,
         agent,
         postmaster,
-        told,
+        reported,
         ..
     } = status;
-    match told {
-        Some(told) => format!("{name} is {}", told.summary()),
+    match reported {
+        Some(reported) => format!("{name} is {}", reported.summary()),
         None => format!("{name} does not answer, agent {agent:?}, postmaster {postmaster:?}"),
     }
 }
 
 /// Injects one fault into a complete cluster and waits until all standbys stream again.
 pub(crate) async fn run(demo: &Demo, fault: Fault) -> anyhow::Result<Report> {
-    let mut strike = demo.strike(fault)?;
-    let taken_over = demo.takeover(&mut strike).await;
-    let outage = demo.writer.tally().outage_since(strike.instant);
+    let mut injected = demo.inject(fault)?;
+    let taken_over = demo.takeover(&mut injected).await;
+    let outage = demo.writer.tally().outage_since(injected.instant);
     let rejoined = match &taken_over {
         Ok(_) => {
-            demo.cluster.bring_back(strike.old_leader)?;
+            demo.cluster.bring_back(injected.old_leader)?;
             demo.rejoin().await
         }
         Err(_) => Ok(()),
@@ -266,7 +274,7 @@ pub(crate) async fn run(demo: &Demo, fault: Fault) -> anyhow::Result<Report> {
         .as_ref()
         .ok()
         .map(|leader| demo.primary().unwrap_or(*leader));
-    let mut report = demo.report(&strike, leader).await;
+    let mut report = demo.report(&injected, leader).await;
     report.rejoined = taken_over.is_ok() && rejoined.is_ok();
     match (taken_over, rejoined) {
         (Err(error), _) => report.problem = Some(format!("{error:#}")),

@@ -35,7 +35,7 @@ pub(crate) struct Account {
 
 /// The paths and addresses of one member.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct MemberLayout {
     pub(crate) name: String,
     /// The directory of the agent's files, which contains the data directory.
     pub(crate) dir: PathBuf,
@@ -44,7 +44,7 @@ pub(crate) struct Place {
     raft: SocketAddr,
 }
 
-impl Place {
+impl MemberLayout {
     pub(crate) fn config(&self) -> PathBuf {
         self.dir.join("agent.yml")
     }
@@ -65,7 +65,7 @@ pub(crate) struct Setup {
     /// A copy of this executable, if `account` may not execute the original.
     executable_copy: Option<PathBuf>,
     pub(crate) directory: PathBuf,
-    pub(crate) members: Vec<Place>,
+    pub(crate) members: Vec<MemberLayout>,
     /// The superuser's password on all servers.
     pub(crate) password: String,
 }
@@ -135,11 +135,11 @@ impl Setup {
         give(&directory, account)?;
 
         let ports = free_ports(3 * MEMBERS)?;
-        let members: Vec<Place> = (0..MEMBERS)
+        let members: Vec<MemberLayout> = (0..MEMBERS)
             .map(|index| {
                 let address =
                     |kind: usize| SocketAddr::from((Ipv4Addr::LOCALHOST, ports[3 * index + kind]));
-                Place {
+                MemberLayout {
                     name: member_name(index),
                     dir: directory.join(member_name(index)),
                     rest: address(0),
@@ -173,7 +173,7 @@ impl Setup {
     /// crash recovery. `wal_retrieve_retry_interval` limits the delay of a promotion that directly follows a reload.
     fn config(
         &self,
-        member: &Place,
+        member: &MemberLayout,
         bin_dir: &Path,
         raft_password: &str,
         replication_password: &str,

@@ -10,10 +10,10 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::cluster::Cluster;
-use crate::process::Life;
+use crate::process::ProcessState;
 
 /// Time between checks of a member. It is short because it adds to every measured outage.
-const PERIOD: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time for a health check. A frozen agent accepts connections but never responds.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Number of consecutive failed checks that mark a server as down, like HAProxy's `fall`.
@@ -23,17 +23,17 @@ const FALL: u32 = 2;
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct MemberStatus {
     pub(crate) name: String,
-    pub(crate) agent: Life,
-    pub(crate) postmaster: Life,
+    pub(crate) agent: ProcessState,
+    pub(crate) postmaster: ProcessState,
     /// True if one of the last [`FALL`] requests to `OPTIONS /primary` succeeded.
     pub(crate) primary: bool,
     /// The response to `GET /patroni`, if there was one.
-    pub(crate) told: Option<Told>,
+    pub(crate) reported: Option<ReportedStatus>,
 }
 
 /// The fields of `GET /patroni` that the demo uses.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Told {
+pub(crate) struct ReportedStatus {
     pub(crate) role: String,
     pub(crate) state: String,
     pub(crate) sync_standby: bool,
@@ -41,10 +41,10 @@ pub(crate) struct Told {
     pub(crate) replication_state: Option<String>,
 }
 
-impl Told {
+impl ReportedStatus {
     fn from_json(document: &Value) -> Option<Self> {
         let text = |key: &str| document[key].as_str().map(str::to_owned);
-        Some(Told {
+        Some(ReportedStatus {
             role: text("role")?,
             state: text("state")?,
             sync_standby: document["sync_standby"].as_bool().unwrap_or(false),
@@ -69,10 +69,10 @@ impl Told {
 pub(crate) fn follow(cluster: &Arc<Cluster>) -> (watch::Receiver<Vec<MemberStatus>>, JoinSet<()>) {
     let unseen = |name: &str| MemberStatus {
         name: name.to_owned(),
-        agent: Life::Alive,
-        postmaster: Life::Dead,
+        agent: ProcessState::Alive,
+        postmaster: ProcessState::Dead,
         primary: false,
-        told: None,
+        reported: None,
     };
     let members = cluster.members();
     let (sender, receiver) =
@@ -89,7 +89,7 @@ async fn follow_one(
     member: usize,
     sender: watch::Sender<Vec<MemberStatus>>,
 ) {
-    let mut ticks = interval(PERIOD);
+    let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut failures = FALL;
     loop {
@@ -102,16 +102,16 @@ async fn follow_one(
             Ok(answer) if answer.status.is_success() => 0,
             _ => failures.saturating_add(1),
         };
-        let told = document
+        let reported = document
             .ok()
             .and_then(|answer| serde_json::from_slice(&answer.body).ok())
-            .and_then(|document| Told::from_json(&document));
+            .and_then(|document| ReportedStatus::from_json(&document));
         let status = MemberStatus {
             name: cluster.name(member).to_owned(),
-            agent: cluster.agent_life(member),
-            postmaster: cluster.postmaster_life(member),
+            agent: cluster.agent_state(member),
+            postmaster: cluster.postmaster_state(member),
             primary: failures < FALL,
-            told,
+            reported,
         };
         sender.send_if_modified(|all| {
             if all[member] == status {
@@ -132,9 +132,9 @@ fn changes(old: &MemberStatus, new: &MemberStatus) -> Vec<String> {
     if old.postmaster != new.postmaster {
         texts.push(
             match new.postmaster {
-                Life::Alive => "a postmaster runs",
-                Life::Frozen => "the postmaster is frozen",
-                Life::Dead => "no postmaster runs",
+                ProcessState::Alive => "a postmaster runs",
+                ProcessState::Frozen => "the postmaster is frozen",
+                ProcessState::Dead => "no postmaster runs",
             }
             .to_owned(),
         );
@@ -148,7 +148,7 @@ fn changes(old: &MemberStatus, new: &MemberStatus) -> Vec<String> {
             .to_owned(),
         );
     }
-    if let (Some(old), Some(new)) = (&old.told, &new.told)
+    if let (Some(old), Some(new)) = (&old.reported, &new.reported)
         && old.summary() != new.summary()
     {
         texts.push(new.summary());
@@ -172,10 +172,10 @@ mod tests {
     fn status(name: &str, primary: bool, document: Value) -> MemberStatus {
         MemberStatus {
             name: name.into(),
-            agent: Life::Alive,
-            postmaster: Life::Alive,
+            agent: ProcessState::Alive,
+            postmaster: ProcessState::Alive,
             primary,
-            told: Told::from_json(&document),
+            reported: ReportedStatus::from_json(&document),
         }
     }
 
@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn documents_are_read() {
         let statuses = three();
-        let summary = |member: usize| statuses[member].told.as_ref().unwrap().summary();
+        let summary = |member: usize| statuses[member].reported.as_ref().unwrap().summary();
         assert_eq!(summary(0), "sync standby, streaming");
         assert_eq!(summary(1), "primary, running");
         assert_eq!(summary(2), "replica, stopped");
@@ -223,8 +223,8 @@ mod tests {
         assert!(changes(&old, &old).is_empty());
         let new = MemberStatus {
             primary: true,
-            postmaster: Life::Dead,
-            told: None,
+            postmaster: ProcessState::Dead,
+            reported: None,
             ..old.clone()
         };
         assert_eq!(

@@ -26,13 +26,13 @@ const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time to count the rows, which are many after a long demo.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time before reconnecting after a failure.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Shortest time between two acknowledgements that is recorded as a gap.
 const SHORTEST_GAP: Duration = Duration::from_millis(20);
 /// Shortest gap that is shown as an outage.
 pub(crate) const OUTAGE: Duration = Duration::from_millis(300);
 /// Maximum number of recorded gaps: enough for several faults.
-const GAPS: usize = 500;
+const MAX_GAPS: usize = 500;
 
 /// Ascending numbers, stored as ranges because acknowledged numbers are nearly contiguous.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -90,7 +90,7 @@ impl Tally {
         if let Some(last) = self.last
             && at.duration_since(last.at) >= SHORTEST_GAP
         {
-            if self.gaps.len() == GAPS {
+            if self.gaps.len() == MAX_GAPS {
                 self.gaps.pop_front();
             }
             self.gaps.push_back(Gap {
@@ -281,7 +281,7 @@ async fn write(
                 .events
                 .add(WRITER, format!("{}: {error:#}", cluster.name(target)));
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 

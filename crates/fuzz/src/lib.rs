@@ -18,14 +18,14 @@ pub const EXECUTIONS: &str = "PRIMACY_FUZZ_EXECUTIONS";
 pub const SEED: &str = "PRIMACY_FUZZ_SEED";
 
 /// Maximum input length in bytes. Input sizes are limited elsewhere, and longer inputs would only slow the fuzzer down.
-const LONGEST: usize = 4096;
+const MAX_INPUT_BYTES: usize = 4096;
 /// Maximum size of the sample pool.
-const SAMPLES: usize = 400;
+const MAX_SAMPLES: usize = 400;
 /// Maximum time for one input on a busy machine. It detects exponential run time. The inputs are too short to reveal quadratic time.
-const SLOW: Duration = Duration::from_secs(5);
+const INPUT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Boundary values for arithmetic, and characters that are special in grammars.
-const SPOILS: [&[u8]; 36] = [
+const SPECIAL_TOKENS: [&[u8]; 36] = [
     b"0",
     b"-1",
     b"9223372036854775807",
@@ -71,25 +71,25 @@ const SPOILS: [&[u8]; 36] = [
 pub fn bytes(samples: &[&[u8]], target: impl Fn(&[u8]) -> bool) {
     let executions = number(EXECUTIONS).unwrap_or(DEFAULT_EXECUTIONS);
     let seed = number(SEED).unwrap_or_else(|| rand::rng().next_u64());
-    let mut dice = ChaCha8Rng::seed_from_u64(seed);
+    let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut pool: Vec<Vec<u8>> = samples.iter().map(|sample| sample.to_vec()).collect();
     let accepted = Cell::new(0_u64);
     for execution in 0..executions {
         // Start with the unchanged samples.
         let input = match samples.get(usize::try_from(execution).unwrap_or(usize::MAX)) {
             Some(sample) => sample.to_vec(),
-            None => spoiled(&pool, &mut dice),
+            None => mutated(&pool, &mut rng),
         };
         let began = Instant::now();
         match catch_unwind(AssertUnwindSafe(|| target(&input))) {
             Ok(false) => {}
             Ok(true) => {
                 accepted.set(accepted.get() + 1);
-                let place = if pool.len() < SAMPLES {
+                let place = if pool.len() < MAX_SAMPLES {
                     pool.push(Vec::new());
                     pool.len() - 1
                 } else {
-                    dice.random_range(samples.len().min(SAMPLES - 1)..SAMPLES)
+                    rng.random_range(samples.len().min(MAX_SAMPLES - 1)..MAX_SAMPLES)
                 };
                 pool[place].clone_from(&input);
             }
@@ -103,7 +103,7 @@ pub fn bytes(samples: &[&[u8]], target: impl Fn(&[u8]) -> bool) {
         }
         let took = began.elapsed();
         assert!(
-            took < SLOW,
+            took < INPUT_TIMEOUT,
             "{SEED}={seed}, input {execution} took {took:?}: b\"{}\"",
             input.escape_ascii()
         );
@@ -125,41 +125,41 @@ fn number(variable: &str) -> Option<u64> {
 }
 
 /// Returns a mutated sample or, rarely, random bytes.
-fn spoiled(pool: &[Vec<u8>], dice: &mut ChaCha8Rng) -> Vec<u8> {
-    if pool.is_empty() || dice.random_ratio(1, 50) {
-        let mut noise = vec![0; dice.random_range(0..64)];
-        dice.fill_bytes(&mut noise);
+fn mutated(pool: &[Vec<u8>], rng: &mut ChaCha8Rng) -> Vec<u8> {
+    if pool.is_empty() || rng.random_ratio(1, 50) {
+        let mut noise = vec![0; rng.random_range(0..64)];
+        rng.fill_bytes(&mut noise);
         return noise;
     }
-    let mut input = pool[dice.random_range(0..pool.len())].clone();
-    for _ in 0..=dice.random_range(0_u32..5) {
-        let other = &pool[dice.random_range(0..pool.len())];
-        change(&mut input, other, dice);
+    let mut input = pool[rng.random_range(0..pool.len())].clone();
+    for _ in 0..=rng.random_range(0_u32..5) {
+        let other = &pool[rng.random_range(0..pool.len())];
+        change(&mut input, other, rng);
     }
-    input.truncate(LONGEST);
+    input.truncate(MAX_INPUT_BYTES);
     input
 }
 
-fn change(input: &mut Vec<u8>, other: &[u8], dice: &mut ChaCha8Rng) {
-    let at = dice.random_range(0..=input.len());
-    let end = at + dice.random_range(0..=(input.len() - at).min(32));
-    match dice.random_range(0..8) {
-        0 if at < input.len() => input[at] ^= 1 << dice.random_range(0..8),
-        1 if at < input.len() => input[at] = dice.random(),
+fn change(input: &mut Vec<u8>, other: &[u8], rng: &mut ChaCha8Rng) {
+    let at = rng.random_range(0..=input.len());
+    let end = at + rng.random_range(0..=(input.len() - at).min(32));
+    match rng.random_range(0..8) {
+        0 if at < input.len() => input[at] ^= 1 << rng.random_range(0..8),
+        1 if at < input.len() => input[at] = rng.random(),
         2 => drop(input.drain(at..end)),
         3 => input.truncate(at),
         4 => {
-            let again = input[at..end].repeat(dice.random_range(1..8));
+            let again = input[at..end].repeat(rng.random_range(1..8));
             drop(input.splice(at..at, again));
         }
         5 => {
-            let from = dice.random_range(0..=other.len());
-            let to = from + dice.random_range(0..=(other.len() - from).min(64));
+            let from = rng.random_range(0..=other.len());
+            let to = from + rng.random_range(0..=(other.len() - from).min(64));
             drop(input.splice(at..end, other[from..to].to_vec()));
         }
         6 => {
-            let spoil = SPOILS[dice.random_range(0..SPOILS.len())];
-            drop(input.splice(at..end, spoil.to_vec()));
+            let token = SPECIAL_TOKENS[rng.random_range(0..SPECIAL_TOKENS.len())];
+            drop(input.splice(at..end, token.to_vec()));
         }
         // Replace a whole word with one from another sample.
         _ => {
@@ -177,7 +177,7 @@ fn change(input: &mut Vec<u8>, other: &[u8], dice: &mut ChaCha8Rng) {
                 .filter(|word| !word.is_empty())
                 .collect();
             if !words.is_empty() {
-                let new = words[dice.random_range(0..words.len())];
+                let new = words[rng.random_range(0..words.len())];
                 drop(input.splice(from..to, new.to_vec()));
             }
         }

@@ -21,8 +21,8 @@ use crate::scratch::Scratch;
 use crate::wait::wait_until;
 
 /// Maximum time for a read request. It allows for a machine that stalls for seconds.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-const OPERATION_WITHIN: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A snapshot of a member's processes.
 #[derive(Debug)]
@@ -248,19 +248,21 @@ impl Agent {
     /// Returns the status code of `OPTIONS path`, which is HAProxy's health check.
     pub async fn check(&self, path: &str) -> Result<u16> {
         Ok(self
-            .request("OPTIONS", path, None, ANSWER_WITHIN)
+            .request("OPTIONS", path, None, RESPONSE_TIMEOUT)
             .await?
             .status)
     }
 
     /// Returns the JSON response to `GET path`.
     pub async fn get(&self, path: &str) -> Result<Value> {
-        self.request("GET", path, None, ANSWER_WITHIN).await?.json()
+        self.request("GET", path, None, RESPONSE_TIMEOUT)
+            .await?
+            .json()
     }
 
     /// Sends a REST request with a timeout that is long enough for a switchover.
     pub async fn send(&self, method: &str, path: &str, body: &Value) -> Result<Response> {
-        self.request(method, path, Some(body), OPERATION_WITHIN)
+        self.request(method, path, Some(body), OPERATION_TIMEOUT)
             .await
     }
 

@@ -18,9 +18,9 @@ use crate::scratch::Scratch;
 use crate::wait::wait_until;
 
 /// Maximum time for a start or an election on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-const ANSWER: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An etcd cluster. Dropping it removes its processes and data.
 #[derive(Debug)]
@@ -183,7 +183,7 @@ impl EtcdCluster {
         let path = "/v3beta/kv/put";
         // There may be no response.
         let port = self.members[member].client_port;
-        let _ = http::request(port, "POST", path, Some(&body), ANSWER).await;
+        let _ = http::request(port, "POST", path, Some(&body), RESPONSE_TIMEOUT).await;
         Ok(())
     }
 
@@ -223,8 +223,14 @@ impl EtcdCluster {
                 continue;
             }
             let path = "/v3beta/maintenance/status";
-            let Ok(answer) =
-                http::request(member.client_port, "POST", path, Some(&json!({})), ANSWER).await
+            let Ok(answer) = http::request(
+                member.client_port,
+                "POST",
+                path,
+                Some(&json!({})),
+                RESPONSE_TIMEOUT,
+            )
+            .await
             else {
                 continue;
             };
@@ -244,7 +250,7 @@ impl EtcdCluster {
         let body = json!({"key": BASE64_STANDARD.encode(key)});
         let port = self.members[0].client_port;
         let path = "/v3beta/kv/deleterange";
-        let answer = http::request(port, "POST", path, Some(&body), ANSWER).await?;
+        let answer = http::request(port, "POST", path, Some(&body), RESPONSE_TIMEOUT).await?;
         ensure!(answer.json()?["deleted"] == "1", "{}", answer.body);
         Ok(())
     }
@@ -254,8 +260,14 @@ impl EtcdCluster {
         let mut metrics = Vec::new();
         for member in &self.members {
             if member.process.is_running() {
-                let answer =
-                    http::request(member.client_port, "GET", "/metrics", None, ANSWER).await?;
+                let answer = http::request(
+                    member.client_port,
+                    "GET",
+                    "/metrics",
+                    None,
+                    RESPONSE_TIMEOUT,
+                )
+                .await?;
                 metrics.push(answer.body);
             }
         }
@@ -264,11 +276,12 @@ impl EtcdCluster {
 
     /// Waits until every running member sees a leader and serves.
     pub async fn wait_healthy(&self) -> Result<()> {
-        wait_until("etcd to be healthy", PATIENCE, async || {
+        wait_until("etcd to be healthy", TEST_TIMEOUT, async || {
             for (number, member) in self.members.iter().enumerate() {
                 if member.process.is_running() {
                     let health =
-                        http::request(member.client_port, "GET", "/health", None, ANSWER).await?;
+                        http::request(member.client_port, "GET", "/health", None, RESPONSE_TIMEOUT)
+                            .await?;
                     ensure!(health.status == 200, "member {number}: {}", health.body);
                 }
             }

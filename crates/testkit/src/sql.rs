@@ -10,8 +10,8 @@ pub const SUPERUSER: &str = "postgres";
 pub const SUPERUSER_PASSWORD: &str = "super secret";
 
 /// Maximum time to connect. It allows for a machine that stalls for seconds.
-const CONNECT_WITHIN: Duration = Duration::from_secs(10);
-const QUERY_WITHIN: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Makes test sessions independent of the cluster's defaults. Uses SET because PgBouncer rejects these as connection options.
 const SETTINGS: &str = "SET search_path = public; SET default_transaction_isolation = 'read committed'; \
@@ -33,7 +33,7 @@ pub async fn connect_to(port: u16, database: &str, application_name: &str) -> Re
         .password(SUPERUSER_PASSWORD)
         .dbname(database)
         .application_name(application_name)
-        .connect_timeout(CONNECT_WITHIN);
+        .connect_timeout(CONNECT_TIMEOUT);
     let connected = async {
         let (client, connection) = config.connect(NoTls).await?;
         let has_idle_timeout = connection
@@ -47,18 +47,18 @@ pub async fn connect_to(port: u16, database: &str, application_name: &str) -> Re
         }
         Ok::<_, tokio_postgres::Error>(client)
     };
-    tokio::time::timeout(CONNECT_WITHIN, connected)
+    tokio::time::timeout(CONNECT_TIMEOUT, connected)
         .await
-        .map_err(|_| anyhow!("no connection to port {port} within {CONNECT_WITHIN:?}"))?
+        .map_err(|_| anyhow!("no connection to port {port} within {CONNECT_TIMEOUT:?}"))?
         .with_context(|| format!("cannot connect to port {port}"))
 }
 
 /// Runs one statement on a connection of its own and returns its rows.
 pub async fn rows(port: u16, statement: &str) -> Result<Vec<Row>> {
     let client = connect(port, "test").await?;
-    tokio::time::timeout(QUERY_WITHIN, client.query(statement, &[]))
+    tokio::time::timeout(QUERY_TIMEOUT, client.query(statement, &[]))
         .await
-        .map_err(|_| anyhow!("no answer from port {port} within {QUERY_WITHIN:?}: {statement}"))?
+        .map_err(|_| anyhow!("no answer from port {port} within {QUERY_TIMEOUT:?}: {statement}"))?
         .with_context(|| format!("port {port}: {statement}"))
 }
 
@@ -74,8 +74,8 @@ pub async fn text(port: u16, statement: &str) -> Result<String> {
 /// Runs one or several statements without a result, in one connection and one implicit transaction.
 pub async fn execute(port: u16, statements: &str) -> Result<()> {
     let client = connect(port, "test").await?;
-    tokio::time::timeout(QUERY_WITHIN, client.batch_execute(statements))
+    tokio::time::timeout(QUERY_TIMEOUT, client.batch_execute(statements))
         .await
-        .map_err(|_| anyhow!("no answer from port {port} within {QUERY_WITHIN:?}: {statements}"))?
+        .map_err(|_| anyhow!("no answer from port {port} within {QUERY_TIMEOUT:?}: {statements}"))?
         .with_context(|| format!("port {port}: {statements}"))
 }

@@ -7,7 +7,7 @@ use anyhow::{Result, anyhow};
 use tokio::time::Instant;
 
 /// Time between probes: a compromise between the precision of measurements and the load on the machine.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Calls `probe` until it returns `Ok`, and returns that value.
 ///
@@ -27,9 +27,9 @@ where
             Ok(Err(error)) => seen = error,
             Err(_) => return Err(anyhow!("waited {within:?} for {what}; last seen: {seen:#}")),
         }
-        if Instant::now() + PAUSE >= deadline {
+        if Instant::now() + POLL_INTERVAL >= deadline {
             return Err(anyhow!("waited {within:?} for {what}; last seen: {seen:#}"));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

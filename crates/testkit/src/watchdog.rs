@@ -47,7 +47,7 @@ impl Default for Hardware {
 
 /// A request to the device, or a change of its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum DeviceEvent {
     /// The device was opened, which starts the timer.
     Open {
         /// True if the member's server was a standby at that time.
@@ -75,17 +75,17 @@ pub enum Told {
 
 /// The events of a device with their times.
 #[derive(Clone, Debug, Default)]
-pub struct Log(Vec<(Instant, Told)>);
+pub struct Log(Vec<(Instant, DeviceEvent)>);
 
 impl Log {
     /// Returns the events without their times.
-    pub fn told(&self) -> Vec<Told> {
-        self.0.iter().map(|(_, told)| *told).collect()
+    pub fn events(&self) -> Vec<DeviceEvent> {
+        self.0.iter().map(|(_, event)| *event).collect()
     }
 
     /// Returns the time of the event's last occurrence.
-    pub fn last(&self, what: Told) -> Option<Instant> {
-        let found = self.0.iter().rfind(|(_, told)| *told == what);
+    pub fn last(&self, what: DeviceEvent) -> Option<Instant> {
+        let found = self.0.iter().rfind(|(_, event)| *event == what);
         found.map(|(at, _)| *at)
     }
 }
@@ -93,9 +93,9 @@ impl Log {
 impl fmt::Display for Log {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let begin = self.0.first().map(|(at, _)| *at);
-        for (at, told) in &self.0 {
+        for (at, event) in &self.0 {
             let seconds = begin.map_or(0.0, |begin| at.duration_since(begin).as_secs_f64());
-            writeln!(f, "{seconds:8.3} {told:?}")?;
+            writeln!(f, "{seconds:8.3} {event:?}")?;
         }
         Ok(())
     }
@@ -218,32 +218,32 @@ impl Device {
                 },
                 () = at(self.resets_at) => {
                     self.resets_at = None;
-                    self.note(Told::Reset);
+                    self.note(DeviceEvent::Reset);
                 }
             }
         }
     }
 
-    fn note(&self, told: Told) {
-        lock(&self.shared.log).0.push((Instant::now(), told));
+    fn note(&self, event: DeviceEvent) {
+        lock(&self.shared.log).0.push((Instant::now(), event));
     }
 
     fn hardware(&self) -> Hardware {
         *lock(&self.shared.hardware)
     }
 
-    fn count_anew(&mut self) {
+    fn restart_timer(&mut self) {
         self.resets_at = Some(Instant::now() + self.timeout);
     }
 
     async fn open(&mut self, mut stream: UnixStream) {
         if self.open.is_some() {
-            self.note(Told::Busy);
+            self.note(DeviceEvent::Busy);
             let _ = stream.write_all(&line(Err(Errno::EBUSY))).await;
             return;
         }
         let standby = self.shared.standby_signal.exists();
-        self.note(Told::Open { standby });
+        self.note(DeviceEvent::Open { standby });
         if stream.write_all(&line(Ok(0))).await.is_ok() {
             self.open = Some(BufReader::new(stream));
         }
@@ -251,25 +251,25 @@ impl Device {
             self.timeout = Duration::from_secs(self.hardware().timeout.into());
         }
         self.stops_with_close = false;
-        self.count_anew();
+        self.restart_timer();
     }
 
     fn write(&mut self, byte: u8) {
         self.stops_with_close = byte == b'V';
         self.note(match self.stops_with_close {
-            true => Told::MagicClose,
-            false => Told::Ping,
+            true => DeviceEvent::MagicClose,
+            false => DeviceEvent::Ping,
         });
-        self.count_anew();
+        self.restart_timer();
     }
 
     fn close(&mut self) {
         self.open = None;
         if self.stops_with_close {
             self.resets_at = None;
-            self.note(Told::Closed);
+            self.note(DeviceEvent::Closed);
         } else {
-            self.note(Told::LeftCounting);
+            self.note(DeviceEvent::LeftCounting);
         }
     }
 
@@ -293,27 +293,27 @@ impl Device {
         let value: u32 = value.parse().map_err(|_| Errno::EINVAL)?;
         match name {
             "GETSUPPORT" => {
-                self.note(Told::GetSupport);
+                self.note(DeviceEvent::GetSupport);
                 let set = i32::from(hardware.settable) * CAN_SET_TIMEOUT;
                 Ok(set | CAN_BE_CLOSED)
             }
             "SETTIMEOUT" => {
-                self.note(Told::SetTimeout(value));
+                self.note(DeviceEvent::SetTimeout(value));
                 if !hardware.settable {
                     return Err(Errno::EOPNOTSUPP);
                 }
                 let chosen = value.next_multiple_of(hardware.step);
                 self.timeout = Duration::from_secs(chosen.into());
-                self.count_anew();
+                self.restart_timer();
                 i32::try_from(chosen).map_err(|_| Errno::EINVAL)
             }
             "GETTIMEOUT" => {
-                self.note(Told::GetTimeout);
+                self.note(DeviceEvent::GetTimeout);
                 i32::try_from(self.timeout.as_secs()).map_err(|_| Errno::EINVAL)
             }
             "KEEPALIVE" => {
-                self.note(Told::Ping);
-                self.count_anew();
+                self.note(DeviceEvent::Ping);
+                self.restart_timer();
                 Ok(0)
             }
             _ => Err(Errno::ENOTTY),

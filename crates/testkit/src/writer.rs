@@ -27,12 +27,12 @@ pub enum Target {
 }
 
 /// Time between transactions. It is short enough to reveal interleaved acknowledgements without overloading the machine.
-const PAUSE: Duration = Duration::from_millis(5);
+const WRITE_INTERVAL: Duration = Duration::from_millis(5);
 /// Time before the next attempt after a failure.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum time for a commit, after which its outcome is unknown. A synchronous commit sometimes waits this long for its standby.
-const ANSWER_WITHIN: Duration = Duration::from_secs(4);
-const CHECK_WITHIN: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
+const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the server's port and timeline with each commit.
 const INSERT: &str = "insert into ledger (writer, seq) values ($1, $2) \
@@ -112,13 +112,13 @@ async fn write_until_stopped(
             seq,
         };
         let pause = match write(&mut client, &target, entry, &shared).await {
-            Ok(()) => PAUSE,
+            Ok(()) => WRITE_INTERVAL,
             Err(error) if matches!(target, Target::Server(_)) && is_read_only(&error) => {
-                RETRY_PAUSE
+                RETRY_DELAY
             }
             Err(_) => {
                 client = None;
-                RETRY_PAUSE
+                RETRY_DELAY
             }
         };
         tokio::select! {
@@ -148,11 +148,11 @@ async fn write(
         [(&entry.writer, Type::INT4), (&entry.seq, Type::INT8)];
     lock(shared).unknown.insert(entry);
     let answer = tokio::time::timeout(
-        ANSWER_WITHIN,
+        RESPONSE_TIMEOUT,
         connected.query_typed_one(INSERT, &parameters),
     )
     .await
-    .map_err(|_| anyhow!("no answer within {ANSWER_WITHIN:?}"));
+    .map_err(|_| anyhow!("no answer within {RESPONSE_TIMEOUT:?}"));
     let at = Instant::now();
     match answer {
         Ok(Ok(row)) => {
@@ -187,7 +187,7 @@ async fn port_of(target: &Target) -> Result<u16> {
         Target::Primary(members) => {
             for (rest_port, postgres_port) in members {
                 let check =
-                    http::request(*rest_port, "OPTIONS", "/primary", None, CHECK_WITHIN).await;
+                    http::request(*rest_port, "OPTIONS", "/primary", None, CHECK_TIMEOUT).await;
                 if check.is_ok_and(|response| response.status == 200) {
                     return Ok(*postgres_port);
                 }

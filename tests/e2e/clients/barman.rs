@@ -20,7 +20,7 @@ const API: &str = include_str!("barman_api.py");
 /// Replaces ssh: drops the host argument and runs the command locally.
 const SSH: &str = "shift\nexec sh -c \"$*\"\n";
 /// Maximum time for a command, including retries.
-const WITHIN: Duration = Duration::from_secs(180);
+const TEST_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backs_up_and_restores() -> Result<()> {
@@ -120,8 +120,8 @@ impl Barman {
         let arguments = [API.to_owned(), api_port.to_string()];
         command.arg("-c").args(arguments).arg(&config);
         let api = Client::start(&scratch, "api", command)?;
-        wait_until("the API to answer", WITHIN, async || {
-            http::request(api_port, "GET", "/status", None, WITHIN)
+        wait_until("the API to answer", TEST_TIMEOUT, async || {
+            http::request(api_port, "GET", "/status", None, TEST_TIMEOUT)
                 .await
                 .with_context(|| api.log())
         })
@@ -176,7 +176,7 @@ impl Barman {
 
     /// Runs `barman cron` until WAL arrives. This restarts the WAL receiver, which exits when its server stops.
     async fn wait_streaming(&self) -> Result<()> {
-        wait_until("Barman to take WAL", WITHIN, async || {
+        wait_until("Barman to take WAL", TEST_TIMEOUT, async || {
             self.run("cron").await?;
             self.run("switch-wal --force --archive --archive-timeout 5 main")
                 .await?;
@@ -192,7 +192,7 @@ impl Barman {
             .arg("--config")
             .arg(&self.config)
             .args(arguments.split(' '));
-        let output = output(command, WITHIN).await?;
+        let output = output(command, TEST_TIMEOUT).await?;
         ensure!(output.status.success(), "barman {arguments}: {output:?}");
         Ok(())
     }

@@ -102,7 +102,7 @@ const STANDBY_NODE: &[(&str, i32, i32)] = &[
 pub(crate) async fn of_standby_cluster(
     cluster: &TestCluster,
     leader: usize,
-) -> Result<Vec<(Said, Said)>> {
+) -> Result<Vec<(CheckResult, CheckResult)>> {
     let check = Check::prepare(cluster)?;
     check.run(0, "cluster_config_has_changed --save").await?;
     check.both_say(STANDBY_CLUSTER).await?;
@@ -171,7 +171,7 @@ struct Check<'a> {
 }
 
 /// The exit code and output of a check.
-pub(crate) type Said = (i32, String);
+pub(crate) type CheckResult = (i32, String);
 
 impl<'a> Check<'a> {
     fn prepare(cluster: &'a TestCluster) -> Result<Self> {
@@ -190,7 +190,7 @@ impl<'a> Check<'a> {
         })
     }
 
-    async fn run(&self, member: usize, check: &str) -> Result<Said> {
+    async fn run(&self, member: usize, check: &str) -> Result<CheckResult> {
         let mut command = self.cluster.scratch().command(&self.program);
         command
             .args(["--config", &path(&self.config)])
@@ -215,7 +215,7 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    async fn wait(&self, member: usize, check: &str, expected: i32) -> Result<Said> {
+    async fn wait(&self, member: usize, check: &str, expected: i32) -> Result<CheckResult> {
         wait_until(check, self.cluster.timing.failover(), async || {
             let said = self.run(member, check).await?;
             ensure!(said.0 == expected, "expected {expected}, got {said:?}");
@@ -225,7 +225,11 @@ impl<'a> Check<'a> {
     }
 
     /// Returns the results of the node checks for the leader and the standby.
-    async fn nodes(&self, leader: usize, checks: &[(&str, i32, i32)]) -> Result<Vec<(Said, Said)>> {
+    async fn nodes(
+        &self,
+        leader: usize,
+        checks: &[(&str, i32, i32)],
+    ) -> Result<Vec<(CheckResult, CheckResult)>> {
         let standby = 1 - leader;
         let mut told = Vec::new();
         for (check, of_leader, of_standby) in checks {

@@ -8,7 +8,7 @@ use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{Client, Sample, StoreKind, TestCluster, http, ports, wait_until};
 use serde_json::Value;
 
-const WITHIN: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scrapes_and_alerts() -> Result<()> {
@@ -44,14 +44,14 @@ async fn scrapes_and_alerts() -> Result<()> {
 /// `promtool check metrics` exits with 3 for naming complaints and with 1 for parse errors.
 async fn promtool_understands(cluster: &TestCluster, member: usize) -> Result<()> {
     let agent = &cluster.agents[member];
-    let metrics = http::request(agent.rest_port, "GET", "/metrics", None, WITHIN).await?;
+    let metrics = http::request(agent.rest_port, "GET", "/metrics", None, TEST_TIMEOUT).await?;
     let file = agent.dir.join("metrics");
     std::fs::write(&file, metrics.body)?;
     let mut promtool = cluster.scratch().command("sh");
     promtool
         .args(["-c", "promtool check metrics < \"$0\""])
         .arg(&file);
-    let output = output(promtool, WITHIN).await?;
+    let output = output(promtool, TEST_TIMEOUT).await?;
     let printed = String::from_utf8_lossy(&output.stderr);
     let code = output.status.code();
     let mut lines = printed.lines();
@@ -97,7 +97,7 @@ impl Prometheus {
     }
 
     async fn get(&self, path: &str) -> Result<Value> {
-        let answer = http::request(self.port, "GET", path, None, WITHIN).await?;
+        let answer = http::request(self.port, "GET", path, None, TEST_TIMEOUT).await?;
         ensure!(answer.status == 200, "{path}: {answer:?}");
         Ok(answer.json()?["data"].take())
     }
@@ -105,7 +105,7 @@ impl Prometheus {
     /// Waits until a query has one result with this value.
     async fn wait_value(&self, query: &str, expected: &str) -> Result<()> {
         let path = format!("/api/v1/query?query={}", query.replace(' ', "+"));
-        wait_until(query, WITHIN, async || {
+        wait_until(query, TEST_TIMEOUT, async || {
             let answer = self.get(&path).await?;
             let results = answer["result"].as_array().context("no result")?;
             ensure!(
@@ -119,7 +119,7 @@ impl Prometheus {
 
     /// Waits until all rules are healthy and exactly these alerts are pending or firing.
     async fn wait_alerts(&self, expected: &[&str]) -> Result<()> {
-        wait_until("alerts", WITHIN, async || {
+        wait_until("alerts", TEST_TIMEOUT, async || {
             let answer = self.get("/api/v1/rules").await?;
             let rules = answer["groups"][0]["rules"]
                 .as_array()
