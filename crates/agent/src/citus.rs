@@ -23,15 +23,15 @@ use crate::errors::chain;
 use crate::published::Published;
 
 /// Maximum time for a notification other than `before_demote`.
-const TELL: Duration = Duration::from_secs(2);
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time to connect, or to read `pg_dist_node`.
-const SHORT: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for an update. Adding a node copies the data that all nodes share. Other code detects a hung server.
-const LONG: Duration = Duration::from_secs(3600);
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Suffix that makes a worker's host name unreachable, as in Patroni. Clients wait for the open transaction that added it.
 const PAUSED: &str = "-demoted";
 /// Capacity of the notification queue. Senders wait only for seconds.
-const HEARD_MAX: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 
 /// The client with which a worker group's leader notifies the coordinator.
 #[derive(Clone)]
@@ -48,11 +48,11 @@ pub(crate) struct CoordinatorClient {
 impl CoordinatorClient {
     /// Sends one notification, without retries. If it is lost, clients fail until the coordinator finds the change in the store.
     pub(crate) async fn tell(&self, event: CitusEvent) {
-        let patience = match event {
+        let timeout = match event {
             CitusEvent::BeforeDemote => self.ttl,
-            CitusEvent::BeforePromote | CitusEvent::AfterPromote => TELL,
+            CitusEvent::BeforePromote | CitusEvent::AfterPromote => NOTIFY_TIMEOUT,
         };
-        if let Err(problem) = self.post(event, Instant::now() + patience).await {
+        if let Err(problem) = self.post(event, Instant::now() + timeout).await {
             tracing::warn!(
                 "the Citus coordinator was not told {}: {problem}",
                 event.as_str()
@@ -61,7 +61,10 @@ impl CoordinatorClient {
     }
 
     async fn post(&self, event: CitusEvent, deadline: Instant) -> Result<(), String> {
-        let read = self.store.read(deadline.min(Instant::now() + TELL)).await;
+        let read = self
+            .store
+            .read(deadline.min(Instant::now() + NOTIFY_TIMEOUT))
+            .await;
         let cluster = read.map_err(|error| chain(&error))?;
         let leader = cluster.leader_member().ok_or("its group has no leader")?;
         let api_url = leader.data.api_url.as_deref().unwrap_or_default();
@@ -128,11 +131,11 @@ pub(crate) fn news(body: &Map<String, Value>) -> Result<CitusNews, String> {
 /// The API's handle to the coordinator task.
 #[derive(Clone)]
 pub struct CitusHandle {
-    heard: mpsc::Sender<Heard>,
+    queued: mpsc::Sender<QueuedNotification>,
     api_urls: watch::Receiver<Vec<String>>,
 }
 
-struct Heard {
+struct QueuedNotification {
     news: CitusNews,
     reply: oneshot::Sender<()>,
 }
@@ -140,21 +143,25 @@ struct Heard {
 impl CitusHandle {
     /// Queues a notification. Waits for its processing only for `before_demote`.
     pub(crate) async fn hear(&self, news: CitusNews) {
-        let patience = news.timeout;
+        let timeout = news.timeout;
         let waits = news.event == CitusEvent::BeforeDemote;
         let (reply, done) = oneshot::channel();
-        if self.heard.try_send(Heard { news, reply }).is_err() {
+        if self
+            .queued
+            .try_send(QueuedNotification { news, reply })
+            .is_err()
+        {
             tracing::warn!("too much is asked of pg_dist_node at once; the event is dropped");
         } else if waits {
-            let _ = tokio::time::timeout(patience, done).await;
+            let _ = tokio::time::timeout(timeout, done).await;
         }
     }
 
     /// Returns a handle without a task, which drops all notifications.
     #[cfg(test)]
-    pub(crate) fn unheard() -> Self {
+    pub(crate) fn disconnected() -> Self {
         CitusHandle {
-            heard: mpsc::channel(1).0,
+            queued: mpsc::channel(1).0,
             api_urls: watch::channel(Vec::new()).1,
         }
     }
@@ -172,7 +179,7 @@ struct Coordinator {
     server: Server,
     database: String,
     published: watch::Receiver<Arc<Published>>,
-    heard: mpsc::Receiver<Heard>,
+    queued: mpsc::Receiver<QueuedNotification>,
     api_urls: watch::Sender<Vec<String>>,
     plan: CitusCoordinator,
     session: Option<CitusSession>,
@@ -187,14 +194,14 @@ pub(crate) fn start(
     database: String,
     published: watch::Receiver<Arc<Published>>,
 ) -> CitusHandle {
-    let (sender, heard) = mpsc::channel(HEARD_MAX);
+    let (sender, queued) = mpsc::channel(QUEUE_CAPACITY);
     let (api_urls, known) = watch::channel(Vec::new());
     let coordinator = Coordinator {
         scope,
         server,
         database,
         published,
-        heard,
+        queued,
         api_urls,
         plan: CitusCoordinator::default(),
         session: None,
@@ -203,7 +210,7 @@ pub(crate) fn start(
     };
     tokio::spawn(coordinator.run());
     CitusHandle {
-        heard: sender,
+        queued: sender,
         api_urls: known,
     }
 }
@@ -216,7 +223,7 @@ impl Coordinator {
             let wake = self.plan.wake_at().map(clock::instant);
             tokio::select! {
                 changed = self.published.changed() => if changed.is_err() { return },
-                Some(heard) = self.heard.recv() => self.hear(heard).await,
+                Some(queued) = self.queued.recv() => self.hear(queued).await,
                 Some(event) = watch.recv() => if is_leader_key(&event) { read_at = Instant::now() },
                 () = until(wake) => {}
                 () = tokio::time::sleep_until(read_at) => {
@@ -228,8 +235,8 @@ impl Coordinator {
         }
     }
 
-    async fn hear(&mut self, heard: Heard) {
-        let Heard { news, reply } = heard;
+    async fn hear(&mut self, queued: QueuedNotification) {
+        let QueuedNotification { news, reply } = queued;
         tracing::info!(
             "group {} tells {} of {}",
             news.group,
@@ -322,12 +329,15 @@ impl Coordinator {
             let session = match &mut self.session {
                 Some(session) => session,
                 none => {
-                    let by = Instant::now() + SHORT;
+                    let by = Instant::now() + READ_TIMEOUT;
                     none.insert(self.server.citus_session(&self.database, by).await?)
                 }
             };
             tracing::debug!("group {}: {statement:?}", work.group);
-            let (short, long) = (Instant::now() + SHORT, Instant::now() + LONG);
+            let (short, long) = (
+                Instant::now() + READ_TIMEOUT,
+                Instant::now() + UPDATE_TIMEOUT,
+            );
             match statement {
                 Statement::Load => {
                     loaded = session.nodes(short).await?.into_iter().map(row).collect();

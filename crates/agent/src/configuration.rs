@@ -28,7 +28,7 @@ pub(crate) struct Configuration {
     known: Option<Vec<String>>,
     umask: u32,
     /// The last logged warnings about server settings. The settings are rebuilt often, and the warnings must not repeat.
-    told: Mutex<Vec<Warning>>,
+    logged_warnings: Mutex<Vec<Warning>>,
 }
 
 impl Configuration {
@@ -64,7 +64,7 @@ impl Configuration {
             limits,
             known: None,
             umask,
-            told: Mutex::default(),
+            logged_warnings: Mutex::default(),
         })
     }
 
@@ -157,11 +157,17 @@ impl Configuration {
         let (settings, warnings) =
             settings::server(&self.effective, version, role, &managed, self.umask);
         if version.is_some() {
-            let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-            for warning in warnings.iter().filter(|warning| !told.contains(warning)) {
+            let mut logged_warnings = self
+                .logged_warnings
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            for warning in warnings
+                .iter()
+                .filter(|warning| !logged_warnings.contains(warning))
+            {
                 tracing::warn!("{warning}");
             }
-            *told = warnings;
+            *logged_warnings = warnings;
         }
         settings
     }
@@ -256,13 +262,13 @@ pub(crate) async fn apply_to_running(
     if server.write_files(None, deadline).await? || always_reload {
         server.reload(deadline).await?;
         // The postmaster reloads asynchronously and does not signal completion.
-        tokio::time::sleep(RELOAD_SETTLES).await;
+        tokio::time::sleep(RELOAD_DELAY).await;
     }
     pending_restarts::reasons(server, deadline).await
 }
 
 /// Time to wait after a reload, as in Patroni.
-const RELOAD_SETTLES: std::time::Duration = std::time::Duration::from_secs(1);
+const RELOAD_DELAY: std::time::Duration = std::time::Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {

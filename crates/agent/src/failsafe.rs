@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 /// Maximum time for each of the two attempts.
-const TRY: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The exact response body of a failsafe promise.
 pub(crate) const ACCEPTED: &str = "Accepted";
 /// The header with the accepting member's WAL position, as a decimal number.
@@ -94,7 +94,7 @@ async fn ask_one(
     let url = format!("{base}/failsafe");
     let mut last = None;
     for _ in 0..2 {
-        let by = deadline.min(Instant::now() + TRY);
+        let by = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
         match client
             .request(Method::POST, &url, HeaderMap::new(), body.clone(), by)
             .await

@@ -16,23 +16,23 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// Time between two attempts to start a fence.
-const RETRY: Duration = Duration::from_secs(1);
+const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time to register a postmaster with the fence. It suffices to start a fence unless the disk with the executable hangs.
-const AIMING: Duration = Duration::from_secs(10);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The handle to the task that sends deadlines to the fence and restarts the fence if it dies.
 pub(crate) struct Fencing {
     config: FencingSettings,
-    orders: Option<mpsc::UnboundedSender<Order>>,
+    orders: Option<mpsc::UnboundedSender<FenceCommand>>,
 }
 
 /// A command for the [`Keeper`] task.
-enum Order {
+enum FenceCommand {
     /// Set or cancel the deadline.
-    Tell(FenceOrder),
+    SetDeadline(FenceOrder),
     /// Set the target, and reply after it was sent to the fence. If a required fence is unavailable, the sender is dropped instead.
-    Aim(Target, Option<oneshot::Sender<()>>),
+    SetTarget(Target, Option<oneshot::Sender<()>>),
     /// Make the fence exit without killing its target.
     Quit(oneshot::Sender<()>),
 }
@@ -72,7 +72,7 @@ impl Fencing {
             .config
             .safety_margin
             .min(global.longest_fencing_margin());
-        self.send(Order::Tell(match order {
+        self.send(FenceCommand::SetDeadline(match order {
             FenceOrder::Until(deadline) => FenceOrder::Until(deadline - margin),
             FenceOrder::AtMost(deadline) => FenceOrder::AtMost(deadline - margin),
             FenceOrder::Disarm => FenceOrder::Disarm,
@@ -81,24 +81,24 @@ impl Fencing {
 
     /// Sets the postmaster that the fence guards.
     pub(crate) fn aim(&self, target: PostmasterIdentity) {
-        self.send(Order::Aim(as_target(target), None));
+        self.send(FenceCommand::SetTarget(as_target(target), None));
     }
 
     /// Returns a handle for jobs that start a postmaster.
-    pub(crate) fn aimer(&self) -> Aimer {
+    pub(crate) fn aimer(&self) -> FenceRegistration {
         // If fencing is off, an inherited fence is about to exit and needs no target.
         let needed = self.config.mode != FencingMode::Off;
-        Aimer(self.orders.clone().filter(|_| needed))
+        FenceRegistration(self.orders.clone().filter(|_| needed))
     }
 
     /// Stops the fence when the agent exits normally.
     pub(crate) async fn quit(self, deadline: Instant) {
         let (done, ended) = oneshot::channel();
-        self.send(Order::Quit(done));
+        self.send(FenceCommand::Quit(done));
         let _ = timeout_at(deadline, ended).await;
     }
 
-    fn send(&self, order: Order) {
+    fn send(&self, order: FenceCommand) {
         if let Some(orders) = &self.orders {
             let _ = orders.send(order);
         }
@@ -106,21 +106,21 @@ impl Fencing {
 }
 
 /// A handle that registers a postmaster with the fence before the postmaster runs.
-pub(crate) struct Aimer(Option<mpsc::UnboundedSender<Order>>);
+pub(crate) struct FenceRegistration(Option<mpsc::UnboundedSender<FenceCommand>>);
 
-impl Aimer {
+impl FenceRegistration {
     #[cfg(test)]
     pub(crate) fn nobody() -> Self {
-        Aimer(None)
+        FenceRegistration(None)
     }
 
     /// Returns whether the postmaster may start: it was registered, or no fence is required.
     pub(crate) async fn aim(&self, target: PostmasterIdentity) -> bool {
-        let (done, told) = oneshot::channel();
-        let order = Order::Aim(as_target(target), Some(done));
+        let (done, registered) = oneshot::channel();
+        let order = FenceCommand::SetTarget(as_target(target), Some(done));
         match &self.0 {
             Some(orders) if orders.send(order).is_ok() => {
-                matches!(timeout(AIMING, told).await, Ok(Ok(())))
+                matches!(timeout(REGISTRATION_TIMEOUT, registered).await, Ok(Ok(())))
             }
             _ => true,
         }
@@ -136,7 +136,7 @@ fn as_target(postmaster: PostmasterIdentity) -> Target {
 
 /// The desired state of the fence.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Wanted {
+enum DesiredState {
     /// Keep the state that the previous agent set.
     Untouched,
     Disarmed,
@@ -146,11 +146,11 @@ enum Wanted {
     ArmedAtMost(Duration, Target),
 }
 
-impl Wanted {
+impl DesiredState {
     fn target(self) -> Option<Target> {
         match self {
-            Wanted::Armed(_, target) | Wanted::ArmedAtMost(_, target) => Some(target),
-            Wanted::Untouched | Wanted::Disarmed => None,
+            DesiredState::Armed(_, target) | DesiredState::ArmedAtMost(_, target) => Some(target),
+            DesiredState::Untouched | DesiredState::Disarmed => None,
         }
     }
 }
@@ -161,56 +161,62 @@ pub(crate) struct Keeper {
     mode: FencingMode,
     order: Option<FenceOrder>,
     target: Option<Target>,
-    told: bool,
-    queue: mpsc::UnboundedReceiver<Order>,
+    is_up_to_date: bool,
+    queue: mpsc::UnboundedReceiver<FenceCommand>,
     state: FenceState,
 }
 
 impl Keeper {
-    fn new(client: FenceClient, mode: FencingMode, queue: mpsc::UnboundedReceiver<Order>) -> Self {
+    fn new(
+        client: FenceClient,
+        mode: FencingMode,
+        queue: mpsc::UnboundedReceiver<FenceCommand>,
+    ) -> Self {
         Keeper {
             client,
             mode,
             order: None,
             target: None,
-            told: true,
+            is_up_to_date: true,
             queue,
             state: FenceState::Disarmed,
         }
     }
 
-    fn wanted(&self) -> Wanted {
+    fn wanted(&self) -> DesiredState {
         match (self.order, self.target) {
             // An inherited fence keeps its deadline until the first order.
-            (None, _) => Wanted::Untouched,
-            (Some(FenceOrder::Until(deadline)), Some(target)) => Wanted::Armed(deadline.0, target),
-            (Some(FenceOrder::AtMost(deadline)), Some(target)) => {
-                Wanted::ArmedAtMost(deadline.0, target)
+            (None, _) => DesiredState::Untouched,
+            (Some(FenceOrder::Until(deadline)), Some(target)) => {
+                DesiredState::Armed(deadline.0, target)
             }
-            (Some(FenceOrder::Disarm), _) | (_, None) => Wanted::Disarmed,
+            (Some(FenceOrder::AtMost(deadline)), Some(target)) => {
+                DesiredState::ArmedAtMost(deadline.0, target)
+            }
+            (Some(FenceOrder::Disarm), _) | (_, None) => DesiredState::Disarmed,
         }
     }
 
     /// Runs until the agent exits. If a hung disk blocks the start of the fence, only this task waits.
     pub(crate) async fn keep(mut self, events: mpsc::UnboundedSender<Event>) {
-        let (mut complained, mut aimed) = (None, None::<oneshot::Sender<()>>);
+        let (mut last_error, mut aimed) = (None, None::<oneshot::Sender<()>>);
         let mut locked = true;
         loop {
             let result;
             (self, result) = self.bring_up_to_date().await;
-            let state = self.look(&result);
+            let state = self.current_state(&result);
             if let Some(aimed) = aimed.take()
                 && (result.is_ok() || !self.must_hold())
             {
                 let _ = aimed.send(());
             }
-            let complaint = result.err().map(|error| crate::errors::chain(&error));
-            if let Some(text) = complaint.as_ref().filter(|_| complaint != complained) {
+            let error_text = result.err().map(|error| crate::errors::chain(&error));
+            if let Some(text) = error_text.as_ref().filter(|_| error_text != last_error) {
                 tracing::error!(
                     "{text}; should this agent be killed or frozen, nothing stops PostgreSQL"
                 );
             }
-            complained = complaint;
+            last_error = error_text;
             if std::mem::replace(&mut locked, self.client.is_locked()) && !locked {
                 tracing::warn!(
                     "the fence may not lock itself into memory: on a machine that is short of it, the fence may act late. Give \
@@ -228,23 +234,27 @@ impl Keeper {
                     None => return,
                 },
                 () = readable(watched) => continue,
-                () = sleep(RETRY), if state == FenceState::Failed => continue,
+                () = sleep(RESTART_INTERVAL), if state == FenceState::Failed => continue,
             };
             let done = match order {
-                Order::Tell(FenceOrder::AtMost(_)) if self.mode == FencingMode::Off => continue,
-                Order::Tell(_) if self.mode == FencingMode::Off => None,
-                Order::Tell(order) => {
-                    self.order = Some(order);
-                    self.told = false;
+                FenceCommand::SetDeadline(FenceOrder::AtMost(_))
+                    if self.mode == FencingMode::Off =>
+                {
                     continue;
                 }
-                Order::Aim(target, done) => {
-                    self.told &= self.target == Some(target);
+                FenceCommand::SetDeadline(_) if self.mode == FencingMode::Off => None,
+                FenceCommand::SetDeadline(order) => {
+                    self.order = Some(order);
+                    self.is_up_to_date = false;
+                    continue;
+                }
+                FenceCommand::SetTarget(target, done) => {
+                    self.is_up_to_date &= self.target == Some(target);
                     self.target = Some(target);
                     aimed = done;
                     continue;
                 }
-                Order::Quit(done) => Some(done),
+                FenceCommand::Quit(done) => Some(done),
             };
             let mut client = self.client;
             let _ = tokio::task::spawn_blocking(move || client.quit()).await;
@@ -272,25 +282,27 @@ impl Keeper {
                 return (self, Err(error));
             }
             // A new fence has no deadline yet.
-            self.told = false;
+            self.is_up_to_date = false;
         }
-        if self.told {
+        if self.is_up_to_date {
             return (self, Ok(()));
         }
         let result = match wanted {
-            Wanted::Armed(deadline, target) => self.client.arm(deadline, target),
-            Wanted::ArmedAtMost(deadline, target) => self.client.arm_at_most(deadline, target),
-            Wanted::Disarmed => {
+            DesiredState::Armed(deadline, target) => self.client.arm(deadline, target),
+            DesiredState::ArmedAtMost(deadline, target) => {
+                self.client.arm_at_most(deadline, target)
+            }
+            DesiredState::Disarmed => {
                 self.client.disarm();
                 Ok(())
             }
-            Wanted::Untouched => Ok(()),
+            DesiredState::Untouched => Ok(()),
         };
-        self.told = result.is_ok();
+        self.is_up_to_date = result.is_ok();
         (self, result)
     }
 
-    fn look(&mut self, result: &Result<(), FenceError>) -> FenceState {
+    fn current_state(&mut self, result: &Result<(), FenceError>) -> FenceState {
         match self.client.status() {
             _ if result.is_err() => FenceState::Failed,
             Some(Status::Armed) => FenceState::Armed,
@@ -374,7 +386,8 @@ mod tests {
                 orders: Some(orders),
             };
             fencing.set(FenceOrder::Until(at(100)), &global);
-            let Ok(Order::Tell(FenceOrder::Until(deadline))) = queue.try_recv() else {
+            let Ok(FenceCommand::SetDeadline(FenceOrder::Until(deadline))) = queue.try_recv()
+            else {
                 panic!("the deadline is told");
             };
             assert_eq!(deadline, at(until), "{margin}");
@@ -393,10 +406,13 @@ mod tests {
             let (orders, queue) = mpsc::unbounded_channel();
             let (events, _seen) = mpsc::unbounded_channel();
             tokio::spawn(Keeper::new(client, mode, queue).keep(events));
-            orders.send(Order::Tell(order)).unwrap();
-            let aimer = Aimer(Some(orders));
+            orders.send(FenceCommand::SetDeadline(order)).unwrap();
+            let aimer = FenceRegistration(Some(orders));
             assert_eq!(aimer.aim(SERVER).await, may_begin, "{mode:?}");
         }
-        assert!(Aimer::nobody().aim(SERVER).await, "there is no fence");
+        assert!(
+            FenceRegistration::nobody().aim(SERVER).await,
+            "there is no fence"
+        );
     }
 }

@@ -20,26 +20,26 @@ use tokio_util::sync::CancellationToken;
 
 use crate::citus::CoordinatorClient;
 use crate::errors::chain;
-use crate::fencing::Aimer;
+use crate::fencing::FenceRegistration;
 use crate::upstream::{RecoveryContext, conninfo, recovery_target};
 use crate::{clock, slots};
 
 /// Maximum time for a base backup or a rewind, which may take days on a very large cluster. An operator can cancel it earlier.
-const COPY_LIMIT: Duration = Duration::from_secs(7 * 24 * 3600);
+const COPY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Maximum time for initdb, a hook, or single-user recovery.
-const BOOTSTRAP_LIMIT: Duration = Duration::from_secs(24 * 3600);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Maximum time for the checks before a copy: a few queries, and the size of the data directory.
-const CHECK_LIMIT: Duration = Duration::from_secs(60);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time for a trial start, which usually takes a tenth of a second. The job cannot be cancelled meanwhile.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time for operations on small files.
-const FILES: Duration = Duration::from_secs(30);
+const FILE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for the operator's command to archive one WAL segment.
-const ARCHIVE_LIMIT: Duration = Duration::from_secs(60);
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time for a comparison with the leader, which runs a few queries and reads one WAL file.
-const COMPARISON_LIMIT: Duration = Duration::from_secs(10);
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to request a promotion, which only sends a signal.
-const PROMOTION_LIMIT: Duration = Duration::from_secs(10);
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum time to resume a paused replay before a promotion: one query. The promotion does not depend on it.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ pub(crate) struct JobContext {
     pub(crate) post_bootstrap: Option<String>,
     /// Set only in a worker group of a Citus cluster.
     pub(crate) coordinator: Option<CoordinatorClient>,
-    pub(crate) fence: Aimer,
+    pub(crate) fence: FenceRegistration,
     /// See [`primacy_ha::JobInFlight::is_optional`].
     pub(crate) is_optional: bool,
 }
@@ -78,13 +78,13 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
     match job {
         Job::Bootstrap => {
             server
-                .mark_bootstrap_begun(context.until(FILES).deadline)
+                .mark_bootstrap_begun(context.until(FILE_TIMEOUT).deadline)
                 .await?;
             bootstrap(context).await
         }
         Job::BootstrapStandbyLeader { upstream } => {
             server
-                .mark_bootstrap_begun(context.until(FILES).deadline)
+                .mark_bootstrap_begun(context.until(FILE_TIMEOUT).deadline)
                 .await?;
             let connection = match upstream {
                 Upstream::Remote(remote) => remote.connection.as_ref(),
@@ -101,7 +101,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
         Job::PostBootstrap => {
             let hook = context.post_bootstrap.as_deref();
             server
-                .post_bootstrap(hook, context.until(BOOTSTRAP_LIMIT))
+                .post_bootstrap(hook, context.until(BOOTSTRAP_TIMEOUT))
                 .await?;
             Ok(JobReport::Done)
         }
@@ -116,7 +116,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
                 progress: None,
             };
             if *reinitialize {
-                let deadline = Instant::now() + CHECK_LIMIT;
+                let deadline = Instant::now() + CHECK_TIMEOUT;
                 server.check_replica_request(&request, deadline).await?;
                 let timeout = Some(context.retry_timeout);
                 stop(context, StopMode::Immediate, false, timeout, None).await?;
@@ -130,17 +130,17 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
         Job::StartPrimary { timeout } => Ok(started(start(context, None, Some(*timeout)).await?)),
         Job::CrashRecovery => {
             server
-                .crash_recovery(context.until(BOOTSTRAP_LIMIT))
+                .crash_recovery(context.until(BOOTSTRAP_TIMEOUT))
                 .await?;
             Ok(JobReport::Done)
         }
         Job::CheckDivergence { source } => {
-            let deadline = Instant::now() + COMPARISON_LIMIT;
+            let deadline = Instant::now() + COMPARISON_TIMEOUT;
             let primary = conninfo(&source.connection);
             Ok(JobReport::Compared(
                 match server.check_divergence(&primary, deadline).await {
                     Divergence::Diverged => {
-                        let deadline = Instant::now() + COMPARISON_LIMIT;
+                        let deadline = Instant::now() + COMPARISON_TIMEOUT;
                         if let Err(error) = server.mark_wal(WalMarker::Diverged, deadline).await {
                             tracing::warn!("{}", chain(&error));
                         }
@@ -160,7 +160,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
                 checkpoint_confirmed: *checkpoint_confirmed,
             };
             Ok(
-                match server.rewind(&source, context.until(COPY_LIMIT)).await? {
+                match server.rewind(&source, context.until(COPY_TIMEOUT)).await? {
                     RewindOutcome::Rewound => JobReport::Done,
                     RewindOutcome::SourceNotReady(why) | RewindOutcome::SourceLost(why) => {
                         JobReport::RewindLater(why)
@@ -180,7 +180,10 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
             {
                 return Ok(JobReport::RestartRefused(reason));
             }
-            let (before, after) = (context.told_before(job), job.told_coordinator_after());
+            let (before, after) = (
+                context.notification_before(job),
+                job.told_coordinator_after(),
+            );
             stop(context, StopMode::Fast, true, None, before).await?;
             let recovery = upstream
                 .as_ref()
@@ -200,11 +203,11 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
             timeout,
             reason,
         } => {
-            let before = context.told_before(job);
+            let before = context.notification_before(job);
             let shutdown_lsn = stop(context, *mode, *checkpoint, *timeout, before).await?;
             if *reason == StopReason::Demotion(DemotionMode::DemoteCluster)
                 && let Err(error) = server
-                    .archive_shutdown_checkpoint(&context.until(ARCHIVE_LIMIT))
+                    .archive_shutdown_checkpoint(&context.until(ARCHIVE_TIMEOUT))
                     .await
             {
                 // Not fatal: the other site may have received the segment by streaming.
@@ -237,14 +240,14 @@ async fn copy_logical_slots(
     upstream: &Upstream,
 ) -> Result<JobReport, postgres::Error> {
     let server = &context.server;
-    let files = slots::fetch(server, source, slots, Instant::now() + COMPARISON_LIMIT).await?;
+    let files = slots::fetch(server, source, slots, Instant::now() + COMPARISON_TIMEOUT).await?;
     if context.cancel.is_cancelled() {
         return Ok(JobReport::Cancelled);
     }
     stop(context, StopMode::Fast, true, None, None).await?;
     let names: Vec<String> = files.iter().map(|file| file.name.clone()).collect();
     match server
-        .write_slot_files(files, context.until(FILES).deadline)
+        .write_slot_files(files, context.until(FILE_TIMEOUT).deadline)
         .await
     {
         Ok(()) => tracing::info!(
@@ -258,7 +261,7 @@ async fn copy_logical_slots(
 }
 
 async fn bootstrap(context: &JobContext) -> Result<JobReport, postgres::Error> {
-    let until = context.until(BOOTSTRAP_LIMIT);
+    let until = context.until(BOOTSTRAP_TIMEOUT);
     match &context.custom_bootstrap {
         Some(method) => {
             let pg_hba = &context.bootstrap_pg_hba;
@@ -288,7 +291,7 @@ async fn create_replica(
     };
     let create = context
         .server
-        .create_replica(request, context.until(COPY_LIMIT));
+        .create_replica(request, context.until(COPY_TIMEOUT));
     tokio::pin!(create);
     loop {
         tokio::select! {
@@ -374,7 +377,7 @@ async fn stop(
         timeout,
         events: Some(sender),
     };
-    let announcement = context.tell_coordinator(before);
+    let announcement = context.notify_coordinator(before);
     let stop = context.server.stop_announced(request, announcement);
     tokio::pin!(stop);
     let mut shutdown_lsn = None;
@@ -417,7 +420,7 @@ async fn promote(context: &JobContext, job: &Job) -> Result<JobReport, postgres:
     if let Some(hook) = context.server.settings().pre_promote.clone()
         && let Err(error) = context
             .server
-            .run_hook(&hook, context.until(BOOTSTRAP_LIMIT))
+            .run_hook(&hook, context.until(BOOTSTRAP_TIMEOUT))
             .await
     {
         if context.cancel.is_cancelled() {
@@ -439,7 +442,9 @@ async fn promote(context: &JobContext, job: &Job) -> Result<JobReport, postgres:
             chain(&error)
         ),
     }
-    context.tell_coordinator(context.told_before(job)).await;
+    context
+        .notify_coordinator(context.notification_before(job))
+        .await;
     // The lease may have expired during the hook or the notification. After a suspend, the HA loop may not have noticed that yet.
     if !context.lease.borrow().is_held(clock::now()) {
         tracing::error!("the leader lock ended before the promotion: not promoting");
@@ -447,7 +452,7 @@ async fn promote(context: &JobContext, job: &Job) -> Result<JobReport, postgres:
     }
     context
         .server
-        .promote(Instant::now() + PROMOTION_LIMIT)
+        .promote(Instant::now() + PROMOTION_TIMEOUT)
         .await?;
     tokio::spawn(finish_promotion(
         context.server.clone(),
@@ -493,11 +498,11 @@ impl JobContext {
         recovery_target(upstream, &self.recovery)
     }
 
-    fn told_before(&self, job: &Job) -> Option<CitusEvent> {
+    fn notification_before(&self, job: &Job) -> Option<CitusEvent> {
         job.told_coordinator_before(*self.lease.borrow() != Lease::None)
     }
 
-    async fn tell_coordinator(&self, event: Option<CitusEvent>) {
+    async fn notify_coordinator(&self, event: Option<CitusEvent>) {
         if let (Some(coordinator), Some(event)) = (&self.coordinator, event) {
             coordinator.tell(event).await;
         }
@@ -529,12 +534,12 @@ mod tests {
                 use_slots: true,
                 standby_cluster: None,
             },
-            retry_timeout: FILES,
+            retry_timeout: FILE_TIMEOUT,
             custom_bootstrap: None,
             bootstrap_pg_hba: Vec::new(),
             post_bootstrap: None,
             coordinator: None,
-            fence: Aimer::nobody(),
+            fence: FenceRegistration::nobody(),
         };
         run(Job::Promote, context).await
     }
@@ -548,7 +553,7 @@ mod tests {
         for ended in [Lease::None, until(clock::now())] {
             assert_eq!(promotion(ended).await, JobReport::Cancelled);
         }
-        let tried = promotion(until(clock::now() + FILES)).await;
+        let tried = promotion(until(clock::now() + FILE_TIMEOUT)).await;
         assert!(matches!(tried, JobReport::Failed(_)), "{tried:?}");
     }
 

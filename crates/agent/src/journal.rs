@@ -155,12 +155,12 @@ impl Journal {
     }
 
     /// Waits until all entries are on disk, or until the timeout.
-    pub fn flush(&self, patience: Duration) {
+    pub fn flush(&self, timeout: Duration) {
         let (done, flushed) = sync_channel(1);
         if let Some(writer) = &self.writer
             && writer.try_send(Message::Flush(done)).is_ok()
         {
-            let _ = flushed.recv_timeout(patience);
+            let _ = flushed.recv_timeout(timeout);
         }
     }
 }

@@ -97,10 +97,7 @@ pub enum LogError {
     Level(String),
     /// The file cannot be written.
     #[error("log.dir: cannot write {}; the directory must exist and be writable: {reason}", path.display())]
-    File {
-        path: PathBuf,
-        reason: io::Error,
-    },
+    File { path: PathBuf, reason: io::Error },
     #[error("cannot start the thread that writes the log")]
     Thread(#[source] io::Error),
     /// A process has one log.
@@ -301,26 +298,26 @@ impl Logging {
 
     /// Waits until everything logged so far is written. False when that does not happen in time, or when
     /// the writer is gone. Blocks the thread.
-    pub fn flush(&self, patience: Duration) -> bool {
-        const PAUSE: Duration = Duration::from_millis(5);
-        let deadline = Instant::now() + patience;
+    pub fn flush(&self, timeout: Duration) -> bool {
+        const POLL_INTERVAL: Duration = Duration::from_millis(5);
+        let deadline = Instant::now() + timeout;
         while self.shared.queue.status().queued > 0 {
             if self.writer.is_finished() || Instant::now() >= deadline {
                 return false;
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
         true
     }
 
     /// Flushes for the last time. Returns false if the queue is still full; the process should then exit with [`BROKEN`].
-    pub fn close(&self, patience: Duration) -> bool {
-        self.flush(patience) || !self.shared.queue.is_full()
+    pub fn close(&self, timeout: Duration) -> bool {
+        self.flush(timeout) || !self.shared.queue.is_full()
     }
 }
 
 /// Maximum time to write the queued records when [`Logging`] is dropped.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Drop for Logging {
     /// Silences background tasks and flushes, so that the reason for the exit is the last line.
@@ -336,7 +333,7 @@ impl Drop for Logging {
         };
         drop(filter);
         tracing::callsite::rebuild_interest_cache();
-        self.flush(LAST_WORDS);
+        self.flush(LOG_FLUSH_TIMEOUT);
     }
 }
 

@@ -11,7 +11,7 @@ use crate::upstream::conninfo;
 
 /// Maximum time for one slot operation. Creation waits for open transactions, and advancing reads all WAL in between. Closing the session
 /// ends an operation earlier; this limit only keeps operations from piling up.
-const WORK_LIMIT: Duration = Duration::from_secs(24 * 3600);
+const SLOT_OPERATION_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Creates and advances the logical slots of a database, in order. Continues after an error.
 pub(crate) async fn change(
@@ -26,7 +26,7 @@ pub(crate) async fn change(
         Err(error) => failed = Some(chain(&error)),
         Ok(session) => {
             for change in changes {
-                let deadline = Instant::now() + WORK_LIMIT;
+                let deadline = Instant::now() + SLOT_OPERATION_TIMEOUT;
                 let result = match &change {
                     LogicalSlotChange::Create { name, plugin } => {
                         match session.create(name, plugin, deadline).await {

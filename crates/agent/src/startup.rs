@@ -35,9 +35,9 @@ use crate::watchdog::{self, WatchdogThread};
 use crate::{citus, clock, settings, stores};
 
 /// Time between two attempts to reach the store at startup.
-const STORE_RETRY: Duration = Duration::from_secs(5);
+const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time to wait for another agent with the same name. If it responds, this agent does not start.
-const NAMESAKE_TIMEOUT: Duration = Duration::from_secs(3);
+const DUPLICATE_NAME_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time for a check of the binaries or the data directory.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Capacity of the request queue, which the HA loop drains within milliseconds.
@@ -333,9 +333,9 @@ async fn first_view(
     let mut waits = false;
     loop {
         let began = Instant::now();
-        let read = store.read(began + budget.max(STORE_RETRY));
+        let read = store.read(began + budget.max(STORE_RETRY_INTERVAL));
         let result = tokio::select! {
-            result = supervisor.beside(read) => result,
+            result = supervisor.keep_alive_during(read) => result,
             _ = signals.terminate.recv() => return None,
             _ = signals.interrupt.recv() => return None,
         };
@@ -344,7 +344,7 @@ async fn first_view(
             Err(error) => {
                 let error = crate::errors::chain(&error);
                 let reason = problems::unreachable_store(section, store.store().as_ref(), &error);
-                let reason = supervisor.beside(reason).await;
+                let reason = supervisor.keep_alive_during(reason).await;
                 tracing::warn!("waiting for the store: {reason}");
             }
         }
@@ -354,7 +354,7 @@ async fn first_view(
             supervisor.status("waiting for the store");
         }
         tokio::select! {
-            () = supervisor.beside(tokio::time::sleep_until(began + STORE_RETRY)) => {}
+            () = supervisor.keep_alive_during(tokio::time::sleep_until(began + STORE_RETRY_INTERVAL)) => {}
             _ = signals.terminate.recv() => return None,
             _ = signals.interrupt.recv() => return None,
         }
@@ -367,7 +367,7 @@ async fn answers(client: &primacy_net::HttpClient, api_url: &str) -> bool {
         return false;
     };
     let url = format!("{base}/liveness");
-    let deadline = Instant::now() + NAMESAKE_TIMEOUT;
+    let deadline = Instant::now() + DUPLICATE_NAME_TIMEOUT;
     client
         .request(Method::GET, &url, HeaderMap::new(), Bytes::new(), deadline)
         .await

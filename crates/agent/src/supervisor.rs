@@ -14,9 +14,9 @@ use crate::clock::until;
 
 /// Time by which each request extends systemd's stop timeout, so that `primary_stop_timeout` alone limits the shutdown. A hung agent sends
 /// no further requests.
-const MORE_TIME: Duration = Duration::from_secs(60);
+const STOP_EXTENSION: Duration = Duration::from_secs(60);
 /// Time between two extensions of the stop timeout.
-const ASK_EVERY: Duration = Duration::from_secs(10);
+const EXTENSION_INTERVAL: Duration = Duration::from_secs(10);
 /// Pings per `WatchdogSec`, so that one late ping is harmless.
 const PINGS: u32 = 3;
 
@@ -24,7 +24,7 @@ const PINGS: u32 = 3;
 pub(crate) struct Supervisor {
     socket: Option<UnixDatagram>,
     /// The unit's `WatchdogSec`.
-    patience: Option<Duration>,
+    watchdog_timeout: Option<Duration>,
     next: Option<Instant>,
     status: String,
     stopping: bool,
@@ -35,12 +35,12 @@ impl Supervisor {
     pub(crate) fn of_process() -> Self {
         let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
         let meant = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
-        let patience = number("WATCHDOG_USEC").filter(|usec| meant && *usec > 0);
+        let watchdog_timeout = number("WATCHDOG_USEC").filter(|usec| meant && *usec > 0);
         let address = std::env::var_os("NOTIFY_SOCKET");
-        Supervisor::at(address, patience.map(Duration::from_micros))
+        Supervisor::at(address, watchdog_timeout.map(Duration::from_micros))
     }
 
-    fn at(address: Option<OsString>, patience: Option<Duration>) -> Self {
+    fn at(address: Option<OsString>, watchdog_timeout: Option<Duration>) -> Self {
         let Some(address) = address.filter(|address| !address.is_empty()) else {
             return Supervisor::default();
         };
@@ -53,7 +53,7 @@ impl Supervisor {
             })
             .ok();
         Supervisor {
-            patience: patience.filter(|_| socket.is_some()),
+            watchdog_timeout: watchdog_timeout.filter(|_| socket.is_some()),
             socket,
             ..Supervisor::default()
         }
@@ -61,34 +61,34 @@ impl Supervisor {
 
     /// Reports that startup is complete, or is only waiting for other hosts.
     pub(crate) fn ready(&mut self) {
-        self.tell("READY=1");
-        self.next = self.patience.map(|_| Instant::now());
+        self.notify("READY=1");
+        self.next = self.watchdog_timeout.map(|_| Instant::now());
     }
 
     /// Reports the start of a reload. [`Supervisor::reloaded`] must follow.
     pub(crate) fn reloading(&self) {
         let now = clock_gettime(ClockId::Monotonic);
         let usec = now.tv_sec * 1_000_000 + now.tv_nsec / 1000;
-        self.tell(&format!("RELOADING=1\nMONOTONIC_USEC={usec}"));
+        self.notify(&format!("RELOADING=1\nMONOTONIC_USEC={usec}"));
     }
 
     /// Reports the end of a reload, even a failed one.
     pub(crate) fn reloaded(&self) {
-        self.tell("READY=1");
+        self.notify("READY=1");
     }
 
     /// Reports the start of the shutdown.
     pub(crate) fn stopping(&mut self) {
         if !self.stopping {
             self.stopping = true;
-            self.tell("STOPPING=1");
-            self.ask_for_time();
+            self.notify("STOPPING=1");
+            self.extend_stop_timeout();
             self.next = self.socket.as_ref().map(|_| Instant::now());
         }
     }
 
     /// Sends watchdog pings while it waits for `work`.
-    pub(crate) async fn beside<T>(&mut self, work: impl Future<Output = T>) -> T {
+    pub(crate) async fn keep_alive_during<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
             let due = self.due();
@@ -104,7 +104,7 @@ impl Supervisor {
         if self.socket.is_some() && self.status != text {
             text.clone_into(&mut self.status);
             // A newline would start another message.
-            self.tell(&format!("STATUS={}", text.replace('\n', " ")));
+            self.notify(&format!("STATUS={}", text.replace('\n', " ")));
         }
     }
 
@@ -116,25 +116,30 @@ impl Supervisor {
     /// Sends a ping. Call it only from the loop whose liveness it proves. If `on_time` is false, it sends nothing, so systemd times out.
     pub(crate) fn tick(&mut self, on_time: bool) {
         if on_time {
-            if self.patience.is_some() {
-                self.tell("WATCHDOG=1");
+            if self.watchdog_timeout.is_some() {
+                self.notify("WATCHDOG=1");
             }
             if self.stopping {
-                self.ask_for_time();
+                self.extend_stop_timeout();
             }
         }
-        let ping = self.patience.map(|patience| patience / PINGS);
-        let ask = self.stopping.then_some(ASK_EVERY);
+        let ping = self
+            .watchdog_timeout
+            .map(|watchdog_timeout| watchdog_timeout / PINGS);
+        let ask = self.stopping.then_some(EXTENSION_INTERVAL);
         let pause = ping.into_iter().chain(ask).min();
         self.next = pause.map(|pause| Instant::now() + pause);
     }
 
-    fn ask_for_time(&self) {
-        self.tell(&format!("EXTEND_TIMEOUT_USEC={}", MORE_TIME.as_micros()));
+    fn extend_stop_timeout(&self) {
+        self.notify(&format!(
+            "EXTEND_TIMEOUT_USEC={}",
+            STOP_EXTENSION.as_micros()
+        ));
     }
 
     /// Sends a message, or drops it if the socket is full.
-    fn tell(&self, message: &str) {
+    fn notify(&self, message: &str) {
         if let Some(socket) = &self.socket
             && let Err(error) = socket.send(message.as_bytes())
         {
@@ -187,7 +192,7 @@ mod tests {
         supervisor.tick(true);
         assert_eq!(told(&listener), ["WATCHDOG=1"]);
         supervisor
-            .beside(tokio::time::sleep(Duration::from_secs(35)))
+            .keep_alive_during(tokio::time::sleep(Duration::from_secs(35)))
             .await;
         assert_eq!(told(&listener), ["WATCHDOG=1"; 3]);
         supervisor.tick(true);

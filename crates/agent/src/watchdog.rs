@@ -15,7 +15,7 @@ use crate::clock;
 use crate::errors::chain;
 
 /// A command for the thread. Commands run in order.
-enum Order {
+enum WatchdogCommand {
     Activate {
         config: Config,
         timeout: Duration,
@@ -31,14 +31,14 @@ enum Order {
 }
 
 #[derive(Clone)]
-pub(crate) struct WatchdogThread(mpsc::Sender<Order>);
+pub(crate) struct WatchdogThread(mpsc::Sender<WatchdogCommand>);
 
 impl WatchdogThread {
     pub(crate) fn start() -> std::io::Result<Self> {
         let (orders, queue) = mpsc::channel();
         std::thread::Builder::new()
             .name("watchdog".into())
-            .spawn(move || Owner::default().obey(&queue))?;
+            .spawn(move || Owner::default().run(&queue))?;
         Ok(WatchdogThread(orders))
     }
 
@@ -51,7 +51,7 @@ impl WatchdogThread {
         deadline: Instant,
     ) -> StepOutcome {
         let (reply, answer) = oneshot::channel();
-        self.tell(Order::Activate {
+        self.send(WatchdogCommand::Activate {
             config,
             timeout,
             least,
@@ -61,7 +61,7 @@ impl WatchdogThread {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) => StepOutcome::Failed("the watchdog's thread has ended".into()),
             Err(_) => {
-                self.tell(Order::Disable);
+                self.send(WatchdogCommand::Disable);
                 StepOutcome::Failed("the watchdog device did not answer in time".into())
             }
         }
@@ -69,27 +69,27 @@ impl WatchdogThread {
 
     /// Queues a ping. The thread shortens the timeout or drops the ping, so that the countdown never extends beyond `until`.
     pub(crate) fn ping(&self, timeout: Duration, until: Moment) {
-        self.tell(Order::Ping { timeout, until });
+        self.send(WatchdogCommand::Ping { timeout, until });
     }
 
     pub(crate) fn disable(&self) {
-        self.tell(Order::Disable);
+        self.send(WatchdogCommand::Disable);
     }
 
     /// Waits until the thread has run all earlier commands, or until the deadline.
     pub(crate) async fn flush(&self, deadline: Instant) {
         let (done, flushed) = oneshot::channel();
-        self.tell(Order::Flush(done));
+        self.send(WatchdogCommand::Flush(done));
         let _ = timeout_at(deadline, flushed).await;
     }
 
-    fn tell(&self, order: Order) {
+    fn send(&self, order: WatchdogCommand) {
         let _ = self.0.send(order);
     }
 }
 
 /// Devices count whole seconds, and the effect of a zero timeout depends on the device.
-const LEAST_TIMEOUT: Duration = Duration::from_secs(1);
+const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns whether the device appears usable, without opening it.
 pub(crate) async fn usable(config: &Config, deadline: Instant) -> bool {
@@ -125,14 +125,14 @@ pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
 struct Owner {
     device: Option<Watchdog>,
     /// The last logged error, to suppress repetitions.
-    complained: Option<String>,
+    last_error: Option<String>,
 }
 
 impl Owner {
-    fn obey(mut self, queue: &mpsc::Receiver<Order>) {
+    fn run(mut self, queue: &mpsc::Receiver<WatchdogCommand>) {
         while let Ok(order) = queue.recv() {
             match order {
-                Order::Activate {
+                WatchdogCommand::Activate {
                     config,
                     timeout,
                     least,
@@ -141,9 +141,9 @@ impl Owner {
                     let outcome = self.activate(&config, timeout, least);
                     let _ = reply.send(outcome);
                 }
-                Order::Ping { timeout, until } => self.ping(timeout, until),
-                Order::Disable => self.disable(),
-                Order::Flush(done) => drop(done.send(())),
+                WatchdogCommand::Ping { timeout, until } => self.ping(timeout, until),
+                WatchdogCommand::Disable => self.disable(),
+                WatchdogCommand::Flush(done) => drop(done.send(())),
             }
         }
     }
@@ -178,11 +178,11 @@ impl Owner {
     /// Pings the device. Recomputes the timeout, because starvation or a slow previous ping may have delayed this command.
     fn ping(&mut self, timeout: Duration, until: Moment) {
         let timeout = timeout.min(until.since(clock::now()));
-        if timeout >= LEAST_TIMEOUT
+        if timeout >= MIN_TIMEOUT
             && let Some(device) = &mut self.device
         {
             let result = device.ping(timeout);
-            self.told(result);
+            self.log_new_error(result);
         }
     }
 
@@ -191,20 +191,23 @@ impl Owner {
             return;
         };
         match device.disable() {
-            Ok(true) => self.told(Ok(())),
+            Ok(true) => self.log_new_error(Ok(())),
             Ok(false) => {
                 tracing::warn!("the watchdog device cannot be stopped: it will reset this machine");
             }
-            Err(error) => self.told(Err(error)),
+            Err(error) => self.log_new_error(Err(error)),
         }
     }
 
-    fn told(&mut self, result: Result<(), WatchdogError>) {
-        let complaint = result.err().map(|error| chain(&error));
-        if let Some(text) = complaint.as_ref().filter(|_| complaint != self.complained) {
+    fn log_new_error(&mut self, result: Result<(), WatchdogError>) {
+        let error_text = result.err().map(|error| chain(&error));
+        if let Some(text) = error_text
+            .as_ref()
+            .filter(|_| error_text != self.last_error)
+        {
             tracing::error!("{text}");
         }
-        self.complained = complaint;
+        self.last_error = error_text;
     }
 }
 

@@ -17,7 +17,7 @@ use crate::startup::{environment, must_exist, umask};
 use crate::supervisor::Supervisor;
 
 /// Time between two updates of the reported status.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the witness, configured from `path` and the environment, until it is stopped.
 pub async fn run(path: Option<PathBuf>) -> ExitCode {
@@ -46,18 +46,18 @@ async fn witness(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let node = RaftNode::start((&config.raft).into()).await?;
     let mut supervisor = Supervisor::of_process();
     supervisor.ready();
-    let mut look = interval(LOOK_EVERY);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut told = String::new();
+    let mut status_ticks = interval(STATUS_INTERVAL);
+    status_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut last_status = String::new();
     loop {
         let ping = supervisor.due();
         tokio::select! {
-            _ = look.tick() => {
+            _ = status_ticks.tick() => {
                 let state = state(&node);
-                if told != state {
+                if last_status != state {
                     tracing::info!("{state}");
                     supervisor.status(&state);
-                    told = state;
+                    last_status = state;
                 }
             }
             () = crate::clock::until(ping) => supervisor.tick(true),

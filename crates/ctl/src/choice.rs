@@ -5,7 +5,7 @@ use primacy_model::Member;
 use crate::Failure;
 use crate::clusters::Clusters;
 use crate::context::{Context, Target};
-use crate::members::Wanted;
+use crate::members::RoleFilter;
 
 /// The operation for which members are selected.
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +37,7 @@ pub(crate) async fn choose_among(
     purpose: Purpose<'_>,
     names: Vec<String>,
 ) -> Result<Vec<Member>, Failure> {
-    let candidates = clusters.of_role(Wanted::parse(purpose.role));
+    let candidates = clusters.of_role(RoleFilter::parse(purpose.role));
     if candidates.is_empty() && names.is_empty() {
         return Err(Failure::refused(format!(
             "{} cluster doesn't have any members",

@@ -2,7 +2,7 @@ use primacy_model::{Cluster, Member, Problem};
 
 use crate::Failure;
 use crate::context::{Context, Remote, Target, store_deadline};
-use crate::members::{Wanted, of_role};
+use crate::members::{RoleFilter, of_role};
 use crate::render::{Format, View};
 
 /// The subject of a command: one cluster, or all groups of a Citus cluster if no group is named.
@@ -47,7 +47,7 @@ impl Clusters {
     }
 
     /// The members of a role, the coordinator's first.
-    pub(crate) fn of_role(&self, wanted: Wanted) -> Vec<Member> {
+    pub(crate) fn of_role(&self, wanted: RoleFilter) -> Vec<Member> {
         match self {
             Clusters::One(cluster) => of_role(cluster, wanted),
             Clusters::Groups(groups) => {
@@ -60,8 +60,8 @@ impl Clusters {
     /// The first member of that name or, without one, of that role: the leader unless a role is given.
     pub(crate) fn find(&self, name: Option<&str>, role: Option<&str>) -> Option<Member> {
         let wanted = match name {
-            Some(_) => Wanted::Any,
-            None => role.map_or(Wanted::Leader, Wanted::parse),
+            Some(_) => RoleFilter::Any,
+            None => role.map_or(RoleFilter::Leader, RoleFilter::parse),
         };
         let mut members = self.of_role(wanted).into_iter();
         members.find(|member| name.is_none_or(|name| member.name == *name))

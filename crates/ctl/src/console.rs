@@ -19,7 +19,7 @@ pub struct Console {
     errors: ErrorStream,
     terminal: bool,
     warnings: bool,
-    lent: Arc<AtomicBool>,
+    terminal_in_use: Arc<AtomicBool>,
     asking: Arc<AtomicBool>,
     /// Whether password prompts may open the controlling terminal, even if the streams are redirected.
     of_process: bool,
@@ -66,7 +66,7 @@ impl Console {
         errors: Box<dyn Write + Send>,
         terminal: bool,
     ) -> Self {
-        let lent = Arc::new(AtomicBool::new(false));
+        let terminal_in_use = Arc::new(AtomicBool::new(false));
         let errors = ErrorStream(Arc::new(Mutex::new(errors)));
         Console {
             input: read_on_request(input),
@@ -74,7 +74,7 @@ impl Console {
             errors,
             terminal,
             warnings: true,
-            lent,
+            terminal_in_use,
             asking: Arc::default(),
             of_process: false,
         }
@@ -90,8 +90,8 @@ impl Console {
     }
 
     /// Set while another program has the terminal, or the command handles Ctrl-C itself.
-    pub(crate) fn lent(&self) -> Arc<AtomicBool> {
-        self.lent.clone()
+    pub(crate) fn terminal_in_use(&self) -> Arc<AtomicBool> {
+        self.terminal_in_use.clone()
     }
 
     /// Returns a flag that is set while a prompt waits for input, with the cursor still on its line.
@@ -106,8 +106,9 @@ impl Console {
         }
     }
 
-    pub(crate) fn lend(&self, lent: bool) {
-        self.lent.store(lent, Ordering::Relaxed);
+    pub(crate) fn set_terminal_in_use(&self, terminal_in_use: bool) {
+        self.terminal_in_use
+            .store(terminal_in_use, Ordering::Relaxed);
     }
 
     /// Prints text without adding a newline.

@@ -19,7 +19,7 @@ use crate::store::override_store;
 use crate::{Console, Failure, OpenStore, Program};
 
 /// Maximum time for one request to the store. It outlasts a leader election in the store.
-const STORE_PATIENCE: Duration = Duration::from_secs(10);
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for the members of the store to respond, for which they need no leader.
 const STORE_MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -254,7 +254,7 @@ impl Remote {
 }
 
 pub(crate) fn store_deadline() -> Instant {
-    Instant::now() + STORE_PATIENCE
+    Instant::now() + STORE_TIMEOUT
 }
 
 /// The cluster-wide settings that commands look at.

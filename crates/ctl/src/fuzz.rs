@@ -8,7 +8,7 @@ use primacy_model::{
 };
 use serde_json::Value;
 
-use crate::render::{Format, Story, Style, View, history, member_table};
+use crate::render::{Format, MergedJournal, Style, View, history, member_table};
 use crate::{diff, schedule};
 
 const FORMATS: [Format; 4] = [Format::Pretty, Format::Tsv, Format::Json, Format::Yaml];
@@ -144,9 +144,9 @@ fn journals_and_histories() {
         }
         let records: Vec<_> = input.lines().filter_map(JournalRecord::from_line).collect();
         let is_some = !records.is_empty();
-        let story = Story::new(records);
-        let leaders = story.leaders();
-        let chosen = story.without_calm().about(&["pg1".to_owned()]);
+        let merged = MergedJournal::new(records);
+        let leaders = merged.leaders();
+        let chosen = merged.without_idle_passes().about(&["pg1".to_owned()]);
         let chosen = chosen.between(Some(at), None, 3);
         for format in FORMATS {
             let text = chosen.draw(&leaders, format, &TimeZone::UTC);

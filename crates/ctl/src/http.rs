@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::error::chain;
 
 /// Maximum time for a quick request. If the store is down, a member responds only after `retry_timeout`, 10 s by default.
-pub(crate) const PROMPT: Duration = Duration::from_secs(30);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The members' REST API.
 pub(crate) struct MemberApi {
@@ -54,7 +54,7 @@ impl MemberApi {
         method: Method,
         endpoint: &str,
         body: Option<&Value>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Answer, String> {
         let api_url = member.data.api_url.as_deref();
         let api_url =
@@ -67,7 +67,7 @@ impl MemberApi {
         let body = body
             .map(|body| Bytes::from(body.to_string()))
             .unwrap_or_default();
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let answer = self
             .client
             .request(method, &url, HeaderMap::new(), body, deadline)

@@ -2,7 +2,7 @@ use primacy_model::{Cluster, Member, MemberData, Role, Version};
 
 /// Which members a command is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wanted {
+pub(crate) enum RoleFilter {
     Leader,
     Primary,
     StandbyLeader,
@@ -10,15 +10,15 @@ pub(crate) enum Wanted {
     Any,
 }
 
-impl Wanted {
+impl RoleFilter {
     /// Reads the name of a role, which has been checked before; anything else is `any`.
     pub(crate) fn parse(name: &str) -> Self {
         match name {
-            "leader" => Wanted::Leader,
-            "primary" => Wanted::Primary,
-            "standby-leader" => Wanted::StandbyLeader,
-            "replica" | "standby" => Wanted::Replica,
-            _ => Wanted::Any,
+            "leader" => RoleFilter::Leader,
+            "primary" => RoleFilter::Primary,
+            "standby-leader" => RoleFilter::StandbyLeader,
+            "replica" | "standby" => RoleFilter::Replica,
+            _ => RoleFilter::Any,
         }
     }
 }
@@ -35,28 +35,28 @@ pub(crate) fn leader(cluster: &Cluster) -> Option<Member> {
 }
 
 /// The members of a role, in the order of the store.
-pub(crate) fn of_role(cluster: &Cluster, wanted: Wanted) -> Vec<Member> {
+pub(crate) fn of_role(cluster: &Cluster, wanted: RoleFilter) -> Vec<Member> {
     let leader_unless =
         |role: Role| leader(cluster).filter(|leader| leader.data.role != Some(role));
     match wanted {
-        Wanted::Leader => leader(cluster).into_iter().collect(),
-        Wanted::Primary => leader_unless(Role::StandbyLeader).into_iter().collect(),
-        Wanted::StandbyLeader => leader_unless(Role::Primary).into_iter().collect(),
-        Wanted::Replica => {
+        RoleFilter::Leader => leader(cluster).into_iter().collect(),
+        RoleFilter::Primary => leader_unless(Role::StandbyLeader).into_iter().collect(),
+        RoleFilter::StandbyLeader => leader_unless(Role::Primary).into_iter().collect(),
+        RoleFilter::Replica => {
             let others = cluster
                 .members
                 .iter()
                 .filter(|member| !cluster.is_led_by(&member.name));
             others.cloned().collect()
         }
-        Wanted::Any => cluster.members.clone(),
+        RoleFilter::Any => cluster.members.clone(),
     }
 }
 
 /// Returns the members that have an API address, leader first, for requests that any member can handle.
 pub(crate) fn leader_first(cluster: &Cluster) -> Vec<Member> {
     let mut members: Vec<Member> = leader(cluster).into_iter().collect();
-    members.extend(of_role(cluster, Wanted::Replica));
+    members.extend(of_role(cluster, RoleFilter::Replica));
     members.retain(|member| member.data.api_url.is_some());
     members
 }
@@ -123,7 +123,7 @@ mod tests {
             (&ghost, "any", "a"),
         ] {
             assert_eq!(
-                names(&of_role(cluster, Wanted::parse(role))),
+                names(&of_role(cluster, RoleFilter::parse(role))),
                 expected,
                 "{role} of {cluster:?}"
             );

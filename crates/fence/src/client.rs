@@ -15,7 +15,7 @@ use rustix::net::{
 };
 use rustix::process::geteuid;
 
-use crate::protocol::{ANSWER, Message, Status, Target};
+use crate::protocol::{Message, STATUS_LEN, Status, Target};
 
 /// Maximum time until a new fence answers its first message. It locks all its memory before that, which reads the whole
 /// executable from the disk. The agent gives up the start of PostgreSQL if the fence is not ready after 10 s.
@@ -63,7 +63,7 @@ impl FenceClient {
     /// `program` returns, such as [`crate::own_program`].
     pub fn new(program: impl Fn() -> Command + Send + 'static, data_dir: &Path) -> Self {
         let address = address(data_dir);
-        let connection = reach(&address).ok();
+        let connection = connect_to_fence(&address).ok();
         FenceClient {
             program: Box::new(program),
             address,
@@ -76,7 +76,7 @@ impl FenceClient {
 
     /// Returns whether the connection to the fence is still open.
     pub fn is_connected(&mut self) -> bool {
-        self.listen();
+        self.receive_statuses();
         self.connection.is_some()
     }
 
@@ -92,7 +92,7 @@ impl FenceClient {
             return Ok(());
         }
         if self.start()? {
-            let _ = self.tell(Message::Disarm);
+            let _ = self.send_message(Message::Disarm);
             self.wait_for_first_answer()?;
         }
         Ok(())
@@ -102,7 +102,7 @@ impl FenceClient {
     fn wait_for_first_answer(&mut self) -> Result<(), FenceError> {
         let deadline = Instant::now() + FIRST_ANSWER_TIMEOUT;
         loop {
-            self.listen();
+            self.receive_statuses();
             if self.status.is_some() {
                 return Ok(());
             }
@@ -137,24 +137,24 @@ impl FenceClient {
     /// # Errors
     /// No fence could be reached, so the deadline is not enforced.
     pub fn arm(&mut self, deadline: Duration, target: Target) -> Result<(), FenceError> {
-        self.tell(Message::Arm { deadline, target })
+        self.send_message(Message::Arm { deadline, target })
             .map_err(FenceError::Unreachable)
     }
 
     /// Like [`FenceClient::arm`], but keeps an earlier deadline for the same target.
     pub fn arm_at_most(&mut self, deadline: Duration, target: Target) -> Result<(), FenceError> {
-        self.tell(Message::ArmAtMost { deadline, target })
+        self.send_message(Message::ArmAtMost { deadline, target })
             .map_err(FenceError::Unreachable)
     }
 
     /// Cancels the deadline.
     pub fn disarm(&mut self) {
-        let _ = self.tell(Message::Disarm);
+        let _ = self.send_message(Message::Disarm);
     }
 
     /// Makes the fence exit without killing its target.
     pub fn quit(&mut self) {
-        let _ = self.tell(Message::Quit);
+        let _ = self.send_message(Message::Quit);
         self.connection = None;
         if let Some(mut child) = self.child.take() {
             let _ = child.wait();
@@ -163,13 +163,13 @@ impl FenceClient {
 
     /// Returns the latest status, or `None` if no fence runs or the fence has not responded yet.
     pub fn status(&mut self) -> Option<Status> {
-        self.listen();
+        self.receive_statuses();
         self.connection.as_ref().and(self.status)
     }
 
     /// Returns true unless the fence has reported that it cannot lock its memory.
     pub fn is_locked(&mut self) -> bool {
-        self.listen();
+        self.receive_statuses();
         self.locked
     }
 
@@ -180,7 +180,7 @@ impl FenceClient {
             let _ = child.kill();
             let _ = child.wait();
         }
-        if let Ok(connection) = reach(&self.address) {
+        if let Ok(connection) = connect_to_fence(&self.address) {
             self.connection = Some(connection);
             return Ok(false);
         }
@@ -210,8 +210,8 @@ impl FenceClient {
         Ok(true)
     }
 
-    fn tell(&mut self, message: Message) -> Result<(), Errno> {
-        self.listen();
+    fn send_message(&mut self, message: Message) -> Result<(), Errno> {
+        self.receive_statuses();
         let connection = self.connection.as_ref().ok_or(Errno::NOTCONN)?;
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
         match send(connection, &message.encode(), flags) {
@@ -224,12 +224,12 @@ impl FenceClient {
     }
 
     /// Reads all pending status messages without blocking.
-    fn listen(&mut self) {
+    fn receive_statuses(&mut self) {
         while let Some(connection) = &self.connection {
-            let mut packet = [0u8; ANSWER];
+            let mut packet = [0u8; STATUS_LEN];
             match recv(connection, &mut packet[..], RecvFlags::DONTWAIT) {
                 Ok((0, _)) => self.connection = None,
-                Ok((length, _)) => match Status::decode(&packet[..length.min(ANSWER)]) {
+                Ok((length, _)) => match Status::decode(&packet[..length.min(STATUS_LEN)]) {
                     Some(Status::NotLocked) => self.locked = false,
                     status => self.status = status,
                 },
@@ -256,7 +256,7 @@ pub fn is_address(text: &OsStr) -> bool {
         .starts_with(ADDRESS_PREFIX.as_bytes())
 }
 
-fn reach(address: &str) -> Result<OwnedFd, Errno> {
+fn connect_to_fence(address: &str) -> Result<OwnedFd, Errno> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
     connect(

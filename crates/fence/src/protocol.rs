@@ -7,8 +7,8 @@ const MAGIC: [u8; 4] = *b"PFNC";
 /// The protocol version. A fence responds to other versions with [`Status::Refused`]. The agent starts a fence of its own release after the
 /// old fence has exited.
 const VERSION: u16 = 1;
-pub(crate) const MESSAGE: usize = 32;
-pub(crate) const ANSWER: usize = 8;
+pub(crate) const MESSAGE_LEN: usize = 32;
+pub(crate) const STATUS_LEN: usize = 8;
 
 /// The identity of a postmaster. The start time protects against PID reuse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,15 +22,9 @@ pub struct Target {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Message {
     /// Kill the target when CLOCK_BOOTTIME reaches the deadline.
-    Arm {
-        deadline: Duration,
-        target: Target,
-    },
+    Arm { deadline: Duration, target: Target },
     /// Like `Arm`, but keep an earlier deadline for the same target.
-    ArmAtMost {
-        deadline: Duration,
-        target: Target,
-    },
+    ArmAtMost { deadline: Duration, target: Target },
     /// Cancel the deadline.
     Disarm,
     /// Exit without killing the target.
@@ -51,7 +45,7 @@ pub enum Status {
 }
 
 impl Message {
-    pub(crate) fn encode(self) -> [u8; MESSAGE] {
+    pub(crate) fn encode(self) -> [u8; MESSAGE_LEN] {
         let nobody = Target {
             pid: 0,
             start_ticks: 0,
@@ -63,7 +57,7 @@ impl Message {
             Message::ArmAtMost { deadline, target } => (4, deadline, target),
         };
         let nanoseconds = u64::try_from(deadline.as_nanos()).unwrap_or(u64::MAX);
-        let mut packet = [0; MESSAGE];
+        let mut packet = [0; MESSAGE_LEN];
         packet[..4].copy_from_slice(&MAGIC);
         packet[4..6].copy_from_slice(&VERSION.to_le_bytes());
         packet[6..8].copy_from_slice(&kind.to_le_bytes());
@@ -100,7 +94,7 @@ impl Message {
 }
 
 impl Status {
-    pub(crate) fn encode(self) -> [u8; ANSWER] {
+    pub(crate) fn encode(self) -> [u8; STATUS_LEN] {
         let code: u16 = match self {
             Status::Armed => 1,
             Status::Disarmed => 2,
@@ -108,7 +102,7 @@ impl Status {
             Status::Refused => 4,
             Status::NotLocked => 5,
         };
-        let mut packet = [0; ANSWER];
+        let mut packet = [0; STATUS_LEN];
         packet[..4].copy_from_slice(&MAGIC);
         packet[4..6].copy_from_slice(&VERSION.to_le_bytes());
         packet[6..].copy_from_slice(&code.to_le_bytes());

@@ -20,10 +20,10 @@ use rustix::time::{
     timerfd_create, timerfd_settime,
 };
 
-use crate::protocol::{MESSAGE, Message, Status, Target};
+use crate::protocol::{MESSAGE_LEN, Message, Status, Target};
 
 /// Buffer size for the PIDs of a few thousand backends. Backends that do not fit exit when they notice the postmaster's death.
-const CHILDREN_TEXT: usize = 64 * 1024;
+const CHILDREN_BUFFER_LEN: usize = 64 * 1024;
 
 /// Runs the fence until it is no longer needed. Standard input is the connection to the first agent; later agents connect to `address`.
 ///
@@ -40,11 +40,11 @@ pub fn run(address: &str) -> Result<(), Errno> {
         timer,
         connection: Some(stdin),
         armed: None,
-        children: vec![0; CHILDREN_TEXT].into_boxed_slice(),
+        children: vec![0; CHILDREN_BUFFER_LEN].into_boxed_slice(),
         locked: false,
     };
     fence.locked = lock_memory().is_ok();
-    fence.tell_if_not_locked();
+    fence.report_if_not_locked();
     fence.guard()
 }
 
@@ -109,11 +109,11 @@ impl Fence {
             if woken.process {
                 self.armed = None;
             }
-            if woken.connection && !self.hear() {
+            if woken.connection && !self.handle_message() {
                 return Ok(());
             }
             if woken.listener {
-                self.take_over();
+                self.accept_agent();
             }
             if self.armed.is_none() && self.connection.is_none() {
                 return Ok(());
@@ -148,17 +148,17 @@ impl Fence {
     }
 
     /// Handles one packet. Returns false if the fence must exit.
-    fn hear(&mut self) -> bool {
+    fn handle_message(&mut self) -> bool {
         let Some(connection) = &self.connection else {
             return true;
         };
-        let mut packet = [0u8; MESSAGE];
+        let mut packet = [0u8; MESSAGE_LEN];
         let message = match recv(connection, &mut packet[..], RecvFlags::DONTWAIT) {
             Ok((0, _)) => {
                 self.connection = None;
                 return true;
             }
-            Ok((length, _)) => Message::decode(&packet[..length.min(MESSAGE)]),
+            Ok((length, _)) => Message::decode(&packet[..length.min(MESSAGE_LEN)]),
             Err(Errno::AGAIN | Errno::INTR) => return true,
             Err(_) => {
                 self.connection = None;
@@ -175,7 +175,7 @@ impl Fence {
             Some(Message::Quit) => return false,
             None => Status::Refused,
         };
-        self.tell(status);
+        self.send_status(status);
         true
     }
 
@@ -227,18 +227,18 @@ impl Fence {
             return;
         }
         kill_all(&armed, &mut self.children);
-        self.tell(Status::Fired);
+        self.send_status(Status::Fired);
     }
 
     /// Accepts a connection from an agent of the same user, and drops the previous connection.
-    fn take_over(&mut self) {
+    fn accept_agent(&mut self) {
         let Ok(connection) = accept_with(&self.listener, SocketFlags::CLOEXEC) else {
             return;
         };
         if sockopt::socket_peercred(&connection).is_ok_and(|peer| peer.uid == geteuid()) {
             self.connection = Some(connection);
-            self.tell_if_not_locked();
-            self.tell(if self.armed.is_some() {
+            self.report_if_not_locked();
+            self.send_status(if self.armed.is_some() {
                 Status::Armed
             } else {
                 Status::Disarmed
@@ -246,13 +246,13 @@ impl Fence {
         }
     }
 
-    fn tell_if_not_locked(&self) {
+    fn report_if_not_locked(&self) {
         if !self.locked {
-            self.tell(Status::NotLocked);
+            self.send_status(Status::NotLocked);
         }
     }
 
-    fn tell(&self, status: Status) {
+    fn send_status(&self, status: Status) {
         if let Some(connection) = &self.connection {
             let _ = send(
                 connection,

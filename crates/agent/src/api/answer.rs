@@ -23,7 +23,7 @@ pub(crate) enum Answer {
         headers: Headers,
     },
     /// A cached document or text, with status 200.
-    Made {
+    Cached {
         text: Bytes,
         content_type: &'static str,
         headers: Headers,
@@ -79,7 +79,7 @@ impl Answer {
     pub(crate) fn code(&self) -> u16 {
         match self {
             Answer::Status(code) | Answer::Json { code, .. } | Answer::Text { code, .. } => *code,
-            Answer::Made { .. } => 200,
+            Answer::Cached { .. } => 200,
             Answer::Page(page) => page.code(),
             Answer::Dropped(_) => 0,
         }
@@ -89,7 +89,7 @@ impl Answer {
     pub(crate) fn with_header(mut self, name: &'static str, value: impl Into<String>) -> Self {
         if let Answer::Json { headers, .. }
         | Answer::Text { headers, .. }
-        | Answer::Made { headers, .. } = &mut self
+        | Answer::Cached { headers, .. } = &mut self
         {
             headers.push((name, value.into()));
         }

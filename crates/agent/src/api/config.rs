@@ -14,7 +14,7 @@ use crate::request::Request;
 
 /// Maximum time to wait until the HA loop has read a written configuration, so that a following GET shows it. The request succeeds even
 /// after a timeout, because the write has been applied.
-const READ_YOUR_WRITES: Duration = Duration::from_secs(1);
+const READ_BACK_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Api {
     /// Merges the body into the stored configuration.
@@ -113,6 +113,6 @@ impl Api {
                 .and_then(|view| view.config.as_ref());
             config.is_some_and(|config| config.version == version)
         });
-        let _ = tokio::time::timeout(READ_YOUR_WRITES, seen).await;
+        let _ = tokio::time::timeout(READ_BACK_TIMEOUT, seen).await;
     }
 }

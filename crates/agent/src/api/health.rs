@@ -162,8 +162,8 @@ fn tags_match(query: &Query, status: &Status<'_>) -> bool {
 /// Returns the status code of `GET /liveness`, which fails if the HA loop is stuck.
 pub(crate) fn liveness(published: &Published, now: Instant) -> u16 {
     let primary = published.role == Role::Primary && published.postmaster_alive;
-    let patience = published.global.ttl * if primary { 1 } else { 2 };
-    if published.global.pause || published.next_pass + patience > now {
+    let timeout = published.global.ttl * if primary { 1 } else { 2 };
+    if published.global.pause || published.next_pass + timeout > now {
         200
     } else {
         503

@@ -11,11 +11,11 @@ use crate::logging::QueueStatus;
 use crate::published::Published;
 
 /// Maximum age of a cached response. The cluster view and failsafe mode can expire even if the snapshot does not change.
-const FRESHNESS: Duration = Duration::from_millis(100);
+const RESPONSE_MAX_AGE: Duration = Duration::from_millis(100);
 
 /// The latest response of one endpoint.
 #[derive(Default)]
-pub(super) struct Made(Mutex<Option<Document>>);
+pub(super) struct ResponseCache(Mutex<Option<Document>>);
 
 struct Document {
     published: Arc<Published>,
@@ -24,7 +24,7 @@ struct Document {
     text: Bytes,
 }
 
-impl Made {
+impl ResponseCache {
     /// Returns the response for this snapshot and its observation. Calls `make` on a cache miss.
     pub(super) fn get(
         &self,
@@ -37,7 +37,7 @@ impl Made {
         if let Some(last) = last.as_ref().filter(|last| {
             Arc::ptr_eq(&last.published, published)
                 && last.log == log
-                && now.saturating_duration_since(last.at) < FRESHNESS
+                && now.saturating_duration_since(last.at) < RESPONSE_MAX_AGE
         }) {
             return last.text.clone();
         }

@@ -45,7 +45,7 @@ use tokio::time::Instant;
 
 use self::access::Caller;
 use self::answer::{Answer, ErrorPage};
-use self::made::Made;
+use self::made::ResponseCache;
 use self::route::{Query, Route};
 use self::settings::Settings;
 use self::switchover::Action;
@@ -60,9 +60,9 @@ use crate::request::Request;
 pub use self::server::{ApiError, ApiServer};
 
 /// Maximum time to queue a request. The HA loop drains its channel continuously, so a timeout means that the loop hangs.
-const SEND_PATIENCE: Duration = Duration::from_secs(2);
+const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time to wait for a reply that needs no long operation.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state that all handlers share.
 pub struct Api {
@@ -77,15 +77,15 @@ pub struct Api {
     /// Set only in the coordinator group of a Citus cluster.
     citus: Option<CitusHandle>,
     /// Cached responses of `/patroni` and `/metrics`.
-    status_made: Made,
-    metrics_made: Made,
+    status_cache: ResponseCache,
+    metrics_cache: ResponseCache,
     /// The time of the observation for which a refresh was requested. It prevents duplicate refreshes.
     refreshed: Mutex<Option<Instant>>,
-    changing: RwLock<Changing>,
+    reloadable: RwLock<Reloadable>,
 }
 
 /// The state that a reload replaces.
-struct Changing {
+struct Reloadable {
     settings: Arc<Settings>,
     peers: HttpClient,
 }
@@ -100,7 +100,7 @@ impl Api {
         peers: HttpClient,
         log: LogQueue,
     ) -> Self {
-        let changing = RwLock::new(Changing {
+        let reloadable = RwLock::new(Reloadable {
             settings: Arc::default(),
             peers,
         });
@@ -114,10 +114,10 @@ impl Api {
             contact: SharedContact::default(),
             checks: None,
             citus: None,
-            status_made: Made::default(),
-            metrics_made: Made::default(),
+            status_cache: ResponseCache::default(),
+            metrics_cache: ResponseCache::default(),
             refreshed: Mutex::default(),
-            changing,
+            reloadable,
         }
     }
 
@@ -280,7 +280,7 @@ impl Api {
     fn settings(&self) -> Arc<Settings> {
         Arc::clone(
             &self
-                .changing
+                .reloadable
                 .read()
                 .unwrap_or_else(PoisonError::into_inner)
                 .settings,
@@ -288,17 +288,17 @@ impl Api {
     }
 
     fn peers(&self) -> HttpClient {
-        self.changing
+        self.reloadable
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .peers
             .clone()
     }
 
-    fn change(&self, change: impl FnOnce(&mut Changing)) {
+    fn change(&self, change: impl FnOnce(&mut Reloadable)) {
         change(
             &mut self
-                .changing
+                .reloadable
                 .write()
                 .unwrap_or_else(PoisonError::into_inner),
         );
@@ -340,7 +340,7 @@ impl Api {
 
     async fn send(&self, request: Request) -> Result<(), Answer> {
         self.requests
-            .send_timeout(request, SEND_PATIENCE)
+            .send_timeout(request, SEND_TIMEOUT)
             .await
             .map_err(|error| {
                 Answer::Dropped(format!("the agent's loop takes no requests: {error}"))
@@ -354,7 +354,7 @@ impl Api {
     ) -> Result<T, Answer> {
         let (reply, answer) = oneshot::channel();
         self.send(request(reply)).await?;
-        match tokio::time::timeout(ANSWER_PATIENCE, answer).await {
+        match tokio::time::timeout(REPLY_TIMEOUT, answer).await {
             Ok(Ok(answer)) => Ok(answer),
             _ => Err(Answer::Dropped("the agent's loop gave no answer".into())),
         }

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::answer::{Answer, ErrorPage, Headers};
-use super::made::Made;
+use super::made::ResponseCache;
 use super::route::Query;
 use super::status::Status;
 use super::{Api, health, metrics};
@@ -19,15 +19,15 @@ use crate::published::Published;
 use crate::request::Request;
 
 /// Maximum age of the observation for health checks and metrics. Load balancers that poll every second or two share one observation.
-const HEALTH_FRESHNESS: Duration = Duration::from_secs(1);
+const HEALTH_MAX_AGE: Duration = Duration::from_secs(1);
 /// Maximum age of the observation for `/patroni` if the caller is not a member. Scripts compare its WAL positions with those that they have
 /// just read from PostgreSQL.
-const STATUS_FRESHNESS: Duration = Duration::from_millis(100);
+const STATUS_MAX_AGE: Duration = Duration::from_millis(100);
 /// Maximum time that a health check waits for an observation. Load balancers give up after one to a few seconds, and the state of the
 /// leader lock is known without an observation.
-const HEALTH_PATIENCE: Duration = Duration::from_secs(1);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time that `/patroni` waits for an observation. In a leader race, members wait 2 s for the whole response.
-const STATUS_PATIENCE: Duration = Duration::from_millis(1500);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Header with an upper bound on the age of the observation. Only in Primacy.
 const OBSERVED_AGO: &str = "X-Primacy-Observed-Ago-Ms";
 
@@ -47,24 +47,24 @@ pub(super) fn description() -> Answer {
 }
 
 /// A snapshot, with an observation if a sufficiently recent one is available.
-struct Sight {
+struct ObservedStatus {
     published: Arc<Published>,
     fresh: Option<Arc<Observation>>,
     /// The age of `fresh`, or else of the snapshot's observation.
     age: Duration,
 }
 
-impl Sight {
+impl ObservedStatus {
     /// Returns whether `fresh` is the snapshot's own observation, in which case the response can be cached.
     fn is_last(&self) -> bool {
         let last = &self.published.observation;
         self.fresh
             .as_ref()
-            .is_some_and(|look| Arc::ptr_eq(look, last))
+            .is_some_and(|observation| Arc::ptr_eq(observation, last))
     }
 
     /// Adds the header with the age of the observation.
-    fn date(&self, answer: Answer) -> Answer {
+    fn with_age_header(&self, answer: Answer) -> Answer {
         answer.with_header(OBSERVED_AGO, self.age.as_millis().to_string())
     }
 }
@@ -73,19 +73,25 @@ impl Api {
     /// `GET /patroni`. A member gets an observation that starts after its request, because the leader race needs WAL positions from after
     /// the expiry of the lease.
     pub(super) async fn status(&self, for_member: bool) -> Answer {
-        let sight = match for_member {
-            true => self.look(STATUS_PATIENCE).await,
-            false => self.recent_look(STATUS_FRESHNESS, STATUS_PATIENCE).await,
+        let observed = match for_member {
+            true => self.observe(STATUS_TIMEOUT).await,
+            false => {
+                self.recent_observation(STATUS_MAX_AGE, STATUS_TIMEOUT)
+                    .await
+            }
         };
-        self.tell_made(&self.status_made, &sight, "application/json", |status| {
-            json_line(&status.to_json())
-        })
+        self.respond_cached(
+            &self.status_cache,
+            &observed,
+            "application/json",
+            |status| json_line(&status.to_json()),
+        )
     }
 
     /// A health check; `document` is false for HEAD and OPTIONS.
     pub(super) async fn health(&self, path: &str, query: &Query, document: bool) -> Answer {
-        let sight = self.look_for_health().await;
-        self.tell(&sight, |status| {
+        let observed = self.observe_for_health().await;
+        self.respond(&observed, |status| {
             let code = health::check(path, query, status);
             if document {
                 Answer::json(code, status.to_json())
@@ -107,22 +113,22 @@ impl Api {
     }
 
     pub(super) async fn metrics(&self) -> Answer {
-        let sight = self.look_for_health().await;
-        self.tell_made(&self.metrics_made, &sight, "text/plain", metrics::text)
+        let observed = self.observe_for_health().await;
+        self.respond_cached(&self.metrics_cache, &observed, "text/plain", metrics::text)
     }
 
     pub(super) async fn readiness(&self, query: &Query) -> Answer {
         let published = self.published();
-        let sight = if health::readiness_needs_status(&published, Instant::now()) {
-            self.look_for_health().await
+        let observed = if health::readiness_needs_status(&published, Instant::now()) {
+            self.observe_for_health().await
         } else {
-            Sight {
+            ObservedStatus {
                 published,
                 fresh: None,
                 age: Duration::ZERO,
             }
         };
-        self.tell(&sight, |status| match health::readiness(query, status) {
+        self.respond(&observed, |status| match health::readiness(query, status) {
             Ok(()) => Answer::Status(200),
             Err(reason) => {
                 tracing::debug!("not ready: {reason}");
@@ -172,53 +178,62 @@ impl Api {
         }
     }
 
-    fn tell(&self, sight: &Sight, answer: impl FnOnce(&Status<'_>) -> Answer) -> Answer {
+    fn respond(
+        &self,
+        observed: &ObservedStatus,
+        answer: impl FnOnce(&Status<'_>) -> Answer,
+    ) -> Answer {
         let status = Status::new(
-            &sight.published,
-            sight.fresh.as_deref(),
+            &observed.published,
+            observed.fresh.as_deref(),
             self.log.status(),
             Instant::now(),
         );
-        sight.date(answer(&status))
+        observed.with_age_header(answer(&status))
     }
 
-    /// Like [`Api::tell`], but reuses a cached response for the same observation.
-    fn tell_made(
+    /// Like [`Api::respond`], but reuses a cached response for the same observation.
+    fn respond_cached(
         &self,
-        made: &Made,
-        sight: &Sight,
+        cache: &ResponseCache,
+        observed: &ObservedStatus,
         content_type: &'static str,
         make: impl FnOnce(&Status<'_>) -> String,
     ) -> Answer {
-        let answer = |text| Answer::Made {
+        let answer = |text| Answer::Cached {
             text,
             content_type,
             headers: Headers::new(),
         };
-        if sight.is_last() {
-            sight.date(answer(made.get(&sight.published, self.log.status(), make)))
+        if observed.is_last() {
+            observed.with_age_header(answer(cache.get(
+                &observed.published,
+                self.log.status(),
+                make,
+            )))
         } else {
-            self.tell(sight, |status| answer(make(status).into()))
+            self.respond(observed, |status| answer(make(status).into()))
         }
     }
 
-    async fn look_for_health(&self) -> Sight {
-        self.recent_look(HEALTH_FRESHNESS, HEALTH_PATIENCE).await
+    async fn observe_for_health(&self) -> ObservedStatus {
+        self.recent_observation(HEALTH_MAX_AGE, HEALTH_TIMEOUT)
+            .await
     }
 
-    /// Returns the latest observation if it is younger than `freshness`, or else waits for a new one. After half of that time, it requests
+    /// Returns the latest observation if it is younger than `max_age`, or else waits for a new one. After half of that time, it requests
     /// a new observation in the background, so frequent callers never wait.
-    async fn recent_look(&self, freshness: Duration, patience: Duration) -> Sight {
+    async fn recent_observation(&self, max_age: Duration, timeout: Duration) -> ObservedStatus {
         let published = self.published();
         let age = published.observed_at.elapsed();
-        if age >= freshness {
-            return self.look(patience).await;
+        if age >= max_age {
+            return self.observe(timeout).await;
         }
-        if age >= freshness / 2 {
+        if age >= max_age / 2 {
             self.refresh(published.observed_at);
         }
         let fresh = Some(Arc::clone(&published.observation));
-        Sight {
+        ObservedStatus {
             published,
             fresh,
             age,
@@ -240,9 +255,9 @@ impl Api {
     }
 
     /// Requests a new observation. After a timeout, it returns only the snapshot, so that no stale WAL position is reported.
-    async fn look(&self, patience: Duration) -> Sight {
+    async fn observe(&self, timeout: Duration) -> ObservedStatus {
         let asked = Instant::now();
-        let observed = tokio::time::timeout(patience, async {
+        let observed = tokio::time::timeout(timeout, async {
             let (reply, answer) = oneshot::channel();
             self.requests.send(Request::Observe { reply }).await.ok()?;
             answer.await.ok()
@@ -253,7 +268,7 @@ impl Api {
             Some(_) => asked.elapsed(),
             None => published.observed_at.elapsed(),
         };
-        Sight {
+        ObservedStatus {
             published,
             fresh,
             age,

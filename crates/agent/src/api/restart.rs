@@ -15,7 +15,7 @@ use crate::request::{NotScheduled, Request, RestartAnswer, RestartFilters};
 
 /// A validated restart request.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Wish {
+pub(crate) struct RestartRequest {
     /// `None` for an immediate restart.
     pub(crate) schedule: Option<String>,
     pub(crate) filters: RestartFilters,
@@ -24,7 +24,7 @@ pub(crate) struct Wish {
     pub(crate) given: Map<String, Value>,
 }
 
-impl Wish {
+impl RestartRequest {
     /// Validates the fields in the order of the body.
     pub(crate) fn new(
         body: &Map<String, Value>,
@@ -38,7 +38,7 @@ impl Wish {
                 "Can't schedule restart in the paused state",
             ));
         }
-        let mut wish = Wish {
+        let mut requested = RestartRequest {
             schedule: None,
             filters: RestartFilters::default(),
             timeout: None,
@@ -48,12 +48,12 @@ impl Wish {
             let mut given = value.clone();
             match key.as_str() {
                 "schedule" => {
-                    wish.schedule = Some(Schedule::parse(value, "restart", now)?.to_string());
+                    requested.schedule = Some(Schedule::parse(value, "restart", now)?.to_string());
                     continue;
                 }
                 "role" => match value.as_str() {
                     Some(role @ ("primary" | "standby_leader" | "replica")) => {
-                        wish.filters.role = Some(role.to_owned());
+                        requested.filters.role = Some(role.to_owned());
                     }
                     _ => {
                         return refuse(
@@ -69,7 +69,7 @@ impl Wish {
                         return Err(Answer::Dropped(text));
                     };
                     match version(text) {
-                        Ok(number) => wish.filters.below_version = Some(number),
+                        Ok(number) => requested.filters.below_version = Some(number),
                         Err(text) => return refuse(text),
                     }
                 }
@@ -77,17 +77,17 @@ impl Wish {
                     .and_then(|s| u64::try_from(s).ok())
                 {
                     Some(seconds @ 1..) => {
-                        wish.timeout = Some(Duration::from_secs(seconds));
+                        requested.timeout = Some(Duration::from_secs(seconds));
                         given = json!(seconds);
                     }
                     _ => return refuse("Timeout should be a positive number of seconds".into()),
                 },
-                "restart_pending" => wish.filters.pending = true,
+                "restart_pending" => requested.filters.pending = true,
                 _ => return refuse(format!("Unknown filter for the scheduled restart: {key}")),
             }
-            wish.given.insert(key.clone(), given);
+            requested.given.insert(key.clone(), given);
         }
-        Ok(wish)
+        Ok(requested)
     }
 }
 
@@ -117,12 +117,13 @@ fn version(text: &str) -> Result<u32, String> {
 impl Api {
     /// `POST /restart`. An immediate restart has no timeout here: the HA loop either replies or exits, which closes the channel.
     pub(super) async fn restart(&self, body: Map<String, Value>) -> Result<Answer, Answer> {
-        let wish = Wish::new(&body, self.published().global.pause, Timestamp::now())?;
-        let Some(schedule) = wish.schedule else {
+        let requested =
+            RestartRequest::new(&body, self.published().global.pause, Timestamp::now())?;
+        let Some(schedule) = requested.schedule else {
             let (reply, answer) = oneshot::channel();
             let request = Request::Restart {
-                filters: wish.filters,
-                timeout: wish.timeout,
+                filters: requested.filters,
+                timeout: requested.timeout,
                 reply,
             };
             self.send(request).await?;
@@ -134,7 +135,7 @@ impl Api {
         let restart = ScheduledRestart {
             schedule,
             postmaster_start_time: None,
-            filters: wish.given,
+            filters: requested.given,
         };
         match self
             .ask(|reply| Request::ScheduleRestart { restart, reply })

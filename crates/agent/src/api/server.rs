@@ -28,9 +28,9 @@ use super::settings::Settings;
 /// Maximum time to wait for request headers, also on an idle connection. The wait blocks no other client.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// `User-Agent` prefixes of members and of their command-line tools.
-const MEMBERS: [&str; 2] = ["Patroni/", "primacy/"];
+const MEMBER_USER_AGENTS: [&str; 2] = ["Patroni/", "primacy/"];
 /// Minimum listen backlog. If the queue is full, a client retries only after a second, which is too late for a health check.
-const LEAST_BACKLOG: u32 = 128;
+const MIN_BACKLOG: u32 = 128;
 /// Maximum time for requests on a replaced listener to finish. A switchover request may take 20 s or more.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for requests to finish when the agent stops. It is short because PostgreSQL is stopped afterward.
@@ -88,7 +88,7 @@ impl ApiServer {
             .transpose()?;
         let listener = Listener::bind(section).await?;
         let settings = Arc::new(Settings::new(section).await);
-        api.change(|changing| changing.settings = settings);
+        api.change(|reloadable| reloadable.settings = settings);
         let accepting = listener
             .accept(&api, tls)
             .map_err(|reason| bind_error(section, reason))?;
@@ -125,9 +125,9 @@ impl ApiServer {
                 .map_err(|reason| bind_error(section, reason))?;
         }
         let settings = Arc::new(Settings::new(section).await);
-        self.api.change(|changing| {
-            changing.settings = settings;
-            changing.peers = peers;
+        self.api.change(|reloadable| {
+            reloadable.settings = settings;
+            reloadable.peers = peers;
         });
         Ok(())
     }
@@ -215,12 +215,14 @@ impl Listener {
 
     /// Like [`Listener::bind`], but retries until the previous accept task has released the address.
     async fn rebind(section: &RestApi) -> Result<Self, ApiError> {
-        const PATIENCE: Duration = Duration::from_secs(2);
-        const PAUSE: Duration = Duration::from_millis(20);
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        const REBIND_TIMEOUT: Duration = Duration::from_secs(2);
+        const REBIND_INTERVAL: Duration = Duration::from_millis(20);
+        let deadline = tokio::time::Instant::now() + REBIND_TIMEOUT;
         loop {
             match Listener::bind(section).await {
-                Err(_) if tokio::time::Instant::now() < deadline => tokio::time::sleep(PAUSE).await,
+                Err(_) if tokio::time::Instant::now() < deadline => {
+                    tokio::time::sleep(REBIND_INTERVAL).await
+                }
                 bound => return bound,
             }
         }
@@ -281,7 +283,7 @@ fn listen_on(address: SocketAddr, section: &RestApi) -> io::Result<StdListener> 
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
-    let backlog = section.request_queue_size.max(LEAST_BACKLOG);
+    let backlog = section.request_queue_size.max(MIN_BACKLOG);
     socket.listen(i32::try_from(backlog).unwrap_or(i32::MAX))?;
     Ok(socket.into())
 }
@@ -355,7 +357,7 @@ fn is_reusable(request: &HttpRequest<RequestBody>) -> bool {
 pub(super) fn is_member(headers: &HeaderMap) -> bool {
     let agent = headers.get(header::USER_AGENT);
     let agent = agent.map_or(&b""[..], |agent| agent.as_bytes());
-    MEMBERS
+    MEMBER_USER_AGENTS
         .iter()
         .any(|name| agent.starts_with(name.as_bytes()))
 }
@@ -386,7 +388,7 @@ fn render(answer: Answer, settings: &Settings) -> Response<Full<Bytes>> {
             content_type,
             ..
         } => (Some(headers), Some(content_type), bytes(text)),
-        Answer::Made {
+        Answer::Cached {
             text,
             content_type,
             headers,

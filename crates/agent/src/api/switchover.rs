@@ -18,7 +18,7 @@ use crate::peers::ask_members;
 use crate::request::Request;
 
 /// Time between two checks for the result of a request.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
@@ -52,14 +52,14 @@ impl Action {
 
 /// A well-formed request that has not yet been checked against the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Wish {
+pub(crate) struct SwitchoverRequest {
     action: Action,
     leader: Option<String>,
     candidate: Option<String>,
     scheduled_at: Option<Schedule>,
 }
 
-impl Wish {
+impl SwitchoverRequest {
     /// Validates the body, in the same order as Patroni.
     pub(crate) fn new(
         asked: Action,
@@ -109,7 +109,7 @@ impl Wish {
         if leader == candidate {
             return refuse("Switchover target and source are the same");
         }
-        Ok(Wish {
+        Ok(SwitchoverRequest {
             action,
             leader,
             candidate,
@@ -195,7 +195,7 @@ impl Wish {
 }
 
 /// Returns whether any member that responded can be promoted.
-pub(crate) fn somebody_can(
+pub(crate) fn has_promotable_candidate(
     answers: &[(MemberName, Option<PeerReport>)],
     overrules_withdrawal: bool,
 ) -> bool {
@@ -215,23 +215,23 @@ impl Api {
     ) -> Result<Answer, Answer> {
         let cluster = self.read_cluster().await?;
         let global = self.global_of(&cluster);
-        let wish = Wish::new(asked, &body, global.pause, Timestamp::now())?;
-        if wish.scheduled_at.is_none() {
-            let candidates = wish.candidates(&cluster, global.synchronous_mode)?;
+        let request = SwitchoverRequest::new(asked, &body, global.pause, Timestamp::now())?;
+        if request.scheduled_at.is_none() {
+            let candidates = request.candidates(&cluster, global.synchronous_mode)?;
             let urls = candidates
                 .iter()
                 .filter_map(|member| Some((member.name.clone(), member.data.api_url.clone()?)));
             let answers = ask_members(&self.peers(), urls, None).await;
-            if !somebody_can(&answers, wish.overrules_withdrawal(&cluster)) {
-                let action = wish.action.name();
+            if !has_promotable_candidate(&answers, request.overrules_withdrawal(&cluster)) {
+                let action = request.action.name();
                 let text = format!("{action} is not possible: no good candidates have been found");
                 return Err(Answer::text(412, text));
             }
         }
-        let scheduled_at = wish.scheduled_at.map(|at| at.to_string());
+        let scheduled_at = request.scheduled_at.map(|at| at.to_string());
         let text = FailoverRequest::to_json(
-            wish.leader.as_deref(),
-            wish.candidate.as_deref(),
+            request.leader.as_deref(),
+            request.candidate.as_deref(),
             scheduled_at.as_deref(),
         );
         let written = self
@@ -253,29 +253,29 @@ impl Api {
         if scheduled_at.is_some() {
             return Ok(Answer::text(202, "Switchover scheduled"));
         }
-        Ok(self.poll(&wish, &global, cluster.leader_name()).await)
+        Ok(self.poll(&request, &global, cluster.leader_name()).await)
     }
 
     pub(super) async fn poll(
         &self,
-        wish: &Wish,
+        request: &SwitchoverRequest,
         global: &GlobalConfig,
         before: Option<&MemberName>,
     ) -> Answer {
         let limit = 2 * global.loop_wait.max(Duration::from_secs(10));
         let deadline = Instant::now() + limit;
         while Instant::now() < deadline {
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             match self.read_store(deadline.min(self.store_deadline())).await {
                 Ok(cluster) => {
-                    if let Some(answer) = wish.outcome(before, &cluster) {
+                    if let Some(answer) = request.outcome(before, &cluster) {
                         return answer;
                     }
                 }
                 Err(error) => tracing::debug!("cannot see yet what became of the request: {error}"),
             }
         }
-        let (title, seconds) = (wish.action.title(), limit.as_secs());
+        let (title, seconds) = (request.action.title(), limit.as_secs());
         let text = format!(
             "{title} status unknown after {seconds} seconds; operation may still be in progress"
         );

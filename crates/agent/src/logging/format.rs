@@ -228,7 +228,7 @@ fn specification(text: &str) -> Option<(Token, &str)> {
         name: name.to_owned(),
         left: flags.contains('-'),
         zero: flags.contains('0'),
-        width: width.unwrap_or(0).min(MOST),
+        width: width.unwrap_or(0).min(MAX_WIDTH),
         // Precision is supported only for strings.
         precision: precision.filter(|_| matches!(kind, 's' | 'r' | 'a')),
     };
@@ -236,7 +236,7 @@ fn specification(text: &str) -> Option<(Token, &str)> {
 }
 
 /// Maximum column width, so that a typo cannot fill the disk.
-const MOST: usize = 1000;
+const MAX_WIDTH: usize = 1000;
 
 fn digits(text: &str) -> (Option<usize>, &str) {
     let rest = text.trim_start_matches(|character: char| character.is_ascii_digit());
@@ -367,7 +367,7 @@ mod fuzz {
         ];
         primacy_fuzz::text(&samples, |input| {
             let tokens = tokens(input);
-            let columns = tokens.len() * (MOST + record.message.len());
+            let columns = tokens.len() * (MAX_WIDTH + record.message.len());
             let known = tokens
                 .iter()
                 .any(|token| matches!(token, Token::Attribute { .. }));

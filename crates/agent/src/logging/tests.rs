@@ -3,7 +3,7 @@ use primacy_config::local::{LogFormat, LogType};
 use std::time::Duration;
 use tracing::{debug, error, info, subscriber::with_default, warn};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn section(directory: &tempfile::TempDir, level: &str) -> Log {
     Log {
@@ -40,7 +40,7 @@ fn records_reach_the_file_and_a_reload_changes_the_level() {
         error!("nor this");
         crate::critical!("but this");
     });
-    assert!(logging.flush(PATIENCE));
+    assert!(logging.flush(TEST_TIMEOUT));
     assert_eq!(
         std::fs::read_to_string(directory.path().join("patroni.log")).unwrap(),
         "INFO: told\n\
@@ -59,7 +59,7 @@ fn nothing_is_logged_behind_the_end() {
     let (layer, logging) = Logging::new(&section(&directory, "INFO"), 0o022).unwrap();
     with_default(tracing_subscriber::registry().with(layer), || {
         info!("told");
-        assert!(logging.flush(PATIENCE));
+        assert!(logging.flush(TEST_TIMEOUT));
         drop(logging);
         crate::critical!("too late");
     });
@@ -91,7 +91,7 @@ fn single_loggers_have_their_own_level() {
         debug!(target: "talkative::inside", "6");
         debug!(target: "talkativelike", "7");
     });
-    assert!(logging.flush(PATIENCE));
+    assert!(logging.flush(TEST_TIMEOUT));
     let text = std::fs::read_to_string(directory.path().join("patroni.log")).unwrap();
     assert_eq!(text, "ERROR: 2\nDEBUG: 3\nWARNING: 5\nDEBUG: 6\n");
 }
@@ -117,7 +117,7 @@ fn fields_are_keys_of_json() {
             "told"
         );
     });
-    assert!(logging.flush(PATIENCE));
+    assert!(logging.flush(TEST_TIMEOUT));
     assert_eq!(
         std::fs::read_to_string(directory.path().join("patroni.log")).unwrap(),
         "{\"level\": \"INFO\", \"message\": \"told\", \"member\": \"pg1\", \"attempts\": 3, \"step\": \"promote\"}\n"
@@ -167,9 +167,9 @@ fn a_full_queue_loses_records_instead_of_blocking() {
         "the log is broken while nothing can be written"
     );
     drop(held);
-    assert!(logging.flush(PATIENCE));
+    assert!(logging.flush(TEST_TIMEOUT));
     tracing::dispatcher::with_default(&subscriber, || info!("there is room again"));
-    assert!(logging.close(PATIENCE));
+    assert!(logging.close(TEST_TIMEOUT));
     assert_eq!(logging.queue().status(), QueueStatus::default());
     let text = std::fs::read_to_string(directory.path().join("patroni.log")).unwrap();
     let told = format!(

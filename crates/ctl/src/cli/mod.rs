@@ -28,7 +28,10 @@ pub(crate) struct Parsed {
 pub(crate) enum Reading {
     Command(Box<Parsed>),
     /// Print help. `asked` is false if the command line was empty.
-    Help { text: String, asked: bool },
+    Help {
+        text: String,
+        asked: bool,
+    },
 }
 
 /// Reads a command line, without the program's own name.
@@ -219,7 +222,7 @@ impl Options {
         Format::parse(text).ok_or_else(|| self.not_one_of("'--format'", text, &Format::NAMES))
     }
 
-    /// Returns the validated name of the role. `members::Wanted` interprets it.
+    /// Returns the validated name of the role. `members::RoleFilter` interprets it.
     pub(crate) fn role(&self) -> Result<Option<&str>, Failure> {
         match self.text("role") {
             Some(text) if !ROLES.contains(&text) => {

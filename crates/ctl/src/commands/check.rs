@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use crate::Failure;
 use crate::check::{Facts, Failover, MemberFacts, Report, StoreFacts, haproxy, judge};
 use crate::context::{Context, Remote, Target, global_config};
-use crate::http::{Answer, PROMPT};
+use crate::http::{Answer, REQUEST_TIMEOUT};
 
 /// Maximum time for the status of a member. A failover would not wait longer for it either.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -172,7 +172,7 @@ async fn ask(remote: &Remote, member: &Member) -> Result<MemberFacts, String> {
         .map(|it| it.as_second() - Timestamp::now().as_second());
     let status: Value = serde_json::from_str(&response.body)
         .map_err(|_| format!("status code {} without JSON", response.status))?;
-    let problems = request_tests(remote, member, &json!({}), PROMPT)
+    let problems = request_tests(remote, member, &json!({}), REQUEST_TIMEOUT)
         .await
         .unwrap_or_else(|error| {
             let text = format!(

@@ -7,7 +7,7 @@ use crate::Failure;
 use crate::choice::{Purpose, choose_among};
 use crate::clusters::{COORDINATOR, Clusters};
 use crate::context::{Context, Remote, Target, store_deadline};
-use crate::http::PROMPT;
+use crate::http::REQUEST_TIMEOUT;
 use crate::members::{leader_first, names};
 use crate::schedule::precise_timestamp;
 
@@ -72,7 +72,7 @@ pub(super) async fn discard_restart(remote: &Remote, member: &Member) -> Result<
     let failed = format!("Failed: flush scheduled restart for member {}", member.name);
     match remote
         .members
-        .call(member, Method::DELETE, "restart", None, PROMPT)
+        .call(member, Method::DELETE, "restart", None, REQUEST_TIMEOUT)
         .await
     {
         Ok(answer) if answer.status == 200 => Ok(()),
@@ -128,7 +128,7 @@ async fn ask_members(
     for member in leader_first(cluster) {
         match remote
             .members
-            .call(&member, Method::DELETE, "switchover", None, PROMPT)
+            .call(&member, Method::DELETE, "switchover", None, REQUEST_TIMEOUT)
             .await
         {
             Ok(answer) => {

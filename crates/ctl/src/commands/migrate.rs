@@ -220,7 +220,7 @@ impl Move {
         let mut waiting: Option<BTreeMap<MemberName, Instant>> = None;
         loop {
             let now = self.new.read(&self.target).await?;
-            let patience = 2 * global_config(&now).ttl;
+            let timeout = 2 * global_config(&now).ttl;
             let copies = now.members.iter().filter(|member| member.session.is_none());
             let copies = copies.filter(|member| !member.data.extra.contains_key("stands_for"));
             let left: Vec<MemberName> = copies.map(|member| member.name.clone()).collect();
@@ -249,7 +249,7 @@ impl Move {
                             *seen = Instant::now();
                         }
                     }
-                    let lost = waiting.extract_if(.., |_, seen| seen.elapsed() > patience);
+                    let lost = waiting.extract_if(.., |_, seen| seen.elapsed() > timeout);
                     for (name, _) in lost {
                         context.console.warn(&format!(
                             "{name} uses neither store, and is left out. Start its agent with the new configuration only"

@@ -61,12 +61,15 @@ pub async fn run(
             });
         }
     };
-    let (lent, asking) = (surroundings.console.lent(), surroundings.console.asking());
+    let (terminal_in_use, asking) = (
+        surroundings.console.terminal_in_use(),
+        surroundings.console.asking(),
+    );
     let command = parsed.command.clone();
     let mut errors = crate::console::ErrorStream::of(&surroundings.console);
     let outcome = tokio::select! {
         outcome = carry_out(program, &command, parsed, surroundings) => outcome,
-        () = interrupted(lent) => {
+        () = interrupted(terminal_in_use) => {
             if !asking.load(Ordering::Relaxed) {
                 errors.write("\n");
             }
@@ -106,9 +109,9 @@ fn report(program: Program, failure: &Failure, error: &mut dyn FnMut(&str)) -> E
 }
 
 /// Resolves at Ctrl-C, unless that was meant for the editor or the pager.
-async fn interrupted(lent: Arc<AtomicBool>) {
+async fn interrupted(terminal_in_use: Arc<AtomicBool>) {
     while tokio::signal::ctrl_c().await.is_ok() {
-        if !lent.load(Ordering::Relaxed) {
+        if !terminal_in_use.load(Ordering::Relaxed) {
             return;
         }
     }

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::Failure;
 use crate::context::{Context, Remote, Target, global_config};
-use crate::http::PROMPT;
+use crate::http::REQUEST_TIMEOUT;
 use crate::members::leader_first;
 
 pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failure> {
@@ -72,7 +72,13 @@ pub(super) async fn set(
     for member in leader_first(cluster) {
         match remote
             .members
-            .call(&member, Method::PATCH, "config", Some(&patch), PROMPT)
+            .call(
+                &member,
+                Method::PATCH,
+                "config",
+                Some(&patch),
+                REQUEST_TIMEOUT,
+            )
             .await
         {
             Ok(answer) if answer.status == 200 => {

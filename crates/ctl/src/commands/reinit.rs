@@ -11,15 +11,15 @@ use crate::Failure;
 use crate::choice::{Purpose, choose};
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote};
-use crate::http::PROMPT;
+use crate::http::REQUEST_TIMEOUT;
 use crate::members::names;
 
 /// Time between two status requests.
-const PERIOD: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum time for a member to stop its server and start copying. A member that is not copying after this time counts as done.
-const BEGIN: Duration = Duration::from_secs(60);
+const COPY_START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum total wait. It exceeds the time for a base backup of many terabytes.
-const PATIENCE: Duration = Duration::from_secs(48 * 3600);
+const REINIT_TIMEOUT: Duration = Duration::from_secs(48 * 3600);
 
 const CREATING: &str = "creating replica";
 
@@ -49,13 +49,13 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let (mut waiting, mut silent) = (Vec::new(), Vec::new());
     for member in &members {
         let before = if wait {
-            look(&remote, member).await
+            fetch_status(&remote, member).await
         } else {
             None
         };
         match reinitialize(context, &remote, member).await? {
             Reply::Accepted if wait => {
-                waiting.push((member.clone(), before.and_then(|look| look.started)));
+                waiting.push((member.clone(), before.and_then(|status| status.started)));
             }
             Reply::Accepted | Reply::Refused => {}
             Reply::None => silent.push(&member.name),
@@ -83,7 +83,13 @@ async fn reinitialize(
         let body = json!({"force": force, "from_leader": context.options.is_set("from-leader")});
         let answer = match remote
             .members
-            .call(member, Method::POST, "reinitialize", Some(&body), PROMPT)
+            .call(
+                member,
+                Method::POST,
+                "reinitialize",
+                Some(&body),
+                REQUEST_TIMEOUT,
+            )
             .await
         {
             Ok(answer) => answer,
@@ -117,21 +123,21 @@ async fn reinitialize(
 }
 
 /// The relevant fields of `GET /patroni`.
-struct Look {
+struct MemberStatus {
     state: String,
     /// The postmaster's start time, which changes when the new copy starts.
     started: Option<String>,
 }
 
-async fn look(remote: &Remote, member: &Member) -> Option<Look> {
+async fn fetch_status(remote: &Remote, member: &Member) -> Option<MemberStatus> {
     let answer = remote
         .members
-        .call(member, Method::GET, "patroni", None, PROMPT)
+        .call(member, Method::GET, "patroni", None, REQUEST_TIMEOUT)
         .await
         .ok()?;
     let status: Value = serde_json::from_str(&answer.body).ok()?;
     let text = |key: &str| status.get(key).and_then(Value::as_str).map(str::to_owned);
-    Some(Look {
+    Some(MemberStatus {
         state: text("state")?,
         started: text("postmaster_start_time"),
     })
@@ -145,34 +151,36 @@ async fn wait_for(
 ) -> Result<(), Failure> {
     let begin = Instant::now();
     let mut copying: BTreeMap<MemberName, bool> = BTreeMap::new();
-    let mut told = 0;
+    let mut reported_count = 0;
     while !waiting.is_empty() {
         let members: Vec<Member> = waiting.iter().map(|(member, _)| member.clone()).collect();
-        if told != waiting.len() {
+        if reported_count != waiting.len() {
             context.console.print(&format!(
                 "Waiting for reinitialize to complete on: {}",
                 names(&members)
             ))?;
-            told = waiting.len();
+            reported_count = waiting.len();
         }
-        if begin.elapsed() > PATIENCE {
+        if begin.elapsed() > REINIT_TIMEOUT {
             return Err(Failure::refused(format!(
                 "{} did not complete within {} hours: look at their logs",
                 names(&members),
-                PATIENCE.as_secs() / 3600
+                REINIT_TIMEOUT.as_secs() / 3600
             )));
         }
-        sleep(PERIOD).await;
+        sleep(POLL_INTERVAL).await;
         for member in members {
-            let Some(look) = look(remote, &member).await else {
+            let Some(status) = fetch_status(remote, &member).await else {
                 continue;
             };
             let seen = copying.entry(member.name.clone()).or_default();
-            *seen |= look.state == CREATING;
+            *seen |= status.state == CREATING;
             let before = waiting.iter().find(|(other, _)| other.name == member.name);
-            let replaced = look.started.is_some()
-                && before.is_some_and(|(_, started)| look.started != *started);
-            if look.state != CREATING && (*seen || replaced || begin.elapsed() > BEGIN) {
+            let replaced = status.started.is_some()
+                && before.is_some_and(|(_, started)| status.started != *started);
+            if status.state != CREATING
+                && (*seen || replaced || begin.elapsed() > COPY_START_TIMEOUT)
+            {
                 context
                     .console
                     .print(&format!("Reinitialize is completed on: {}", member.name))?;

@@ -5,7 +5,7 @@ use crate::Failure;
 use crate::choice::{Purpose, choose};
 use crate::clusters::Clusters;
 use crate::context::{Context, global_config};
-use crate::http::PROMPT;
+use crate::http::REQUEST_TIMEOUT;
 use crate::members::names;
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
@@ -34,7 +34,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         let name = &member.name;
         let line = match remote
             .members
-            .call(member, Method::POST, "reload", None, PROMPT)
+            .call(member, Method::POST, "reload", None, REQUEST_TIMEOUT)
             .await
         {
             Ok(answer) if answer.status == 200 => format!("No changes to apply on member {name}"),

@@ -12,12 +12,12 @@ use crate::Failure;
 use crate::choice::{Purpose, choose};
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote, global_config};
-use crate::http::{Answer, PROMPT};
+use crate::http::{Answer, REQUEST_TIMEOUT};
 use crate::members::names;
 use crate::schedule::{iso_8601, parse, suggestion};
 
 /// Maximum time for an immediate restart. It covers the shutdown checkpoint of a large, busy server and a possible crash recovery.
-const PATIENCE: Duration = Duration::from_secs(3600);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(3600);
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let target = context.target()?;
@@ -232,10 +232,14 @@ async fn restart(
     if moved && let Err(line) = discard_restart(remote, member).await {
         context.console.print(&line)?;
     }
-    let patience = if scheduled { PROMPT } else { PATIENCE };
+    let timeout = if scheduled {
+        REQUEST_TIMEOUT
+    } else {
+        RESTART_TIMEOUT
+    };
     let asked = remote
         .members
-        .call(member, Method::POST, "restart", Some(body), patience);
+        .call(member, Method::POST, "restart", Some(body), timeout);
     Ok(Outcome::of(&member.name, asked.await))
 }
 

@@ -8,15 +8,15 @@ use tokio::time::{Instant, sleep};
 use crate::Failure;
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote, Target};
-use crate::http::PROMPT;
+use crate::http::REQUEST_TIMEOUT;
 use crate::members::leader;
 use crate::schedule::timestamp;
 
 /// Time between two reads of the cluster.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time for the role change, which may need a large shutdown checkpoint or the end of recovery.
-const PATIENCE: Duration = Duration::from_secs(3600);
+const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The role change of the whole cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +82,13 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
         |text: String| Failure::refused(format!("Failed to {verb} {scope} cluster: {text}"));
     let answer = remote
         .members
-        .call(&leader, Method::PATCH, "config", Some(&patch), PROMPT)
+        .call(
+            &leader,
+            Method::PATCH,
+            "config",
+            Some(&patch),
+            REQUEST_TIMEOUT,
+        )
         .await
         .map_err(failed)?;
     if answer.status != 200 {
@@ -140,7 +146,7 @@ async fn wait_for(
     kind: Kind,
     before: &MemberName,
 ) -> Result<(), Failure> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + ROLE_CHANGE_TIMEOUT;
     loop {
         let clusters = Clusters::read(context, remote, target).await?;
         let cluster = clusters.main();
@@ -160,7 +166,7 @@ async fn wait_for(
                 kind.verb()
             )));
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote, Target, global_config, store_deadline};
-use crate::http::{Answer, PROMPT};
+use crate::http::{Answer, REQUEST_TIMEOUT};
 use crate::members::leader;
 use crate::schedule::{iso_8601, parse, precise_timestamp, suggestion};
 use crate::{Failure, Program};
@@ -298,15 +298,15 @@ async fn ask_member(remote: &Remote, cluster: &Cluster, plan: &Plan) -> Result<A
         .or(plan.candidate.as_ref())
         .ok_or("the cluster has no leader")?;
     // The member itself waits for the outcome: twice the longer of ten seconds and loop_wait.
-    let patience = global_config(cluster)
+    let timeout = global_config(cluster)
         .loop_wait
         .max(Duration::from_secs(10))
         * 2
-        + PROMPT;
+        + REQUEST_TIMEOUT;
     let post = |endpoint| {
         remote
             .members
-            .call(asked, Method::POST, endpoint, Some(&body), patience)
+            .call(asked, Method::POST, endpoint, Some(&body), timeout)
     };
     let answer = post(plan.kind.verb()).await?;
     if answer.status == 501

@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote};
-use crate::http::PROMPT;
-use crate::members::Wanted;
+use crate::http::REQUEST_TIMEOUT;
+use crate::members::RoleFilter;
 use crate::{Failure, Program};
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
@@ -29,7 +29,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let remote = context.connect()?;
     let mut members = Clusters::read(context, &remote, &target)
         .await?
-        .of_role(Wanted::Any);
+        .of_role(RoleFilter::Any);
     members.retain(|member| member.data.api_url.is_some());
     context.console.print("")?;
     for member in members {
@@ -45,7 +45,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
 async fn of_member(remote: &Remote, member: &Member) -> Result<String, String> {
     let answer = remote
         .members
-        .call(member, Method::GET, "", None, PROMPT)
+        .call(member, Method::GET, "", None, REQUEST_TIMEOUT)
         .await?;
     let status: Value = serde_json::from_str(&answer.body)
         .map_err(|_| format!("the answer is not JSON (status code {})", answer.status))?;

@@ -8,13 +8,13 @@ use primacy_net::Method;
 
 use crate::Failure;
 use crate::context::{Context, Remote};
-use crate::render::Story;
+use crate::render::MergedJournal;
 use crate::schedule;
 
 /// Maximum time to wait for one member's journal.
-const PATIENCE: Duration = Duration::from_secs(5);
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time to show before and after `--at`. It reaches back to the last renewal of an expired lease.
-const AROUND: SignedDuration = SignedDuration::from_secs(60);
+const AT_MARGIN: SignedDuration = SignedDuration::from_secs(60);
 /// Default for `--limit`.
 const LIMIT: usize = 100;
 /// Maximum number of entries to request from one member, enough for a long incident.
@@ -25,8 +25,8 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let format = context.options.format()?;
     let time = |name: &str| context.options.text(name).map(schedule::past).transpose();
     let at = time("at")?;
-    let since = time("since")?.or(at.map(|at| at - AROUND));
-    let until = time("until")?.or(at.map(|at| at + AROUND));
+    let since = time("since")?.or(at.map(|at| at - AT_MARGIN));
+    let until = time("until")?.or(at.map(|at| at + AT_MARGIN));
     let limit = match context.options.text("limit") {
         None => LIMIT,
         Some(text) => text
@@ -41,9 +41,9 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         let read = files.iter().map(|path| read(path));
         read.collect::<Result<Vec<_>, _>>()?.concat()
     };
-    let story = Story::new(records);
-    let whole = story.clone().between(since, until, usize::MAX);
-    let mut chosen = story.without_calm();
+    let merged = MergedJournal::new(records);
+    let whole = merged.clone().between(since, until, usize::MAX);
+    let mut chosen = merged.without_idle_passes();
     if !names.is_empty() {
         chosen = chosen.about(&names);
     }
@@ -98,7 +98,7 @@ async fn of(
     }
     let answer = remote
         .members
-        .call(member, Method::GET, &path, None, PATIENCE);
+        .call(member, Method::GET, &path, None, JOURNAL_TIMEOUT);
     let answer = answer.await?;
     serde_json::from_str(&answer.body).map_err(|_| {
         format!(

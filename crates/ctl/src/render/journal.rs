@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::format::{Column, Format, write_rows};
 
 /// Identical events from different members within this time are shown as one line.
-const SAME_NEWS: SignedDuration = SignedDuration::from_secs(3);
+const MERGE_WINDOW: SignedDuration = SignedDuration::from_secs(3);
 
 const COLUMNS: [Column; 5] = [
     Column::left("Time"),
@@ -22,16 +22,16 @@ const COLUMNS: [Column; 5] = [
 
 /// The members' journals as one.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Story {
+pub struct MergedJournal {
     /// Oldest first.
     records: Vec<JournalRecord>,
 }
 
-impl Story {
+impl MergedJournal {
     /// Merges by time.
     pub fn new(mut records: Vec<JournalRecord>) -> Self {
         records.sort_by_key(|record| record.at);
-        Story { records }
+        MergedJournal { records }
     }
 
     /// Returns the changes of leader that the members observed. `None` means no leader.
@@ -102,12 +102,12 @@ impl Story {
         self.records.drain(..surplus);
         let mut records: Vec<JournalRecord> = before.into_values().collect();
         records.append(&mut self.records);
-        Story::new(records)
+        MergedJournal::new(records)
     }
 
     /// Removes the passes that only waited and recorded no reason.
     #[must_use]
-    pub fn without_calm(mut self) -> Self {
+    pub fn without_idle_passes(mut self) -> Self {
         self.records
             .retain(|record| record.kind != JournalKind::Wait || !record.reasons.is_empty());
         self
@@ -203,7 +203,7 @@ impl Story {
                 record.kind == JournalKind::Event
                     && earlier.kind == JournalKind::Event
                     && earlier.text == record.text
-                    && record.at.duration_since(earlier.at) <= SAME_NEWS
+                    && record.at.duration_since(earlier.at) <= MERGE_WINDOW
             });
             match same {
                 Some((members, _)) if !members.contains(&record.member.as_str()) => {
@@ -314,7 +314,7 @@ mod tests {
         }
     }
 
-    fn night() -> Story {
+    fn night() -> MergedJournal {
         use JournalKind::{Event, Step, Wait};
         let mut lagging = record(
             31_100,
@@ -346,7 +346,7 @@ mod tests {
                 limitation: None,
             }),
         );
-        Story::new(vec![
+        MergedJournal::new(vec![
             record(31_300, "pg2", Some("pg2"), Event, "pg2 leads"),
             record(
                 0,
@@ -379,10 +379,10 @@ mod tests {
 
     #[test]
     fn a_night_is_told_in_sentences() {
-        let story = night();
-        let leaders = story.leaders();
-        let text = story
-            .without_calm()
+        let merged = night();
+        let leaders = merged.leaders();
+        let text = merged
+            .without_idle_passes()
             .draw(&leaders, Format::Pretty, &TimeZone::UTC);
         assert_eq!(
             text,
@@ -409,7 +409,7 @@ What happened, and why
     #[test]
     fn one_that_lags_behind_does_not_turn_back_the_time() {
         use JournalKind::Event;
-        let story = Story::new(vec![
+        let merged = MergedJournal::new(vec![
             record(0, "pg1", Some("pg1"), Event, ""),
             record(0, "pg3", Some("pg1"), Event, ""),
             record(1, "pg1", None, Event, ""),
@@ -418,7 +418,7 @@ What happened, and why
             record(4, "pg3", None, Event, ""),
             record(5, "pg3", Some("pg2"), Event, ""),
         ]);
-        let leaders: Vec<Option<String>> = story
+        let leaders: Vec<Option<String>> = merged
             .leaders()
             .into_iter()
             .map(|(_, l)| l.map(|l| l.to_string()))
@@ -441,8 +441,8 @@ What happened, and why
     #[test]
     fn a_window_begins_with_what_was_before() {
         let at = |milliseconds| record(milliseconds, "", None, JournalKind::Event, "").at;
-        let story = night().between(Some(at(31_100)), Some(at(31_250)), 10);
-        let texts: Vec<&str> = story
+        let merged = night().between(Some(at(31_100)), Some(at(31_250)), 10);
+        let texts: Vec<&str> = merged
             .records
             .iter()
             .map(|record| record.member.as_str())
@@ -468,9 +468,9 @@ What happened, and why
         #[test]
         fn anything_is_drawn(texts in prop::collection::vec((any::<String>(), any::<String>(), 0i64..100_000), 0..8)) {
             let records = texts.iter().map(|(member, text, at)| record(*at, member, None, JournalKind::Event, text));
-            let story = Story::new(records.collect());
+            let merged = MergedJournal::new(records.collect());
             for format in [Format::Pretty, Format::Tsv, Format::Json, Format::Yaml] {
-                prop_assert!(story.draw(&story.leaders(), format, &TimeZone::UTC).ends_with('\n'));
+                prop_assert!(merged.draw(&merged.leaders(), format, &TimeZone::UTC).ends_with('\n'));
             }
         }
     }

@@ -12,7 +12,7 @@ mod topology;
 
 pub use format::Format;
 pub use history::history;
-pub use journal::Story;
+pub use journal::MergedJournal;
 pub(crate) use journal::sentence as journal_sentence;
 pub use member_table::{Style, View, member_table};
 pub use problems::problem_lines;

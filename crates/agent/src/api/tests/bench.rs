@@ -24,7 +24,7 @@ use crate::published::Published;
 use crate::request::{Request, RestartAnswer};
 
 /// Long enough for a busy host.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Bench {
     pub(super) server: ApiServer,
@@ -51,7 +51,7 @@ impl Bench {
     /// Creates the API of a member of the coordinator group.
     pub(super) async fn of_coordinator(published: Published, section: RestApi) -> Self {
         let memory = MemoryStore::new();
-        let citus = Some(CitusHandle::unheard());
+        let citus = Some(CitusHandle::disconnected());
         Bench::with_store(published, section, memory.clone(), memory, citus).await
     }
 
@@ -127,7 +127,7 @@ pub(super) async fn raw(address: SocketAddr, text: &str) -> String {
         let _ = stream.read_to_end(&mut answer).await;
         String::from_utf8(answer).unwrap()
     };
-    tokio::time::timeout(PATIENCE, exchange)
+    tokio::time::timeout(TEST_TIMEOUT, exchange)
         .await
         .expect("the answer does not end")
 }

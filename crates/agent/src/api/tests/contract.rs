@@ -18,7 +18,7 @@ use proptest::string::string_regex;
 use proptest::test_runner::TestRunner;
 use serde_json::json;
 
-use super::bench::{Bench, PATIENCE, section};
+use super::bench::{Bench, TEST_TIMEOUT, section};
 use super::*;
 
 const DESCRIPTION: &str = include_str!("../openapi.json");
@@ -240,7 +240,7 @@ fn situations() -> Vec<Published> {
             .with(|p| {
                 p.state = State::CreatingReplica;
                 p.role = Role::Uninitialized;
-                p.next_pass = Instant::now() - PATIENCE * 60;
+                p.next_pass = Instant::now() - TEST_TIMEOUT * 60;
             })
             .without_answer(),
         replica()
@@ -275,9 +275,12 @@ fn situations() -> Vec<Published> {
 /// Fills the store: `pg0` leads, `pg1` answers by this very API, `pg2` does not answer.
 async fn prepare(bench: &Bench, world: &World) {
     let store = &bench.store;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     store.delete_cluster(deadline).await.unwrap();
-    let lease = store.grant_lease(PATIENCE * 10, deadline).await.unwrap();
+    let lease = store
+        .grant_lease(TEST_TIMEOUT * 10, deadline)
+        .await
+        .unwrap();
     for (name, address) in [
         ("pg0", "127.0.0.1:1"),
         ("pg1", &bench.address.to_string()),
@@ -322,7 +325,7 @@ async fn cluster(bench: &Bench, successor: Option<&str>) {
     let store = &bench.store;
     loop {
         tokio::time::sleep(Duration::from_millis(5)).await;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         let read = store.read(deadline).await.unwrap();
         bench.published.send_modify(|published| {
             let published = Arc::make_mut(published);
@@ -337,7 +340,10 @@ async fn cluster(bench: &Bench, successor: Option<&str>) {
             continue;
         };
         if let Some(successor) = successor {
-            let lease = store.grant_lease(PATIENCE * 10, deadline).await.unwrap();
+            let lease = store
+                .grant_lease(TEST_TIMEOUT * 10, deadline)
+                .await
+                .unwrap();
             store.release_leader(&leader.name, deadline).await.unwrap();
             store
                 .acquire_leader(&successor.into(), &lease, deadline)

@@ -5,10 +5,10 @@ use serde_json::{Map, Value};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::bench::{Bench, PATIENCE, section};
+use super::bench::{Bench, TEST_TIMEOUT, section};
 use super::replica;
 use crate::api::route::{Query, Route, collapse};
-use crate::api::switchover::{Action, Wish};
+use crate::api::switchover::{Action, SwitchoverRequest};
 use crate::api::time::Schedule;
 use primacy_ha::PeerReport;
 
@@ -50,7 +50,7 @@ fn bodies() {
         let body = value.as_object().unwrap_or(&nothing);
         let mut understood = peer.is_some();
         for action in [Action::Switchover, Action::Failover] {
-            understood |= Wish::new(action, body, false, now).is_ok();
+            understood |= SwitchoverRequest::new(action, body, false, now).is_ok();
         }
         for value in body.values() {
             if let Ok(schedule) = Schedule::parse(value, "restart", now) {
@@ -106,7 +106,7 @@ async fn exchange(bench: &Bench, bytes: &[u8], hang_up: bool) -> Vec<u8> {
         let _ = stream.read_to_end(&mut answer).await;
         answer
     };
-    tokio::time::timeout(PATIENCE, exchange)
+    tokio::time::timeout(TEST_TIMEOUT, exchange)
         .await
         .expect("the server neither answers nor hangs up")
 }

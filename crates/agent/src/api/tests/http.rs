@@ -16,9 +16,9 @@ use tokio::time::Instant;
 
 use super::super::access::Access;
 use super::super::answer::Answer;
-use super::super::switchover::{Action, Wish};
+use super::super::switchover::{Action, SwitchoverRequest};
 use super::super::{Api, ApiError, ApiServer};
-use super::bench::{Bench, PATIENCE, header, raw, section};
+use super::bench::{Bench, TEST_TIMEOUT, header, raw, section};
 use super::*;
 use crate::logging::LogQueue;
 use crate::request::Request;
@@ -301,7 +301,7 @@ async fn configuration_is_written_and_read() {
     assert_eq!(patched, text(r#"{"ttl": 30, "a": {"c": [1]}}"#));
     let before = bench
         .store
-        .read(Instant::now() + PATIENCE)
+        .read(Instant::now() + TEST_TIMEOUT)
         .await
         .unwrap()
         .config
@@ -321,7 +321,7 @@ async fn configuration_is_written_and_read() {
     );
     let after = bench
         .store
-        .read(Instant::now() + PATIENCE)
+        .read(Instant::now() + TEST_TIMEOUT)
         .await
         .unwrap()
         .config
@@ -343,7 +343,7 @@ async fn configuration_is_written_and_read() {
 #[tokio::test]
 async fn who_comes_second_is_told_so() {
     let (bench, mut reads) = Bench::gated(replica(), section()).await;
-    let deadline = || Instant::now() + PATIENCE;
+    let deadline = || Instant::now() + TEST_TIMEOUT;
     let store = &bench.store;
     let write_config = async |ttl: u64| {
         let config = object(json!({ "ttl": ttl }));
@@ -414,7 +414,7 @@ async fn a_switchover_of_which_nothing_shows_may_still_happen() {
             "Switchover status unknown after 30 seconds; operation may still be in progress",
         ),
     ] {
-        let wish = Wish::new(action, &body, false, Timestamp::now()).unwrap();
+        let wish = SwitchoverRequest::new(action, &body, false, Timestamp::now()).unwrap();
         let global = GlobalConfig {
             loop_wait: Duration::from_secs(loop_wait),
             ..GlobalConfig::default()
@@ -448,7 +448,7 @@ fn api() -> (Api, mpsc::Receiver<Request>) {
 #[tokio::test]
 async fn a_failover_under_way_is_not_deleted() {
     let bench = Bench::new(replica(), section()).await;
-    let (store, deadline) = (&bench.store, || Instant::now() + PATIENCE);
+    let (store, deadline) = (&bench.store, || Instant::now() + TEST_TIMEOUT);
     let key = r#"{"leader":"pg0","member":"pg1"}"#;
     let written = store.write_failover(key, Expected::Anything, deadline());
     written.await.unwrap();
@@ -483,9 +483,12 @@ async fn scheduled_switchovers_come_and_go() {
 async fn switchover_follows_the_leader_key() {
     let candidate = Bench::new(replica(), section()).await;
     let bench = Bench::new(primary(), section()).await;
-    let deadline = || Instant::now() + PATIENCE;
+    let deadline = || Instant::now() + TEST_TIMEOUT;
     let store = &bench.store;
-    let lease = store.grant_lease(PATIENCE * 10, deadline()).await.unwrap();
+    let lease = store
+        .grant_lease(TEST_TIMEOUT * 10, deadline())
+        .await
+        .unwrap();
     let data = MemberData {
         api_url: Some(format!("http://{}/patroni", candidate.address)),
         ..MemberData::default()
@@ -629,8 +632,9 @@ async fn a_member_that_asks_has_the_server_looked_at() {
     });
     let answer = ask("curl/7.88.1").await;
     assert!(answer.contains(r#""pending_restart": true"#), "{answer}");
-    publish
-        .send_modify(|published| Arc::make_mut(published).observed_at = Instant::now() - PATIENCE);
+    publish.send_modify(|published| {
+        Arc::make_mut(published).observed_at = Instant::now() - TEST_TIMEOUT
+    });
     let answer = ask("curl/7.88.1").await;
     assert!(answer.contains(new), "{answer}");
 }

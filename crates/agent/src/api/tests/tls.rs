@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-use super::bench::{Bench, PATIENCE, section};
+use super::bench::{Bench, TEST_TIMEOUT, section};
 use super::primary;
 use crate::settings::peer_client;
 
@@ -91,7 +91,7 @@ async fn ask(
     path: &str,
 ) -> Result<HttpAnswer, HttpError> {
     let url = format!("https://{}{path}", bench.address);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     client
         .request(
             method,
@@ -326,7 +326,7 @@ async fn members_ask_each_other() {
             bench.server.reconfigure(&https, no_peers()).await.unwrap();
             // Neither certificate matches this host name.
             let url = format!("https://localhost:{}/reload", bench.address.port());
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + TEST_TIMEOUT;
             let (headers, body) = Default::default();
             let answer = client
                 .request(Method::POST, &url, headers, body, deadline)

@@ -7,7 +7,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::bench::{Bench, PATIENCE, header, section};
+use super::bench::{Bench, TEST_TIMEOUT, header, section};
 use super::*;
 
 #[tokio::test]
@@ -28,7 +28,7 @@ async fn shapes() {
         .unwrap()
         .parse()
         .unwrap();
-    assert!(age < PATIENCE.as_millis());
+    assert!(age < TEST_TIMEOUT.as_millis());
     assert!(json.contains("\r\n\r\n{\"state\": \"running\", "), "{json}");
 
     for request in [
@@ -225,7 +225,7 @@ async fn connections_are_kept_for_those_who_read() {
     }
     let last = "GET /liveness HTTP/1.1\r\nHost: x\r\nUser-Agent: Patroni/4.1.5 Python/3.11.2 Linux\r\n\r\n";
     stream.write_all(last.as_bytes()).await.unwrap();
-    tokio::time::timeout(PATIENCE, stream.read_to_string(&mut answers))
+    tokio::time::timeout(TEST_TIMEOUT, stream.read_to_string(&mut answers))
         .await
         .expect("the answer to a member does not end the connection")
         .unwrap();

@@ -4,7 +4,7 @@ use primacy_model::{FailoverRequest, Tags};
 use serde_json::json;
 
 use super::super::answer::Answer;
-use super::super::switchover::{Action, Wish, somebody_can};
+use super::super::switchover::{Action, SwitchoverRequest, has_promotable_candidate};
 use super::super::{host, log_line, restart};
 use super::*;
 use crate::request::{RestartAnswer, RestartFilters};
@@ -112,13 +112,18 @@ fn requests_that_make_no_sense_are_refused() {
         ),
     ];
     for (action, body, paused, code, text) in cases {
-        let refused = refusal(Wish::new(action, &object(body.clone()), paused, now()));
+        let refused = refusal(SwitchoverRequest::new(
+            action,
+            &object(body.clone()),
+            paused,
+            now(),
+        ));
         assert_eq!(refused, (code, text.to_owned()), "{body}");
     }
 }
 
-fn wish(action: Action, body: Value) -> Wish {
-    Wish::new(action, &object(body), false, now()).unwrap()
+fn wish(action: Action, body: Value) -> SwitchoverRequest {
+    SwitchoverRequest::new(action, &object(body), false, now()).unwrap()
 }
 
 #[test]
@@ -245,10 +250,10 @@ fn somebody_must_be_able_to_take_over() {
     ];
     for (answer, expected) in cases {
         let answers = [("pg1".into(), answer.clone())];
-        let can = [false, true].map(|overruled| somebody_can(&answers, overruled));
+        let can = [false, true].map(|overruled| has_promotable_candidate(&answers, overruled));
         assert_eq!(can, expected, "{answer:?}");
     }
-    assert!(!somebody_can(&[], false));
+    assert!(!has_promotable_candidate(&[], false));
 }
 
 #[test]
@@ -267,7 +272,7 @@ fn race_replaced_primary_can_be_chosen_over_the_api_without_a_leader() {
             Action::Failover => body.into_iter().skip(1).collect(),
             Action::Switchover => body,
         };
-        Wish::new(action, &body, false, now())
+        SwitchoverRequest::new(action, &body, false, now())
             .unwrap()
             .overrules_withdrawal(&cluster)
     };
@@ -393,17 +398,23 @@ fn restart_filters_are_checked_in_order() {
     ];
     for (body, code, text) in cases {
         assert_eq!(
-            refusal(restart::Wish::new(&object(body.clone()), false, now())),
+            refusal(restart::RestartRequest::new(
+                &object(body.clone()),
+                false,
+                now()
+            )),
             (code, text),
             "{body}"
         );
     }
-    let paused = restart::Wish::new(&object(json!({"schedule": null, "x": 1})), true, now());
+    let paused =
+        restart::RestartRequest::new(&object(json!({"schedule": null, "x": 1})), true, now());
     assert_eq!(
         refusal(paused),
         (500, "Can't schedule restart in the paused state".into())
     );
-    let dropped = restart::Wish::new(&object(json!({"postgres_version": 15})), false, now());
+    let dropped =
+        restart::RestartRequest::new(&object(json!({"postgres_version": 15})), false, now());
     assert!(matches!(dropped, Err(Answer::Dropped(_))));
 }
 
@@ -413,7 +424,7 @@ fn restart_filters_are_taken() {
         "schedule": "2040-01-01 10:00+01", "role": "replica", "postgres_version": "15.20", "timeout": "1min",
         "restart_pending": false,
     });
-    let wish = restart::Wish::new(&object(body), false, now()).unwrap();
+    let wish = restart::RestartRequest::new(&object(body), false, now()).unwrap();
     assert_eq!(wish.schedule.as_deref(), Some("2040-01-01T10:00:00+01:00"));
     assert_eq!(wish.timeout, Some(Duration::from_secs(60)));
     let filters = RestartFilters {
@@ -425,7 +436,8 @@ fn restart_filters_are_taken() {
     let given = json!({"role": "replica", "postgres_version": "15.20", "timeout": 60, "restart_pending": false});
     assert_eq!(Value::Object(wish.given), given);
     let old =
-        restart::Wish::new(&object(json!({"postgres_version": "9.6.3"})), true, now()).unwrap();
+        restart::RestartRequest::new(&object(json!({"postgres_version": "9.6.3"})), true, now())
+            .unwrap();
     assert_eq!(old.filters.below_version, Some(90_603));
 }
 

@@ -15,7 +15,7 @@ impl Interrupt {
     /// Takes over SIGINT, SIGTERM, and SIGHUP for the rest of the process.
     pub(super) fn listen(console: &Console) -> Result<Self, Failure> {
         let signal = termination()?;
-        console.lend(true);
+        console.set_terminal_in_use(true);
         let received = Arc::new(OnceLock::new());
         let (shared, mut errors) = (received.clone(), ErrorStream::of(console));
         tokio::spawn(async move {

@@ -13,7 +13,7 @@ use crate::Failure;
 use crate::check::Failover;
 use crate::commands::check::examine;
 use crate::context::{Context, Remote, Target, global_config};
-use crate::http::PROMPT;
+use crate::http::REQUEST_TIMEOUT;
 
 pub(super) struct Plan {
     /// The cluster before the drill.
@@ -189,7 +189,7 @@ fn suitable_leader<'a>(cluster: &'a Cluster, options: &DrillOptions) -> Result<&
 async fn supports_kill(remote: &Remote, leader: &Member) -> Result<bool, Failure> {
     let response = remote
         .members
-        .call(leader, Method::GET, "openapi.json", None, PROMPT);
+        .call(leader, Method::GET, "openapi.json", None, REQUEST_TIMEOUT);
     Ok(response
         .await
         .map_err(Failure::Refused)?

@@ -21,7 +21,7 @@ use crate::check::Failover;
 use crate::commands::check::examine;
 use crate::console::ErrorStream;
 use crate::context::{Remote, Target, global_config};
-use crate::http::PROMPT;
+use crate::http::REQUEST_TIMEOUT;
 use crate::schedule::timestamp;
 
 /// Time between two tests of a condition. The measured outage does not depend on it.
@@ -118,7 +118,13 @@ impl Rehearsal<'_> {
         let body = json!({"leader": from.name, "candidate": to});
         let members = &self.remote.members;
         match members
-            .call(from, Method::POST, "switchover", Some(&body), PROMPT)
+            .call(
+                from,
+                Method::POST,
+                "switchover",
+                Some(&body),
+                REQUEST_TIMEOUT,
+            )
             .await
         {
             Ok(response) if response.status == 200 => {}
@@ -152,7 +158,7 @@ impl Rehearsal<'_> {
         loop {
             self.may_continue()?;
             match members
-                .call(leader, Method::POST, "kill", Some(&body), PROMPT)
+                .call(leader, Method::POST, "kill", Some(&body), REQUEST_TIMEOUT)
                 .await
             {
                 Ok(response) if response.status == 202 => return Ok(()),

@@ -31,9 +31,9 @@ pub(super) async fn edit(
         .map_err(failed)?;
 
     let running = editor.arg(file.path());
-    context.console.lend(true);
+    context.console.set_terminal_in_use(true);
     let status = running.status().await;
-    context.console.lend(false);
+    context.console.set_terminal_in_use(false);
     let status =
         status.map_err(|error| Failure::refused(format!("cannot start the editor: {error}")))?;
     if !status.success() {
@@ -60,14 +60,14 @@ pub(super) async fn page(context: &mut Context, text: &str) -> Result<(), Failur
     }
     let failed =
         |error: std::io::Error| Failure::refused(format!("cannot start the pager: {error}"));
-    context.console.lend(true);
+    context.console.set_terminal_in_use(true);
     let mut child = pager.spawn().map_err(failed)?;
     if let Some(mut input) = child.stdin.take() {
         // A pager that is left early closes its input.
         let _ = input.write_all(text.as_bytes()).await;
     }
     let status = child.wait().await;
-    context.console.lend(false);
+    context.console.set_terminal_in_use(false);
     status.map(|_| ()).map_err(failed)
 }
 

@@ -13,7 +13,7 @@ use self::libpq::Login;
 use crate::Failure;
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote, Target};
-use crate::members::Wanted;
+use crate::members::RoleFilter;
 use crate::render::write_result;
 use crate::schedule::timestamp;
 
@@ -131,12 +131,12 @@ async fn ask(
         Ok(connection) => connection,
         Err(error) => return told(error, context),
     };
-    let role = question.role.as_deref().map(Wanted::parse);
+    let role = question.role.as_deref().map(RoleFilter::parse);
     let in_role = match role {
         // These roles need no confirmation from PostgreSQL.
-        None | Some(Wanted::Any | Wanted::Leader) => Ok(true),
-        Some(Wanted::Primary) => connection.is_in_recovery().await.map(|standby| !standby),
-        Some(Wanted::Replica | Wanted::StandbyLeader) => connection.is_in_recovery().await,
+        None | Some(RoleFilter::Any | RoleFilter::Leader) => Ok(true),
+        Some(RoleFilter::Primary) => connection.is_in_recovery().await.map(|standby| !standby),
+        Some(RoleFilter::Replica | RoleFilter::StandbyLeader) => connection.is_in_recovery().await,
     };
     match in_role {
         Ok(true) => match connection.execute(&question.sql).await {
