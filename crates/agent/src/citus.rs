@@ -54,7 +54,7 @@ impl CoordinatorClient {
         };
         if let Err(problem) = self.post(event, Instant::now() + timeout).await {
             tracing::warn!(
-                "the Citus coordinator was not told {}: {problem}",
+                "cannot notify the Citus coordinator of {}: {problem}",
                 event.as_str()
             );
         }
@@ -151,7 +151,7 @@ impl CitusHandle {
             .try_send(QueuedNotification { news, reply })
             .is_err()
         {
-            tracing::warn!("too much is asked of pg_dist_node at once; the event is dropped");
+            tracing::warn!("Citus notification dropped: the queue is full");
         } else if waits {
             let _ = tokio::time::timeout(timeout, done).await;
         }

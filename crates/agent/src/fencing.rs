@@ -213,7 +213,7 @@ impl Keeper {
             let error_text = result.err().map(|error| crate::errors::chain(&error));
             if let Some(text) = error_text.as_ref().filter(|_| error_text != last_error) {
                 tracing::error!(
-                    "{text}; should this agent be killed or frozen, nothing stops PostgreSQL"
+                    "{text}; PostgreSQL is not fenced: if this agent is killed or frozen, an old primary may keep accepting writes"
                 );
             }
             last_error = error_text;

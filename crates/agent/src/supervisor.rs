@@ -47,7 +47,7 @@ impl Supervisor {
         let socket = connect(&address)
             .inspect_err(|error| {
                 tracing::warn!(
-                    "systemd is not told anything: the socket {} cannot be used: {error}",
+                    "cannot notify systemd: the socket {} cannot be used: {error}",
                     address.display()
                 );
             })
@@ -143,7 +143,7 @@ impl Supervisor {
         if let Some(socket) = &self.socket
             && let Err(error) = socket.send(message.as_bytes())
         {
-            tracing::debug!("systemd was not told {message:?}: {error}");
+            tracing::debug!("cannot send {message:?} to systemd: {error}");
         }
     }
 }

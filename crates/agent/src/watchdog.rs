@@ -167,7 +167,7 @@ impl Owner {
                 return StepOutcome::Failed(chain(&error));
             }
             Some(error) => tracing::warn!(
-                "{} is active and does not protect: {}",
+                "watchdog {} is active but cannot guarantee fencing: {}",
                 config.device,
                 chain(&error)
             ),

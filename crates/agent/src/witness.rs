@@ -79,7 +79,7 @@ async fn witness(path: Option<PathBuf>) -> anyhow::Result<u8> {
     supervisor.stopping();
     crate::problems::warn_of_lost_majority(&config.raft, false).await;
     node.shutdown().await;
-    tracing::info!("the witness ends, as it was told to");
+    tracing::info!("the witness has stopped on request");
     let logged = logging.close(Duration::from_secs(2));
     Ok(if logged { 0 } else { logging::BROKEN })
 }

@@ -51,7 +51,7 @@ pub enum WatchdogError {
     },
     /// A command to the device failed.
     #[error(
-        "the watchdog device {path} could not be told, and resets this machine unless it hears the next ping"
+        "cannot write to the watchdog device {path}; it will reset this host unless the next ping succeeds"
     )]
     Write {
         path: PathBuf,

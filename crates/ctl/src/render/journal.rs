@@ -137,7 +137,7 @@ impl MergedJournal {
 
     fn sentences(&self, leaders: &[(Timestamp, Option<MemberName>)], zone: &TimeZone) -> String {
         if self.records.is_empty() {
-            return "The journals tell nothing of that time.\n".into();
+            return "No journal entries for this period.\n".into();
         }
         let mut text = String::from("Who led\n");
         for (index, (at, leader)) in leaders.iter().enumerate() {
@@ -187,7 +187,7 @@ impl MergedJournal {
             }
             if record.repeated > 0 {
                 text.push_str(&format!(
-                    "{indent}(the same came up {} times more before this)\n",
+                    "{indent}({} similar entries omitted before this one)\n",
                     record.repeated
                 ));
             }
@@ -398,7 +398,7 @@ What happened, and why
   02:00:31.000  pg2, pg3  nobody leads; before pg1 did
   02:00:31.100  pg3       following a different leader because i am not the healthiest node
                           - lag 2097152 > maximum_lag_on_failover 1048576 [race.lag]
-                          (the same came up 2 times more before this)
+                          (2 similar entries omitted before this one)
   02:00:31.200  pg2       acquired session lock as a leader -> acquire the leader key
                           asked pg1: no answer; pg3: a replica at 0/3000000 on timeline 1
   02:00:31.300  pg2, pg3  pg2 leads

@@ -44,7 +44,7 @@ async fn why() {
     let told = world
         .run_as(Program::Primacy, "why --since 02:00", "")
         .await;
-    assert_eq!(told.output, "The journals tell nothing of that time.\n");
+    assert_eq!(told.output, "No journal entries for this period.\n");
     assert!(
         told.errors
             .contains("is left out: it answers with status 200 and no journal"),
