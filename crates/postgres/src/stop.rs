@@ -309,7 +309,7 @@ impl Server {
         }
         if postmaster::is_killed_but_blocked(identity) {
             tracing::warn!(
-                "postmaster {} was killed but is blocked on disk I/O",
+                "the killed postmaster {} cannot end before its disk answers",
                 identity.pid
             );
             return Ok(None);
