@@ -16,13 +16,12 @@ use std::time::Duration;
 
 use clap::{ArgMatches, Command, FromArgMatches};
 use clap_complete::Shell;
+use grammar::{PATRONI, PATRONICTL, PRIMACY, RAFT_CONTROLLER};
 use primacy_agent::AgentArgs;
 use primacy_auxiliary::Program as Auxiliary;
 use primacy_ctl::{Program, Surroundings};
 use primacy_demo::DemoArgs;
 use tokio::runtime::{Builder, Runtime};
-
-use grammar::{PATRONI, PATRONICTL, PRIMACY, RAFT_CONTROLLER};
 
 /// The environment variable that shell startup files set to get the completion script from `patronictl`.
 const COMPLETE: &str = "_PATRONICTL_COMPLETE";

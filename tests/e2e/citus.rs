@@ -4,14 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use Implementation::{Patroni, Primacy};
 use anyhow::{Context, Result, anyhow, ensure};
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{Implementation, StoreKind, TestCluster, sql, wait_until};
 use serde_json::json;
 use tokio::task::JoinHandle;
 use tokio::time::{interval, timeout};
-
-use Implementation::{Patroni, Primacy};
 
 /// The distributed database.
 const DATABASE: &str = "app";

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
+use Implementation::{Patroni, Primacy};
 use anyhow::{Result, ensure};
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{Implementation, StoreKind, TestCluster, wait_until};
 use serde_json::{Value, json};
-
-use Implementation::{Patroni, Primacy};
 
 use crate::slots;
 

@@ -1,11 +1,10 @@
 //! Every kind of primary failure in every replication mode, with Patroni or Primacy as the leader.
 
+use Implementation::{Patroni, Primacy};
 use anyhow::{Context, Result, bail, ensure};
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{Implementation, StoreKind, TestCluster, wait_until};
 use serde_json::{Value, json};
-
-use Implementation::{Patroni, Primacy};
 
 use crate::clients::check_patroni;
 use crate::mixed::same_answer;

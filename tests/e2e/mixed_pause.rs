@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
+use Implementation::{Patroni, Primacy};
 use anyhow::{Result, ensure};
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{Implementation, StoreKind, TestCluster};
 use tokio::time::Instant;
-
-use Implementation::{Patroni, Primacy};
 
 /// While paused, no member takes over if the leader's agent stops, and the restarted agent adopts its server. The other implementation's
 /// command can still switch over.

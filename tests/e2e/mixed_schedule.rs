@@ -2,11 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
+use Implementation::{Patroni, Primacy};
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{Implementation, StoreKind, TestCluster, wait_until};
-
-use Implementation::{Patroni, Primacy};
 
 mod long {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use Implementation::{Patroni, Primacy};
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::{Implementation, StoreKind, TestCluster, sql, wait_until};
 use serde_json::{Value, json};
-
-use Implementation::{Patroni, Primacy};
 
 use crate::mixed::same_answer;
 use crate::mixed_matrix::{THEIRS, have_lead, runs, wait_all_synchronous};

@@ -12,11 +12,10 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use file::{JournalFile, read};
 use jiff::Timestamp;
 use primacy_config::local::{self, LocalConfig};
 use primacy_model::JournalRecord;
-
-use file::{JournalFile, read};
 
 /// Capacity of the write queue. It holds more than a minute of entries, even during an incident.
 const QUEUE_MAX: usize = 4096;

@@ -1,9 +1,10 @@
 //! Requests that other tasks send to the HA loop.
 
-use primacy_ha::{FailsafeAnswer, FailsafeLeader, SealReport, SealRequest};
-use primacy_model::{Observation, ScheduledRestart};
 use std::sync::Arc;
 use std::time::Duration;
+
+use primacy_ha::{FailsafeAnswer, FailsafeLeader, SealReport, SealRequest};
+use primacy_model::{Observation, ScheduledRestart};
 use tokio::sync::oneshot;
 
 use crate::diagnosis::Diagnosis;
@@ -34,9 +35,7 @@ pub enum Request {
         reply: oneshot::Sender<Result<(), NotScheduled>>,
     },
     /// Cancel the scheduled restart, and reply whether there was one.
-    DeleteScheduledRestart {
-        reply: oneshot::Sender<bool>,
-    },
+    DeleteScheduledRestart { reply: oneshot::Sender<bool> },
     /// Replace the data directory with a new copy.
     Reinitialize {
         /// Cancel the running job first.

@@ -1,153 +1,82 @@
-//! Performs the short steps of the HA loop. Writes to the store run in order; other steps run concurrently with them.
+//! Performs the short steps that need the local server or host.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use primacy_dcs::{ClusterStore, Expected, Outcome, StoreError, Takeover};
-use primacy_ha::{InitializePrecondition, SlotChange, Step, StepOutcome, Upstream, merge_history};
-use primacy_model::{FailoverRequest, MemberName, Timeline};
-use primacy_postgres::{FollowChange, Server};
-use serde_json::{Map, Value};
+use primacy_config::local::Watchdog;
+use primacy_dcs::{ClusterStore, Outcome};
+use primacy_ha::{LocalStep, SlotChange, StepOutcome, Upstream, merge_history};
+use primacy_model::{MemberName, Timeline};
+use primacy_postgres::{FollowChange, Server, StopMode, StopRequest};
 use tokio::time::Instant;
 
 use crate::errors::chain;
-use crate::leases::Leases;
 use crate::slots;
 use crate::upstream::{RecoveryContext, recovery_target};
+use crate::watchdog::WatchdogThread;
 
 #[derive(Clone)]
 pub(crate) struct StepContext {
     pub(crate) store: ClusterStore,
-    pub(crate) leases: Arc<Leases>,
     pub(crate) server: Server,
     pub(crate) name: MemberName,
-    pub(crate) ttl: Duration,
+    pub(crate) loop_wait: Duration,
     pub(crate) recovery: RecoveryContext,
     pub(crate) keep_timelines: usize,
     pub(crate) in_recovery: bool,
-    pub(crate) dynamic: Map<String, Value>,
+    pub(crate) watchdog: WatchdogThread,
+    pub(crate) watchdog_config: Watchdog,
 }
 
-/// Whether the step only writes to the store, and must keep its place among other writes.
-pub(crate) fn writes_to_store(step: &Step) -> bool {
-    matches!(
-        step,
-        Step::AcquireLeader { .. }
-            | Step::ReleaseLeader { .. }
-            | Step::ClaimInitialize
-            | Step::WriteInitialize { .. }
-            | Step::WriteConfig(_)
-            | Step::ClearFailover(_)
-            | Step::WriteSync(_)
-            | Step::TouchSync(_)
-            | Step::TakeOver(_)
-            | Step::DeleteSync(_)
-            | Step::CancelBootstrap
-    )
-}
-
-pub(crate) async fn perform(step: Step, context: &StepContext, deadline: Instant) -> StepOutcome {
+pub(crate) async fn perform(
+    step: LocalStep,
+    context: &StepContext,
+    deadline: Instant,
+) -> StepOutcome {
     match step {
-        Step::SetSynchronousStandbyNames(value) => set_names(context, value, deadline).await,
-        Step::WriteHistory(timeline) => write_history(context, timeline, deadline).await,
-        Step::ChangeSlots(changes) => change_slots(context, changes, deadline).await,
-        Step::Follow(upstream) => follow(context, &upstream, deadline).await,
-        Step::Seal(_) => {
+        LocalStep::SetSynchronousStandbyNames(value) => set_names(context, value, deadline).await,
+        LocalStep::WriteHistory(timeline) => write_history(context, timeline, deadline).await,
+        LocalStep::ChangeSlots(changes) => change_slots(context, changes, deadline).await,
+        LocalStep::Follow(upstream) => follow(context, &upstream, deadline).await,
+        LocalStep::Seal(_) => {
             let target = recovery_target(&Upstream::Nobody, &context.recovery);
             from_server(context.server.refuse_wal(&target, deadline).await)
         }
-        Step::ForgetBootstrap => {
+        LocalStep::ForgetBootstrap => {
             from_server(context.server.mark_bootstrap_finished(deadline).await)
         }
         // A reload interrupts PostgreSQL's wait between two connection attempts.
-        Step::Reconnect => from_server(context.server.reload(deadline).await),
-        Step::ResumeReplay => from_server(context.server.resume_replay(deadline).await),
-        step => match write(step, context, deadline).await {
-            Ok(true) => StepOutcome::Done,
-            Ok(false) => StepOutcome::Refused,
-            Err(error) => StepOutcome::Failed(chain(&error)),
-        },
+        LocalStep::Reconnect => from_server(context.server.reload(deadline).await),
+        LocalStep::ResumeReplay => from_server(context.server.resume_replay(deadline).await),
+        LocalStep::AbandonBootstrap => from_server(abandon(&context.server, deadline).await),
+        LocalStep::ActivateWatchdog { timeout } => {
+            let config = context.watchdog_config.clone();
+            context
+                .watchdog
+                .activate(config, timeout, context.loop_wait, deadline)
+                .await
+        }
     }
 }
 
-/// Returns false if the precondition of the write failed.
-async fn write(step: Step, context: &StepContext, deadline: Instant) -> Result<bool, StoreError> {
-    let store = &context.store;
-    let done = |outcome| outcome != Outcome::ConditionFailed;
-    Ok(match step {
-        Step::AcquireLeader { failover } => {
-            if !context.leases.acquire(context.ttl, deadline).await? {
-                return Ok(false);
-            }
-            if let Some((version, text)) = failover {
-                // The version check preserves a newer request, which the leader handles later.
-                let expected = Expected::Version(version);
-                if let Err(error) = store.write_failover(&text, expected, deadline).await {
-                    tracing::warn!("the failover request could not be cleared: {error}");
-                }
-            }
-            true
-        }
-        Step::ReleaseLeader { optime } => {
-            context.leases.release(optime, deadline).await?;
-            true
-        }
-        Step::ClaimInitialize => {
-            context
-                .leases
-                .claim_initialize(context.ttl, deadline)
-                .await?
-        }
-        Step::WriteInitialize { identifier, over } => {
-            let expected = match over {
-                InitializePrecondition::Absent => Expected::Absent,
-                InitializePrecondition::OwnClaim => {
-                    return context.leases.complete_claim(&identifier, deadline).await;
-                }
-                InitializePrecondition::Any => Expected::Anything,
-            };
-            done(
-                store
-                    .write_initialize(&identifier, expected, deadline)
-                    .await?,
-            )
-        }
-        Step::WriteConfig(version) => done(
-            store
-                .write_config(&context.dynamic, Expected::from(version), deadline)
-                .await?,
-        ),
-        Step::ClearFailover(version) => {
-            let expected = Expected::Version(version);
-            done(
-                store
-                    .write_failover(FailoverRequest::CLEARED, expected, deadline)
-                    .await?,
-            )
-        }
-        Step::WriteSync(sync) => done(store.write_sync(&sync, sync.version, deadline).await?),
-        Step::TouchSync(sync) => done(store.touch_sync(&sync, deadline).await?),
-        Step::TakeOver(takeover) => {
-            let takeover = Takeover {
-                leader: takeover.leader,
-                config: takeover.config,
-                sync: takeover.sync,
-            };
-            return context
-                .leases
-                .take_over(&takeover, context.ttl, deadline)
-                .await;
-        }
-        Step::DeleteSync(version) => done(store.delete_sync(version, deadline).await?),
-        Step::CancelBootstrap => {
-            context.leases.cancel_claim(deadline).await?;
-            true
-        }
-        other => {
-            tracing::error!("a step that is not performed here: {other:?}");
-            false
-        }
-    })
+/// Stops the server of a failed bootstrap, and moves its data aside so that it is never taken for a cluster.
+pub(crate) async fn abandon(
+    server: &Server,
+    deadline: Instant,
+) -> Result<(), primacy_postgres::Error> {
+    let timeout = Some(deadline.saturating_duration_since(Instant::now()));
+    let mode = StopMode::Immediate;
+    server
+        .stop(StopRequest {
+            mode,
+            checkpoint: false,
+            timeout,
+            events: None,
+        })
+        .await?;
+    // The stop may have used all the time.
+    let deadline = deadline + Duration::from_secs(2);
+    server.move_data_directory_aside(deadline).await?;
+    server.mark_bootstrap_finished(deadline).await
 }
 
 async fn set_names(context: &StepContext, value: Option<String>, deadline: Instant) -> StepOutcome {
@@ -286,18 +215,21 @@ mod tests {
     async fn history_write_empties_the_history_of_another_cluster() {
         let directory = tempfile::tempdir().unwrap();
         let store = ClusterStore::new(MemoryStore::new(), "service", "demo");
-        let leases = Arc::new(Leases::new(store.clone(), "pg1".into()));
+
         let soon = || Instant::now() + SOON;
-        assert!(leases.acquire(SOON, soon()).await.unwrap());
+        let lease = store.grant_lease(SOON, soon()).await.unwrap();
+        store
+            .acquire_leader(&"pg1".into(), &lease, soon())
+            .await
+            .unwrap();
         let name = MemberName::from("pg1");
         let stale = History::from_json(r#"[[4,9,"r","t","pg9"]]"#).unwrap();
         store.write_history(&name, &stale, soon()).await.unwrap();
         let context = StepContext {
             store: store.clone(),
-            leases,
             server: Server::new(Settings::new("pg1", "demo", directory.path())),
             name,
-            ttl: SOON,
+            loop_wait: SOON,
             recovery: RecoveryContext {
                 member: "pg1".into(),
                 use_slots: true,
@@ -305,7 +237,8 @@ mod tests {
             },
             keep_timelines: 0,
             in_recovery: false,
-            dynamic: Map::new(),
+            watchdog: WatchdogThread::start().unwrap(),
+            watchdog_config: Watchdog::default(),
         };
         let stored = async || {
             store
@@ -316,10 +249,10 @@ mod tests {
                 .unwrap_or_default()
         };
 
-        let outcome = perform(Step::WriteHistory(Timeline(5)), &context, soon()).await;
+        let outcome = perform(LocalStep::WriteHistory(Timeline(5)), &context, soon()).await;
         assert!(matches!(outcome, StepOutcome::Failed(_)), "{outcome:?}");
         assert_eq!(stored().await, stale);
-        let outcome = perform(Step::WriteHistory(Timeline(1)), &context, soon()).await;
+        let outcome = perform(LocalStep::WriteHistory(Timeline(1)), &context, soon()).await;
         assert_eq!(outcome, StepOutcome::Done);
         assert_eq!(stored().await, History::default());
     }

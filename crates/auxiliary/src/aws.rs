@@ -7,11 +7,11 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
+use ec2::{Ec2, Ec2Error};
+use metadata::{Metadata, MetadataError};
 use tokio::time::{Instant, sleep};
 
 use crate::log::Log;
-use ec2::{Ec2, Ec2Error};
-use metadata::{Metadata, MetadataError};
 
 /// Maximum time to retry each set of tags, as in Patroni. It outlasts EC2's request throttling.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(300);

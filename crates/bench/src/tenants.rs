@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use primacy_agent::leases::Leases;
-use primacy_dcs::{ClusterStore, Etcd3, EtcdConfig, Renewal};
+use primacy_agent::store_keys::StoreKeys;
+use primacy_dcs::{ClusterStore, Etcd3, EtcdConfig};
+use primacy_ha::{Event, RenewalResult};
+use primacy_leases::KeyWrite;
 use primacy_model::{Lsn, MemberData, Status};
 use primacy_testkit::StoreKind;
 use primacy_testkit::etcd::EtcdCluster;
@@ -106,10 +108,13 @@ impl Client {
         let leads = self.member == 0;
         let name = format!("pg{}", self.member + 1);
         let mut watch = self.cluster.watch();
-        let leases = Leases::new(self.cluster, name.as_str().into());
+        let leases = StoreKeys::leases(self.cluster, name.as_str().into());
         let by = || Instant::now() + RETRY_TIMEOUT;
         if leads {
-            ensure!(leases.acquire(TTL, by()).await?, "{name} cannot lead");
+            ensure!(
+                leases.acquire(KeyWrite::CreateLeader, TTL, by()).await?,
+                "{name} cannot lead"
+            );
         }
         let mut data = MemberData {
             conn_url: Some(format!("postgres://{name}.example.com:5432/postgres")),
@@ -117,24 +122,25 @@ impl Client {
             xlog_location: Some(Lsn(WAL_BYTES)),
             ..MemberData::default()
         };
-        leases.publish(data.clone(), TTL, leads, by()).await?;
+        leases.publish(data.clone(), None, leads, TTL, by()).await?;
         let mut passes = interval_at(Instant::now() + LOOP_WAIT, LOOP_WAIT);
         passes.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 event = watch.recv() => {
-                    leases.watched(event.context("the watch has ended")?);
+                    leases.keys().watched(event.context("the watch has ended")?);
                     continue;
                 }
                 _ = passes.tick() => {}
             }
             if leads {
-                let renewal = leases.renew(TTL, by()).await?;
-                ensure!(renewal != Renewal::Lapsed, "{name} no longer leads");
+                let renewal = leases.renew(false, TTL, by()).await;
+                ensure!(renewal == RenewalResult::Renewed, "{name} no longer leads");
             }
-            leases.look_at_cluster(Some(LOOP_WAIT), by()).await?;
+            let view = leases.view(Some(LOOP_WAIT), by()).await;
+            ensure!(!matches!(view, Event::ClusterRead(Err(_))), "{view:?}");
             if !leads {
-                leases.publish(data.clone(), TTL, false, by()).await?;
+                leases.publish(data.clone(), None, false, TTL, by()).await?;
                 continue;
             }
             let position = Lsn(data.xlog_location.map_or(0, |it| it.0) + WAL_BYTES);
@@ -145,7 +151,7 @@ impl Client {
             };
             let sent = Instant::now();
             leases
-                .publish_with_status(status, data.clone(), TTL, by())
+                .publish(data.clone(), Some(status), true, TTL, by())
                 .await?;
             let mut writes = self.writes.lock().unwrap_or_else(PoisonError::into_inner);
             writes.push(milliseconds(sent.elapsed()));

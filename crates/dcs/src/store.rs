@@ -272,10 +272,7 @@ pub enum StoreError {
     },
     /// The request was sent and its answer was lost: it may have been applied, now or later.
     #[error("the answer of {store} was lost, the request may have been carried out: {reason}")]
-    Unknown {
-        store: &'static str,
-        reason: String,
-    },
+    Unknown { store: &'static str, reason: String },
     /// The store refused permanently, for example because of credentials, permissions, or a missing lease.
     #[error("{store} refused the request: {reason}")]
     Refused {

@@ -21,11 +21,10 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use clap::ValueEnum;
-use tokio::signal::unix::{SignalKind, signal};
-
 use cleanup::Cleaner;
 use scenario::Demo;
 use setup::Setup;
+use tokio::signal::unix::{SignalKind, signal};
 
 /// A fault that the demo can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -3,7 +3,7 @@
 use primacy_config::GlobalConfig;
 use primacy_model::{Cluster, DataDirectory, Initialize, Member, State};
 
-use crate::decision::{InitializePrecondition, Job, Source, Step};
+use crate::decision::{InitializePrecondition, Job, LocalStep, Source, Step, StoreStep};
 use crate::leader::repair;
 use crate::race::new_store;
 use crate::reasons::Reasons;
@@ -34,7 +34,7 @@ pub(crate) fn empty_data_directory(
                 "no leader, never initialized: bidding for the bootstrap",
             );
             why.outcome("trying to bootstrap a new cluster");
-            return Step::ClaimInitialize;
+            return Step::Store(StoreStep::ClaimInitialize);
         } else {
             why.record(
                 Rule::BootstrapNotAllowed,
@@ -91,7 +91,7 @@ pub(crate) fn incomplete_data_directory(
 ) -> Step {
     if cluster.is_led_by(s.me()) {
         why.outcome(format!("released leader key voluntarily: {text}"));
-        return Step::ReleaseLeader { optime: None };
+        return Step::Store(StoreStep::ReleaseLeader { optime: None });
     }
     let source = clone_source(s, cluster).filter(|_| !s.global.pause);
     let Some(source) = source else {
@@ -133,7 +133,7 @@ pub(crate) fn unfinished(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons
             "the data directory of an unfinished bootstrap is empty",
         );
         why.outcome("nothing is left of an unfinished bootstrap");
-        return Some(Step::ForgetBootstrap);
+        return Some(Step::Local(LocalStep::ForgetBootstrap));
     }
     if s.global.pause {
         return None;
@@ -143,7 +143,7 @@ pub(crate) fn unfinished(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons
         "an earlier bootstrap of this member did not come to its end, and the cluster does not know it",
     );
     why.outcome("moving the data directory of an unfinished bootstrap aside");
-    Some(Step::AbandonBootstrap)
+    Some(Step::Local(LocalStep::AbandonBootstrap))
 }
 
 /// Keeps the new cluster if `/initialize` has its system identifier, because no other member can bootstrap after that. The agent may have
@@ -158,7 +158,7 @@ fn published(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<
         format!("/initialize is {published}, as the data directory has it"),
     );
     why.outcome("the bootstrap is finished");
-    Some(Step::ForgetBootstrap)
+    Some(Step::Local(LocalStep::ForgetBootstrap))
 }
 
 /// Returns the job that creates the cluster after this member has claimed `/initialize`.
@@ -212,7 +212,7 @@ pub(crate) fn after_first_start(
         }
         why.record(Rule::BootstrapFailed, "the new cluster did not come up");
         why.outcome("failed to bootstrap cluster");
-        return Step::CancelBootstrap;
+        return Step::Store(StoreStep::CancelBootstrap);
     }
     if result == Some(true) {
         return publish_new_cluster(s, cluster, why);
@@ -247,7 +247,7 @@ fn publish_new_cluster(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) 
                 Rule::BootstrapOvertaken,
                 "somebody else initialized the cluster meanwhile",
             );
-            return Step::CancelBootstrap;
+            return Step::Store(StoreStep::CancelBootstrap);
         }
         // If the claim has expired, another member may hold it now.
         initialize => {
@@ -255,21 +255,21 @@ fn publish_new_cluster(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) 
                 Initialize::Running => InitializePrecondition::OwnClaim,
                 other => over(other),
             };
-            return Step::WriteInitialize {
+            return Step::Store(StoreStep::WriteInitialize {
                 identifier: mine.clone(),
                 over,
-            };
+            });
         }
     }
     if cluster.config.is_none() {
         return repair::write_config(cluster);
     }
     match cluster.leader_name() {
-        None => Step::AcquireLeader { failover: None },
+        None => Step::Store(StoreStep::AcquireLeader { failover: None }),
         Some(leader) if leader == s.me() => Step::Wait,
         Some(leader) => {
             why.record(Rule::BootstrapOvertaken, format!("{leader} leads already"));
-            Step::CancelBootstrap
+            Step::Store(StoreStep::CancelBootstrap)
         }
     }
 }

@@ -46,14 +46,25 @@ pub enum Step {
         /// Name to API address.
         members: BTreeMap<MemberName, String>,
     },
-    /// Receive no WAL from any server before `/sync` has a later version than this.
-    Seal(Version),
+    /// Attach the leader key to a new lease. The key names this member, which holds no lease.
+    AdoptLease,
+    /// Publish that this member wants to leave synchronous replication.
+    WithdrawFromSync,
+    Store(StoreStep),
+    Local(LocalStep),
+    Background(BackgroundStep),
+    StartJob(Job),
+    CancelJob,
+    Exit(Exit),
+}
+
+/// A write to the store. The pass waits for its outcome.
+#[derive(Clone, Debug, PartialEq)]
+pub enum StoreStep {
     /// Write `/sync` again without a change, which ends all seals.
     TouchSync(SyncState),
     /// Replace a silent leader.
     TakeOver(TakeOver),
-    /// Attach the leader key to a new lease. The key names this member, which holds no lease.
-    AdoptLease,
     /// Create the leader key; if that succeeds, change `/failover`.
     AcquireLeader {
         /// The version that `/failover` must still have, and its new value.
@@ -73,10 +84,6 @@ pub enum Step {
     },
     /// After a failed bootstrap, release the claim in `/initialize`, move the data directory aside, and exit.
     CancelBootstrap,
-    /// Stop the server of a previous agent's unfinished bootstrap, and move its data directory aside.
-    AbandonBootstrap,
-    /// The bootstrap is over: remove its marker.
-    ForgetBootstrap,
     /// Write this member's dynamic configuration to `/config` if the key still has this version, or is absent for `None`.
     WriteConfig(Option<Version>),
     /// Write the empty request to `/failover` if it still has this version.
@@ -85,12 +92,39 @@ pub enum Step {
     WriteSync(SyncState),
     /// Delete `/sync` if it still has this version.
     DeleteSync(Version),
+}
+
+/// A short operation that needs the local server or host. The pass waits for its outcome.
+#[derive(Clone, Debug, PartialEq)]
+pub enum LocalStep {
+    /// Receive no WAL from any server before `/sync` has a later version than this.
+    Seal(Version),
+    /// Stop the server of a previous agent's unfinished bootstrap, and move its data directory aside.
+    AbandonBootstrap,
+    /// The bootstrap is over: remove its marker.
+    ForgetBootstrap,
     /// Set `synchronous_standby_names`, and wait until it is in effect. `None` restores the operator's value.
     SetSynchronousStandbyNames(Option<String>),
     /// Update `/history` to the current timeline.
     WriteHistory(Timeline),
     /// Create, drop and advance replication slots.
     ChangeSlots(Vec<SlotChange>),
+    /// Change the upstream of the running standby.
+    Follow(Upstream),
+    /// Have the standby connect to its upstream now.
+    Reconnect,
+    /// Resume a replay that PostgreSQL paused.
+    ResumeReplay,
+    /// Open the watchdog device, with this timeout.
+    ActivateWatchdog {
+        /// Whole seconds.
+        timeout: Duration,
+    },
+}
+
+/// An operation that runs beside the passes, and reports its result in an event of its own.
+#[derive(Clone, Debug, PartialEq)]
+pub enum BackgroundStep {
     /// Create or advance logical slots of one database in the background. There is no timeout while the session lasts.
     ChangeLogicalSlots {
         database: String,
@@ -103,24 +137,8 @@ pub enum Step {
         physical: String,
         logical: Vec<String>,
     },
-    /// Change the upstream of the running standby.
-    Follow(Upstream),
-    /// Have the standby connect to its upstream now.
-    Reconnect,
-    /// Resume a replay that PostgreSQL paused.
-    ResumeReplay,
     /// Run a checkpoint in the background. Other members may rewind only after it.
     Checkpoint,
-    /// Open the watchdog device, with this timeout.
-    ActivateWatchdog {
-        /// Whole seconds.
-        timeout: Duration,
-    },
-    /// Publish that this member wants to leave synchronous replication.
-    WithdrawFromSync,
-    StartJob(Job),
-    CancelJob,
-    Exit(Exit),
 }
 
 impl Step {

@@ -35,8 +35,8 @@ mod watchdog;
 
 pub use decide::decide;
 pub use decision::{
-    Address, Decision, DemotionMode, Exit, InitializePrecondition, Job, LogLevel, Reason, Remote,
-    Source, Step, StopMode, StopReason, Upstream,
+    Address, BackgroundStep, Decision, DemotionMode, Exit, InitializePrecondition, Job, LocalStep,
+    LogLevel, Reason, Remote, Source, Step, StopMode, StopReason, StoreStep, Upstream,
 };
 pub use failsafe::state::{
     Failsafe, FailsafeAnswer, FailsafeLeader, FailsafePromise, FailsafeReply, FailsafeVerdict,

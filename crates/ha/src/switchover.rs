@@ -6,7 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use primacy_model::{Cluster, FailoverRequest, Lsn, MemberName, ScheduledAt};
 
-use crate::decision::{DemotionMode, Reason, Step};
+use crate::decision::{DemotionMode, Reason, Step, StoreStep};
 use crate::leader::demotion::demote;
 use crate::race::{everybody, limitation};
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
@@ -29,7 +29,7 @@ pub(crate) fn leader_side(
     let clear = |why: &mut Reasons, text: String| {
         why.record(Rule::SwitchoverInvalid, text);
         why.outcome("clearing the failover request");
-        Ok(Some(Step::ClearFailover(request.version)))
+        Ok(Some(Step::Store(StoreStep::ClearFailover(request.version))))
     };
     match due(s, request) {
         Due::NotYet => return Ok(None),

@@ -32,26 +32,16 @@ pub enum Error {
     },
     /// A file has invalid content.
     #[error("{path}: {problem}")]
-    BadFile {
-        path: PathBuf,
-        problem: String,
-    },
+    BadFile { path: PathBuf, problem: String },
     /// PostgreSQL refuses to run as root, and so does the agent.
     #[error("PostgreSQL does not run as root; start the agent as the user who owns {data_dir}")]
-    RunningAsRoot {
-        data_dir: PathBuf,
-    },
+    RunningAsRoot { data_dir: PathBuf },
     /// The connection failed or was lost. The outcome of the request is unknown.
     #[error("cannot talk to PostgreSQL at {address}: {problem}")]
-    Unreachable {
-        address: String,
-        problem: String,
-    },
+    Unreachable { address: String, problem: String },
     /// A connection attempt or a query timed out. The outcome of the request is unknown.
     #[error("PostgreSQL at {address} did not answer in time")]
-    NoAnswer {
-        address: String,
-    },
+    NoAnswer { address: String },
     /// The server refused a statement.
     #[error("PostgreSQL at {address} refused: {problem}")]
     Refused {
@@ -62,13 +52,9 @@ pub enum Error {
     },
     /// The deadline passed. The operation may still be running.
     #[error("{what} did not end in time")]
-    Deadline {
-        what: String,
-    },
+    Deadline { what: String },
     #[error("{what} was cancelled")]
-    Cancelled {
-        what: String,
-    },
+    Cancelled { what: String },
     /// The postmaster exited while the agent waited for it.
     #[error("PostgreSQL exited: {detail}")]
     Exited {

@@ -6,13 +6,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use primacy_config::SynchronousMode;
-use primacy_ha::{Contact, Event, Pulse, SealReport, SealRequest, StepOutcome, TakeOver};
+use primacy_ha::{Contact, Event, Pulse, SealReport, SealRequest, StepOutcome};
 use primacy_model::MemberName;
 
 use crate::invariants::sealed;
 use crate::network::End;
 use crate::node::AgentTask;
-use crate::store::{LeaseId, Unknown};
 use crate::world::{Instant, NodeId, World};
 
 /// Time between checks while there is no leader to send messages to.
@@ -257,42 +256,5 @@ impl World {
             };
             world.step(task, Event::StepDone(outcome));
         });
-    }
-
-    /// `Leases::take_over`.
-    pub(crate) fn take_over(
-        &mut self,
-        task: AgentTask,
-        ttl: Duration,
-        takeover: TakeOver,
-        deadline: Instant,
-    ) {
-        let node = task.node;
-        sealed::takeover_begins(self, node);
-        let granted = move |world: &mut World, granted: Result<LeaseId, Unknown>| {
-            let Ok(lease) = granted else {
-                return world.acquired(task, Err(Unknown));
-            };
-            world.set_leader_lease(task, Some((lease, ttl)));
-            let done = move |world: &mut World, taken| {
-                if let Ok(false) = taken {
-                    world.set_leader_lease(task, None);
-                }
-                world.acquired(task, taken);
-            };
-            if !world.plan.two_writes {
-                let both = move |world: &mut World| world.replace_leader(node, lease, takeover);
-                return world.ask_store(task, deadline, both, done);
-            }
-            // The read before the two writes is omitted, because anything may happen after it.
-            let first = move |world: &mut World| world.write_sync(node, takeover.sync);
-            let second =
-                move |world: &mut World| world.replace_leader_key(node, lease, takeover.leader);
-            world.ask_store(task, deadline, first, move |world, written| match written {
-                Ok(true) => world.ask_store(task, deadline, second, done),
-                other => done(world, other),
-            });
-        };
-        self.ask_store(task, deadline, move |world| world.grant(ttl), granted);
     }
 }

@@ -95,6 +95,10 @@ impl Store {
         Store::default()
     }
 
+    pub(crate) fn last_version(&self) -> Version {
+        Version(self.next)
+    }
+
     fn version(&mut self) -> Version {
         self.next += 1;
         Version(self.next)

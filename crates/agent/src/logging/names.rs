@@ -9,7 +9,6 @@ const LOGGERS: [(&str, &str); 36] = [
     ("primacy_agent::failsafe", "patroni.ha"),
     ("primacy_agent::fencing", "patroni.watchdog.fence"),
     ("primacy_agent::jobs", "patroni.ha"),
-    ("primacy_agent::leases", "patroni.ha"),
     ("primacy_agent::logging", "patroni.log"),
     ("primacy_agent::peers", "patroni.request"),
     ("primacy_agent::settings", "patroni.config"),
@@ -23,6 +22,7 @@ const LOGGERS: [(&str, &str); 36] = [
     ("primacy_dcs", "patroni.dcs"),
     ("primacy_fence", "patroni.watchdog.fence"),
     ("primacy_ha", "patroni.ha"),
+    ("primacy_leases", "patroni.ha"),
     ("primacy_net", "patroni.request"),
     (
         "primacy_postgres::bootstrap",

@@ -1,7 +1,9 @@
-use super::*;
-use primacy_config::local::{LogFormat, LogType};
 use std::time::Duration;
+
+use primacy_config::local::{LogFormat, LogType};
 use tracing::{debug, error, info, subscriber::with_default, warn};
+
+use super::*;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -3,27 +3,25 @@
 use std::sync::Arc;
 
 use primacy_config::parameters::Managed;
-use primacy_dcs::Renewal;
 use primacy_ha::{
-    Action, CallbackEvent, Event, Job, JobReport, Lease, LogLevel, Moment, RenewalResult, Step,
-    StepOutcome, Upstream,
+    Action, BackgroundStep, CallbackEvent, Event, Job, JobReport, Lease, LocalStep, LogLevel,
+    Moment, StoreStep, Upstream,
 };
-use primacy_model::{JournalKind, MemberName, Role};
-use primacy_postgres::{
-    Callback, ObserveOptions, Server, StopMode, StopRequest, WalMarker, kill_now,
-};
+use primacy_leases::Publication;
+use primacy_model::{JournalKind, MemberName, Role, State};
+use primacy_postgres::{Callback, ObserveOptions, WalMarker, kill_now};
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::announcements::Announcement;
 use super::requests::Reply;
-use super::store_writes::StoreWrite;
 use super::{OBSERVATION_TIMEOUT, SYNCHRONOUS_STANDBY_NAMES, Shell};
 use crate::citus::CoordinatorClient;
 use crate::consul_service::Registration;
 use crate::errors::chain;
 use crate::jobs::{self, JobContext};
-use crate::leases::Sight;
 use crate::logging::OUTCOME;
 use crate::peers::ask_members;
 use crate::steps::{self, StepContext};
@@ -39,15 +37,8 @@ impl Shell {
                 followed_within,
             } => {
                 let leases = Arc::clone(&self.leases);
-                self.report(async move {
-                    let by = clock::instant(deadline);
-                    match leases.look_at_cluster(followed_within, by).await {
-                        Ok(Sight::Read(cluster)) => Event::ClusterRead(Ok(cluster)),
-                        Ok(Sight::Followed(cluster)) => Event::ClusterFollowed(cluster),
-                        Ok(Sight::Unchanged) => Event::ClusterUnchanged,
-                        Err(error) => Event::ClusterRead(Err(chain(&error))),
-                    }
-                });
+                let by = clock::instant(deadline);
+                self.report(async move { leases.view(followed_within, by).await });
             }
             Action::Observe {
                 sent,
@@ -108,19 +99,13 @@ impl Shell {
                 let ttl = self.machine.global().ttl;
                 self.report(async move {
                     let by = clock::instant(deadline);
-                    let renewal = match adopting {
-                        true => leases.adopt(ttl, by).await,
-                        false => leases.renew(ttl, by).await,
-                    };
-                    let result = match renewal {
-                        Ok(Renewal::Renewed { .. }) => RenewalResult::Renewed,
-                        Ok(Renewal::Lapsed) => RenewalResult::Lapsed,
-                        Err(error) => RenewalResult::Failed(chain(&error)),
-                    };
+                    let result = leases.renew(adopting, ttl, by).await;
                     Event::Renewed { sent, result }
                 });
             }
             Action::Perform { step, deadline } => self.perform_step(step, clock::instant(deadline)),
+            Action::Write { step, deadline } => self.write(step, clock::instant(deadline)),
+            Action::Spawn { step, deadline } => self.spawn(step, clock::instant(deadline)),
             Action::StartJob(job) => self.start_job(job),
             Action::CancelJob => self.cancel_job.cancel(),
             Action::KillNow => self.kill(),
@@ -135,19 +120,23 @@ impl Shell {
                 let leads = self.machine.lease() != Lease::None;
                 let coordinator = self.coordinator();
                 let local = &self.configuration.effective().local;
-                let write = StoreWrite::Member {
-                    service: Registration::of(local, &data, ttl),
-                    data,
-                    ttl,
-                    leads,
-                    status: self.status.take_if(|_| leads),
+                let status = self.status.take_if(|_| leads);
+                let _ = self.announcements.send(Announcement::Member {
+                    service: Box::new(Registration::of(local, &data, ttl)),
+                    accepts_writes: data.role == Some(Role::Primary)
+                        && data.state == Some(State::Running),
+                    published: self.queue(Publication::Member {
+                        data,
+                        status,
+                        leads,
+                        ttl,
+                    }),
                     coordinator,
-                };
-                let _ = self.writes.send(write);
+                });
             }
             Action::WriteStatus(status) => self.status = Some(status),
             Action::WriteFailsafe(map) => {
-                let _ = self.writes.send(StoreWrite::Failsafe(map));
+                self.queue(Publication::Failsafe(map));
             }
             Action::ApplyDynamic(dynamic) => {
                 if let Err(error) = self.configuration.take_dynamic(&dynamic) {
@@ -222,8 +211,8 @@ impl Shell {
         });
     }
 
-    fn perform_step(&mut self, mut step: Step, deadline: Instant) {
-        if let Step::SetSynchronousStandbyNames(value @ None) = &mut step {
+    fn perform_step(&mut self, mut step: LocalStep, deadline: Instant) {
+        if let LocalStep::SetSynchronousStandbyNames(value @ None) = &mut step {
             // The user's own value, if there is one, is what an unmanaged configuration says.
             let role = self.machine.memory().role;
             let unmanaged =
@@ -232,74 +221,58 @@ impl Shell {
             *value = unmanaged.parameters.get(SYNCHRONOUS_STANDBY_NAMES).cloned();
         }
         let context = self.step_context();
-        if step == Step::Checkpoint {
-            let server = self.server.clone();
-            self.report(async move {
-                let result = server.checkpoint(deadline).await;
-                Event::CheckpointDone(result.map_err(|error| chain(&error)))
-            });
-        } else if let Step::ChangeLogicalSlots { database, changes } = step {
-            let server = self.server.clone();
-            self.report(async move { slots::change(&server, database, changes, deadline).await });
-        } else if let Step::CompareLogicalSlots {
-            source,
-            physical,
-            logical,
-        } = step
-        {
-            let server = self.server.clone();
-            self.report(async move {
-                slots::compare(&server, &source, physical, logical, deadline).await
-            });
-        } else if step == Step::CancelBootstrap {
-            let server = self.server.clone();
-            let writes = self.writes.clone();
-            tokio::spawn(async move {
-                if let Err(error) = abandon(&server, deadline).await {
-                    tracing::error!(
-                        "the data directory could not be moved aside: {}",
-                        chain(&error)
-                    );
+        self.report(async move { Event::StepDone(steps::perform(step, &context, deadline).await) });
+    }
+
+    pub(super) fn queue(&self, publication: Publication) -> JoinHandle<bool> {
+        tokio::spawn(Arc::clone(&self.leases).queue(publication))
+    }
+
+    fn write(&self, step: StoreStep, deadline: Instant) {
+        let abandoned = (step == StoreStep::CancelBootstrap).then(|| self.server.clone());
+        let (ttl, dynamic) = (self.machine.global().ttl, self.configuration.dynamic());
+        let write = Arc::clone(&self.leases).queue_step(step, ttl, dynamic.clone(), deadline);
+        self.report(async move {
+            if let Some(server) = abandoned
+                && let Err(error) = steps::abandon(&server, deadline).await
+            {
+                tracing::error!(
+                    "the data directory could not be moved aside: {}",
+                    chain(&error)
+                );
+            }
+            Event::StepDone(write.await)
+        });
+    }
+
+    fn spawn(&self, step: BackgroundStep, deadline: Instant) {
+        let server = self.server.clone();
+        self.report(async move {
+            match step {
+                BackgroundStep::Checkpoint => {
+                    let result = server.checkpoint(deadline).await;
+                    Event::CheckpointDone(result.map_err(|error| chain(&error)))
                 }
-                let _ = writes.send(StoreWrite::Step(
-                    Box::new((Step::CancelBootstrap, context)),
-                    deadline,
-                ));
-            });
-        } else if let Step::ActivateWatchdog { timeout } = step {
-            let thread = self.watchdog.clone();
-            let config = self.configuration.effective().local.watchdog.clone();
-            let least = self.machine.global().loop_wait;
-            self.report(async move {
-                Event::StepDone(thread.activate(config, timeout, least, deadline).await)
-            });
-        } else if step == Step::AbandonBootstrap {
-            let server = self.server.clone();
-            self.report(async move {
-                Event::StepDone(match abandon(&server, deadline).await {
-                    Ok(()) => StepOutcome::Done,
-                    Err(error) => StepOutcome::Failed(chain(&error)),
-                })
-            });
-        } else if steps::writes_to_store(&step) {
-            let _ = self
-                .writes
-                .send(StoreWrite::Step(Box::new((step, context)), deadline));
-        } else {
-            self.report(
-                async move { Event::StepDone(steps::perform(step, &context, deadline).await) },
-            );
-        }
+                BackgroundStep::ChangeLogicalSlots { database, changes } => {
+                    slots::change(&server, database, changes, deadline).await
+                }
+                BackgroundStep::CompareLogicalSlots {
+                    source,
+                    physical,
+                    logical,
+                } => slots::compare(&server, &source, physical, logical, deadline).await,
+            }
+        });
     }
 
     fn step_context(&self) -> StepContext {
         let global = self.machine.global();
         StepContext {
             store: self.store.clone(),
-            leases: Arc::clone(&self.leases),
+
             server: self.server.clone(),
             name: self.configuration.effective().local.name.clone(),
-            ttl: global.ttl,
+            loop_wait: global.loop_wait,
             recovery: self.recovery_context(),
             keep_timelines: global.max_timelines_history,
             in_recovery: self
@@ -307,7 +280,8 @@ impl Shell {
                 .wal
                 .as_ref()
                 .is_some_and(|wal| !wal.is_primary()),
-            dynamic: self.configuration.dynamic().clone(),
+            watchdog: self.watchdog.clone(),
+            watchdog_config: self.configuration.effective().local.watchdog.clone(),
         }
     }
 
@@ -438,21 +412,4 @@ fn describe(entry: &primacy_ha::JournalEntry) -> String {
     } else {
         format!("{} ({})", entry.outcome, reasons.join("; "))
     }
-}
-
-/// A bootstrap that failed: nothing of it may be taken for a cluster later.
-async fn abandon(server: &Server, deadline: Instant) -> Result<(), primacy_postgres::Error> {
-    let timeout = Some(deadline.saturating_duration_since(Instant::now()));
-    let mode = StopMode::Immediate;
-    server
-        .stop(StopRequest {
-            mode,
-            checkpoint: false,
-            timeout,
-            events: None,
-        })
-        .await?;
-    let deadline = deadline + OBSERVATION_TIMEOUT;
-    server.move_data_directory_aside(deadline).await?;
-    server.mark_bootstrap_finished(deadline).await
 }

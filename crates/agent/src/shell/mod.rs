@@ -4,10 +4,10 @@
 //! a network does.
 
 mod actions;
+mod announcements;
 mod requests;
 mod server_settings;
 mod snapshot;
-mod store_writes;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use jiff::Timestamp;
 use primacy_config::ConfigError;
 use primacy_dcs::{ClusterStore, Subject, WatchEvent};
 use primacy_ha::{Event, Exit, JobProgress, JobReport, Lease, Machine, StoreKey};
+use primacy_leases::{Leases, Publication};
 use primacy_model::{MemberData, Observation, PostmasterIdentity, Process, Role};
 use primacy_net::HttpClient;
 use primacy_postgres::{Callback, CallbackRunner, Server, postmaster_death};
@@ -25,20 +26,20 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::announcements::{Announcement, announce};
 use self::requests::Reply;
-use self::store_writes::{StoreWrite, write_in_order};
 use crate::api::ApiServer;
 use crate::configuration::Configuration;
 use crate::consul_service::Registrar;
 use crate::diagnosis::{Diagnosis, Failures};
 use crate::fencing::{Fencing, Keeper};
 use crate::journal::Journal;
-use crate::leases::Leases;
 use crate::logging::Logging;
 use crate::problems::warn_of_lost_standby;
 use crate::published::Published;
 use crate::pulse::SharedContact;
 use crate::request::Request;
+use crate::store_keys::StoreKeys;
 use crate::supervisor::Supervisor;
 use crate::watchdog::WatchdogThread;
 use crate::{clock, pending_restarts, pulse, reconfigure, settings, silent_standbys};
@@ -57,7 +58,7 @@ pub(crate) struct Shell {
     store: ClusterStore,
     /// In a worker group of a Citus cluster.
     coordinator_group: Option<ClusterStore>,
-    leases: Arc<Leases>,
+    leases: Arc<Leases<StoreKeys>>,
     server: Server,
     version: u32,
     callbacks: CallbackRunner,
@@ -72,8 +73,7 @@ pub(crate) struct Shell {
     published: watch::Sender<Arc<Published>>,
     lease: watch::Sender<Lease>,
     events: mpsc::UnboundedSender<Event>,
-    /// Writes to the store, in order: one task performs them.
-    writes: mpsc::UnboundedSender<StoreWrite>,
+    announcements: mpsc::UnboundedSender<Announcement>,
     /// Goes with the member key, if that follows in the same step.
     status: Option<primacy_model::Status>,
     cancel_job: CancellationToken,
@@ -139,18 +139,11 @@ type Reread = Result<serde_json::Value, ConfigError>;
 impl Shell {
     pub(crate) fn new(parts: Parts) -> (Self, mpsc::UnboundedReceiver<Event>) {
         let (events, receiver) = mpsc::unbounded_channel();
-        let (writes, queue) = mpsc::unbounded_channel();
+        let (announcements, queue) = mpsc::unbounded_channel();
         let (rereads, reread) = mpsc::unbounded_channel();
         let name = parts.configuration.effective().local.name.clone();
-        let leases = Arc::new(Leases::new(parts.store.clone(), name.clone()));
-        tokio::spawn(write_in_order(
-            queue,
-            parts.store.clone(),
-            Arc::clone(&leases),
-            parts.registrar,
-            name,
-            events.clone(),
-        ));
+        let leases = StoreKeys::leases(parts.store.clone(), name);
+        tokio::spawn(announce(queue, parts.registrar));
         if let Some(keeper) = parts.keeper {
             tokio::spawn(keeper.keep(events.clone()));
         }
@@ -193,7 +186,7 @@ impl Shell {
             published: parts.published,
             lease: watch::Sender::new(Lease::None),
             events,
-            writes,
+            announcements,
             status: None,
             cancel_job: CancellationToken::new(),
             watched: None,
@@ -267,7 +260,8 @@ impl Shell {
             if let Some(exit) = self.exit.take() {
                 self.supervisor.stopping();
                 let (done, flushed) = oneshot::channel();
-                let _ = self.writes.send(StoreWrite::Flush(done));
+                let _ = self.announcements.send(Announcement::Flush(done));
+                let flushed = futures_util::future::join(self.leases.turn(), flushed);
                 let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, flushed).await;
                 let journal = Arc::clone(&self.journal);
                 let _ = tokio::task::spawn_blocking(move || journal.flush(SHUTDOWN_TIMEOUT)).await;
@@ -317,7 +311,7 @@ impl Shell {
             self.perform(action);
         }
         if let Some(status) = self.status.take() {
-            let _ = self.writes.send(StoreWrite::Status(status));
+            self.queue(Publication::Status(status));
         }
         self.publish();
         if looked {
@@ -382,7 +376,7 @@ impl Shell {
             WatchEvent::Delete { .. } | WatchEvent::Reached(_) | WatchEvent::Resync => None,
         };
         let subject = self.store.subject(&event);
-        self.leases.watched(event);
+        self.leases.keys().watched(event);
         let key = match subject {
             Subject::Leader => StoreKey::Leader(value),
             Subject::Config => StoreKey::Config,

@@ -1,8 +1,7 @@
+use super::dcs::Url;
 use crate::section::Section;
 use crate::tree::empty;
 use crate::{ConfigError, HostPort, Secret};
-
-use super::dcs::Url;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct ConsulSection {

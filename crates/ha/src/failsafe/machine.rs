@@ -10,7 +10,7 @@ use super::bridge;
 use super::state::{
     FailsafeAnswer, FailsafeLeader, FailsafePromise, FailsafeReply, FailsafeVerdict,
 };
-use crate::decision::{LogLevel, Step};
+use crate::decision::{LogLevel, Step, StoreStep};
 use crate::lease::state::Lease;
 use crate::machine::{Action, KILL_MARGIN, Machine, Pass};
 use crate::time::Moment;
@@ -297,7 +297,10 @@ impl Machine {
         let acquiring = self.heartbeat.acquisition_unverified
             || matches!(
                 self.pass,
-                Pass::Acting(Step::AcquireLeader { .. } | Step::TakeOver(_) | Step::AdoptLease)
+                Pass::Acting(
+                    Step::Store(StoreStep::AcquireLeader { .. } | StoreStep::TakeOver(_))
+                        | Step::AdoptLease
+                )
             );
         let answer = failsafe::answer(&self.situation(None, now, wall), acquiring, &leader);
         let name = leader.name.clone();

@@ -33,7 +33,7 @@ use primacy_model::{Version, slot_name};
 use self::state::{
     FailsafeAnswer, FailsafeLeader, FailsafePromise, FailsafeReply, FailsafeVerdict,
 };
-use crate::decision::{Job, Step};
+use crate::decision::{Job, Step, StoreStep};
 use crate::lease::state::Lease;
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
@@ -102,7 +102,7 @@ pub(crate) fn unwanted_lock(s: &Situation<'_>, why: &mut Reasons) -> Option<Step
     why.outcome(format!(
         "released the leader key: {name} is the leader in failsafe mode"
     ));
-    Some(Step::ReleaseLeader { optime: None })
+    Some(Step::Store(StoreStep::ReleaseLeader { optime: None }))
 }
 
 /// The members to ask, each by its API address, not counting this one: all that were `seen` in `/failsafe`, and all

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use primacy_model::{Cluster, Member, Process, State};
 
-use crate::decision::{DemotionMode, Job, LogLevel, Step, Upstream};
+use crate::decision::{DemotionMode, Job, LocalStep, LogLevel, Step, Upstream};
 use crate::leader::demotion::demote;
 use crate::lease::state::Lease;
 use crate::reasons::{Reasons, RuleResult};
@@ -72,7 +72,7 @@ pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Rea
             "resuming replay, which was paused by hand. To keep it paused, use `primacy pause`",
         );
         why.outcome("resuming replay");
-        return Step::ResumeReplay;
+        return Step::Local(LocalStep::ResumeReplay);
     }
     if rewind::is_to_be_compared(s) {
         why.record(Rule::DivergenceCompare, "not compared with the leader yet");
@@ -201,7 +201,7 @@ fn point_at(
     };
     why.record(Rule::FollowUpstream, reason);
     why.outcome(format!("following {upstream}"));
-    Some(Step::Follow(upstream.clone()))
+    Some(Step::Local(LocalStep::Follow(upstream.clone())))
 }
 
 /// After a lost connection, PostgreSQL waits for `wal_retrieve_retry_interval`, 5 s by default, before it connects again. The
@@ -225,7 +225,7 @@ fn reconnect(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<
         format!("no WAL arrives, and {name} is running"),
     );
     why.outcome(format!("connecting to {name} again"));
-    Some(Step::Reconnect)
+    Some(Step::Local(LocalStep::Reconnect))
 }
 
 /// Returns the upstream that this member should follow.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use primacy_model::{Cluster, Process};
 
 use super::state::Demotion;
-use crate::decision::{DemotionMode, Job, Step, StopReason};
+use crate::decision::{DemotionMode, Job, Step, StopReason, StoreStep};
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
@@ -29,9 +29,9 @@ pub(crate) fn decide(
             "PostgreSQL has stopped: the key may go",
         );
         why.outcome("released leader key voluntarily");
-        return Some(Step::ReleaseLeader {
+        return Some(Step::Store(StoreStep::ReleaseLeader {
             optime: demotion.shutdown_lsn,
-        });
+        }));
     }
     if demotion.mode == DemotionMode::Offline {
         return None;

@@ -2,7 +2,7 @@
 
 use primacy_model::{Cluster, History, HistoryEntry, Lsn, Timeline};
 
-use crate::decision::Step;
+use crate::decision::{LocalStep, Step};
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
@@ -41,7 +41,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         Rule::HistoryWrite,
         format!("/history does not lead up to timeline {timeline}"),
     );
-    Some(Step::WriteHistory(timeline))
+    Some(Step::Local(LocalStep::WriteHistory(timeline)))
 }
 
 /// Builds `/history` from the local history file. The last entry gets the time and leader of this promotion. Older entries keep their

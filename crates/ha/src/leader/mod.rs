@@ -10,7 +10,7 @@ use std::time::Duration;
 use primacy_model::{Cluster, Role};
 
 use self::demotion::demote;
-use crate::decision::{DemotionMode, Job, Step};
+use crate::decision::{BackgroundStep, DemotionMode, Job, Step, StoreStep};
 use crate::lease::fence;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rules::Rule;
@@ -34,7 +34,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
                 "paused, and the lock owner is no primary",
             );
             why.outcome("PAUSE: removed leader lock because postgres is not running as primary");
-            return Ok(Step::ReleaseLeader { optime: None });
+            return Ok(Step::Store(StoreStep::ReleaseLeader { optime: None }));
         }
     }
     if !s.lease.is_held(s.now) {
@@ -69,7 +69,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
             ),
         );
         why.outcome("released leader key because pre_promote script failed");
-        return Ok(Step::ReleaseLeader { optime: None });
+        return Ok(Step::Store(StoreStep::ReleaseLeader { optime: None }));
     }
     if primary {
         Ok(lead(s, cluster, why))
@@ -111,7 +111,7 @@ fn lead(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
             format!("no checkpoint on timeline {timeline} yet"),
         );
         why.outcome("making the first checkpoint after the promotion");
-        return Step::Checkpoint;
+        return Step::Background(BackgroundStep::Checkpoint);
     }
     if let Some(step) = slots::decide(s, cluster, why) {
         return step;
@@ -140,7 +140,7 @@ fn promote(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
             return demote(s, DemotionMode::Immediate);
         }
         why.outcome("released leader key voluntarily: /sync is not what the lock was won by");
-        return Step::ReleaseLeader { optime: None };
+        return Step::Store(StoreStep::ReleaseLeader { optime: None });
     }
     if let Some(step) = replication::before_promotion(s, cluster, why) {
         return step;

@@ -3,7 +3,7 @@
 use primacy_model::{Cluster, Initialize};
 
 use crate::bootstrap;
-use crate::decision::Step;
+use crate::decision::{Step, StoreStep};
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
@@ -11,7 +11,7 @@ use crate::situation::Situation;
 /// Replaces only the observed version of `/config`, never a later one.
 pub(crate) fn write_config(cluster: &Cluster) -> Step {
     let empty = cluster.config.as_ref().map(|config| config.version);
-    Step::WriteConfig(empty.or(cluster.unreadable_config))
+    Step::Store(StoreStep::WriteConfig(empty.or(cluster.unreadable_config)))
 }
 
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
@@ -25,10 +25,10 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
             "/initialize holds no system identifier",
         );
         why.outcome("writing the system ID of the cluster");
-        return Some(Step::WriteInitialize {
+        return Some(Step::Store(StoreStep::WriteInitialize {
             identifier: mine.clone(),
             over: bootstrap::over(&cluster.initialize),
-        });
+        }));
     }
     let usable = cluster
         .config
@@ -48,7 +48,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
             "a write of /sync may arrive yet: whatever follows relies on what it holds now",
         );
         why.outcome("writing /sync once more");
-        return Some(Step::WriteSync(cluster.sync.clone()));
+        return Some(Step::Store(StoreStep::WriteSync(cluster.sync.clone())));
     }
     None
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::state::FenceState;
-use crate::decision::{DemotionMode, Step};
+use crate::decision::{DemotionMode, Step, StoreStep};
 use crate::leader::demotion::demote;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
@@ -24,7 +24,7 @@ pub(crate) fn before_leading(s: &Situation<'_>, why: &mut Reasons) -> Option<Ste
             return Some(demote(s, DemotionMode::Immediate));
         }
         why.outcome("released leader key because the fence cannot be started");
-        return Some(Step::ReleaseLeader { optime: None });
+        return Some(Step::Store(StoreStep::ReleaseLeader { optime: None }));
     }
     if s.memory.fence != FenceState::Armed && !s.is_primary() {
         why.record(

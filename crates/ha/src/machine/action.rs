@@ -7,7 +7,7 @@ use primacy_model::{MemberData, MemberName, Role, Status};
 use serde_json::{Map, Value};
 
 use super::JournalEntry;
-use crate::decision::{Exit, Job, LogLevel, Step};
+use crate::decision::{BackgroundStep, Exit, Job, LocalStep, LogLevel, StoreStep};
 use crate::failsafe::state::{FailsafeAnswer, FailsafeLeader};
 use crate::seal::{SealReport, SealRequest};
 use crate::time::Moment;
@@ -104,10 +104,19 @@ pub enum Action {
         sent: Moment,
         deadline: Moment,
     },
-    /// Perform a step; answer with [`Event::StepDone`], or for those that run in the background with
-    /// [`Event::CheckpointDone`], [`Event::LogicalSlotsChanged`], [`Event::LogicalSlotsCompared`].
+    /// Write to the store; answer with [`Event::StepDone`].
+    Write {
+        step: StoreStep,
+        deadline: Moment,
+    },
+    /// Perform a step; answer with [`Event::StepDone`].
     Perform {
-        step: Step,
+        step: LocalStep,
+        deadline: Moment,
+    },
+    /// Begin a step; answer with [`Event::CheckpointDone`], [`Event::LogicalSlotsChanged`], or [`Event::LogicalSlotsCompared`].
+    Spawn {
+        step: BackgroundStep,
         deadline: Moment,
     },
     /// Begin a job; answer with [`Event::JobProgress`] and once with [`Event::JobDone`].

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use primacy_model::{JournalKind, JournalPeer, JournalReason, JournalRecord, Lsn, MemberName};
 
 use super::{Action, Machine};
-use crate::decision::{Decision, LogLevel, Reason, Step};
+use crate::decision::{BackgroundStep, Decision, LocalStep, LogLevel, Reason, Step, StoreStep};
 use crate::lease::state::Lease;
 use crate::race::limitation;
 use crate::time::Moment;
@@ -133,7 +133,7 @@ impl Machine {
         }
         let requests_lock = matches!(
             decision.step,
-            Step::AcquireLeader { .. } | Step::TakeOver(_)
+            Step::Store(StoreStep::AcquireLeader { .. } | StoreStep::TakeOver(_))
         );
         let requested_lock = std::mem::replace(&mut self.log.limiter.requested_lock, requests_lock);
         if requested_lock && self.lease != Lease::None {
@@ -157,9 +157,11 @@ impl Machine {
         let repeated = if !resting {
             // Advancing slots is routine.
             let most = match decision.step {
-                Step::ChangeSlots(_)
-                | Step::ChangeLogicalSlots { .. }
-                | Step::CompareLogicalSlots { .. } => 1,
+                Step::Local(LocalStep::ChangeSlots(_))
+                | Step::Background(
+                    BackgroundStep::ChangeLogicalSlots { .. }
+                    | BackgroundStep::CompareLogicalSlots { .. },
+                ) => 1,
                 _ => MAX_PER_WINDOW,
             };
             self.log.limiter.admit(kind, most, false, now)

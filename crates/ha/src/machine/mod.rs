@@ -2,8 +2,8 @@
 //!
 //! The caller must:
 //!
-//! 1. Perform the actions of one [`Machine::step`] in order, without waiting for each to finish. A write to the store must not overtake an
-//!    earlier write of the same step.
+//! 1. Perform the actions of one [`Machine::step`] in order, without waiting for each to finish. `primacy-leases` defines which
+//!    writes to the store may overtake others.
 //! 2. Report each result as an [`Event`]. An action that expects an answer must get one by its deadline, even if the outcome is unknown.
 //! 3. Call `step` with [`Event::Tick`] no later than [`Machine::wake_at`].
 //!

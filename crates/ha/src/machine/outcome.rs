@@ -7,7 +7,9 @@ use primacy_model::{ControlState, Process, Role, State};
 
 use super::pass::is_safe_on_cached_view;
 use super::{Action, Answer, CallbackEvent, JobReport, Machine, StepOutcome};
-use crate::decision::{DemotionMode, Exit, Job, LogLevel, Step, StopReason, Upstream};
+use crate::decision::{
+    DemotionMode, Exit, Job, LocalStep, LogLevel, Step, StopReason, StoreStep, Upstream,
+};
 use crate::lease::state::Lease;
 use crate::operation::state::PendingOperation;
 use crate::rewind::state::RewindState;
@@ -38,33 +40,42 @@ impl Machine {
             // These two steps are retried later, but the rules must decide immediately how to continue without them.
             if !matches!(
                 step,
-                Step::ActivateWatchdog { .. } | Step::SetSynchronousStandbyNames(_)
+                Step::Local(
+                    LocalStep::ActivateWatchdog { .. } | LocalStep::SetSynchronousStandbyNames(_)
+                )
             ) {
                 self.retry_later(now);
             }
         }
         let done = outcome == StepOutcome::Done;
         self.log.last_failure.take_if(|_| done);
-        if matches!(step, Step::WriteSync(_)) && outcome != StepOutcome::Refused {
+        if matches!(step, Step::Store(StoreStep::WriteSync(_))) && outcome != StepOutcome::Refused {
             self.memory.seal.may_claim_sync = false;
         }
-        if done && matches!(step, Step::Seal(_) | Step::SetSynchronousStandbyNames(_)) {
+        if done
+            && matches!(
+                step,
+                Step::Local(LocalStep::Seal(_) | LocalStep::SetSynchronousStandbyNames(_))
+            )
+        {
             // These steps do not change the store.
             self.passes.acting_since = self.read.sent_at;
         }
         match step {
-            Step::TakeOver(_) if matches!(outcome, StepOutcome::Failed(_)) => {
+            Step::Store(StoreStep::TakeOver(_)) if matches!(outcome, StepOutcome::Failed(_)) => {
                 self.heartbeat.acquisition_unverified = true;
                 self.memory.seal.takeover_outcome_unknown = true;
             }
-            Step::AcquireLeader { .. } if matches!(outcome, StepOutcome::Failed(_)) => {
+            Step::Store(StoreStep::AcquireLeader { .. })
+                if matches!(outcome, StepOutcome::Failed(_)) =>
+            {
                 self.heartbeat.acquisition_unverified = true;
                 self.memory.race.acquisition_outcome_unknown = true;
             }
-            Step::AcquireLeader { .. } | Step::TakeOver(_) if done => {
+            Step::Store(StoreStep::AcquireLeader { .. } | StoreStep::TakeOver(_)) if done => {
                 self.memory.race.acquisition_outcome_unknown = false;
                 self.memory.seal.takeover_outcome_unknown = false;
-                let taken_over = matches!(step, Step::TakeOver(_));
+                let taken_over = matches!(step, Step::Store(StoreStep::TakeOver(_)));
                 let sync = self.view.as_ref().map(|view| &view.sync);
                 self.memory.seal.may_claim_sync =
                     !taken_over && sync.is_none_or(|sync| !sync.has_leader(&self.local.name));
@@ -85,12 +96,12 @@ impl Machine {
                 self.memory.sync.write_outcome_unknown = !taken_over;
                 self.published.status = None;
             }
-            Step::WriteSync(_) | Step::DeleteSync(_) => match outcome {
+            Step::Store(StoreStep::WriteSync(_) | StoreStep::DeleteSync(_)) => match outcome {
                 StepOutcome::Done => self.memory.sync.write_outcome_unknown = false,
                 StepOutcome::Failed(_) => self.memory.sync.write_outcome_unknown = true,
                 _ => {}
             },
-            Step::ReleaseLeader { .. } => {
+            Step::Store(StoreStep::ReleaseLeader { .. }) => {
                 if let Some(demotion) = &mut self.memory.demotion
                     && done
                 {
@@ -98,23 +109,25 @@ impl Machine {
                 }
                 self.published.member = None;
             }
-            Step::ClaimInitialize if done => {
+            Step::Store(StoreStep::ClaimInitialize) if done => {
                 self.memory.bootstrapping = Some(None);
                 self.start_job(bootstrap::first_job(&self.global), now, actions);
             }
-            Step::ClaimInitialize if outcome == StepOutcome::Refused => self.retry_later(now),
-            Step::WriteInitialize { .. }
+            Step::Store(StoreStep::ClaimInitialize) if outcome == StepOutcome::Refused => {
+                self.retry_later(now)
+            }
+            Step::Store(StoreStep::WriteInitialize { .. })
                 if outcome == StepOutcome::Refused && self.memory.bootstrapping.is_some() =>
             {
                 // Another member is creating the cluster, or has created it.
                 self.memory.bootstrapping = Some(Some(false));
             }
-            Step::ForgetBootstrap if done => self.memory.bootstrapping = None,
-            Step::CancelBootstrap => {
+            Step::Local(LocalStep::ForgetBootstrap) if done => self.memory.bootstrapping = None,
+            Step::Store(StoreStep::CancelBootstrap) => {
                 let reason = "failed to bootstrap the cluster; the log above says why".to_owned();
                 actions.push(Action::Exit(Exit { code: 1, reason }));
             }
-            Step::SetSynchronousStandbyNames(value) => {
+            Step::Local(LocalStep::SetSynchronousStandbyNames(value)) => {
                 // After a failure, the new value may still take effect.
                 self.memory.sync.effective_names = done.then(|| value.clone().unwrap_or_default());
                 self.memory.sync.names_failed_at = (!done).then_some(now);
@@ -127,7 +140,7 @@ impl Machine {
                 }
             }
             // Delay the retry after any failure, so that other work can proceed.
-            Step::ChangeSlots(_) => {
+            Step::Local(LocalStep::ChangeSlots(_)) => {
                 self.memory.slots.retry_at = (!done).then(|| now + self.global.loop_wait);
                 if done && is_safe_on_cached_view(&step) {
                     // The next pass starts immediately and may also use the cached view.
@@ -135,18 +148,20 @@ impl Machine {
                     self.passes.next = now;
                 }
             }
-            Step::WriteHistory(timeline) => {
+            Step::Local(LocalStep::WriteHistory(timeline)) => {
                 self.memory.promotion.history_done = done.then_some(timeline);
                 self.memory.promotion.history_failed_at = (!done).then_some(now);
             }
-            Step::Reconnect => self.memory.follow.reconnected_at = Some(now),
-            Step::Seal(version) => {
+            Step::Local(LocalStep::Reconnect) => self.memory.follow.reconnected_at = Some(now),
+            Step::Local(LocalStep::Seal(version)) => {
                 if let Some(seal) = &mut self.memory.seal.seal {
                     seal.is_effective = done && seal.version == version;
                 }
             }
-            Step::ActivateWatchdog { .. } => self.watchdog_activated(&outcome, now),
-            Step::Follow(upstream) => match outcome {
+            Step::Local(LocalStep::ActivateWatchdog { .. }) => {
+                self.watchdog_activated(&outcome, now)
+            }
+            Step::Local(LocalStep::Follow(upstream)) => match outcome {
                 StepOutcome::Done => {
                     self.memory.follow.needs_restart = None;
                     if let Process::Running(identity) = self.server.process {

@@ -10,7 +10,7 @@ use super::{
     Action, CallbackEvent, Machine, Pass, RACE_VIEW_LIMIT, RENEWAL_RETRY, RETRY, STEPS_IN_A_ROW_MAX,
 };
 use crate::decide::decide;
-use crate::decision::{LogLevel, Step};
+use crate::decision::{BackgroundStep, LocalStep, LogLevel, Step, StoreStep};
 use crate::lease::state::Lease;
 use crate::seal::SealAnswers;
 use crate::situation::{Situation, StoreView};
@@ -239,8 +239,10 @@ impl Machine {
             return;
         }
         let asked = now.since(self.read.sent_at);
-        if matches!(decision.step, Step::AcquireLeader { .. } | Step::AdoptLease)
-            && asked > self.global.retry_timeout + RACE_VIEW_LIMIT
+        if matches!(
+            decision.step,
+            Step::Store(StoreStep::AcquireLeader { .. }) | Step::AdoptLease
+        ) && asked > self.global.retry_timeout + RACE_VIEW_LIMIT
         {
             // A read takes this long only if the agent was frozen or suspended. Other members may have led since.
             self.restart_pass();
@@ -328,23 +330,17 @@ impl Machine {
                 }
                 self.end_pass(now, wall, actions);
             }
-            Step::Checkpoint => {
-                self.memory.promotion.checkpoint_running = true;
-                actions.push(Action::Perform {
-                    step,
-                    deadline: now + Duration::from_secs(3600),
-                });
-                self.pass = Pass::Idle;
-                self.passes.rerun_requested = true;
-            }
-            Step::ChangeLogicalSlots { .. } | Step::CompareLogicalSlots { .. } => {
-                self.begin_slot_work(&step, now);
-                actions.push(Action::Perform {
-                    step,
-                    deadline: now + self.observation_budget(),
-                });
-                self.pass = Pass::Idle;
-                self.passes.rerun_requested = true;
+            Step::Background(step) => {
+                let timeout = if step == BackgroundStep::Checkpoint {
+                    self.memory.promotion.checkpoint_running = true;
+                    Duration::from_secs(3600)
+                } else {
+                    self.begin_slot_work(&step, now);
+                    self.observation_budget()
+                };
+                let deadline = now + timeout;
+                actions.push(Action::Spawn { step, deadline });
+                self.restart_pass();
             }
             Step::WithdrawFromSync => {
                 self.memory.sync_withdrawn_at = Some(now);
@@ -356,54 +352,64 @@ impl Machine {
                 self.pass = Pass::Acting(Step::Exit(exit.clone()));
                 actions.push(Action::Exit(exit));
             }
-            step => {
-                self.passes.steps_in_a_row += 1;
-                if self.passes.steps_in_a_row > STEPS_IN_A_ROW_MAX {
-                    actions.push(Action::Log(
-                        LogLevel::Warning,
-                        format!(
-                            "{} steps in a row without coming to rest",
-                            self.passes.steps_in_a_row
-                        ),
-                    ));
-                    self.retry_later(now);
-                    self.pass = Pass::Idle;
-                    return;
-                }
-                if matches!(step, Step::ReleaseLeader { .. }) {
-                    self.end_bridging(now, actions);
-                    self.lease = Lease::None;
-                }
-                if matches!(step, Step::CancelBootstrap) {
-                    self.memory.bootstrapping = Some(Some(false));
-                }
-                self.begin_seal(&step, now);
-                let budget = match step {
-                    Step::Seal(_)
-                    | Step::SetSynchronousStandbyNames(_)
-                    | Step::ChangeSlots(_)
-                    | Step::Follow(_) => self.observation_budget(),
-                    Step::CancelBootstrap | Step::AbandonBootstrap => self.global.retry_timeout * 2,
-                    _ => self.global.retry_timeout,
-                };
-                self.pass = Pass::Acting(step.clone());
-                self.passes.acting_since = now;
-                if matches!(
-                    self.pass,
-                    Pass::Acting(Step::AcquireLeader { .. } | Step::TakeOver(_))
-                ) {
-                    self.heartbeat.requested_ttl = self.global.ttl;
-                    let sync = self.view.as_ref().map(|view| &view.sync);
-                    let wanted = self.global.synchronous_mode != SynchronousMode::Off;
-                    self.memory.race.sync_version =
-                        sync.filter(|_| wanted).and_then(|sync| sync.version);
-                }
-                actions.push(Action::Perform {
-                    step,
-                    deadline: now + budget,
-                });
+            Step::Store(_) | Step::Local(_) if self.passes.steps_in_a_row >= STEPS_IN_A_ROW_MAX => {
+                let text = format!(
+                    "stopped after {STEPS_IN_A_ROW_MAX} consecutive steps: the HA rules do not converge; please report this"
+                );
+                actions.push(Action::Log(LogLevel::Warning, text));
+                self.retry_later(now);
+                self.pass = Pass::Idle;
             }
+            Step::Store(step) => self.begin_write(step, now, actions),
+            Step::Local(step) => self.begin_local_step(step, now, actions),
         }
+    }
+
+    fn begin_write(&mut self, step: StoreStep, now: Moment, actions: &mut Vec<Action>) {
+        let mut deadline = now + self.global.retry_timeout;
+        match step {
+            StoreStep::ReleaseLeader { .. } => {
+                self.end_bridging(now, actions);
+                self.lease = Lease::None;
+            }
+            StoreStep::CancelBootstrap => {
+                self.memory.bootstrapping = Some(Some(false));
+                deadline = deadline + self.global.retry_timeout;
+            }
+            StoreStep::AcquireLeader { .. } | StoreStep::TakeOver(_) => {
+                self.heartbeat.requested_ttl = self.global.ttl;
+                let sync = self.view.as_ref().map(|view| &view.sync);
+                let wanted = self.global.synchronous_mode != SynchronousMode::Off;
+                self.memory.race.sync_version =
+                    sync.filter(|_| wanted).and_then(|sync| sync.version);
+            }
+            _ => {}
+        }
+        self.await_outcome(Step::Store(step.clone()), now);
+        actions.push(Action::Write { step, deadline });
+    }
+
+    fn begin_local_step(&mut self, step: LocalStep, now: Moment, actions: &mut Vec<Action>) {
+        if let LocalStep::Seal(version) = step {
+            self.begin_seal(version, now);
+        }
+        let timeout = match step {
+            LocalStep::Seal(_)
+            | LocalStep::SetSynchronousStandbyNames(_)
+            | LocalStep::ChangeSlots(_)
+            | LocalStep::Follow(_) => self.observation_budget(),
+            LocalStep::AbandonBootstrap => self.global.retry_timeout * 2,
+            _ => self.global.retry_timeout,
+        };
+        let deadline = now + timeout;
+        self.await_outcome(Step::Local(step.clone()), now);
+        actions.push(Action::Perform { step, deadline });
+    }
+
+    fn await_outcome(&mut self, step: Step, now: Moment) {
+        self.pass = Pass::Acting(step);
+        self.passes.acting_since = now;
+        self.passes.steps_in_a_row += 1;
     }
 
     pub(crate) fn end_pass(&mut self, now: Moment, wall: Timestamp, actions: &mut Vec<Action>) {
@@ -452,7 +458,7 @@ impl Machine {
 pub(crate) fn is_safe_on_cached_view(step: &Step) -> bool {
     match step {
         Step::Wait | Step::WaitUntil(_) => true,
-        Step::ChangeSlots(changes) => changes
+        Step::Local(LocalStep::ChangeSlots(changes)) => changes
             .iter()
             .all(|change| matches!(change, SlotChange::Advance { .. })),
         _ => false,

@@ -3,7 +3,7 @@
 use primacy_model::Cluster;
 
 use super::state::Shutdown;
-use crate::decision::{Exit, Job, Step, StopMode, StopReason};
+use crate::decision::{Exit, Job, Step, StopMode, StopReason, StoreStep};
 use crate::lease::state::Lease;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rules::Rule;
@@ -86,9 +86,9 @@ pub(crate) fn decide(
             Rule::DemotionRelease,
             "PostgreSQL has stopped: the key may go",
         );
-        return Ok(Step::ReleaseLeader {
+        return Ok(Step::Store(StoreStep::ReleaseLeader {
             optime: shutdown.stopped.flatten(),
-        });
+        }));
     }
     end(0, "shut down")
 }
@@ -109,7 +109,7 @@ fn release_early(
             Rule::DemotionEarlyRelease,
             format!("a candidate has the shutdown checkpoint {lsn}"),
         );
-        return Ok(Step::ReleaseLeader { optime: Some(lsn) });
+        return Ok(Step::Store(StoreStep::ReleaseLeader { optime: Some(lsn) }));
     }
     Ok(Step::Wait)
 }

@@ -3,7 +3,7 @@
 use primacy_model::{Cluster, DataDirectory, Member, MemberName, Process, Timeline, WalStatus};
 
 use super::members::in_sync;
-use crate::decision::{DemotionMode, Step};
+use crate::decision::{DemotionMode, Step, StoreStep};
 use crate::leader::demotion::demote;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
@@ -121,7 +121,7 @@ pub(crate) fn recheck_unconfirmed_lock(
     };
     why.record(Rule::RaceUnconfirmedLock, reason);
     why.outcome(outcome);
-    Some(Step::ReleaseLeader { optime: None })
+    Some(Step::Store(StoreStep::ReleaseLeader { optime: None }))
 }
 
 /// Returns whether the server has only been a standby since its WAL was last compared with a primary's.

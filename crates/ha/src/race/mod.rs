@@ -17,7 +17,7 @@ use self::comparison::compare_with_peers;
 use self::former_leader::primary_disqualification;
 use self::members::{in_sync, listed, race_members};
 use self::request::{drop_schedule, failover_after_winning, manual_failover};
-use crate::decision::{DemotionMode, Reason, Step};
+use crate::decision::{DemotionMode, Reason, Step, StoreStep};
 use crate::leader::demotion::demote;
 use crate::lease::fence;
 use crate::reasons::{Reasons, RuleResult};
@@ -59,9 +59,9 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
             return Ok(Step::WaitUntil(until));
         }
         why.outcome("trying to acquire the leader lock");
-        return Ok(Step::AcquireLeader {
+        return Ok(Step::Store(StoreStep::AcquireLeader {
             failover: failover_after_winning(s, cluster),
-        });
+        }));
     }
     if s.is_primary() {
         if s.global.pause {

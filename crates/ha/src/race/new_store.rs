@@ -11,7 +11,7 @@
 use primacy_model::{Cluster, Lsn, MemberName, Role};
 
 use super::RACE_INTERVAL;
-use crate::decision::{LogLevel, Step};
+use crate::decision::{LogLevel, Step, StoreStep};
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
@@ -69,7 +69,7 @@ pub(crate) fn publish_configuration(
         "/config is missing, and no leader has written it within ttl",
     );
     why.outcome("writing the dynamic configuration that this member remembers");
-    Some(Step::WriteConfig(None))
+    Some(Step::Store(StoreStep::WriteConfig(None)))
 }
 
 /// Returns a member that has the data of an existing cluster, although the store knows of none.

@@ -9,7 +9,7 @@ use super::comparison::compare_with_peers;
 use super::members::{everybody, in_sync, limitation, race_members};
 use super::position::WalPosition;
 use super::state::PeerReport;
-use crate::decision::Step;
+use crate::decision::{Step, StoreStep};
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
@@ -170,7 +170,7 @@ pub(super) fn drop_schedule(
         "the switchover is scheduled for later, and the leader is gone already",
     );
     why.outcome("dropping the scheduled switchover: the leader is gone before its time");
-    Some(Step::ClearFailover(request.version))
+    Some(Step::Store(StoreStep::ClearFailover(request.version)))
 }
 
 /// Returns the winner's update of `/failover`. In pause, the candidate stays in the request until it is the primary.

@@ -22,7 +22,7 @@ use self::names::{
 };
 use self::quorum::{Goal, Names, State as QuorumState, Transition, transitions};
 use self::walsenders::is_ambiguous;
-use crate::decision::{DemotionMode, LogLevel, Step};
+use crate::decision::{DemotionMode, LocalStep, LogLevel, Step, StoreStep};
 use crate::leader::demotion::demote;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
@@ -34,7 +34,9 @@ const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(200);
 /// Returns the primary's next change to synchronous replication, if one is needed.
 pub(crate) fn maintain(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     let step = next_change(s, cluster, why)?;
-    if matches!(step, Step::SetSynchronousStandbyNames(_)) && s.next_names_attempt().is_some() {
+    if matches!(step, Step::Local(LocalStep::SetSynchronousStandbyNames(_)))
+        && s.next_names_attempt().is_some()
+    {
         // Nothing relies on the names before they are in effect, and the other duties of a primary must not wait for them.
         why.record(
             Rule::SyncNamesFailed,
@@ -114,7 +116,9 @@ fn next_change(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Optio
             Rule::SyncNames,
             format!("synchronous_standby_names becomes {value:?}"),
         );
-        return Some(Step::SetSynchronousStandbyNames(Some(value)));
+        return Some(Step::Local(LocalStep::SetSynchronousStandbyNames(Some(
+            value,
+        ))));
     }
     if confirmed != voters {
         why.record(
@@ -141,7 +145,9 @@ fn maintain_quorum(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> O
             Rule::SyncNotInEffect,
             format!("synchronous_standby_names is {value:?}, and commits may not obey it yet"),
         );
-        return Some(Step::SetSynchronousStandbyNames(Some(value)));
+        return Some(Step::Local(LocalStep::SetSynchronousStandbyNames(Some(
+            value,
+        ))));
     }
     let active: Names = wanted(s, cluster).iter().map(listed_name).collect();
     if active.is_empty() && s.global.synchronous_mode_strict && sync.has_leader(s.me()) {
@@ -169,7 +175,9 @@ fn maintain_quorum(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> O
                 Rule::SyncQuorum,
                 format!("synchronous_standby_names becomes {value:?}"),
             );
-            Some(Step::SetSynchronousStandbyNames(Some(value)))
+            Some(Step::Local(LocalStep::SetSynchronousStandbyNames(Some(
+                value,
+            ))))
         }
         Some(Transition::Quorum { quorum, voters, .. }) => {
             let voters = spelled(&voters);
@@ -177,19 +185,21 @@ fn maintain_quorum(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> O
                 Rule::SyncQuorum,
                 format!("quorum {quorum} of {}", names(voters.iter())),
             );
-            Some(Step::WriteSync(SyncState {
+            Some(Step::Store(StoreStep::WriteSync(SyncState {
                 leader: Some(s.me().clone()),
                 standbys: voters,
                 quorum: u32::try_from(quorum).unwrap_or(u32::MAX),
                 version: sync.version,
-            }))
+            })))
         }
         Some(Transition::Restart) | None => {
             let value = any_names(listed.count, &spelled(&listed.members));
             let priority_form = !listed.members.is_empty() && !listed.any;
             if priority_form || s.memory.sync.managed.is_none() {
                 why.record(Rule::SyncQuorum, "the names take the quorum form");
-                return Some(Step::SetSynchronousStandbyNames(Some(value)));
+                return Some(Step::Local(LocalStep::SetSynchronousStandbyNames(Some(
+                    value,
+                ))));
             }
             None
         }
@@ -350,7 +360,9 @@ fn names_before_promotion(s: &Situation<'_>, cluster: &Cluster, why: &mut Reason
             format!("synchronous_standby_names is {value:?} before the promotion"),
         );
         why.outcome("setting synchronous_standby_names before the promotion");
-        return Some(Step::SetSynchronousStandbyNames(Some(value)));
+        return Some(Step::Local(LocalStep::SetSynchronousStandbyNames(Some(
+            value,
+        ))));
     }
     if s.global.synchronous_mode_strict {
         why.record(
@@ -362,7 +374,7 @@ fn names_before_promotion(s: &Situation<'_>, cluster: &Cluster, why: &mut Reason
             return Some(demote(s, DemotionMode::Immediate));
         }
         why.outcome("released leader key because synchronous_standby_names has no effect");
-        return Some(Step::ReleaseLeader { optime: None });
+        return Some(Step::Store(StoreStep::ReleaseLeader { optime: None }));
     }
     if cluster.sync.standbys.is_empty() {
         return None;
@@ -417,7 +429,7 @@ fn before_quorum_promotion(
             "naming myself in /sync before the promotion",
         );
         why.outcome("publishing the synchronous state before the promotion");
-        return Some(Step::WriteSync(SyncState {
+        return Some(Step::Store(StoreStep::WriteSync(SyncState {
             leader: Some(s.me().clone()),
             standbys: members
                 .into_iter()
@@ -426,7 +438,7 @@ fn before_quorum_promotion(
                 .collect(),
             quorum: sync.quorum,
             version: sync.version,
-        }));
+        })));
     }
     names_before_promotion(s, cluster, why)
 }
@@ -441,7 +453,7 @@ fn switch_off(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option
             Rule::SyncOff,
             "synchronous mode is off: the user's own names apply",
         );
-        return Some(Step::SetSynchronousStandbyNames(None));
+        return Some(Step::Local(LocalStep::SetSynchronousStandbyNames(None)));
     }
     None
 }
@@ -450,7 +462,7 @@ fn unpublish(cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     let version = cluster.sync.version.filter(|_| cluster.sync.is_active())?;
     why.outcome("leaving synchronous mode");
     why.record(Rule::SyncOff, "synchronous mode is off: /sync goes first");
-    Some(Step::DeleteSync(version))
+    Some(Step::Store(StoreStep::DeleteSync(version)))
 }
 
 /// Handles strict mode without an eligible standby. `/sync` stays unchanged, and commits wait for its standbys or for a placeholder.
@@ -496,18 +508,20 @@ fn enforce_strict_mode(
         || s.memory.sync.managed.as_deref() != Some(value.as_str())
         || !s.names_are_obeyed()
     {
-        return Some(Step::SetSynchronousStandbyNames(Some(value)));
+        return Some(Step::Local(LocalStep::SetSynchronousStandbyNames(Some(
+            value,
+        ))));
     }
     None
 }
 
 fn write(s: &Situation<'_>, cluster: &Cluster, standbys: BTreeSet<MemberName>) -> Step {
-    Step::WriteSync(SyncState {
+    Step::Store(StoreStep::WriteSync(SyncState {
         leader: Some(s.me().clone()),
         standbys: standbys.into_iter().collect(),
         quorum: 0,
         version: cluster.sync.version,
-    })
+    }))
 }
 
 /// Returns the members that should be synchronous, in order of preference.

@@ -1,10 +1,9 @@
 //! What the machine remembers for the rules in `seal`, and its responses to other members.
 
 use jiff::Timestamp;
-use primacy_model::{Cluster, JournalKind, TakeoverMethod};
+use primacy_model::{Cluster, JournalKind, TakeoverMethod, Version};
 
 use super::{Seal, SealRequest, Silence, rules};
-use crate::decision::Step;
 use crate::machine::observation::comes_from;
 use crate::machine::{Action, Machine, Pass, RACE_VIEW_LIMIT};
 use crate::time::Moment;
@@ -153,13 +152,12 @@ impl Machine {
     }
 
     /// The promise holds from the moment of the decision, also if the server cannot end its stream.
-    pub(crate) fn begin_seal(&mut self, step: &Step, now: Moment) {
-        let Step::Seal(version) = step else { return };
+    pub(crate) fn begin_seal(&mut self, version: Version, now: Moment) {
         let leader = self.known_leader();
         let memory = &mut self.memory.seal;
         memory.counts.seals += u64::from(memory.seal.is_none());
         memory.seal = Some(Seal {
-            version: *version,
+            version,
             since: memory.seal.as_ref().map_or(now, |seal| seal.since),
             leader,
             is_effective: false,

@@ -7,7 +7,7 @@ use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, Lsn, MemberName, Process, SyncState, TakeoverMethod, WalReceiver};
 
 use super::{Contact, FollowedLeader, Pulse, Seal, SealReport, SealRequest, TakeOver, two_writes};
-use crate::decision::{Job, Step, Upstream};
+use crate::decision::{Job, LocalStep, Step, StoreStep, Upstream};
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::{Situation, StoreView};
@@ -74,7 +74,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     why.outcome(format!(
         "refusing WAL from {leader}, which does not respond"
     ));
-    cluster.sync.version.map(Step::Seal)
+    cluster.sync.version.map(LocalStep::Seal).map(Step::Local)
 }
 
 /// Returns why this member does not seal at the request of another one. `None` if it will.
@@ -217,7 +217,7 @@ pub(crate) fn end(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Op
     let reason = end_of_seal(s, cluster, seal)?;
     why.record(Rule::SealEnd, reason);
     why.outcome("writing /sync again, so that this member may receive WAL");
-    Some(Step::TouchSync(cluster.sync.clone()))
+    Some(Step::Store(StoreStep::TouchSync(cluster.sync.clone())))
 }
 
 fn while_sealed(
@@ -234,7 +234,7 @@ fn while_sealed(
     if !seal.is_effective {
         why.record(Rule::SealSilence, "the stream may not have ended");
         why.outcome("ending the stream from the leader");
-        return Some(Step::Seal(seal.version));
+        return Some(Step::Local(LocalStep::Seal(seal.version)));
     }
     why.outcome(format!("waiting for the failover from {leader}"));
     let wait = |at: Moment| Some(Step::WaitUntil(at.min(seal.since + SEAL_TIMEOUT)));
@@ -364,7 +364,7 @@ fn take_over(s: &Situation<'_>, cluster: &Cluster, leader: &MemberName) -> Optio
     let mut standbys: Vec<MemberName> = sync.standbys.iter().chain([leader]).cloned().collect();
     standbys.retain(|name| name != s.me());
     standbys.sort();
-    Some(Step::TakeOver(TakeOver {
+    Some(Step::Store(StoreStep::TakeOver(TakeOver {
         deposed: leader.clone(),
         leader: cluster.leader.as_ref()?.version,
         config: cluster.config.as_ref().map(|config| config.version),
@@ -374,7 +374,7 @@ fn take_over(s: &Situation<'_>, cluster: &Cluster, leader: &MemberName) -> Optio
             quorum: sync.quorum,
             version: sync.version,
         },
-    }))
+    })))
 }
 
 /// Changes a step so that a sealed member receives no WAL by it.
@@ -389,7 +389,7 @@ pub(crate) fn without_upstream(s: &Situation<'_>, step: Step) -> Step {
         return step;
     }
     match step {
-        Step::Follow(upstream) if upstream != Upstream::Nobody => {
+        Step::Local(LocalStep::Follow(upstream)) if upstream != Upstream::Nobody => {
             Step::WaitUntil(s.now + REQUEST_INTERVAL)
         }
         Step::StartJob(Job::Start { .. }) => Step::StartJob(Job::Start {

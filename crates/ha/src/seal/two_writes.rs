@@ -12,7 +12,7 @@
 
 use primacy_model::{Cluster, MemberName, TakeoverMethod};
 
-use crate::decision::{DemotionMode, Step};
+use crate::decision::{DemotionMode, Step, StoreStep};
 use crate::leader::demotion::demote;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
@@ -44,5 +44,5 @@ pub(crate) fn give_up(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -
     why.outcome(format!(
         "released leader key voluntarily: {successor} is taking over"
     ));
-    Some(Step::ReleaseLeader { optime: None })
+    Some(Step::Store(StoreStep::ReleaseLeader { optime: None }))
 }

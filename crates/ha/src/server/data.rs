@@ -2,7 +2,7 @@
 
 use primacy_model::{Cluster, DataDirectory, Initialize};
 
-use crate::decision::{Exit, Job, Step, StopMode, StopReason};
+use crate::decision::{Exit, Job, Step, StopMode, StopReason, StoreStep};
 use crate::race::new_store;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
@@ -24,7 +24,7 @@ pub(crate) fn data_directory(
             );
             why.outcome(format!("waiting: {text}"));
             if cluster.is_led_by(s.me()) {
-                return Some(Step::ReleaseLeader { optime: None });
+                return Some(Step::Store(StoreStep::ReleaseLeader { optime: None }));
             }
             return Some(Step::Wait);
         }
@@ -55,7 +55,7 @@ pub(crate) fn data_directory(
     if cluster.is_led_by(s.me()) {
         why.record(Rule::DataMissing, "no data directory, and I own the lock");
         why.outcome("released leader key voluntarily as data dir empty");
-        return Some(Step::ReleaseLeader { optime: None });
+        return Some(Step::Store(StoreStep::ReleaseLeader { optime: None }));
     }
     if let Some(text) = reason {
         why.outcome(format!("data directory is not accessible: {text}"));
@@ -82,7 +82,7 @@ pub(crate) fn half_rewound(
     );
     if cluster.is_led_by(s.me()) {
         why.outcome(format!("released leader key voluntarily: {text}"));
-        return Step::ReleaseLeader { optime: None };
+        return Step::Store(StoreStep::ReleaseLeader { optime: None });
     }
     let replaced = s.local.remove_on_rewind_failure || s.local.remove_on_divergence;
     if replaced
@@ -128,7 +128,7 @@ pub(crate) fn system_identifier(
                     why.outcome(
                         "PAUSE: released leader key voluntarily due to the system ID mismatch",
                     );
-                    return Some(Step::ReleaseLeader { optime: None });
+                    return Some(Step::Store(StoreStep::ReleaseLeader { optime: None }));
                 }
                 return None;
             }
@@ -149,10 +149,10 @@ pub(crate) fn system_identifier(
                 "initializing the cluster with the data of {}",
                 s.me()
             ));
-            Some(Step::WriteInitialize {
+            Some(Step::Store(StoreStep::WriteInitialize {
                 identifier: mine.clone(),
                 over: bootstrap::over(&cluster.initialize),
-            })
+            }))
         }
         _ => None,
     }

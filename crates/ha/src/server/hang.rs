@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use primacy_model::{Cluster, Probes, Process};
 
-use crate::decision::{DemotionMode, Step};
+use crate::decision::{DemotionMode, Step, StoreStep};
 use crate::leader::demotion::demote_within;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rules::Rule;
@@ -96,7 +96,7 @@ pub(crate) fn dying(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> 
     }
     if cluster.is_led_by(s.me()) {
         why.outcome("released leader key voluntarily: the disk does not let PostgreSQL end");
-        return Step::ReleaseLeader { optime: None };
+        return Step::Store(StoreStep::ReleaseLeader { optime: None });
     }
     why.outcome("waiting for the disk to let the killed PostgreSQL end");
     Step::Wait

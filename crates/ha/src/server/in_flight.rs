@@ -4,7 +4,7 @@ use primacy_model::{Cluster, Role};
 
 use super::hang;
 use super::state::JobInFlight;
-use crate::decision::{Job, Step, StopMode, StopReason};
+use crate::decision::{Job, Step, StopMode, StopReason, StoreStep};
 use crate::lease::state::Lease;
 use crate::operation::state::PendingOperation;
 use crate::reasons::{Reasons, RuleResult};
@@ -44,7 +44,7 @@ pub(crate) fn decide(
             Rule::DemotionEarlyRelease,
             format!("a candidate has the shutdown checkpoint {lsn}"),
         );
-        return Ok(Step::ReleaseLeader { optime: Some(lsn) });
+        return Ok(Step::Store(StoreStep::ReleaseLeader { optime: Some(lsn) }));
     }
 
     if let Job::Stop {

@@ -9,7 +9,7 @@ pub(crate) mod state;
 
 use primacy_model::{Cluster, Role};
 
-use crate::decision::Step;
+use crate::decision::{Step, StoreStep};
 use crate::lease::fence;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rewind::state::RewindState;
@@ -44,7 +44,7 @@ pub(crate) fn failed_start(
             Rule::StartFailed,
             "PostgreSQL failed to start here: another member shall try",
         );
-        return Some(Step::ReleaseLeader { optime: None });
+        return Some(Step::Store(StoreStep::ReleaseLeader { optime: None }));
     }
     why.record(
         Rule::StartFailed,
@@ -65,7 +65,7 @@ pub(crate) fn process_absent(
     if cluster.is_led_by(s.me()) {
         why.record(Rule::PauseStopped, "paused, and PostgreSQL does not run");
         why.outcome("PAUSE: removed leader lock because postgres is not running");
-        return Ok(Step::ReleaseLeader { optime: None });
+        return Ok(Step::Store(StoreStep::ReleaseLeader { optime: None }));
     }
     if was_stopped_here(s) {
         why.record(

@@ -10,7 +10,7 @@ use primacy_model::{Cluster, ReplicationSlot, Role, SlotKind};
 
 use super::wanted::DesiredSlot;
 use super::{LogicalSlot, LogicalSlotChange, describe_logical, is_ignored, path, physical};
-use crate::decision::{Job, Source, Step};
+use crate::decision::{BackgroundStep, Job, Source, Step};
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
@@ -69,10 +69,10 @@ fn in_background(
         format!("in database {database}: {}", describe_logical(&changes)),
     );
     why.outcome("changing logical replication slots");
-    Some(Step::ChangeLogicalSlots {
+    Some(Step::Background(BackgroundStep::ChangeLogicalSlots {
         database: database.clone(),
         changes,
-    })
+    }))
 }
 
 /// Advances a standby's slot to the primary's position, but not beyond the local replay position.
@@ -176,11 +176,11 @@ fn compare(
         format!("not known to be good: {}", logical.join(", ")),
     );
     why.outcome("asking the primary about logical slots");
-    Some(Step::CompareLogicalSlots {
+    Some(Step::Background(BackgroundStep::CompareLogicalSlots {
         source,
         physical,
         logical,
-    })
+    }))
 }
 
 /// Returns the logical slots, except those that PostgreSQL synchronizes itself.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use primacy_model::{Observation, Process};
 
 use super::state::SlotsProgress;
-use crate::decision::{Job, LogLevel, Step};
+use crate::decision::{BackgroundStep, Job, LogLevel};
 use crate::machine::{Action, CallbackEvent, JobReport, Machine, PrimarySlots};
 use crate::slots as rules;
 use crate::time::Moment;
@@ -39,13 +39,13 @@ pub(crate) fn observe(slots: &mut SlotsProgress, observation: &Observation) {
 }
 
 impl Machine {
-    pub(crate) fn begin_slot_work(&mut self, step: &Step, now: Moment) {
+    pub(crate) fn begin_slot_work(&mut self, step: &BackgroundStep, now: Moment) {
         let slots = &mut self.memory.slots;
         match step {
-            Step::ChangeLogicalSlots { database, .. } => {
+            BackgroundStep::ChangeLogicalSlots { database, .. } => {
                 slots.working_in.insert(database.clone());
             }
-            Step::CompareLogicalSlots { .. } => {
+            BackgroundStep::CompareLogicalSlots { .. } => {
                 slots.comparing = true;
                 slots.compared_at = Some(now);
             }

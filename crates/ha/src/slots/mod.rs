@@ -17,7 +17,7 @@ mod wanted;
 use primacy_model::{Cluster, Lsn, ReplicationSlot};
 
 use crate::citus::is_own_slot;
-use crate::decision::Step;
+use crate::decision::{LocalStep, Step};
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
@@ -86,7 +86,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
             }
         }
         why.outcome("changing replication slots");
-        return Some(Step::ChangeSlots(changes));
+        return Some(Step::Local(LocalStep::ChangeSlots(changes)));
     }
     logical::decide(s, cluster, existing, &wanted, why)
 }

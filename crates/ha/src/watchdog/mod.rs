@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use primacy_config::{GlobalConfig, Watchdog, WatchdogMode};
 
-use crate::decision::{DemotionMode, Step};
+use crate::decision::{DemotionMode, LocalStep, Step, StoreStep};
 use crate::leader::demotion::demote;
 use crate::lease::state::Lease;
 use crate::reasons::Reasons;
@@ -46,7 +46,7 @@ pub(crate) fn before_leading(s: &Situation<'_>, why: &mut Reasons) -> Option<Ste
                 format!("{} is not active yet", config.device),
             );
             why.outcome("activating the watchdog");
-            return Some(Step::ActivateWatchdog { timeout });
+            return Some(Step::Local(LocalStep::ActivateWatchdog { timeout }));
         }
         why.record(
             Rule::LeaderWatchdogInactive,
@@ -69,7 +69,7 @@ pub(crate) fn before_leading(s: &Situation<'_>, why: &mut Reasons) -> Option<Ste
         return Some(demote(s, DemotionMode::Immediate));
     }
     why.outcome("Not promoting self because watchdog could not be activated");
-    Some(Step::ReleaseLeader { optime: None })
+    Some(Step::Store(StoreStep::ReleaseLeader { optime: None }))
 }
 
 /// Why this member may not lead, as far as the watchdog is concerned.

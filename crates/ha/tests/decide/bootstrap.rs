@@ -1,6 +1,6 @@
 //! A new cluster, a new member.
 
-use primacy_ha::{InitializePrecondition, Job, PendingOperation, Rule, Step};
+use primacy_ha::{InitializePrecondition, Job, LocalStep, PendingOperation, Rule, Step, StoreStep};
 use primacy_model::{
     Cluster, ControlState, DataDirectory, Initialize, Role, SystemIdentifier, Tags,
 };
@@ -29,7 +29,7 @@ fn nothing_yet(me: &str) -> World {
 fn bootstrap_new_is_claimed_by_one_member() {
     assert_eq!(
         nothing_yet("pg1").because(Rule::BootstrapNew),
-        Step::ClaimInitialize
+        Step::Store(StoreStep::ClaimInitialize)
     );
 }
 
@@ -57,14 +57,17 @@ fn bootstrap_overtaken_by_another_member() {
         })
     };
     let led = done(|w| w.cluster.leader = Some(leader("pg2")));
-    assert_eq!(led.because(Rule::BootstrapOvertaken), Step::CancelBootstrap);
+    assert_eq!(
+        led.because(Rule::BootstrapOvertaken),
+        Step::Store(StoreStep::CancelBootstrap)
+    );
     let initialized = done(|w| {
         w.cluster.initialize = Initialize::parse("7710395762296189999");
         w.cluster.leader = None;
     });
     assert_eq!(
         initialized.because(Rule::BootstrapOvertaken),
-        Step::CancelBootstrap
+        Step::Store(StoreStep::CancelBootstrap)
     );
 }
 
@@ -158,22 +161,25 @@ fn bootstrap_publish_writes_the_leader_key_last() {
     assert!(
         matches!(
             step,
-            Step::WriteInitialize {
+            Step::Store(StoreStep::WriteInitialize {
                 over: InitializePrecondition::OwnClaim,
                 ..
-            }
+            })
         ),
         "{step:?}"
     );
     assert_eq!(
         done(Initialize::Done(system()), false, false).step(),
-        Step::WriteConfig(None)
+        Step::Store(StoreStep::WriteConfig(None))
     );
     let step = done(Initialize::Done(system()), true, false).step();
-    assert_eq!(step, Step::AcquireLeader { failover: None });
+    assert_eq!(
+        step,
+        Step::Store(StoreStep::AcquireLeader { failover: None })
+    );
     assert_eq!(
         done(Initialize::Done(system()), true, true).step(),
-        Step::CancelBootstrap
+        Step::Store(StoreStep::CancelBootstrap)
     );
 }
 
@@ -183,7 +189,10 @@ fn bootstrap_failed_gives_up_the_claim() {
         w.memory.bootstrapping = Some(Some(false));
         w.cluster.initialize = Initialize::Running;
     });
-    assert_eq!(failed.because(Rule::BootstrapFailed), Step::CancelBootstrap);
+    assert_eq!(
+        failed.because(Rule::BootstrapFailed),
+        Step::Store(StoreStep::CancelBootstrap)
+    );
     let primary = World::unlocked("pg1").with(|w| w.memory.bootstrapping = Some(None));
     assert_eq!(primary.step(), Step::StartJob(Job::PostBootstrap));
 }
@@ -198,10 +207,10 @@ fn bootstrap_existing_data_becomes_the_cluster() {
     assert!(
         matches!(
             step,
-            Step::WriteInitialize {
+            Step::Store(StoreStep::WriteInitialize {
                 over: InitializePrecondition::Absent,
                 ..
-            }
+            })
         ),
         "{step:?}"
     );
@@ -228,22 +237,22 @@ fn bootstrap_interrupted_data_is_moved_aside() {
         let world = restarted(initialize);
         assert_eq!(
             world.because(Rule::BootstrapInterrupted),
-            Step::AbandonBootstrap
+            Step::Local(LocalStep::AbandonBootstrap)
         );
     }
     let published = restarted(Initialize::Done(system()));
-    assert_eq!(published.step(), Step::ForgetBootstrap);
+    assert_eq!(published.step(), Step::Local(LocalStep::ForgetBootstrap));
     let nothing_left = restarted(Initialize::Absent).with(|w| {
         w.server.data_directory = DataDirectory::Empty;
         w.server.system_identifier = None;
     });
-    assert_eq!(nothing_left.step(), Step::ForgetBootstrap);
+    assert_eq!(nothing_left.step(), Step::Local(LocalStep::ForgetBootstrap));
     let paused = restarted(Initialize::Absent).with(|w| w.global.pause = true);
     assert_eq!(paused.step(), Step::Wait);
     let under_way = restarted(Initialize::Running).with(|w| {
         w.memory.bootstrapping = Some(None);
     });
-    assert_eq!(under_way.step(), Step::CancelBootstrap);
+    assert_eq!(under_way.step(), Step::Store(StoreStep::CancelBootstrap));
 }
 
 /// The response to the write of `/initialize` was lost, and the member was demoted. No other member can bootstrap now.
@@ -257,7 +266,7 @@ fn bootstrap_interrupted_after_publication_is_complete() {
         let world = world.with(|w| w.memory.bootstrapping = Some(Some(false)));
         assert_eq!(
             world.because(Rule::BootstrapInterrupted),
-            Step::ForgetBootstrap
+            Step::Local(LocalStep::ForgetBootstrap)
         );
     }
 }
@@ -277,16 +286,16 @@ fn bootstrap_publish_replaces_only_its_own_claim() {
     };
     assert!(matches!(
         done(Initialize::Running),
-        Step::WriteInitialize {
+        Step::Store(StoreStep::WriteInitialize {
             over: InitializePrecondition::OwnClaim,
             ..
-        }
+        })
     ));
     assert!(matches!(
         done(Initialize::Absent),
-        Step::WriteInitialize {
+        Step::Store(StoreStep::WriteInitialize {
             over: InitializePrecondition::Absent,
             ..
-        }
+        })
     ));
 }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use primacy_ha::{
-    Failsafe, FailsafeLeader, FailsafePromise, FailsafeVerdict, Lease, Rule, SlotChange, Step,
+    Failsafe, FailsafeLeader, FailsafePromise, FailsafeVerdict, Lease, LocalStep, Rule, SlotChange,
+    Step, StoreStep,
 };
 use primacy_model::{Lsn, ReplicationSlot, Role, SlotKind, Tags};
 use serde_json::json;
@@ -23,7 +24,7 @@ fn failsafe(world: World) -> World {
 }
 
 fn acquires(step: &Step) -> bool {
-    matches!(step, Step::AcquireLeader { .. })
+    matches!(step, Step::Store(StoreStep::AcquireLeader { .. }))
 }
 
 /// This agent began a moment ago.
@@ -188,7 +189,7 @@ fn idle_slot(name: &str) -> ReplicationSlot {
 
 fn advances(step: Step, name: &str, to: u64) -> bool {
     match step {
-        Step::ChangeSlots(changes) => changes.contains(&SlotChange::Advance {
+        Step::Local(LocalStep::ChangeSlots(changes)) => changes.contains(&SlotChange::Advance {
             name: name.into(),
             to: Lsn(to),
         }),

@@ -1,6 +1,6 @@
 //! `fencing.mode: required` holds for as long as a member leads.
 
-use primacy_ha::{DemotionMode, FenceState, Job, Rule, Step, StopReason};
+use primacy_ha::{DemotionMode, FenceState, Job, Rule, Step, StopReason, StoreStep};
 use primacy_model::Role;
 
 use crate::world::{World, held, leader};
@@ -26,7 +26,7 @@ fn leader_fence_inactive_until_it_has_the_deadline() {
     ));
     assert_eq!(
         winner(FenceState::Failed).because(Rule::LeaderFence),
-        Step::ReleaseLeader { optime: None }
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
     );
     let automatic = winner(FenceState::Failed).with(|w| w.local.fence_required = false);
     assert_eq!(automatic.step(), Step::StartJob(Job::Promote));
@@ -81,6 +81,6 @@ fn race_fence_excludes_the_member() {
     });
     assert!(!matches!(
         world.because(Rule::RaceFence),
-        Step::AcquireLeader { .. }
+        Step::Store(StoreStep::AcquireLeader { .. })
     ));
 }

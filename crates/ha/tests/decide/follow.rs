@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_ha::{Job, RewindState, Rule, Step, Upstream};
+use primacy_ha::{Job, LocalStep, RewindState, Rule, Step, Upstream};
 use primacy_model::{ControlState, PendingRestart, PendingRestartReasons, Role};
 use serde_json::json;
 
@@ -10,7 +10,9 @@ use crate::world::{NOW, World, leader};
 
 fn follows(step: &Step) -> String {
     match step {
-        Step::Follow(upstream) | Step::StartJob(Job::Start { upstream }) => upstream.to_string(),
+        Step::Local(LocalStep::Follow(upstream)) | Step::StartJob(Job::Start { upstream }) => {
+            upstream.to_string()
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -77,7 +79,10 @@ fn follow_upstream_changes_with_the_leader() {
 #[test]
 fn follow_resume_replay_after_a_pause() {
     let world = World::of("pg2").with(|w| w.wal().replay_paused = true);
-    assert_eq!(world.because(Rule::FollowResumeReplay), Step::ResumeReplay);
+    assert_eq!(
+        world.because(Rule::FollowResumeReplay),
+        Step::Local(LocalStep::ResumeReplay)
+    );
     let old = World::of("pg2").with(|w| {
         w.wal().replay_paused = true;
         w.server.major_version = Some(13);
@@ -117,7 +122,10 @@ fn follow_parameters_restarts_one_standby_at_a_time() {
 #[test]
 fn follow_upstream_is_kept_without_a_leader() {
     let world = World::unlocked("pg2").peers(&[("pg3", Some(u64::MAX))]);
-    assert!(!matches!(world.step(), Step::Follow(Upstream::Nobody)));
+    assert!(!matches!(
+        world.step(),
+        Step::Local(LocalStep::Follow(Upstream::Nobody))
+    ));
     // A leader that retakes its expired lock has a leader key before it has a member key.
     let unpublished = World::of("pg2").with(|w| {
         w.cluster.members.remove(0);
@@ -128,7 +136,10 @@ fn follow_upstream_is_kept_without_a_leader() {
         .with(|w| {
             w.cluster.members.remove(0);
         });
-    assert_eq!(archive_only.step(), Step::Follow(Upstream::Nobody));
+    assert_eq!(
+        archive_only.step(),
+        Step::Local(LocalStep::Follow(Upstream::Nobody))
+    );
 }
 
 #[test]
@@ -352,7 +363,10 @@ fn follow_reconnect_after_a_lost_connection() {
             w.memory.follow.reconnected_at = tried.map(|ago| NOW - Duration::from_secs(ago));
         })
     };
-    assert_eq!(lost(None).because(Rule::FollowReconnect), Step::Reconnect);
+    assert_eq!(
+        lost(None).because(Rule::FollowReconnect),
+        Step::Local(LocalStep::Reconnect)
+    );
     assert_eq!(lost(Some(1)).step(), Step::Wait);
-    assert_eq!(lost(Some(2)).step(), Step::Reconnect);
+    assert_eq!(lost(Some(2)).step(), Step::Local(LocalStep::Reconnect));
 }

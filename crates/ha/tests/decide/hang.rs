@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_ha::{DemotionMode, Job, Rule, Step, StopMode, StopReason};
+use primacy_ha::{DemotionMode, Job, Rule, Step, StopMode, StopReason, StoreStep};
 use primacy_model::{DataDirectory, Probes, Role};
 
 use crate::world::{NOW, POSITION, POSTMASTER, World, held, leader};
@@ -167,7 +167,10 @@ fn hang_stuck_stop_is_cancelled() {
 #[test]
 fn race_not_responding_excludes_a_hanging_replica() {
     let healthy = World::unlocked("pg2").peers(&[("pg3", Some(POSITION.0))]);
-    assert!(matches!(healthy.step(), Step::AcquireLeader { .. }));
+    assert!(matches!(
+        healthy.step(),
+        Step::Store(StoreStep::AcquireLeader { .. })
+    ));
     for probes in [
         connection(Duration::from_secs(3)),
         Probes {
@@ -180,7 +183,7 @@ fn race_not_responding_excludes_a_hanging_replica() {
             .with(|w| w.server.probes = probes);
         assert!(!matches!(
             hung.because(Rule::RaceNotResponding),
-            Step::AcquireLeader { .. }
+            Step::Store(StoreStep::AcquireLeader { .. })
         ));
     }
 }
@@ -197,7 +200,7 @@ fn hang_blocked_exit_starts_nothing() {
     };
     assert_eq!(
         dying("pg1", 1000).because(Rule::HangBlockedExit),
-        Step::ReleaseLeader { optime: None },
+        Step::Store(StoreStep::ReleaseLeader { optime: None }),
         "nobody can write there"
     );
     assert_eq!(dying("pg2", 1000).step(), Step::Wait);
@@ -235,5 +238,8 @@ fn hang_no_response_of_the_disk_alone_keeps_the_leader() {
         w.lease = held();
         w.memory.role = Role::Primary;
     });
-    assert_eq!(dead.step(), Step::ReleaseLeader { optime: None });
+    assert_eq!(
+        dead.step(),
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
+    );
 }

@@ -1,7 +1,7 @@
 //! A lock that was acquired late, or by an unknown race, is checked against the current state.
 
 use primacy_config::{StandbyCluster, SynchronousMode};
-use primacy_ha::{DemotionMode, Job, Lease, Rule, Step, StopReason};
+use primacy_ha::{DemotionMode, Job, Lease, Rule, Step, StopReason, StoreStep};
 use primacy_model::{ControlState, History, Role, State, Version};
 
 use crate::world::{World, held, leader};
@@ -25,7 +25,7 @@ fn quorum(world: World, quorum: u32) -> World {
     })
 }
 
-const RELEASED: Step = Step::ReleaseLeader { optime: None };
+const RELEASED: Step = Step::Store(StoreStep::ReleaseLeader { optime: None });
 
 /// The `/sync` of these worlds has the version 5.
 #[test]

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use primacy_ha::{DemotionMode, InitializePrecondition, Job, Rule, Step, StopReason};
+use primacy_ha::{
+    BackgroundStep, DemotionMode, InitializePrecondition, Job, LocalStep, Rule, Step, StopReason,
+    StoreStep,
+};
 use primacy_model::{DynamicConfig, History, Initialize, Lsn, Role, Timeline, Version};
 
 use crate::world::{NOW, POSITION, World, held, leader};
@@ -61,7 +64,7 @@ fn leader_pre_promote_failed_releases_the_lock() {
         .with(|w| w.memory.promotion.pre_promote_failed_at = Some(NOW - Duration::from_secs(1)));
     assert_eq!(
         world.because(Rule::LeaderPrePromoteFailed),
-        Step::ReleaseLeader { optime: None }
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
     );
 }
 
@@ -81,15 +84,15 @@ fn data_repair_keys_of_the_cluster() {
     let world = World::of("pg1").with(|w| w.cluster.initialize = Initialize::Absent);
     assert!(matches!(
         world.because(Rule::DataRepairKeys),
-        Step::WriteInitialize {
+        Step::Store(StoreStep::WriteInitialize {
             over: InitializePrecondition::Absent,
             ..
-        }
+        })
     ));
     let missing = World::of("pg1").with(|w| w.cluster.config = None);
     assert_eq!(
         missing.because(Rule::DataRepairKeys),
-        Step::WriteConfig(None)
+        Step::Store(StoreStep::WriteConfig(None))
     );
     let empty = World::of("pg1").with(|w| {
         w.cluster.config = Some(DynamicConfig {
@@ -97,7 +100,10 @@ fn data_repair_keys_of_the_cluster() {
             version: Version(1),
         });
     });
-    assert_eq!(empty.step(), Step::WriteConfig(Some(Version(1))));
+    assert_eq!(
+        empty.step(),
+        Step::Store(StoreStep::WriteConfig(Some(Version(1))))
+    );
 }
 
 /// A write of `/sync` by this agent or an earlier leader may still be pending. Another write invalidates it before any rule relies on
@@ -108,12 +114,12 @@ fn sync_unknown_write_is_repeated() {
         let world = World::of("pg1").sync(leader, &["pg3"]);
         world.with(|w| w.memory.sync.write_outcome_unknown = true)
     };
-    let once_more = Step::WriteSync(doubtful("pg1").cluster.sync);
+    let once_more = Step::Store(StoreStep::WriteSync(doubtful("pg1").cluster.sync));
     assert_eq!(doubtful("pg1").because(Rule::SyncUnknownWrite), once_more);
     let settled = doubtful("pg1").with(|w| w.memory.sync.write_outcome_unknown = false);
     assert_ne!(settled.step(), once_more);
     // If /sync names another leader, it is rewritten anyway.
-    let other = Step::WriteSync(doubtful("pg2").cluster.sync);
+    let other = Step::Store(StoreStep::WriteSync(doubtful("pg2").cluster.sync));
     assert_ne!(doubtful("pg2").step(), other);
 }
 
@@ -127,7 +133,7 @@ fn history_write_comes_after_the_new_status() {
             w.cluster.status.optime = Lsn(status);
         })
     };
-    let writes = |step: Step| matches!(step, Step::WriteHistory(_));
+    let writes = |step: Step| matches!(step, Step::Local(LocalStep::WriteHistory(_)));
     assert!(writes(promoted(POSITION.0).step()));
     assert!(!writes(promoted(POSITION.0 + 1).step()));
 }
@@ -144,11 +150,11 @@ fn history_write_completes_the_timeline() {
     };
     assert_eq!(
         on(2, "[]").because(Rule::HistoryWrite),
-        Step::WriteHistory(Timeline(2))
+        Step::Local(LocalStep::WriteHistory(Timeline(2)))
     );
     assert_eq!(
         on(2, r#"[[1,5,"r"]]"#).step(),
-        Step::WriteHistory(Timeline(2))
+        Step::Local(LocalStep::WriteHistory(Timeline(2)))
     );
     assert_eq!(on(2, r#"[[1,5,"r","t","pg1"]]"#).step(), Step::Wait);
     assert_eq!(on(1, "{}").step(), Step::Wait);
@@ -162,7 +168,10 @@ fn leader_checkpoint_after_the_promotion() {
             w.cluster.history = History::from_json(r#"[[1,5,"r","t","pg1"]]"#);
         })
     };
-    assert_eq!(promoted().because(Rule::LeaderCheckpoint), Step::Checkpoint);
+    assert_eq!(
+        promoted().because(Rule::LeaderCheckpoint),
+        Step::Background(BackgroundStep::Checkpoint)
+    );
     assert_eq!(
         promoted()
             .with(|w| w.memory.promotion.checkpoint_running = true)

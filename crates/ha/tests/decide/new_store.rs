@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_ha::{InitializePrecondition, Job, Rule, Step, Upstream};
+use primacy_ha::{InitializePrecondition, Job, Rule, Step, StoreStep, Upstream};
 use primacy_model::{
     Cluster, ControlState, DataDirectory, Initialize, Role, Status, SyncState, SystemIdentifier,
 };
@@ -37,16 +37,16 @@ fn configured(world: World) -> World {
 }
 
 fn acquires(world: &World) -> bool {
-    matches!(world.step(), Step::AcquireLeader { .. })
+    matches!(world.step(), Step::Store(StoreStep::AcquireLeader { .. }))
 }
 
 fn initializes(world: &World) -> bool {
     matches!(
         world.step(),
-        Step::WriteInitialize {
+        Step::Store(StoreStep::WriteInitialize {
             over: InitializePrecondition::Absent,
             ..
-        }
+        })
     )
 }
 
@@ -149,7 +149,10 @@ fn bootstrap_existing_cluster_prevents_a_new_one() {
         empty(Role::Replica).because(Rule::BootstrapExistingCluster),
         Step::Wait
     );
-    assert_eq!(empty(Role::Uninitialized).step(), Step::ClaimInitialize);
+    assert_eq!(
+        empty(Role::Uninitialized).step(),
+        Step::Store(StoreStep::ClaimInitialize)
+    );
 }
 
 /// Without `/config`, `resume` would say that the cluster is not paused.
@@ -160,10 +163,16 @@ fn data_repair_keys_without_a_leader() {
         [emptied("pg2", age), stopped]
     };
     for world in remembering(TTL).into_iter().map(paused) {
-        assert_eq!(world.because(Rule::DataRepairKeys), Step::WriteConfig(None));
+        assert_eq!(
+            world.because(Rule::DataRepairKeys),
+            Step::Store(StoreStep::WriteConfig(None))
+        );
         assert_eq!(configured(world).step(), Step::Wait);
     }
-    assert_eq!(emptied("pg2", TTL).step(), Step::WriteConfig(None));
+    assert_eq!(
+        emptied("pg2", TTL).step(),
+        Step::Store(StoreStep::WriteConfig(None))
+    );
     for world in remembering(TTL - Duration::from_secs(1)) {
         assert_eq!(paused(world).step(), Step::Wait, "a leader's is newer");
     }

@@ -1,8 +1,8 @@
 //! Maintenance.
 
 use primacy_ha::{
-    Demotion, DemotionMode, Job, Lease, PendingOperation, RewindState, Rule, Shutdown, SlotChange,
-    Step, Upstream,
+    Demotion, DemotionMode, Job, Lease, LocalStep, PendingOperation, RewindState, Rule, Shutdown,
+    SlotChange, Step, StoreStep, Upstream,
 };
 use primacy_model::{
     ControlState, DataDirectory, History, Initialize, Lsn, Readiness, ReplicationSlot, Role,
@@ -39,7 +39,7 @@ fn leader_paused_releases_the_lock_unless_it_was_chosen() {
     };
     assert_eq!(
         owner().because(Rule::LeaderPaused),
-        Step::ReleaseLeader { optime: None }
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
     );
     let chosen = owner().failover(None, Some("pg2"));
     assert!(matches!(
@@ -74,14 +74,14 @@ fn switchover_other_chosen_in_a_paused_cluster() {
     let step = chosen.step();
     assert_eq!(
         step,
-        Step::AcquireLeader {
+        Step::Store(StoreStep::AcquireLeader {
             failover: Some((Version(9), r#"{"member":"pg2"}"#.into()))
-        }
+        })
     );
     let other = paused(World::unlocked("pg3").failover(Some("pg1"), Some("pg2")));
     assert!(!matches!(
         other.because(Rule::SwitchoverOtherChosen),
-        Step::AcquireLeader { .. }
+        Step::Store(StoreStep::AcquireLeader { .. })
     ));
 }
 
@@ -92,7 +92,7 @@ fn replay_is_not_resumed() {
 }
 
 fn takes_the_lock(step: &Step) -> bool {
-    matches!(step, Step::AcquireLeader { .. })
+    matches!(step, Step::Store(StoreStep::AcquireLeader { .. }))
 }
 
 fn starts(step: &Step) -> bool {
@@ -126,7 +126,7 @@ fn data_system_identifier_is_tolerated_in_a_paused_cluster() {
     };
     assert_eq!(
         foreign("pg1").because(Rule::DataSystemIdentifier),
-        Step::ReleaseLeader { optime: None }
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
     );
     assert_eq!(
         foreign("pg2").because(Rule::DataSystemIdentifier),
@@ -145,7 +145,7 @@ fn pause_stopped_releases_the_lock() {
     let owner = paused(World::of("pg1").stopped(ControlState::ShutDown));
     assert_eq!(
         owner.because(Rule::PauseStopped),
-        Step::ReleaseLeader { optime: None }
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
     );
     for rewind in [
         RewindState::Initial,
@@ -227,7 +227,10 @@ fn leader_paused_does_not_apply_to_a_standby_leader() {
     }));
     let step = world.step();
     assert!(
-        !matches!(step, Step::ReleaseLeader { .. } | Step::StartJob(_)),
+        !matches!(
+            step,
+            Step::Store(StoreStep::ReleaseLeader { .. }) | Step::StartJob(_)
+        ),
         "{step:?}"
     );
 }
@@ -242,7 +245,7 @@ fn follow_upstream_in_a_paused_cluster() {
     }));
     assert!(matches!(
         moved.step(),
-        Step::Follow(Upstream::Member { name, .. }) if name == *"pg3"
+        Step::Local(LocalStep::Follow(Upstream::Member { name, .. })) if name == *"pg3"
     ));
 }
 
@@ -369,7 +372,7 @@ fn slots_change_drops_nothing_in_a_paused_cluster() {
         })
     };
     let drops = |step: Step| match step {
-        Step::ChangeSlots(changes) => changes
+        Step::Local(LocalStep::ChangeSlots(changes)) => changes
             .iter()
             .any(|change| matches!(change, SlotChange::Drop { name } if name == "stray")),
         _ => false,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use primacy_config::SynchronousMode;
-use primacy_ha::{DemotionMode, Job, PeerReport, RewindState, Rule, Step, StopReason};
+use primacy_ha::{DemotionMode, Job, PeerReport, RewindState, Rule, Step, StopReason, StoreStep};
 use primacy_model::{History, Lsn, Role, Tags, Timeline, Version};
 use serde_json::json;
 
@@ -12,7 +12,7 @@ use crate::world::{NOW, POSITION, World, leader, primary_wal};
 const HERE: u64 = POSITION.0;
 
 fn acquires(step: &Step) -> bool {
-    matches!(step, Step::AcquireLeader { .. })
+    matches!(step, Step::Store(StoreStep::AcquireLeader { .. }))
 }
 
 fn demotes(step: &Step, mode: DemotionMode) -> bool {
@@ -345,9 +345,9 @@ fn switchover_chosen_candidate_takes_the_lock() {
     let step = world.because(Rule::SwitchoverChosen);
     assert_eq!(
         step,
-        Step::AcquireLeader {
+        Step::Store(StoreStep::AcquireLeader {
             failover: Some((Version(9), "{}".into()))
-        }
+        })
     );
 }
 

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use primacy_ha::{
-    Demotion, DemotionMode, Job, PendingOperation, RewindState, Rule, Step, StopReason, Upstream,
+    Demotion, DemotionMode, Job, PendingOperation, RewindState, Rule, Step, StopReason, StoreStep,
+    Upstream,
 };
 use primacy_model::{ControlState, DataDirectory, Process, Role, State};
 
@@ -91,7 +92,7 @@ fn start_failed_releases_the_lock() {
     };
     assert_eq!(
         failed("pg1").because(Rule::StartFailed),
-        Step::ReleaseLeader { optime: None }
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
     );
     assert!(matches!(
         failed("pg2").because(Rule::StartFailed),
@@ -106,7 +107,7 @@ fn data_missing_releases_the_lock() {
     });
     assert_eq!(
         world.because(Rule::DataMissing),
-        Step::ReleaseLeader { optime: None }
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
     );
 }
 
@@ -160,7 +161,7 @@ fn divergence_rewind_interrupted_data_is_not_used() {
             "the lock is mine",
             "pg1",
             |_| {},
-            Step::ReleaseLeader { optime: None },
+            Step::Store(StoreStep::ReleaseLeader { optime: None }),
         ),
         (
             "paused",
@@ -242,7 +243,7 @@ fn pause_stopped_server_is_not_started() {
     };
     assert_eq!(
         paused("pg1").because(Rule::PauseStopped),
-        Step::ReleaseLeader { optime: None }
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
     );
     assert_eq!(paused("pg2").because(Rule::PauseStopped), Step::Wait);
 }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use primacy_config::SynchronousMode;
 use primacy_ha::{
-    DemotionMode, Job, PendingOperation, RewindState, Rule, Shutdown, Step, StopReason, Upstream,
+    DemotionMode, Job, LocalStep, PendingOperation, RewindState, Rule, Shutdown, Step, StopReason,
+    StoreStep, Upstream,
 };
 use primacy_model::{ControlState, History, Readiness, Role, State, Timeline};
 
@@ -107,7 +108,8 @@ fn backing_off(unlocked: u64, moved: Option<u64>) -> World {
 
 #[test]
 fn race_backoff_leaves_the_lock_to_the_old_primary() {
-    let races = |world: &World| matches!(world.step(), Step::AcquireLeader { .. });
+    let races =
+        |world: &World| matches!(world.step(), Step::Store(StoreStep::AcquireLeader { .. }));
     // The old primary gets the first loop_wait even if no WAL arrives.
     assert!(!races(&backing_off(3, None)));
     backing_off(3, None).because(Rule::RaceBackoff);
@@ -143,7 +145,7 @@ fn history_write_on_the_first_timeline() {
     });
     assert_eq!(
         stale.because(Rule::HistoryWrite),
-        Step::WriteHistory(Timeline(1))
+        Step::Local(LocalStep::WriteHistory(Timeline(1)))
     );
     let incomplete = |text: &str| {
         World::of("pg1").with(|w| {
@@ -157,7 +159,7 @@ fn history_write_on_the_first_timeline() {
     for text in [r#"[[1,5,"r"]]"#, "[]", r#"[[2,5,"r","t","pg1"]]"#] {
         assert_eq!(
             incomplete(text).step(),
-            Step::WriteHistory(Timeline(2)),
+            Step::Local(LocalStep::WriteHistory(Timeline(2))),
             "{text}"
         );
     }
@@ -174,13 +176,19 @@ fn history_write_is_repeated_and_delays_nothing() {
             w.cluster.history = None;
         })
     };
-    assert_eq!(second().step(), Step::WriteHistory(Timeline(2)));
+    assert_eq!(
+        second().step(),
+        Step::Local(LocalStep::WriteHistory(Timeline(2)))
+    );
     let failed = |ago| {
         second()
             .with(|w| w.memory.promotion.history_failed_at = Some(NOW - Duration::from_secs(ago)))
     };
     assert_eq!(failed(9).step(), Step::Wait);
-    assert_eq!(failed(10).step(), Step::WriteHistory(Timeline(2)));
+    assert_eq!(
+        failed(10).step(),
+        Step::Local(LocalStep::WriteHistory(Timeline(2)))
+    );
 }
 
 #[test]

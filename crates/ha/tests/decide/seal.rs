@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use primacy_config::SynchronousMode;
 use primacy_ha::{
-    FailsafeLeader, FailsafePromise, FollowedLeader, Job, Pulse, RewindState, Rule, Seal,
-    SealReport, SealRequest, Silence, Step, Upstream,
+    FailsafeLeader, FailsafePromise, FollowedLeader, Job, LocalStep, Pulse, RewindState, Rule,
+    Seal, SealReport, SealRequest, Silence, Step, StoreStep, Upstream,
 };
 use primacy_model::{
     ControlState, DataDirectory, Lsn, SyncState, TakeoverMethod, Timeline, Version, WalReceiver,
@@ -91,7 +91,10 @@ fn seal_silence_is_confirmed_by_other_members() {
     assert!(matches!(silent("pg2", 900).step(), Step::Wait));
     assert!(matches!(silent("pg2", 1000).step(), Step::AskPulses(members) if members.len() == 1));
     let confirmed = silent("pg2", 1000).with(confirmed_by("pg3", 600));
-    assert_eq!(confirmed.because(Rule::SealSilence), Step::Seal(SYNC));
+    assert_eq!(
+        confirmed.because(Rule::SealSilence),
+        Step::Local(LocalStep::Seal(SYNC))
+    );
 }
 
 #[test]
@@ -155,7 +158,10 @@ fn seal_closed_where_seals_cannot_depose_the_leader() {
     for (name, change) in changes {
         let world = silent("pg2", 5000).with(confirmed_by("pg3", 600));
         let step = world.with(change).because(Rule::SealClosed);
-        assert!(!matches!(step, Step::Seal(_)), "{name}: {step:?}");
+        assert!(
+            !matches!(step, Step::Local(LocalStep::Seal(_))),
+            "{name}: {step:?}"
+        );
     }
 }
 
@@ -170,7 +176,7 @@ fn seal_preference_of_the_longest_wal() {
             ..
         }
     ));
-    let takes_over = |world: World| matches!(world.step(), Step::TakeOver(_));
+    let takes_over = |world: World| matches!(world.step(), Step::Store(StoreStep::TakeOver(_)));
     assert!(takes_over(
         sealed("pg2", 10).with(answered("pg3", Ok(report(behind))))
     ));
@@ -187,7 +193,7 @@ fn seal_preference_of_the_longest_wal() {
 fn seal_count_depends_on_the_quorum() {
     let behind = Lsn(POSITION.0 - 1);
     let ahead = Lsn(POSITION.0 + 1);
-    let takes_over = |world: World| matches!(world.step(), Step::TakeOver(_));
+    let takes_over = |world: World| matches!(world.step(), Step::Store(StoreStep::TakeOver(_)));
     let in_quorum = |report| {
         let world = sealed("pg2", 700).with(quorum);
         takes_over(world.with(answered("pg3", report)))
@@ -209,7 +215,9 @@ fn seal_count_depends_on_the_quorum() {
 #[test]
 fn seal_takeover_replaces_the_versions_that_were_read() {
     let world = sealed("pg2", 10).with(quorum);
-    let Step::TakeOver(takeover) = world.with(answered("pg3", Ok(report(POSITION)))).step() else {
+    let Step::Store(StoreStep::TakeOver(takeover)) =
+        world.with(answered("pg3", Ok(report(POSITION)))).step()
+    else {
         panic!("no takeover");
     };
     assert_eq!(
@@ -243,7 +251,12 @@ fn a_sealed_member_gets_no_upstream_before_sync_has_changed() {
 
 #[test]
 fn seal_end_without_a_takeover_writes_sync() {
-    let touches = |world: World| matches!(world.because(Rule::SealEnd), Step::TouchSync(_));
+    let touches = |world: World| {
+        matches!(
+            world.because(Rule::SealEnd),
+            Step::Store(StoreStep::TouchSync(_))
+        )
+    };
     assert!(touches(sealed("pg2", 3000)));
     assert!(touches(
         sealed("pg2", 10).with(|w| w.memory.seal.silence = None)
@@ -279,12 +292,12 @@ fn seal_deposed_leader_leaves_sync_alone() {
     let paused = between_two_writes("pg1").with(|w| w.global.pause = true);
     assert_eq!(
         paused.because(Rule::SealDeposed),
-        Step::ReleaseLeader { optime: None }
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
     );
     let winner = between_two_writes("pg1").with(|w| w.memory.seal.may_claim_sync = true);
     assert!(matches!(
         winner.because(Rule::SyncClaim),
-        Step::WriteSync(_)
+        Step::Store(StoreStep::WriteSync(_))
     ));
 }
 
@@ -293,7 +306,7 @@ fn seal_deposed_leader_gets_no_standby_back() {
     let standby = || between_two_writes("pg3").with(|w| w.memory.follow.configured = None);
     assert!(matches!(standby().step(), Step::WaitUntil(_)));
     let agreed = standby().sync("pg1", &["pg3"]);
-    assert!(matches!(agreed.step(), Step::Follow(_)));
+    assert!(matches!(agreed.step(), Step::Local(LocalStep::Follow(_))));
 }
 
 #[test]
@@ -304,8 +317,12 @@ fn race_lag_ignores_wal_of_a_deposed_leader() {
             w.cluster.status.optime = Lsn(POSITION.0 + (8 << 20));
         })
     };
-    let races =
-        |world: World| matches!(world.step(), Step::AcquireLeader { .. } | Step::AskPeers(_));
+    let races = |world: World| {
+        matches!(
+            world.step(),
+            Step::Store(StoreStep::AcquireLeader { .. }) | Step::AskPeers(_)
+        )
+    };
     assert!(races(behind("pg2", "pg1")));
     assert!(!races(behind("pg1", "pg2")));
 }

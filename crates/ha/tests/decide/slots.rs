@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use primacy_config::{ClusterType, PermanentSlot, SlotMatcher, StandbyCluster};
-use primacy_ha::{Job, LogicalSlotChange, Rule, SlotChange, Step};
+use primacy_ha::{
+    BackgroundStep, Job, LocalStep, LogicalSlotChange, Rule, SlotChange, Step, StoreStep,
+};
 use primacy_model::{Lsn, ReplicationSlot, SlotKind, Tags, slot_name};
 use serde_json::json;
 
@@ -86,7 +88,7 @@ fn tag(world: &mut World, name: &str, tags: serde_json::Value) {
 /// The changes, in words: `+name`, `-name`, `name>lsn`.
 fn changes(world: &World) -> Vec<String> {
     match world.step() {
-        Step::ChangeSlots(changes) => changes
+        Step::Local(LocalStep::ChangeSlots(changes)) => changes
             .into_iter()
             .map(|change| match change {
                 SlotChange::CreatePhysical { name } => format!("+{name}"),
@@ -438,7 +440,7 @@ fn slots_change_drops_unneeded_slots() {
     let world = world("pg1", &there(&[slot("stranger", false)])).with(|w| w.cluster.config = None);
     assert_eq!(
         world.step(),
-        Step::WriteConfig(None),
+        Step::Store(StoreStep::WriteConfig(None)),
         "without /config nobody knows what is wanted"
     );
 }
@@ -688,10 +690,10 @@ fn with_logical(me: &str, existing: &[ReplicationSlot]) -> World {
 }
 
 fn work(change: LogicalSlotChange) -> Step {
-    Step::ChangeLogicalSlots {
+    Step::Background(BackgroundStep::ChangeLogicalSlots {
         database: "app".into(),
         changes: vec![change],
-    }
+    })
 }
 
 #[test]
@@ -860,11 +862,11 @@ fn slots_compare_until_a_copy_can_be_used() {
             change(w);
         })
     };
-    let Step::CompareLogicalSlots {
+    let Step::Background(BackgroundStep::CompareLogicalSlots {
         source,
         physical,
         logical,
-    } = unready(|_| {}).because(Rule::SlotsCompare)
+    }) = unready(|_| {}).because(Rule::SlotsCompare)
     else {
         panic!("{:?}", unready(|_| {}).step());
     };
@@ -883,7 +885,8 @@ fn slots_compare_until_a_copy_can_be_used() {
 
 #[test]
 fn race_better_slots_get_the_lock() {
-    let acquires = |world: World| matches!(world.step(), Step::AcquireLeader { .. });
+    let acquires =
+        |world: World| matches!(world.step(), Step::Store(StoreStep::AcquireLeader { .. }));
     let unready = |w: &mut World| {
         w.memory.slots.unready.insert("cdc".into(), None);
     };
@@ -977,7 +980,7 @@ fn race_better_slots_are_not_awaited_by_complete_ones() {
                 setup(w);
             });
         assert!(
-            matches!(world.step(), Step::AcquireLeader { .. }),
+            matches!(world.step(), Step::Store(StoreStep::AcquireLeader { .. })),
             "{:?}",
             world.decide()
         );
@@ -988,7 +991,7 @@ fn race_better_slots_are_not_awaited_by_complete_ones() {
 fn slots_lost_are_reported_and_dropped() {
     let lost = with(slot("backup", false), |slot| slot.lost = true);
     let world = world("pg1", &[lost]).with(|w| permanent(w, "backup", SlotKind::Physical));
-    let Step::ChangeSlots(changes) = world.because(Rule::SlotsLost) else {
+    let Step::Local(LocalStep::ChangeSlots(changes)) = world.because(Rule::SlotsLost) else {
         panic!("the slot stays")
     };
     let name = "backup".to_owned();

@@ -2,7 +2,8 @@
 
 use primacy_config::StandbyCluster;
 use primacy_ha::{
-    DemotionMode, Job, Remote, RewindState, Rule, Step, StopMode, StopReason, Upstream,
+    DemotionMode, Job, LocalStep, Remote, RewindState, Rule, Step, StopMode, StopReason, StoreStep,
+    Upstream,
 };
 use primacy_model::{ConnUrl, ControlState, Initialize, Role};
 use serde_json::json;
@@ -42,7 +43,7 @@ fn unlocked(me: &str) -> World {
 
 fn target(step: &Step) -> &Upstream {
     match step {
-        Step::Follow(upstream)
+        Step::Local(LocalStep::Follow(upstream))
         | Step::StartJob(Job::Start { upstream } | Job::BootstrapStandbyLeader { upstream }) => {
             upstream
         }
@@ -120,15 +121,24 @@ fn follow_upstream_without_a_standby_leader_uses_no_slot() {
         .with(|w| w.memory.follow.configured = None);
     assert_eq!(remote(&world.step()).slot, None);
     let paused = world.with(|w| w.global.pause = true);
-    assert!(!matches!(paused.step(), Step::Follow(Upstream::Remote(_))));
+    assert!(!matches!(
+        paused.step(),
+        Step::Local(LocalStep::Follow(Upstream::Remote(_)))
+    ));
 }
 
 #[test]
 fn standby_cluster_members_race_for_the_lock() {
     let world = unlocked("pg2").peers(&[("pg3", Some(POSITION.0))]);
-    assert_eq!(world.step(), Step::AcquireLeader { failover: None });
+    assert_eq!(
+        world.step(),
+        Step::Store(StoreStep::AcquireLeader { failover: None })
+    );
     let behind = unlocked("pg2").peers(&[("pg3", Some(u64::MAX))]);
-    assert!(!matches!(behind.step(), Step::AcquireLeader { .. }));
+    assert!(!matches!(
+        behind.step(),
+        Step::Store(StoreStep::AcquireLeader { .. })
+    ));
 }
 
 #[test]
@@ -148,7 +158,10 @@ fn standby_cluster_leader_continues_without_the_lock() {
 #[test]
 fn standby_cluster_leader_keeps_the_lock_in_a_paused_cluster() {
     let world = leading().with(|w| w.global.pause = true);
-    assert!(!matches!(world.step(), Step::ReleaseLeader { .. }));
+    assert!(!matches!(
+        world.step(),
+        Step::Store(StoreStep::ReleaseLeader { .. })
+    ));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use jiff::{SignedDuration, Timestamp};
 use primacy_config::SynchronousMode;
-use primacy_ha::{DemotionMode, Job, Rule, Step, StopMode, StopReason};
+use primacy_ha::{DemotionMode, Job, Rule, Step, StopMode, StopReason, StoreStep};
 use primacy_model::{Lsn, ScheduledAt, Timeline, Version};
 
 use crate::world::{POSITION, World};
@@ -21,7 +21,7 @@ fn hands_over(step: &Step) -> bool {
     )
 }
 
-const CLEARED: Step = Step::ClearFailover(Version(9));
+const CLEARED: Step = Step::Store(StoreStep::ClearFailover(Version(9)));
 
 #[test]
 fn switchover_candidates_allow_the_leader_to_hand_over() {
@@ -115,9 +115,9 @@ fn demotion_early_release_after_the_shutdown_checkpoint() {
             .peers(&[("pg2", Some(reached))])
             .with(|w| w.job.as_mut().expect("a job").shutdown_lsn = Some(Lsn(HERE + 8)))
     };
-    let released = Step::ReleaseLeader {
+    let released = Step::Store(StoreStep::ReleaseLeader {
         optime: Some(Lsn(HERE + 8)),
-    };
+    });
     assert_eq!(
         stopping(HERE + 8).because(Rule::DemotionEarlyRelease),
         released

@@ -1,7 +1,7 @@
 //! The order of changes to `synchronous_standby_names` and `/sync`.
 
 use primacy_config::SynchronousMode;
-use primacy_ha::{Job, Rule, Step};
+use primacy_ha::{BackgroundStep, Job, LocalStep, Rule, Step, StoreStep};
 use primacy_model::{MemberName, Role, State};
 use serde_json::json;
 
@@ -9,7 +9,7 @@ use crate::world::{NOW, World, leader};
 
 fn writes_sync(step: Step) -> (String, Vec<String>, u32) {
     match step {
-        Step::WriteSync(sync) => (
+        Step::Store(StoreStep::WriteSync(sync)) => (
             sync.leader.map(|name| name.to_string()).unwrap_or_default(),
             sync.standbys.iter().map(ToString::to_string).collect(),
             sync.quorum,
@@ -20,7 +20,7 @@ fn writes_sync(step: Step) -> (String, Vec<String>, u32) {
 
 fn sets_names(step: Step) -> String {
     match step {
-        Step::SetSynchronousStandbyNames(Some(names)) => names,
+        Step::Local(LocalStep::SetSynchronousStandbyNames(Some(names))) => names,
         other => panic!("{other:?}"),
     }
 }
@@ -167,9 +167,12 @@ fn sync_off_deletes_sync_before_the_names() {
         .sync("pg1", &["pg2"])
         .names("pg2", &[("pg2", "sync")]);
     let off = off.with(|w| w.global.synchronous_mode = SynchronousMode::Off);
-    assert!(matches!(off.step(), Step::DeleteSync(_)));
+    assert!(matches!(off.step(), Step::Store(StoreStep::DeleteSync(_))));
     let then = World::of("pg1").names("pg2", &[("pg2", "sync")]);
-    assert_eq!(then.step(), Step::SetSynchronousStandbyNames(None));
+    assert_eq!(
+        then.step(),
+        Step::Local(LocalStep::SetSynchronousStandbyNames(None))
+    );
 }
 
 #[test]
@@ -357,11 +360,14 @@ fn sync_names_failed_removes_the_standbys_before_a_promotion() {
         assert_eq!(writes_sync(step), ("pg2".into(), vec![], 0));
         assert_eq!(failed(1, &[]).step(), Step::StartJob(Job::Promote));
         let later = failed(31, &["pg1"]).step();
-        assert!(matches!(later, Step::SetSynchronousStandbyNames(Some(_))));
+        assert!(matches!(
+            later,
+            Step::Local(LocalStep::SetSynchronousStandbyNames(Some(_)))
+        ));
 
         // Strict mode permits no commits that only one member has.
         let strict = |world: World| world.with(|w| w.global.synchronous_mode_strict = true);
-        let release = Step::ReleaseLeader { optime: None };
+        let release = Step::Store(StoreStep::ReleaseLeader { optime: None });
         assert_eq!(strict(failed(1, &["pg1"])).step(), release);
         let released = strict(failed(1, &["pg1"])).with(|w| {
             w.cluster.leader = None;
@@ -370,7 +376,7 @@ fn sync_names_failed_removes_the_standbys_before_a_promotion() {
         });
         assert!(!matches!(
             released.silence().step(),
-            Step::AcquireLeader { .. }
+            Step::Store(StoreStep::AcquireLeader { .. })
         ));
     }
 }
@@ -387,7 +393,10 @@ fn sync_names_failed_does_not_delay_other_duties() {
                 w.wal().checkpoint_timeline = None;
             })
     };
-    assert_eq!(failed(1).step(), Step::Checkpoint);
+    assert_eq!(
+        failed(1).step(),
+        Step::Background(BackgroundStep::Checkpoint)
+    );
     assert_eq!(sets_names(failed(11).step()), "pg2");
     let rest = failed(1).with(|w| w.memory.promotion.checkpoint_running = true);
     let again = NOW + std::time::Duration::from_secs(9);

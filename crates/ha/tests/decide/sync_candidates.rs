@@ -1,7 +1,7 @@
 //! The choice, order, and number of synchronous standbys, also in quorum mode.
 
 use primacy_config::SynchronousMode;
-use primacy_ha::{Rule, Step};
+use primacy_ha::{LocalStep, Rule, Step, StoreStep};
 use primacy_model::{Lsn, Tags};
 use serde_json::{Value, json};
 
@@ -26,7 +26,7 @@ fn streaming(members: &[(&str, Value)]) -> World {
 /// Returns the new `synchronous_standby_names`.
 fn chosen(world: &World) -> String {
     match world.step() {
-        Step::SetSynchronousStandbyNames(Some(names)) => names,
+        Step::Local(LocalStep::SetSynchronousStandbyNames(Some(names))) => names,
         Step::Wait => String::new(),
         other => panic!("{other:?}"),
     }
@@ -194,7 +194,7 @@ fn sync_remove_a_standby_that_falls_behind() {
     world.global.maximum_lag_on_syncnode = Some(100);
     world.wal().senders[0].flush_lsn = Some(Lsn(POSITION.0 - 101));
     match world.because(Rule::SyncRemove) {
-        Step::WriteSync(sync) => assert!(sync.standbys.is_empty(), "{sync:?}"),
+        Step::Store(StoreStep::WriteSync(sync)) => assert!(sync.standbys.is_empty(), "{sync:?}"),
         other => panic!("{other:?}"),
     }
 }
@@ -245,7 +245,7 @@ fn sync_quorum_counts_only_wanted_standbys() {
                 }
             })
     };
-    let publishes = |world: World| matches!(world.step(), Step::WriteSync(_));
+    let publishes = |world: World| matches!(world.step(), Step::Store(StoreStep::WriteSync(_)));
     assert!(publishes(world(false)));
     assert!(!publishes(world(true)), "{:?}", world(true).decide());
 }

@@ -1,7 +1,7 @@
 //! Synchronous replication: steady states, strict mode, and the removal of standbys.
 
 use primacy_config::SynchronousMode;
-use primacy_ha::{Job, PendingOperation, Rule, Shutdown, Step};
+use primacy_ha::{Job, LocalStep, PendingOperation, Rule, Shutdown, Step, StoreStep};
 use primacy_model::{MemberName, Role, Tags, Version};
 use serde_json::json;
 
@@ -11,7 +11,7 @@ const PLACEHOLDER: &str = "__patroni_strict_sync_replica_placeholder__";
 
 fn names(step: Step) -> String {
     match step {
-        Step::SetSynchronousStandbyNames(Some(names)) => names,
+        Step::Local(LocalStep::SetSynchronousStandbyNames(Some(names))) => names,
         other => panic!("{other:?}"),
     }
 }
@@ -36,13 +36,13 @@ fn sync_writes_are_conditional() {
     ];
     for world in worlds {
         match world.step() {
-            Step::WriteSync(sync) => assert_eq!(sync.version, Some(Version(5))),
+            Step::Store(StoreStep::WriteSync(sync)) => assert_eq!(sync.version, Some(Version(5))),
             other => panic!("{other:?}"),
         }
     }
     let off = World::of("pg1").sync("pg1", &["pg2"]);
     let off = off.with(|w| w.global.synchronous_mode = SynchronousMode::Off);
-    assert_eq!(off.step(), Step::DeleteSync(Version(5)));
+    assert_eq!(off.step(), Step::Store(StoreStep::DeleteSync(Version(5))));
 }
 
 /// The mode was switched off while no member led. If it is switched on again, a stale `/sync` would determine the candidates.
@@ -55,7 +55,7 @@ fn sync_off_deletes_sync_before_a_promotion() {
         w.memory.role = Role::Replica;
     });
     let step = winner.because(Rule::SyncOff);
-    assert_eq!(step, Step::DeleteSync(Version(5)));
+    assert_eq!(step, Step::Store(StoreStep::DeleteSync(Version(5))));
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn sync_leave_before_the_agent_shuts_down() {
 fn sync_claim_in_quorum_mode() {
     let world = quorum(World::of("pg1"), 0).names("", &[("pg2", "async")]);
     match world.because(Rule::SyncClaim) {
-        Step::WriteSync(sync) => {
+        Step::Store(StoreStep::WriteSync(sync)) => {
             assert_eq!(sync.leader, Some("pg1".into()));
             assert!(sync.standbys.is_empty() && sync.quorum == 0, "{sync:?}");
         }
@@ -240,7 +240,7 @@ fn sync_quorum_keeps_the_voters_after_a_failover() {
     });
     let world = quorum(world, 1).names("ANY 1 (pg1,pg3)", &[("pg3", "quorum")]);
     match world.because(Rule::SyncQuorum) {
-        Step::WriteSync(sync) => {
+        Step::Store(StoreStep::WriteSync(sync)) => {
             assert_eq!(sync.leader, Some("pg2".into()));
             assert_eq!(sync.standbys, ["pg1", "pg3"].map(MemberName::from));
             assert_eq!(sync.quorum, 1);
@@ -269,7 +269,8 @@ fn sync_before_promotion_counts_the_standbys_to_wait_for() {
         });
         let world = quorum(world, quorum_of);
         // The leader in /sync may win without votes, so it must no longer be the former primary.
-        let Step::WriteSync(sync) = world.because(Rule::SyncBeforePromotion) else {
+        let Step::Store(StoreStep::WriteSync(sync)) = world.because(Rule::SyncBeforePromotion)
+        else {
             panic!("{:?}", world.step());
         };
         assert_eq!(sync.leader, Some(me.into()));

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use primacy_config::SynchronousMode;
-use primacy_ha::Step;
+use primacy_ha::{LocalStep, Step, StoreStep};
 use primacy_model::{MemberName, SyncState, Version};
 use proptest::prelude::*;
 
@@ -110,15 +110,17 @@ impl Live {
             let step = self.world.step();
             self.told.push(format!("{step:?}"));
             match step {
-                Step::WriteSync(sync) => {
+                Step::Store(StoreStep::WriteSync(sync)) => {
                     let version = self.world.cluster.sync.version;
                     self.world.cluster.sync = SyncState {
                         version: Some(Version(version.map_or(1, |version| version.0 + 1))),
                         ..sync
                     };
                 }
-                Step::DeleteSync(_) => self.world.cluster.sync = SyncState::default(),
-                Step::SetSynchronousStandbyNames(names) => {
+                Step::Store(StoreStep::DeleteSync(_)) => {
+                    self.world.cluster.sync = SyncState::default()
+                }
+                Step::Local(LocalStep::SetSynchronousStandbyNames(names)) => {
                     self.names(names.as_deref().unwrap_or_default());
                     if names.is_none() {
                         self.world.memory.sync.managed = None;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use primacy_config::WatchdogMode;
-use primacy_ha::{DemotionMode, Job, Lease, Rule, Step, StopReason};
+use primacy_ha::{DemotionMode, Job, Lease, LocalStep, Rule, Step, StopReason, StoreStep};
 use primacy_model::Role;
 
 use crate::world::{NOW, World, held, leader};
@@ -26,9 +26,9 @@ fn primary(mode: WatchdogMode) -> World {
 }
 
 fn activated() -> Step {
-    Step::ActivateWatchdog {
+    Step::Local(LocalStep::ActivateWatchdog {
         timeout: Duration::from_secs(25),
-    }
+    })
 }
 
 #[test]
@@ -65,9 +65,9 @@ fn leader_watchdog_inactive_until_the_lease_is_renewed() {
     };
     assert_eq!(
         until(17).step(),
-        Step::ActivateWatchdog {
+        Step::Local(LocalStep::ActivateWatchdog {
             timeout: Duration::from_secs(17)
-        }
+        })
     );
     assert!(
         matches!(until(9).step(), Step::WaitUntil(_)),
@@ -86,7 +86,7 @@ fn leader_watchdog_required_and_unusable() {
             winner(WatchdogMode::Required)
                 .with(change)
                 .because(Rule::LeaderWatchdog),
-            Step::ReleaseLeader { optime: None }
+            Step::Store(StoreStep::ReleaseLeader { optime: None })
         );
         let demoted = primary(WatchdogMode::Required).with(change);
         assert!(matches!(
@@ -148,13 +148,16 @@ fn race_watchdog_excludes_the_member() {
     let refused = world(WatchdogMode::Required, false);
     assert!(!matches!(
         refused.because(Rule::RaceWatchdog),
-        Step::AcquireLeader { .. }
+        Step::Store(StoreStep::AcquireLeader { .. })
     ));
     for world in [
         world(WatchdogMode::Required, true),
         world(WatchdogMode::Automatic, false),
     ] {
-        assert!(matches!(world.step(), Step::AcquireLeader { .. }));
+        assert!(matches!(
+            world.step(),
+            Step::Store(StoreStep::AcquireLeader { .. })
+        ));
     }
 }
 
@@ -163,9 +166,9 @@ fn watchdog_timeout_is_half_of_ttl_without_a_margin() {
     let half = winner(WatchdogMode::Required).with(|w| w.local.watchdog.safety_margin = -1);
     assert_eq!(
         half.step(),
-        Step::ActivateWatchdog {
+        Step::Local(LocalStep::ActivateWatchdog {
             timeout: Duration::from_secs(15)
-        }
+        })
     );
     assert_eq!(half.memory.role, Role::Replica);
 }

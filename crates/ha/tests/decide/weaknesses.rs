@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use primacy_config::SynchronousMode;
-use primacy_ha::{Lease, Rule, Step};
+use primacy_ha::{Lease, LocalStep, Rule, Step, StoreStep};
 use primacy_model::{Lsn, Role, ScheduledAt, State, Timeline, Version};
 use serde_json::json;
 
@@ -12,7 +12,7 @@ use crate::world::{NOW, POSITION, World, primary_wal};
 const HERE: u64 = POSITION.0;
 
 fn acquires(step: &Step) -> bool {
-    matches!(step, Step::AcquireLeader { .. })
+    matches!(step, Step::Store(StoreStep::AcquireLeader { .. }))
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn switchover_stale_schedule_is_removed() {
         let later = scheduled(World::unlocked(me), "1970-01-01T01:00:00+00:00");
         assert_eq!(
             later.because(Rule::SwitchoverStaleSchedule),
-            Step::ClearFailover(Version(9))
+            Step::Store(StoreStep::ClearFailover(Version(9)))
         );
     }
     // The candidate then races like any member, and loses if it lags or another member is ahead.
@@ -57,9 +57,9 @@ fn switchover_stale_schedule_is_removed() {
     });
     assert_eq!(
         primary.step(),
-        Step::AcquireLeader {
+        Step::Store(StoreStep::AcquireLeader {
             failover: Some((Version(9), "{}".into()))
-        }
+        })
     );
     let paused = scheduled(World::unlocked("pg2"), "1970-01-01T01:00:00+00:00")
         .with(|w| w.global.pause = true);
@@ -106,24 +106,31 @@ fn race_ahead_but_silent_standby_is_awaited() {
 fn store_changes_are_conditional() {
     let owner = || World::of("pg1");
     let missing = owner().with(|w| w.cluster.config = None);
-    assert_eq!(missing.step(), Step::WriteConfig(None), "create only");
+    assert_eq!(
+        missing.step(),
+        Step::Store(StoreStep::WriteConfig(None)),
+        "create only"
+    );
     let unreadable = owner().with(|w| {
         w.cluster.config = None;
         w.cluster.unreadable_config = Some(Version(44));
     });
-    assert_eq!(unreadable.step(), Step::WriteConfig(Some(Version(44))));
+    assert_eq!(
+        unreadable.step(),
+        Step::Store(StoreStep::WriteConfig(Some(Version(44))))
+    );
     let won = World::unlocked("pg2").failover(None, Some("pg2"));
     assert_eq!(
         won.step(),
-        Step::AcquireLeader {
+        Step::Store(StoreStep::AcquireLeader {
             failover: Some((Version(9), "{}".into()))
-        }
+        })
     );
     let published = owner()
         .sync("pg3", &[])
         .with(|w| w.cluster.sync.version = None);
     assert!(
-        matches!(published.step(), Step::WriteSync(sync) if sync.version.is_none()),
+        matches!(published.step(), Step::Store(StoreStep::WriteSync(sync)) if sync.version.is_none()),
         "create only"
     );
     assert_eq!(published.lease, owner().lease);
@@ -136,7 +143,7 @@ fn sync_duplicate_name_is_not_synchronous() {
     let primary =
         |senders: &[(&str, &str)]| World::of("pg1").sync("pg1", &["pg2"]).names("pg2", senders);
     let sync_becomes = |world: &World, expected: &[&str]| match world.step() {
-        Step::WriteSync(sync) => {
+        Step::Store(StoreStep::WriteSync(sync)) => {
             let standbys: Vec<&str> = sync.standbys.iter().map(|name| name.as_str()).collect();
             assert_eq!(standbys, expected);
         }
@@ -167,7 +174,7 @@ fn sync_duplicate_name_is_not_synchronous() {
             .with(|w| w.global.synchronous_mode_strict = true)
     };
     sync_becomes(&strict(&["pg2", "pg3"]), &["pg3"]);
-    let Step::SetSynchronousStandbyNames(Some(names)) = strict(&[]).step() else {
+    let Step::Local(LocalStep::SetSynchronousStandbyNames(Some(names))) = strict(&[]).step() else {
         panic!("commits do not wait")
     };
     assert!(names.contains("placeholder"), "{names}");

@@ -6,8 +6,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use primacy_config::{GlobalConfig, TimingLimits};
 use primacy_ha::{
-    Action, Event, FailsafeReply, Job, JobReport, Machine, Moment, PeerReport, RenewalResult, Step,
-    StepOutcome, Upstream,
+    Action, BackgroundStep, Event, FailsafeReply, Job, JobReport, LocalStep, Machine, Moment,
+    PeerReport, RenewalResult, Step, StepOutcome, StoreStep, Upstream,
 };
 use primacy_model::{Cluster, Lsn, MemberName, Observation, Process};
 
@@ -155,12 +155,12 @@ impl Driver {
                 }
                 return None;
             }
-            Action::Perform {
-                step: Step::Checkpoint,
+            Action::Spawn {
+                step: BackgroundStep::Checkpoint,
                 ..
             } => Event::CheckpointDone(Ok(())),
-            Action::Perform { step, .. } => {
-                self.carry_out(step);
+            Action::Write { .. } | Action::Perform { .. } => {
+                self.carry_out(&step_of(action)?);
                 Event::StepDone(StepOutcome::Done)
             }
             Action::StartJob(job) => Event::JobDone(self.run(job)),
@@ -170,16 +170,18 @@ impl Driver {
 
     pub(crate) fn carry_out(&mut self, step: &Step) {
         match step {
-            Step::AcquireLeader { .. } => self.cluster.leader = Some(world::leader(self.me())),
-            Step::ReleaseLeader { .. } => self.cluster.leader = None,
-            Step::ClearFailover(_) => self.cluster.failover = None,
-            Step::WriteSync(sync) => self.cluster.sync = sync.clone(),
-            Step::SetSynchronousStandbyNames(names) => {
+            Step::Store(StoreStep::AcquireLeader { .. }) => {
+                self.cluster.leader = Some(world::leader(self.me()))
+            }
+            Step::Store(StoreStep::ReleaseLeader { .. }) => self.cluster.leader = None,
+            Step::Store(StoreStep::ClearFailover(_)) => self.cluster.failover = None,
+            Step::Store(StoreStep::WriteSync(sync)) => self.cluster.sync = sync.clone(),
+            Step::Local(LocalStep::SetSynchronousStandbyNames(names)) => {
                 if let Some(wal) = &mut self.server.wal {
                     wal.synchronous_standby_names = names.clone().unwrap_or_default();
                 }
             }
-            Step::Follow(Upstream::Nobody) => {
+            Step::Local(LocalStep::Follow(Upstream::Nobody)) => {
                 if let Some(wal) = &mut self.server.wal {
                     wal.receiver = None;
                 }
@@ -258,4 +260,14 @@ impl Driver {
 
 pub(crate) fn kills(action: &Action) -> bool {
     matches!(action, Action::KillNow)
+}
+
+pub(crate) fn step_of(action: &Action) -> Option<Step> {
+    match action.clone() {
+        Action::Write { step, .. } => Some(Step::Store(step)),
+        Action::Perform { step, .. } => Some(Step::Local(step)),
+        Action::Spawn { step, .. } => Some(Step::Background(step)),
+        Action::StartJob(job) => Some(Step::StartJob(job)),
+        _ => None,
+    }
 }

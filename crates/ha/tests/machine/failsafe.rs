@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use primacy_ha::{
     Action, Event, FailsafeAnswer, FailsafeLeader, FailsafeReply, FenceOrder, Job, Lease, Moment,
-    RenewalResult, Step, StepOutcome,
+    RenewalResult, StepOutcome, StoreStep,
 };
 use primacy_model::{Lsn, Role, Timeline, Version};
 use serde_json::json;
 
-use crate::driver::{Driver, TTL, kills};
+use crate::driver::{Driver, TTL, kills, step_of};
 use crate::world::{self, World};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -385,8 +385,8 @@ fn failsafe_restored_leader_takes_its_expired_key() {
     let races = |action: &Action| {
         matches!(
             action,
-            Action::Perform {
-                step: Step::AcquireLeader { .. },
+            Action::Write {
+                step: StoreStep::AcquireLeader { .. },
                 ..
             }
         )
@@ -448,7 +448,7 @@ fn failsafe_promised_member_does_not_race_for_ttl() {
         .cluster
         .members
         .retain(|member| member.name != *"pg1");
-    let acts = |action: &Action| matches!(action, Action::Perform { .. } | Action::StartJob(_));
+    let acts = |action: &Action| step_of(action).is_some();
     assert!(!driver.pass_time(promised.since(driver.now) - SECOND / 100, acts));
     assert!(
         driver
@@ -544,8 +544,8 @@ fn failsafe_refused_by_a_member_that_may_hold_the_lock() {
     while !queue.is_empty() {
         let action = queue.remove(0);
         let event = match &action {
-            Action::Perform {
-                step: Step::AcquireLeader { .. },
+            Action::Write {
+                step: StoreStep::AcquireLeader { .. },
                 ..
             } => {
                 assert_eq!(
@@ -580,8 +580,8 @@ fn failsafe_refused_by_a_member_that_may_hold_the_lock() {
     let releases = |action: &Action| {
         matches!(
             action,
-            Action::Perform {
-                step: Step::ReleaseLeader { optime: None },
+            Action::Write {
+                step: StoreStep::ReleaseLeader { optime: None },
                 ..
             }
         )

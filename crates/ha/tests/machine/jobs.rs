@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use primacy_ha::{Action, Event, Job, JobProgress, JobReport, Step};
+use primacy_ha::{Action, Event, Job, JobProgress, JobReport, Step, StoreStep};
 use primacy_model::{
     Cluster, ControlState, DataDirectory, Initialize, Observation, Process, Readiness, Role, State,
 };
 
-use crate::driver::{Driver, TTL};
+use crate::driver::{Driver, TTL, step_of};
 use crate::world::{self, World};
 
 /// Answers these actions and all that follow, but leaves the matching job running.
@@ -132,14 +132,20 @@ fn bootstrap_roles_need_a_new_observation() {
 /// The store went away, and the server was demoted: another member may have made the cluster meanwhile.
 #[test]
 fn bootstrap_failed_after_a_demotion() {
-    assert_eq!(demoted_in_bootstrap(None), Step::CancelBootstrap);
+    assert_eq!(
+        demoted_in_bootstrap(None),
+        Step::Store(StoreStep::CancelBootstrap)
+    );
 }
 
 /// `/initialize` names this member's cluster, although the response to that write was lost.
 #[test]
 fn bootstrap_publish_survives_a_demotion() {
     let leads = demoted_in_bootstrap(Some(Initialize::Done(world::system())));
-    assert_eq!(leads, Step::AcquireLeader { failover: None });
+    assert_eq!(
+        leads,
+        Step::Store(StoreStep::AcquireLeader { failover: None })
+    );
 }
 
 /// Returns the step after the store is back with this `/initialize`.
@@ -161,10 +167,13 @@ fn demoted_in_bootstrap(initialize: Option<Initialize>) -> Step {
             queue = driver.step(Event::Tick);
             continue;
         };
-        if let Action::Perform { step, .. } = &action
-            && matches!(step, Step::CancelBootstrap | Step::AcquireLeader { .. })
+        if let Some(step) = step_of(&action)
+            && matches!(
+                step,
+                Step::Store(StoreStep::CancelBootstrap | StoreStep::AcquireLeader { .. })
+            )
         {
-            return step.clone();
+            return step;
         }
         let event = driver.answer(&action);
         queue.extend(event.into_iter().flat_map(|event| driver.step(event)));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_ha::{Action, Event, JournalEntry, LogLevel, Rule, Step, StepOutcome};
+use primacy_ha::{Action, Event, JournalEntry, LogLevel, Rule, StepOutcome, StoreStep};
 use primacy_model::{JournalKind, Lsn, SyncState, Tags, Version};
 use serde_json::json;
 
@@ -104,8 +104,8 @@ fn the_log_names_a_new_lock_owner_once_the_store_has_confirmed() {
             let action = queue.remove(0);
             let acquires = matches!(
                 &action,
-                Action::Perform {
-                    step: Step::AcquireLeader { .. },
+                Action::Write {
+                    step: StoreStep::AcquireLeader { .. },
                     ..
                 }
             );

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_ha::{Action, Event, Job, Step, StepOutcome};
+use primacy_ha::{Action, Event, Job, StepOutcome, StoreStep};
 use primacy_model::{Role, Version};
 
 use crate::driver::{Driver, TTL};
@@ -18,8 +18,8 @@ pub(crate) fn synchronous(mut world: World) -> Driver {
 fn acquires(action: &Action) -> bool {
     matches!(
         action,
-        Action::Perform {
-            step: Step::AcquireLeader { .. },
+        Action::Write {
+            step: StoreStep::AcquireLeader { .. },
             ..
         }
     )
@@ -123,7 +123,7 @@ fn switchover_chosen_member_may_be_outside_sync() {
     });
     driver.now = driver.now + Duration::from_secs(1);
     driver.rest();
-    let publishes = |action: &Action| matches!(action, Action::Perform { step: Step::WriteSync(sync), .. } if sync.has_leader("pg2"));
+    let publishes = |action: &Action| matches!(action, Action::Write { step: StoreStep::WriteSync(sync), .. } if sync.has_leader("pg2"));
     assert!(driver.saw(publishes), "{:#?}", driver.seen);
     assert_eq!(driver.cluster.leader, Some(world::leader("pg2")));
 }

@@ -21,7 +21,7 @@ use std::time::Duration;
 use driver::{Driver, TTL, kills};
 use primacy_ha::{
     Action, Answer, CallbackEvent, Event, FenceOrder, Job, JobProgress, JobReport, Lease,
-    OperatorRequest, RenewalResult, Step, StepOutcome, StoreKey,
+    OperatorRequest, RenewalResult, StepOutcome, StoreKey, StoreStep,
 };
 use primacy_model::{ControlState, DataDirectory, Lsn, Process, Readiness, Role};
 use world::World;
@@ -226,8 +226,8 @@ fn sync_unknown_write_until_a_response_arrives() {
     let is_write = |action: &Action| {
         matches!(
             action,
-            Action::Perform {
-                step: Step::WriteSync(_),
+            Action::Write {
+                step: StoreStep::WriteSync(_),
                 ..
             }
         )
@@ -253,8 +253,8 @@ fn sync_unknown_write_until_a_response_arrives() {
         .seen
         .iter()
         .filter_map(|action| match action {
-            Action::Perform {
-                step: Step::WriteSync(sync),
+            Action::Write {
+                step: StoreStep::WriteSync(sync),
                 ..
             } => Some(sync.clone()),
             _ => None,
@@ -276,8 +276,8 @@ fn sync_unknown_write_is_settled_before_a_promotion() {
     let mut driver = Driver::starting(world);
     driver.rest();
     let steps = driver.seen.iter().filter_map(|action| match action {
-        Action::Perform {
-            step: Step::WriteSync(sync),
+        Action::Write {
+            step: StoreStep::WriteSync(sync),
             ..
         } => Some(Some(sync)),
         Action::StartJob(Job::Promote) => Some(None),
@@ -351,8 +351,8 @@ fn an_acquisition_whose_answer_is_lost_is_looked_up_not_assumed() {
     while !queue.is_empty() {
         let action = queue.remove(0);
         let event = match &action {
-            Action::Perform {
-                step: Step::AcquireLeader { .. },
+            Action::Write {
+                step: StoreStep::AcquireLeader { .. },
                 ..
             } => {
                 // The request was applied, but its response was lost.
@@ -375,14 +375,17 @@ fn an_acquisition_whose_answer_is_lost_is_looked_up_not_assumed() {
     driver.seen.clear();
     driver.pass_time(Duration::from_secs(3), |_| false);
     let steps = driver.seen.iter().filter_map(|action| match action {
-        Action::Perform { step, .. } => Some(step),
+        Action::Write { step, .. } => Some(step),
         _ => None,
     });
-    let steps: Vec<&Step> = steps.take(2).collect();
+    let steps: Vec<_> = steps.take(2).collect();
     assert!(
         matches!(
             steps[..],
-            [Step::ReleaseLeader { .. }, Step::AcquireLeader { .. }]
+            [
+                StoreStep::ReleaseLeader { .. },
+                StoreStep::AcquireLeader { .. }
+            ]
         ),
         "others may have led meanwhile: raced for again, {steps:?}"
     );
@@ -407,8 +410,8 @@ fn demotion_release_after_postgresql_has_stopped() {
     let release = position(&|action| {
         matches!(
             action,
-            Action::Perform {
-                step: Step::ReleaseLeader {
+            Action::Write {
+                step: StoreStep::ReleaseLeader {
                     optime: Some(Lsn(7))
                 },
                 ..
@@ -440,8 +443,8 @@ fn standby_cluster_demote_publishes_the_last_position() {
     assert!(driver.saw(told), "{:#?}", driver.seen);
     assert!(!driver.saw(|action| matches!(
         action,
-        Action::Perform {
-            step: Step::ReleaseLeader { .. },
+        Action::Write {
+            step: StoreStep::ReleaseLeader { .. },
             ..
         }
     )));
@@ -479,8 +482,8 @@ fn member_key_is_published_again_if_it_is_missing() {
 fn acquires(action: &Action) -> bool {
     matches!(
         action,
-        Action::Perform {
-            step: Step::AcquireLeader { .. },
+        Action::Write {
+            step: StoreStep::AcquireLeader { .. },
             ..
         }
     )

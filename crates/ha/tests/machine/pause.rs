@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use primacy_config::{GlobalConfig, TimingLimits};
 use primacy_ha::{
-    Action, Event, FenceOrder, Job, Lease, Machine, RenewalResult, RewindState, Step,
+    Action, Event, FenceOrder, Job, Lease, Machine, RenewalResult, RewindState, StoreStep,
 };
 use primacy_model::{Role, State, Version};
 
@@ -126,8 +126,8 @@ fn pause_stopped_server_can_lead_again() {
     let released = |action: &Action| {
         matches!(
             action,
-            Action::Perform {
-                step: Step::ReleaseLeader { .. },
+            Action::Write {
+                step: StoreStep::ReleaseLeader { .. },
                 ..
             }
         )
@@ -158,8 +158,8 @@ fn race_paused_primary_may_have_been_promoted_by_hand() {
     let took = |action: &Action| {
         matches!(
             action,
-            Action::Perform {
-                step: Step::AcquireLeader { .. },
+            Action::Write {
+                step: StoreStep::AcquireLeader { .. },
                 ..
             }
         )

@@ -10,7 +10,7 @@ use primacy_model::{
 };
 use serde_json::{Map, Value, json};
 
-use crate::driver::Driver;
+use crate::driver::{Driver, step_of};
 use crate::world::{self, World};
 
 const RESTARTS: fn(&Action) -> bool =
@@ -394,12 +394,10 @@ fn nothing_is_done_on_a_view_that_was_not_read() {
     // The primary is gone, and the reaction depends on the current leader.
     driver.seen.clear();
     driver.die();
-    driver.pass_time(Duration::from_secs(20), |action| {
-        matches!(action, Action::StartJob(_) | Action::Perform { .. })
-    });
+    driver.pass_time(Duration::from_secs(20), |action| step_of(action).is_some());
     assert!(driver.saw(reads));
     let before = driver.seen.iter().position(reads);
-    let begun = |action: &Action| matches!(action, Action::StartJob(_) | Action::Perform { .. });
+    let begun = |action: &Action| step_of(action).is_some();
     assert!(before < driver.seen.iter().position(begun));
 
     let mut driver = Driver::leading();

@@ -4,10 +4,14 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use primacy_config::{GlobalConfig, TimingLimits};
-use primacy_ha::{Action, Event, Machine, Moment, PrimarySlots, RenewalResult, SlotChange, Step};
+use primacy_ha::{
+    Action, BackgroundStep, Event, LocalStep, Machine, Moment, PrimarySlots, RenewalResult,
+    SlotChange, Step,
+};
 use primacy_model::{Cluster, Lsn, Observation, Process, ReplicationSlot, SlotKind};
 use serde_json::json;
 
+use crate::driver::step_of;
 use crate::world::{self, World};
 
 struct Driver {
@@ -83,16 +87,18 @@ impl Driver {
                     sent: *sent,
                     observation: Box::new(self.server.clone()),
                 }),
-                Action::Perform {
-                    step: Step::ChangeLogicalSlots { .. } | Step::CompareLogicalSlots { .. },
+                Action::Spawn {
+                    step:
+                        BackgroundStep::ChangeLogicalSlots { .. }
+                        | BackgroundStep::CompareLogicalSlots { .. },
                     ..
                 } => None,
                 Action::Renew { sent, .. } => Some(Event::Renewed {
                     sent: *sent,
                     result: RenewalResult::Renewed,
                 }),
-                Action::Perform { step, .. } => {
-                    self.move_slots(step);
+                Action::Write { .. } | Action::Perform { .. } => {
+                    self.move_slots(&step_of(&action).expect("a step"));
                     Some(Event::StepDone(primacy_ha::StepOutcome::Done))
                 }
                 _ => None,
@@ -111,7 +117,7 @@ impl Driver {
     }
 
     fn move_slots(&mut self, step: &Step) {
-        let Step::ChangeSlots(changes) = step else {
+        let Step::Local(LocalStep::ChangeSlots(changes)) = step else {
             return;
         };
         for change in changes {
@@ -143,10 +149,13 @@ impl Driver {
 
 fn asks(actions: &[Action]) -> bool {
     actions.iter().any(|action| {
-        let Action::Perform { step, .. } = action else {
+        let Some(step) = step_of(action) else {
             return false;
         };
-        matches!(step, Step::CompareLogicalSlots { .. })
+        matches!(
+            step,
+            Step::Background(BackgroundStep::CompareLogicalSlots { .. })
+        )
     })
 }
 
@@ -398,7 +407,7 @@ fn slots_change_needs_no_new_cluster_view() {
     driver.slots().retain(|slot| slot.name != "pg3");
     let seen = driver.another_loop();
     let made = seen.iter().position(|action| {
-        matches!(action, Action::Perform { step: Step::ChangeSlots(changes), .. }
+        matches!(action, Action::Perform { step: LocalStep::ChangeSlots(changes), .. }
             if matches!(changes[..], [SlotChange::CreatePhysical { .. }]))
     });
     let first_read = seen.iter().position(read);

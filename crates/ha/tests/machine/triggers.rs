@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_ha::{Action, Event, Job, JobReport, RewindState, Step, Upstream};
+use primacy_ha::{Action, Event, Job, JobReport, LocalStep, RewindState, Upstream};
 use primacy_model::{ControlState, FailoverRequest, Role, SyncState, Timeline, Version};
 
 use crate::driver::Driver;
@@ -116,7 +116,7 @@ fn divergence_start_first_though_the_control_file_fits() {
             Action::StartJob(Job::CheckDivergence { .. }) => Some("compares".to_owned()),
             Action::StartJob(Job::Start { upstream }) => Some(format!("starts: {upstream}")),
             Action::Perform {
-                step: Step::Follow(upstream),
+                step: LocalStep::Follow(upstream),
                 ..
             } => Some(format!("follows: {upstream}")),
             _ => None,

@@ -6,11 +6,10 @@ use std::time::Duration;
 use primacy_dcs::{Condition, Renewal, StoreError, WatchEvent};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::{TestGroup, eventually, get, is_unavailable, put, set, short, soon};
 use crate::machine::State;
 use crate::message::{Body, Reply};
 use crate::store::Route;
-
-use super::{TestGroup, eventually, get, is_unavailable, put, set, short, soon};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_member_is_a_group() {

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use primacy_ha::{
-    Action, DemotionMode, Event, FailsafeLeader, Job, Lease, Machine, PeerReport, Peers, StopReason,
+    Action, BackgroundStep, DemotionMode, Event, FailsafeLeader, Job, Lease, Machine, PeerReport,
+    Peers, StopReason,
 };
+use primacy_leases::Publication;
 use primacy_model::Tags;
 
 use super::{
-    ASK_TIMEOUT, AgentTask, FENCE_ANSWER, REPOINTING, SETTLING, STOP_AFTER_PAUSE, SUPERVISOR, Write,
+    ASK_TIMEOUT, AgentTask, FENCE_ANSWER, REPOINTING, SETTLING, STOP_AFTER_PAUSE, SUPERVISOR,
 };
 use crate::failsafe::Answered;
 use crate::invariants::{explained, failsafe_return};
@@ -24,7 +26,9 @@ impl World {
                 followed_within,
             } => {
                 let deadline = self.nodes[node].true_time(deadline);
-                self.read_cluster(task, followed_within, deadline);
+                self.spawn(task, async move |leases| {
+                    Some(leases.view(followed_within, deadline).await)
+                });
             }
             Action::Observe { sent, deadline, .. } => {
                 let budget = self.nodes[node]
@@ -73,10 +77,19 @@ impl World {
                     .machine(node)
                     .map_or(Duration::ZERO, |machine| machine.global().ttl);
                 let deadline = self.nodes[node].true_time(deadline);
-                self.with_lease(task, move |world| {
-                    world.renew(task, adopting, sent, ttl, deadline)
+                self.spawn(task, async move |leases| {
+                    let result = leases.renew(adopting, ttl, deadline).await;
+                    Some(Event::Renewed { sent, result })
                 });
             }
+            Action::Write { step, deadline } => {
+                let deadline = self.nodes[node].true_time(deadline);
+                self.write_step(task, step, deadline);
+            }
+            Action::Spawn {
+                step: BackgroundStep::Checkpoint,
+                ..
+            } => self.checkpoint_step(task),
             Action::Perform { step, deadline } => {
                 let deadline = self.nodes[node].true_time(deadline);
                 self.perform_step(task, step, deadline);
@@ -131,12 +144,27 @@ impl World {
                 let leads = self
                     .machine(node)
                     .is_some_and(|machine| machine.lease() != Lease::None);
-                self.enqueue(task, Write::Member(data, ttl, leads));
+                let agent = self.nodes[node].agent.as_mut();
+                let status = agent.and_then(|agent| agent.status.take_if(|_| leads));
+                self.queue(
+                    task,
+                    Publication::Member {
+                        data,
+                        status,
+                        leads,
+                        ttl,
+                    },
+                );
             }
-            Action::WriteStatus(status) => self.enqueue(task, Write::Status(status)),
-            Action::WriteFailsafe(map) => self.enqueue(task, Write::Failsafe(map)),
+            Action::WriteStatus(status) => {
+                if let Some(agent) = self.nodes[node].agent.as_mut() {
+                    agent.status = Some(status);
+                }
+            }
+            Action::WriteFailsafe(map) => self.queue(task, Publication::Failsafe(map)),
             // The model has neither slots nor watchdog devices.
-            Action::ForceHotStandbyFeedback(_)
+            Action::Spawn { .. }
+            | Action::ForceHotStandbyFeedback(_)
             | Action::PingWatchdog { .. }
             | Action::DisableWatchdog => {}
             Action::ApplyDynamic(dynamic) => self.nodes[node].dynamic = dynamic,

@@ -2,18 +2,18 @@
 
 mod actions;
 mod fence;
-mod lease;
+mod keys;
 mod process;
 mod steps;
-mod writes;
+mod tasks;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
-use primacy_ha::{Contact, FenceOrder, Local, Machine, Moment, Step};
-use primacy_model::{
-    Cluster, MemberData, PostmasterIdentity, Status, Tags, TakeoverMethod, Version,
-};
+use primacy_ha::{Contact, FenceOrder, Local, Machine, Moment};
+use primacy_leases::Leases;
+use primacy_model::{PostmasterIdentity, Status, Tags, TakeoverMethod, Version};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Map, Value};
@@ -23,7 +23,6 @@ use crate::faults::Plan;
 use crate::invariants::explained::Leaderless;
 use crate::invariants::failsafe_return::Returned;
 use crate::seal::SealAnswered;
-use crate::store::LeaseId;
 use crate::world::{Happening, Instant, NodeId, World};
 
 /// Time before the deadline at which the fence acts (`fencing.rs` of the agent).
@@ -32,8 +31,6 @@ const FENCE_MARGIN: Duration = Duration::from_millis(250);
 const FENCE_ANSWER: Duration = Duration::from_millis(3);
 /// Maximum time to wait for another member's response.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum time for a write of the member key or `/status`.
-const PUBLISH_BUDGET: Duration = Duration::from_secs(5);
 /// Maximum time after a pause until a second primary is stopped.
 const STOP_AFTER_PAUSE: Duration = Duration::from_secs(60);
 /// Time that a new agent gets to learn the state of its server.
@@ -99,15 +96,6 @@ struct Fence {
     number: u64,
 }
 
-/// The store revision from the response to a renewal.
-#[derive(Clone)]
-struct Heard {
-    revision: u64,
-    at: Instant,
-    /// The cluster view at that revision, if the watch can provide it.
-    view: Option<Cluster>,
-}
-
 /// The agent's process.
 pub(crate) struct Agent {
     task: AgentTask,
@@ -116,21 +104,10 @@ pub(crate) struct Agent {
     pub(crate) leaderless: Leaderless,
     pub(crate) returned: Returned,
     tick_at: Option<Instant>,
-    writes: VecDeque<Write>,
-    writing: bool,
-    /// The mutex of the leader lease. `lease_queue` holds its waiters.
-    lease_busy: bool,
-    lease_queue: VecDeque<Happening>,
-    leader_lease: Option<(LeaseId, Duration)>,
-    member_lease: Option<(LeaseId, Duration)>,
-    /// The revision of the last cluster view, or `None` if a full read is needed.
-    read: Option<u64>,
-    /// The revision that the last renewal reported.
-    heard: Option<Heard>,
-    /// The right to bootstrap the cluster.
-    claim: Option<(LeaseId, Version)>,
-    member_told: Option<MemberData>,
-    status: Status,
+    leases: Arc<Leases<keys::SimulatedKeys>>,
+    tasks: Vec<tasks::Task>,
+    /// Goes with the member key, if that follows in the same step.
+    status: Option<Status>,
     watched: Option<PostmasterIdentity>,
     fence_order: FenceOrder,
     pub(crate) cancelled: bool,
@@ -159,13 +136,6 @@ impl Agent {
     pub(crate) fn answered(&mut self, id: u64) -> Option<SealAnswered> {
         self.seal_questions.remove(&id)
     }
-}
-
-enum Write {
-    Step(Box<Step>, Instant),
-    Member(Box<MemberData>, Duration, bool),
-    Status(Status),
-    Failsafe(BTreeMap<primacy_model::MemberName, String>),
 }
 
 impl Node {

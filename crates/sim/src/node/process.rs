@@ -1,14 +1,16 @@
 //! The agent's process: its start, its end, and the events that reach its machine.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use primacy_config::{GlobalConfig, TimingLimits};
 use primacy_ha::{
     Contact, Event, FenceOrder, JobProgress, Machine, OperatorRequest, StandbyWatch, StoreKey,
 };
-use primacy_model::{Cluster, Observation, Process, Status};
+use primacy_leases::{Leases, Publication};
+use primacy_model::{Cluster, Observation, Process};
 
+use super::keys::SimulatedKeys;
 use super::{Agent, AgentTask};
 use crate::invariants::explained::Leaderless;
 use crate::invariants::failsafe_return::Returned;
@@ -40,17 +42,9 @@ impl World {
             leaderless: Leaderless::default(),
             returned: Returned::default(),
             tick_at: None,
-            writes: VecDeque::new(),
-            writing: false,
-            lease_busy: false,
-            lease_queue: VecDeque::new(),
-            leader_lease: None,
-            member_lease: None,
-            read: None,
-            heard: None,
-            claim: None,
-            member_told: None,
-            status: Status::default(),
+            leases: Leases::new(SimulatedKeys::new(task, self.plan.two_writes)).into(),
+            tasks: Vec::new(),
+            status: None,
             watched: None,
             fence_order: FenceOrder::Disarm,
             cancelled: false,
@@ -178,6 +172,13 @@ impl World {
             }
             self.perform(task, action);
         }
+        if let Some(status) = self.nodes[task.node]
+            .agent
+            .as_mut()
+            .and_then(|agent| agent.status.take())
+        {
+            self.queue(task, Publication::Status(status));
+        }
         self.schedule_tick(task);
     }
 
@@ -284,12 +285,15 @@ impl World {
         self.for_agent(task, move |world| {
             if let Some(agent) = world.nodes[node].agent.as_mut() {
                 if !matches!(key, StoreKey::Member(..)) {
-                    agent.read = None;
+                    agent.leases.keys().mirror.take();
                 }
                 if let StoreKey::Member(name, None) = &key
                     && World::node_of(name) == Some(node)
                 {
-                    agent.member_told = None;
+                    world.spawn(task, async |leases| {
+                        leases.forget_member().await;
+                        None
+                    });
                 }
             }
             world.step(task, Event::StoreChanged(key));

@@ -1,3 +1,4 @@
+use primacy_config::{StandbyCluster, SynchronousMode};
 use primacy_model::{PATRONI_VERSION, PendingRestart, ScheduledRestart, Tags, json_line};
 use serde_json::json;
 
@@ -5,7 +6,6 @@ use super::super::metrics;
 use super::super::status::Status;
 use super::*;
 use crate::logging::QueueStatus;
-use primacy_config::{StandbyCluster, SynchronousMode};
 
 fn text(published: &Published) -> String {
     let fresh = Some(&*published.observation);

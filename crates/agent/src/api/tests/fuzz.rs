@@ -1,6 +1,7 @@
 //! Mutations of input from clients and members, for `make fuzz`.
 
 use jiff::Timestamp;
+use primacy_ha::PeerReport;
 use serde_json::{Map, Value};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -10,7 +11,6 @@ use super::replica;
 use crate::api::route::{Query, Route, collapse};
 use crate::api::switchover::{Action, SwitchoverRequest};
 use crate::api::time::Schedule;
-use primacy_ha::PeerReport;
 
 #[test]
 #[ignore = "long: make fuzz"]

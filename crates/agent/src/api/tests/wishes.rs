@@ -1,5 +1,6 @@
 use jiff::Timestamp;
 use primacy_config::SynchronousMode;
+use primacy_ha::PeerReport;
 use primacy_model::{FailoverRequest, Tags};
 use serde_json::json;
 
@@ -8,7 +9,6 @@ use super::super::switchover::{Action, SwitchoverRequest, has_promotable_candida
 use super::super::{host, log_line, restart};
 use super::*;
 use crate::request::{RestartAnswer, RestartFilters};
-use primacy_ha::PeerReport;
 
 fn now() -> Timestamp {
     "2030-01-01T00:00:00Z".parse().unwrap()
