@@ -52,14 +52,14 @@ pub(crate) fn primacy() -> Command {
 /// The agent, with Patroni's command line.
 pub(crate) fn agent(name: &'static str) -> Command {
     AgentArgs::augment_args(Command::new(name))
-        .about("Manage the PostgreSQL server beside it")
+        .about("Run the agent that manages the local PostgreSQL server")
         .disable_version_flag(true)
         .infer_long_args(true)
 }
 
 pub(crate) fn witness(name: &'static str) -> Command {
     Command::new(name)
-        .about("Be a member of the embedded store, without PostgreSQL")
+        .about("Run a witness: a voting member of the embedded store without PostgreSQL")
         .disable_version_flag(true)
         .arg(
             Arg::new("configfile")

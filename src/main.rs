@@ -19,7 +19,7 @@ use clap_complete::Shell;
 use grammar::{PATRONI, PATRONICTL, PRIMACY, RAFT_CONTROLLER};
 use primacy_agent::AgentArgs;
 use primacy_auxiliary::Program as Auxiliary;
-use primacy_ctl::{Program, Surroundings};
+use primacy_ctl::{CommandEnvironment, Program};
 use primacy_demo::DemoArgs;
 use tokio::runtime::{Builder, Runtime};
 
@@ -268,7 +268,7 @@ fn demo(arguments: Vec<OsString>) -> ExitCode {
 fn ctl(program: Program, arguments: Vec<OsString>) -> ExitCode {
     run(
         Builder::new_current_thread().enable_all().build(),
-        primacy_ctl::run(program, arguments, Surroundings::of_process()),
+        primacy_ctl::run(program, arguments, CommandEnvironment::of_process()),
     )
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use primacy_testkit::{Agent, StoreKind, TestCluster, ports, sql, wait_until};
 use serde_json::{Value, json};
 
@@ -244,6 +244,7 @@ async fn a_configuration_changes() -> Result<()> {
     })
     .await?;
 
+    let postmaster = agent.postmaster_pid();
     // The dynamic configuration is cached in the data directory, in Patroni's format.
     let change =
         json!({"postgresql": {"parameters": {"work_mem": "9MB"}}, "maximum_lag_on_failover": 5});
@@ -259,8 +260,7 @@ async fn a_configuration_changes() -> Result<()> {
     // The local value overrides the dynamic configuration.
     let shown = sql::text(new_port, "SHOW work_mem").await?;
     ensure!(shown == "7MB", "{shown}");
-    let postmaster = agent.postmaster_pid().context("no server")?;
-    ensure!(cluster.agents[0].postmaster_pid() == Some(postmaster));
+    ensure!(agent.postmaster_pid() == postmaster, "it was restarted");
     cluster.pass();
     Ok(())
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use primacy_dcs::{ClusterStore, WatchEvent};
 use primacy_ha::citus::{
-    Change, CitusCoordinator, CitusEvent, CitusNews, NodeAddress, NodeRole, NodeRow, Outcome,
-    Statement, Work,
+    Change, CitusCoordinator, CitusEvent, CitusNotification, NodeAddress, NodeRole, NodeRow,
+    Outcome, Statement, Work,
 };
 use primacy_model::{CitusGroup, Cluster, MemberName, Role};
 use primacy_net::{Bytes, HeaderMap, HttpClient, Method};
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use crate::clock;
 use crate::clock::until;
 use crate::errors::chain;
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 
 /// Maximum time for a notification other than `before_demote`.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,7 +47,7 @@ pub(crate) struct CoordinatorClient {
 
 impl CoordinatorClient {
     /// Sends one notification, without retries. If it is lost, clients fail until the coordinator finds the change in the store.
-    pub(crate) async fn tell(&self, event: CitusEvent) {
+    pub(crate) async fn notify(&self, event: CitusEvent) {
         let timeout = match event {
             CitusEvent::BeforeDemote => self.ttl,
             CitusEvent::BeforePromote | CitusEvent::AfterPromote => NOTIFY_TIMEOUT,
@@ -71,7 +71,7 @@ impl CoordinatorClient {
         let (base, _) = api_url
             .rsplit_once('/')
             .ok_or_else(|| format!("its leader {} tells no API address", leader.name))?;
-        let news = CitusNews {
+        let news = CitusNotification {
             event,
             group: self.group,
             leader: self.name.clone(),
@@ -92,7 +92,7 @@ impl CoordinatorClient {
     }
 }
 
-fn body(news: &CitusNews) -> Value {
+fn body(news: &CitusNotification) -> Value {
     json!({
         "type": news.event.as_str(),
         "group": news.group.0,
@@ -103,7 +103,7 @@ fn body(news: &CitusNews) -> Value {
 }
 
 /// Parses the body of a notification.
-pub(crate) fn news(body: &Map<String, Value>) -> Result<CitusNews, String> {
+pub(crate) fn news(body: &Map<String, Value>) -> Result<CitusNotification, String> {
     let field = |name: &str| body.get(name).ok_or_else(|| format!("{name} is missing"));
     let text = |name: &str| {
         let value = field(name)?.as_str();
@@ -116,7 +116,7 @@ pub(crate) fn news(body: &Map<String, Value>) -> Result<CitusNews, String> {
             .ok_or_else(|| format!("{name} must be a number of seconds"))
     };
     let group = field("group")?.as_u64();
-    Ok(CitusNews {
+    Ok(CitusNotification {
         event: CitusEvent::parse(text("type")?)
             .ok_or("type must be before_demote, before_promote or after_promote")?,
         group: group
@@ -136,13 +136,13 @@ pub struct CitusHandle {
 }
 
 struct QueuedNotification {
-    news: CitusNews,
+    news: CitusNotification,
     reply: oneshot::Sender<()>,
 }
 
 impl CitusHandle {
     /// Queues a notification. Waits for its processing only for `before_demote`.
-    pub(crate) async fn hear(&self, news: CitusNews) {
+    pub(crate) async fn hear(&self, news: CitusNotification) {
         let timeout = news.timeout;
         let waits = news.event == CitusEvent::BeforeDemote;
         let (reply, done) = oneshot::channel();
@@ -178,7 +178,7 @@ struct Coordinator {
     scope: ClusterStore,
     server: Server,
     database: String,
-    published: watch::Receiver<Arc<Published>>,
+    published: watch::Receiver<Arc<StatusSnapshot>>,
     queued: mpsc::Receiver<QueuedNotification>,
     api_urls: watch::Sender<Vec<String>>,
     plan: CitusCoordinator,
@@ -192,7 +192,7 @@ pub(crate) fn start(
     scope: ClusterStore,
     server: Server,
     database: String,
-    published: watch::Receiver<Arc<Published>>,
+    published: watch::Receiver<Arc<StatusSnapshot>>,
 ) -> CitusHandle {
     let (sender, queued) = mpsc::channel(QUEUE_CAPACITY);
     let (api_urls, known) = watch::channel(Vec::new());
@@ -396,7 +396,7 @@ impl Coordinator {
 }
 
 /// Returns false for a standby leader, which receives `pg_dist_node` by replication.
-fn leads(published: &Published) -> bool {
+fn leads(published: &StatusSnapshot) -> bool {
     published.holds_lock(Instant::now()) && published.role == Role::Primary
 }
 
@@ -437,7 +437,7 @@ mod tests {
 
     #[test]
     fn an_event_is_its_own_inverse_and_what_is_wrong_with_one_is_said() {
-        let sent = CitusNews {
+        let sent = CitusNotification {
             event: CitusEvent::BeforeDemote,
             group: CitusGroup(2),
             leader: "w2a".into(),

@@ -17,11 +17,11 @@ pub struct AgentArgs {
     #[arg(long)]
     pub version: bool,
 
-    /// Tell what is wrong with the configuration, a line each, and end
+    /// Check the configuration, print one line per problem, and exit
     #[arg(long, conflicts_with_all = ["generate_sample_config", "generate_config"])]
     pub validate_config: bool,
 
-    /// Write a configuration to begin with, to be completed where it says #FIXME
+    /// Write a sample configuration, with #FIXME for the values to fill in
     #[arg(long, conflicts_with = "generate_config")]
     pub generate_sample_config: bool,
 
@@ -29,15 +29,15 @@ pub struct AgentArgs {
     #[arg(long)]
     pub generate_config: bool,
 
-    /// How to connect to that server, as a superuser; else the PG* variables tell
+    /// With --generate-config: superuser connection string (default: the PG* variables)
     #[arg(long, value_name = "DSN")]
     pub dsn: Option<String>,
 
-    /// With --validate-config: a port to listen at may be in use already
+    /// With --validate-config: accept listen ports that are already in use
     #[arg(short, long)]
     pub ignore_listen_port: bool,
 
-    /// With --validate-config: print the configuration of file and environment
+    /// With --validate-config: print the configuration merged from file and environment
     #[arg(short, long)]
     pub print: bool,
 

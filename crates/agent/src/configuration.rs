@@ -242,7 +242,7 @@ fn spaced_json(value: &Map<String, Value>) -> String {
 
 /// Rewrites and reloads the access rules of a server that rejects the agent. Parameters are not written until the server responds: without
 /// the effective `synchronous_standby_names`, for example, it would acknowledge commits that no standby has.
-pub(crate) async fn admit(
+pub(crate) async fn restore_agent_access(
     server: &Server,
     always_reload: bool,
     deadline: Instant,

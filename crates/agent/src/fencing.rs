@@ -27,7 +27,7 @@ pub(crate) struct Fencing {
     orders: Option<mpsc::UnboundedSender<FenceCommand>>,
 }
 
-/// A command for the [`Keeper`] task.
+/// A command for the [`FenceSupervisor`] task.
 enum FenceCommand {
     /// Set or cancel the deadline.
     SetDeadline(FenceOrder),
@@ -45,7 +45,7 @@ impl Fencing {
     pub(crate) fn new(
         config: FencingSettings,
         data_dir: &Path,
-    ) -> anyhow::Result<(Self, Option<Keeper>)> {
+    ) -> anyhow::Result<(Self, Option<FenceSupervisor>)> {
         let mut client = FenceClient::new(primacy_fence::own_program, data_dir);
         if config.mode == FencingMode::Required {
             client.ensure().context("fencing.mode is required")?;
@@ -56,9 +56,9 @@ impl Fencing {
             return Ok((Fencing { config, orders }, None));
         }
         let (orders, queue) = mpsc::unbounded_channel();
-        let keeper = Keeper::new(client, config.mode, queue);
+        let fence_supervisor = FenceSupervisor::new(client, config.mode, queue);
         let orders = Some(orders);
-        Ok((Fencing { config, orders }, Some(keeper)))
+        Ok((Fencing { config, orders }, Some(fence_supervisor)))
     }
 
     /// Returns whether this member may lead only with a fence. A reload does not change this.
@@ -80,12 +80,12 @@ impl Fencing {
     }
 
     /// Sets the postmaster that the fence guards.
-    pub(crate) fn aim(&self, target: PostmasterIdentity) {
+    pub(crate) fn register(&self, target: PostmasterIdentity) {
         self.send(FenceCommand::SetTarget(as_target(target), None));
     }
 
     /// Returns a handle for jobs that start a postmaster.
-    pub(crate) fn aimer(&self) -> FenceRegistration {
+    pub(crate) fn registration(&self) -> FenceRegistration {
         // If fencing is off, an inherited fence is about to exit and needs no target.
         let needed = self.config.mode != FencingMode::Off;
         FenceRegistration(self.orders.clone().filter(|_| needed))
@@ -115,7 +115,7 @@ impl FenceRegistration {
     }
 
     /// Returns whether the postmaster may start: it was registered, or no fence is required.
-    pub(crate) async fn aim(&self, target: PostmasterIdentity) -> bool {
+    pub(crate) async fn register(&self, target: PostmasterIdentity) -> bool {
         let (done, registered) = oneshot::channel();
         let order = FenceCommand::SetTarget(as_target(target), Some(done));
         match &self.0 {
@@ -156,7 +156,7 @@ impl DesiredState {
 }
 
 /// The task that keeps the fence running and up to date.
-pub(crate) struct Keeper {
+pub(crate) struct FenceSupervisor {
     client: FenceClient,
     mode: FencingMode,
     order: Option<FenceOrder>,
@@ -166,13 +166,13 @@ pub(crate) struct Keeper {
     state: FenceState,
 }
 
-impl Keeper {
+impl FenceSupervisor {
     fn new(
         client: FenceClient,
         mode: FencingMode,
         queue: mpsc::UnboundedReceiver<FenceCommand>,
     ) -> Self {
-        Keeper {
+        FenceSupervisor {
             client,
             mode,
             order: None,
@@ -198,7 +198,7 @@ impl Keeper {
     }
 
     /// Runs until the agent exits. If a hung disk blocks the start of the fence, only this task waits.
-    pub(crate) async fn keep(mut self, events: mpsc::UnboundedSender<Event>) {
+    pub(crate) async fn run(mut self, events: mpsc::UnboundedSender<Event>) {
         let (mut last_error, mut aimed) = (None, None::<oneshot::Sender<()>>);
         let mut locked = true;
         loop {
@@ -405,13 +405,13 @@ mod tests {
             let client = FenceClient::new(|| Command::new("/no/such/executable"), scratch.path());
             let (orders, queue) = mpsc::unbounded_channel();
             let (events, _seen) = mpsc::unbounded_channel();
-            tokio::spawn(Keeper::new(client, mode, queue).keep(events));
+            tokio::spawn(FenceSupervisor::new(client, mode, queue).run(events));
             orders.send(FenceCommand::SetDeadline(order)).unwrap();
-            let aimer = FenceRegistration(Some(orders));
-            assert_eq!(aimer.aim(SERVER).await, may_begin, "{mode:?}");
+            let registration = FenceRegistration(Some(orders));
+            assert_eq!(registration.register(SERVER).await, may_begin, "{mode:?}");
         }
         assert!(
-            FenceRegistration::nobody().aim(SERVER).await,
+            FenceRegistration::nobody().register(SERVER).await,
             "there is no fence"
         );
     }

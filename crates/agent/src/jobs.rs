@@ -10,8 +10,8 @@ use primacy_ha::{
 use primacy_model::{ControlData, ControlState, Lsn, PendingRestart};
 use primacy_postgres as postgres;
 use primacy_postgres::{
-    CustomBootstrap, Divergence, RecoveryTarget, ReplicaRequest, RewindOutcome, RewindSource,
-    Server, Spawning, StartRequest, Started, StartedState, StopEvent, StopRequest, Until,
+    CustomBootstrap, Divergence, OperationLimit, RecoveryTarget, ReplicaRequest, RewindOutcome,
+    RewindSource, Server, Spawning, StartRequest, Started, StartedState, StopEvent, StopRequest,
     WalMarker,
 };
 use tokio::sync::{mpsc, watch};
@@ -180,10 +180,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
             {
                 return Ok(JobReport::RestartRefused(reason));
             }
-            let (before, after) = (
-                context.notification_before(job),
-                job.told_coordinator_after(),
-            );
+            let (before, after) = (context.notification_before(job), job.notification_after());
             stop(context, StopMode::Fast, true, None, before).await?;
             let recovery = upstream
                 .as_ref()
@@ -192,7 +189,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
             if started.state == StartedState::Ready
                 && let (Some(coordinator), Some(event)) = (context.coordinator.clone(), after)
             {
-                tokio::spawn(async move { coordinator.tell(event).await });
+                tokio::spawn(async move { coordinator.notify(event).await });
             }
             Ok(self::started(started))
         }
@@ -337,7 +334,7 @@ async fn start(
             biased;
             Some(Spawning { identity, begin }) = spawned.recv() => {
                 let _ = context.progress.send(JobProgress::Spawned(identity));
-                if context.fence.aim(identity).await {
+                if context.fence.register(identity).await {
                     let _ = begin.send(());
                 }
             }
@@ -487,8 +484,8 @@ async fn finish_promotion(server: Server, lease: watch::Receiver<Lease>) {
 }
 
 impl JobContext {
-    fn until(&self, limit: Duration) -> Until {
-        Until {
+    fn until(&self, limit: Duration) -> OperationLimit {
+        OperationLimit {
             deadline: Instant::now() + limit,
             cancel: self.cancel.clone(),
         }
@@ -499,12 +496,12 @@ impl JobContext {
     }
 
     fn notification_before(&self, job: &Job) -> Option<CitusEvent> {
-        job.told_coordinator_before(*self.lease.borrow() != Lease::None)
+        job.notification_before(*self.lease.borrow() != Lease::None)
     }
 
     async fn notify_coordinator(&self, event: Option<CitusEvent>) {
         if let (Some(coordinator), Some(event)) = (&self.coordinator, event) {
-            coordinator.tell(event).await;
+            coordinator.notify(event).await;
         }
     }
 }

@@ -11,7 +11,7 @@ use primacy_postgres::{Error, Server, SettingRow, is_recovery_guc};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 
 /// Time between two checks of the files. `ALTER SYSTEM` changes them without a signal.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -55,7 +55,7 @@ fn is_changed_by_agent(name: &str) -> bool {
 /// Reports changes in the files of a running server, even without a reload.
 pub(crate) async fn watch(
     server: Server,
-    published: watch::Receiver<Arc<Published>>,
+    published: watch::Receiver<Arc<StatusSnapshot>>,
     events: mpsc::UnboundedSender<Event>,
 ) {
     let mut known = BTreeSet::new();

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::diagnosis::{Diagnosis, Failures};
 
 #[derive(Clone, Debug)]
-pub struct Published {
+pub struct StatusSnapshot {
     /// Name of the cluster.
     pub scope: String,
     /// Name of this member.
@@ -72,7 +72,7 @@ pub struct Published {
     pub diagnosis: Arc<Diagnosis>,
 }
 
-impl Published {
+impl StatusSnapshot {
     /// Returns whether this member holds the leader lock. The lease deadline decides, not the cluster view.
     pub fn holds_lock(&self, now: Instant) -> bool {
         self.lease_until.is_some_and(|until| now < until)

@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::clock;
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 
 /// Time between two looks while there is nobody to send messages to.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ impl SharedContact {
     }
 
     /// Returns the body of `GET /pulse`.
-    pub(crate) fn document(&self, published: &Published) -> Value {
+    pub(crate) fn document(&self, published: &StatusSnapshot) -> Value {
         let view = published.view(Instant::now());
         let leader = view.and_then(|view| view.leader_name());
         let silence = match leader == Some(&published.name) {
@@ -59,7 +59,7 @@ impl SharedContact {
 pub(crate) async fn watch(
     peers: HttpClient,
     contact: SharedContact,
-    published: watch::Receiver<Arc<Published>>,
+    published: watch::Receiver<Arc<StatusSnapshot>>,
     events: mpsc::UnboundedSender<Event>,
 ) {
     loop {
@@ -104,7 +104,7 @@ pub(crate) async fn watch(
 }
 
 /// Returns the leader if this member may have to replace it.
-fn leader(status: &Published) -> Option<&Member> {
+fn leader(status: &StatusSnapshot) -> Option<&Member> {
     let view = status.view.as_deref()?;
     let leader = view.leader_member()?;
     let is_needed = status.global.synchronous_mode != SynchronousMode::Off

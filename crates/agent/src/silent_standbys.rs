@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::clock;
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 
 /// Time between two checks whether a terminated connection is still listed.
 const LISTED_INTERVAL: Duration = Duration::from_millis(20);
@@ -24,7 +24,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn watch(
     server: Server,
     peers: HttpClient,
-    published: watch::Receiver<Arc<Published>>,
+    published: watch::Receiver<Arc<StatusSnapshot>>,
     events: mpsc::UnboundedSender<Event>,
 ) {
     let mut standbys = StandbyWatch::default();
@@ -87,7 +87,7 @@ async fn end(
     Ok(())
 }
 
-fn has_synchronous_standbys(status: &Published, cluster: &Cluster) -> bool {
+fn has_synchronous_standbys(status: &StatusSnapshot, cluster: &Cluster) -> bool {
     status.holds_lock(Instant::now())
         && status.state == State::Running
         && status.global.synchronous_mode != SynchronousMode::Off

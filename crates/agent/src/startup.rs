@@ -27,10 +27,10 @@ use crate::fencing::Fencing;
 use crate::journal::Journal;
 use crate::logging::{self, Logging};
 use crate::problems::{self, Monitor};
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 use crate::pulse::SharedContact;
 use crate::shell::{Parts, Shell, Signals};
-use crate::supervisor::Supervisor;
+use crate::supervisor::SystemdNotifier;
 use crate::watchdog::{self, WatchdogThread};
 use crate::{citus, clock, settings, stores};
 
@@ -93,7 +93,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     ));
 
     let effective = configuration.effective();
-    let (fencing, keeper) = Fencing::new(config.fencing, &config.postgresql.data_dir)?;
+    let (fencing, fence_supervisor) = Fencing::new(config.fencing, &config.postgresql.data_dir)?;
     let opened = stores::open(&config).await?;
     let scope = ClusterStore::new(opened.store, &config.namespace, &config.scope);
     let group = config.citus.as_ref().map(|citus| citus.group);
@@ -104,7 +104,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         hangup,
     };
     let budget = effective.global.retry_timeout;
-    let mut supervisor = Supervisor::of_process();
+    let mut supervisor = SystemdNotifier::of_process();
     let Some(cluster) =
         first_view(&store, &config.dcs, budget, &mut signals, &mut supervisor).await
     else {
@@ -213,7 +213,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         published,
         configuration,
         fencing,
-        keeper,
+        fence_supervisor,
         watchdog: WatchdogThread::start().context("the watchdog's thread cannot be started")?,
         supervisor,
     };
@@ -328,7 +328,7 @@ async fn first_view(
     section: &DcsSection,
     budget: Duration,
     signals: &mut Signals,
-    supervisor: &mut Supervisor,
+    supervisor: &mut SystemdNotifier,
 ) -> Option<primacy_model::Cluster> {
     let mut waits = false;
     loop {
@@ -382,10 +382,10 @@ fn began(config: &LocalConfig) -> JournalRecord {
 }
 
 /// Returns the status to publish before the first pass.
-fn first_snapshot(configuration: &Configuration, observation: Observation) -> Published {
+fn first_snapshot(configuration: &Configuration, observation: Observation) -> StatusSnapshot {
     let effective = configuration.effective();
     let now = Instant::now();
-    Published {
+    StatusSnapshot {
         scope: effective.local.scope.clone(),
         name: effective.local.name.clone(),
         view: None,

@@ -21,7 +21,7 @@ const EXTENSION_INTERVAL: Duration = Duration::from_secs(10);
 const PINGS: u32 = 3;
 
 #[derive(Debug, Default)]
-pub(crate) struct Supervisor {
+pub(crate) struct SystemdNotifier {
     socket: Option<UnixDatagram>,
     /// The unit's `WatchdogSec`.
     watchdog_timeout: Option<Duration>,
@@ -30,19 +30,19 @@ pub(crate) struct Supervisor {
     stopping: bool,
 }
 
-impl Supervisor {
+impl SystemdNotifier {
     /// Connects to `NOTIFY_SOCKET`, if it is set.
     pub(crate) fn of_process() -> Self {
         let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
         let meant = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
         let watchdog_timeout = number("WATCHDOG_USEC").filter(|usec| meant && *usec > 0);
         let address = std::env::var_os("NOTIFY_SOCKET");
-        Supervisor::at(address, watchdog_timeout.map(Duration::from_micros))
+        SystemdNotifier::at(address, watchdog_timeout.map(Duration::from_micros))
     }
 
     fn at(address: Option<OsString>, watchdog_timeout: Option<Duration>) -> Self {
         let Some(address) = address.filter(|address| !address.is_empty()) else {
-            return Supervisor::default();
+            return SystemdNotifier::default();
         };
         let socket = connect(&address)
             .inspect_err(|error| {
@@ -52,10 +52,10 @@ impl Supervisor {
                 );
             })
             .ok();
-        Supervisor {
+        SystemdNotifier {
             watchdog_timeout: watchdog_timeout.filter(|_| socket.is_some()),
             socket,
-            ..Supervisor::default()
+            ..SystemdNotifier::default()
         }
     }
 
@@ -65,7 +65,7 @@ impl Supervisor {
         self.next = self.watchdog_timeout.map(|_| Instant::now());
     }
 
-    /// Reports the start of a reload. [`Supervisor::reloaded`] must follow.
+    /// Reports the start of a reload. [`SystemdNotifier::reloaded`] must follow.
     pub(crate) fn reloading(&self) {
         let now = clock_gettime(ClockId::Monotonic);
         let usec = now.tv_sec * 1_000_000 + now.tv_nsec / 1000;
@@ -108,7 +108,7 @@ impl Supervisor {
         }
     }
 
-    /// When [`Supervisor::tick`] is due.
+    /// When [`SystemdNotifier::tick`] is due.
     pub(crate) fn due(&self) -> Option<Instant> {
         self.next
     }
@@ -181,7 +181,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("notify");
         let listener = UnixDatagram::bind(&path).unwrap();
-        let mut supervisor = Supervisor::at(Some(path.into()), Some(Duration::from_secs(30)));
+        let mut supervisor = SystemdNotifier::at(Some(path.into()), Some(Duration::from_secs(30)));
         assert_eq!(supervisor.due(), None, "no ping before it is ready");
         supervisor.ready();
         supervisor.status("no action");
@@ -226,7 +226,7 @@ mod tests {
         let name = format!("primacy-test-{}", std::process::id());
         let address = SocketAddr::from_abstract_name(&name).unwrap();
         let listener = UnixDatagram::bind_addr(&address).unwrap();
-        let mut supervisor = Supervisor::at(Some(format!("@{name}").into()), None);
+        let mut supervisor = SystemdNotifier::at(Some(format!("@{name}").into()), None);
         supervisor.ready();
         assert_eq!(told(&listener), ["READY=1"]);
         assert_eq!(
@@ -238,7 +238,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn without_systemd_nothing_wakes_up() {
-        let mut supervisor = Supervisor::at(None, Some(Duration::from_secs(30)));
+        let mut supervisor = SystemdNotifier::at(None, Some(Duration::from_secs(30)));
         supervisor.ready();
         supervisor.stopping();
         assert_eq!(supervisor.due(), None);

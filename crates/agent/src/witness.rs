@@ -14,7 +14,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::errors::chain;
 use crate::logging::{self, LogHandle, Logging};
 use crate::startup::{environment, must_exist, umask};
-use crate::supervisor::Supervisor;
+use crate::supervisor::SystemdNotifier;
 
 /// Time between two updates of the reported status.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ async fn witness(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hangup = signal(SignalKind::hangup())?;
     let node = RaftNode::start((&config.raft).into()).await?;
-    let mut supervisor = Supervisor::of_process();
+    let mut supervisor = SystemdNotifier::of_process();
     supervisor.ready();
     let mut status_ticks = interval(STATUS_INTERVAL);
     status_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

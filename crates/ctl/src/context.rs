@@ -24,7 +24,7 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 const STORE_MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The external dependencies of a command.
-pub struct Surroundings {
+pub struct CommandEnvironment {
     /// The environment variables.
     pub variables: BTreeMap<String, String>,
     pub console: Console,
@@ -32,10 +32,10 @@ pub struct Surroundings {
     pub stores: Box<dyn OpenStore>,
 }
 
-impl Surroundings {
+impl CommandEnvironment {
     pub fn of_process() -> Self {
         let text = |text: std::ffi::OsString| text.into_string().ok();
-        Surroundings {
+        CommandEnvironment {
             variables: std::env::vars_os()
                 .filter_map(|(name, value)| Some((text(name)?, text(value)?)))
                 .collect(),
@@ -79,12 +79,12 @@ impl Context {
     pub(crate) fn new(
         program: Program,
         parsed: Parsed,
-        surroundings: Surroundings,
+        surroundings: CommandEnvironment,
     ) -> Result<Self, Failure> {
         let Parsed {
             global, options, ..
         } = parsed;
-        let Surroundings {
+        let CommandEnvironment {
             variables,
             mut console,
             stores,

@@ -28,6 +28,6 @@ pub mod top;
 pub use cli::{Program, command, configuration_options, is_command, subcommands};
 pub use commands::run;
 pub use console::Console;
-pub use context::Surroundings;
+pub use context::CommandEnvironment;
 pub use error::Failure;
 pub use store::{ConfiguredStore, OpenStore};

@@ -50,7 +50,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Run a three-member cluster in a temporary directory, and lose its primary before your eyes
+/// Run a three-member demo cluster and trigger failovers
 #[derive(Clone, Debug, clap::Args)]
 pub struct DemoArgs {
     /// Inflict this fault without a terminal, bring the member back, report, and exit

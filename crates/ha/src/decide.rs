@@ -26,8 +26,8 @@ pub fn decide(situation: &Situation<'_>) -> Decision {
     Decision {
         step,
         reasons: why.reasons,
-        outcome: why.outcome,
-        said: why.said,
+        summary: why.summary,
+        log_lines: why.log_lines,
     }
 }
 
@@ -42,7 +42,7 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
     if let Some(step) = lost_lease(s, cluster, why) {
         return Ok(step);
     }
-    if let Some(step) = failsafe::lock_lapsed(s, cluster, why) {
+    if let Some(step) = failsafe::lock_expired(s, cluster, why) {
         return Ok(step);
     }
     let owner = cluster.is_led_by(s.me());
@@ -58,7 +58,7 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
             Rule::LeaseAdopt,
             "the leader key names me, and I hold no lease on it",
         );
-        why.outcome(format!(
+        why.summary(format!(
             "the leader key is mine ({}), taking its lease over",
             s.me()
         ));
@@ -93,8 +93,8 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
     if let Some(step) = starting::decide(s, cluster, why)? {
         return Ok(step);
     }
-    if let Some(result) = s.memory.bootstrapping {
-        return Ok(bootstrap::after_first_start(s, cluster, result, why));
+    if let Some(phase) = s.memory.bootstrapping {
+        return Ok(bootstrap::after_first_start(s, cluster, phase, why));
     }
     if let Some(step) = failed_start(s, cluster, why) {
         return Ok(step);

@@ -16,9 +16,9 @@ pub struct Decision {
     /// The rules that led here, with the values they compared, in the order in which they were applied.
     pub reasons: Vec<Reason>,
     /// A one-sentence summary of the pass. It uses Patroni's text where one exists, because scripts match log lines.
-    pub outcome: String,
+    pub summary: String,
     /// Additional log lines. They use Patroni's texts, which alerts match.
-    pub said: Vec<(LogLevel, String)>,
+    pub log_lines: Vec<(LogLevel, String)>,
 }
 
 /// A rule that contributed to a decision.

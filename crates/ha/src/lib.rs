@@ -30,9 +30,12 @@ mod situation;
 mod slots;
 mod standby_cluster;
 mod switchover;
+#[cfg(test)]
+mod tests;
 mod time;
 mod watchdog;
 
+pub use bootstrap::state::BootstrapPhase;
 pub use decide::decide;
 pub use decision::{
     Address, BackgroundStep, Decision, DemotionMode, Exit, InitializePrecondition, Job, LocalStep,

@@ -50,7 +50,7 @@ pub(crate) fn data(
         pending_restart: memory.pending_restart.clone(),
         scheduled_restart: memory.scheduled_restart.clone(),
         pause: global.pause,
-        fence: memory.fence.told().map(str::to_owned),
+        fence: memory.fence.published_name().map(str::to_owned),
         hang: server
             .probes
             .unanswered()
@@ -71,12 +71,12 @@ pub(crate) fn data(
         bridges: true,
         ..MemberData::default()
     };
-    let tells_positions = job.is_none_or(|job| job.job == Job::Promote)
+    let publishes_positions = job.is_none_or(|job| job.job == Job::Promote)
         && matches!(
             memory.state,
             State::Running | State::Restarting | State::Starting
         );
-    if let Some(wal) = server.wal.as_ref().filter(|_| tells_positions) {
+    if let Some(wal) = server.wal.as_ref().filter(|_| publishes_positions) {
         data.xlog_location = wal.position().known();
         if let Some(timeline) = wal.timeline {
             data.timeline = Some(timeline);

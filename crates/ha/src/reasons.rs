@@ -18,8 +18,8 @@ pub(crate) type RuleResult<T> = Result<T, NeedsPeerReports>;
 #[derive(Default)]
 pub(crate) struct Reasons {
     pub(crate) reasons: Vec<Reason>,
-    pub(crate) outcome: String,
-    pub(crate) said: Vec<(LogLevel, String)>,
+    pub(crate) summary: String,
+    pub(crate) log_lines: Vec<(LogLevel, String)>,
 }
 
 impl Reasons {
@@ -32,14 +32,14 @@ impl Reasons {
     }
 
     /// Sets the summary of this pass for the log.
-    pub(crate) fn outcome(&mut self, text: impl Into<String>) {
-        self.outcome = text.into();
+    pub(crate) fn summary(&mut self, text: impl Into<String>) {
+        self.summary = text.into();
     }
 
     /// Records that a rule applied, and also logs the text.
     pub(crate) fn record_and_log(&mut self, rule: Rule, level: LogLevel, text: impl Into<String>) {
         let text = text.into();
-        self.said.push((level, text.clone()));
+        self.log_lines.push((level, text.clone()));
         self.record(rule, text);
     }
 }

@@ -7,6 +7,8 @@ use primacy_model::{
     TakeoverMethod, Timeline, WalStatus,
 };
 
+use crate::bootstrap::state::BootstrapPhase;
+use crate::decision::Job;
 use crate::failsafe::state::Failsafe;
 use crate::follow::state::FollowProgress;
 use crate::leader::state::{Demotion, PromotionProgress};
@@ -105,8 +107,8 @@ pub struct Memory {
     pub state: State,
     /// The server was seen healthy since this process began.
     pub joined: bool,
-    /// Set while this member bootstraps a cluster. The inner value is whether the bootstrap succeeded, once that is known.
-    pub bootstrapping: Option<Option<bool>>,
+    /// Set while this member bootstraps the cluster.
+    pub bootstrapping: Option<BootstrapPhase>,
     pub rewind: RewindState,
     /// The demotion in progress.
     pub demotion: Option<Demotion>,
@@ -175,6 +177,18 @@ impl Default for Memory {
 }
 
 impl Memory {
+    /// Returns whether a promotion was requested, or `job` will request one, and the server is not known to have completed it.
+    pub(crate) fn is_being_promoted(
+        &self,
+        server: &Observation,
+        job: Option<&JobInFlight>,
+    ) -> bool {
+        let is_requested = self.role == Role::Promoted
+            || server.promoting
+            || job.is_some_and(|job| job.job == Job::Promote);
+        is_requested && !server.wal.as_ref().is_some_and(WalStatus::is_primary)
+    }
+
     /// Returns why this member may not be a candidate, regardless of its WAL position. An operator's choice overrides this, because the
     /// member may have the last copy of the data.
     pub(crate) fn disqualification(&self) -> Option<(Rule, String)> {
@@ -242,8 +256,7 @@ impl<'a> Situation<'a> {
 
     /// Returns whether a promotion that this or a previous agent requested has not completed.
     pub(crate) fn is_being_promoted(&self) -> bool {
-        let asked = self.memory.role == Role::Promoted || self.server.promoting;
-        asked && self.wal().is_some_and(|wal| !wal.is_primary())
+        self.wal().is_some() && self.memory.is_being_promoted(self.server, None)
     }
 
     /// Synchronous replication is wanted.

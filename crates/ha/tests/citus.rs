@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use primacy_ha::Moment;
 use primacy_ha::citus::{
-    Change, CitusCoordinator, CitusEvent, CitusNews, NodeAddress, NodeRole, NodeRow, Outcome,
-    Statement,
+    Change, CitusCoordinator, CitusEvent, CitusNotification, NodeAddress, NodeRole, NodeRow,
+    Outcome, Statement,
 };
 use primacy_model::{
     CitusGroup, Cluster, Leader, Member, MemberData, Role, Session, State, Tags, Version,
@@ -117,7 +117,7 @@ impl World {
     }
 
     fn hear(&mut self, id: u64, event: CitusEvent, number: u32, leader: &str) -> String {
-        let news = CitusNews {
+        let news = CitusNotification {
             event,
             group: CitusGroup(number),
             leader: leader.into(),
@@ -251,11 +251,11 @@ fn citus_learns_of_a_failover_from_the_primary_or_the_store() {
     assert_eq!(world.cooldown, Some(COOLDOWN));
     assert_eq!(world.hear(2, AfterPromote, 1, "b"), "commit answer 2");
 
-    let mut untold = World::new(&["0c", "1ab"])
+    let mut is_unknown = World::new(&["0c", "1ab"])
         .with(0, &["c"])
         .with(1, &["b", "-a"]);
-    assert_eq!(untold.reconcile(), "load begin 2=a! 3=a 2=b commit");
-    assert_eq!(untold.cooldown, Some(Duration::from_secs(10)));
+    assert_eq!(is_unknown.reconcile(), "load begin 2=a! 3=a 2=b commit");
+    assert_eq!(is_unknown.cooldown, Some(Duration::from_secs(10)));
 }
 
 #[test]

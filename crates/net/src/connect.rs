@@ -21,19 +21,6 @@ pub struct KeepAlive {
     pub user_timeout: Duration,
 }
 
-impl KeepAlive {
-    /// Returns settings for a client with a lease of `ttl` that sends every `idle`: three probes, spread over the rest of the lease.
-    pub fn within(ttl: Duration, idle: Duration) -> Self {
-        let interval = (ttl.saturating_sub(idle) / 3).max(Duration::from_secs(1));
-        KeepAlive {
-            idle,
-            interval,
-            probes: 3,
-            user_timeout: ttl,
-        }
-    }
-}
-
 /// Connects to the first address of the name that answers; every address gets its share of the time.
 pub(crate) async fn connect(
     host: &str,

@@ -7,14 +7,19 @@ use std::path::Path;
 use tokio::time::Instant;
 
 use crate::command::Run;
-use crate::{CommandError, Error, Server, Until};
+use crate::{CommandError, Error, OperationLimit, Server};
 
 /// Label of pg_controldata.
 const CHECKPOINT_SEGMENT: &str = "Latest checkpoint's REDO WAL file";
 
 impl Server {
     /// Fetches a segment from the archive. Returns whether it succeeded.
-    pub(crate) async fn fetch_wal(&self, segment: &str, configured: &str, until: &Until) -> bool {
+    pub(crate) async fn fetch_wal(
+        &self,
+        segment: &str,
+        configured: &str,
+        until: &OperationLimit,
+    ) -> bool {
         let command = self.restore_command(configured);
         if command.is_empty() {
             return false;
@@ -40,7 +45,7 @@ impl Server {
 
     /// Archives the segment with the shutdown checkpoint, if archiving is on. PostgreSQL does not archive it, because it is not full. A
     /// standby cluster that reads only the archive would never get the end of the WAL.
-    pub async fn archive_shutdown_checkpoint(&self, until: &Until) -> Result<(), Error> {
+    pub async fn archive_shutdown_checkpoint(&self, until: &OperationLimit) -> Result<(), Error> {
         let Some(command) = self.archive_command(until.deadline).await else {
             return Ok(());
         };
@@ -74,7 +79,7 @@ pub(crate) async fn run_command(
     segment: &str,
     data_dir: &Path,
     wal: &Path,
-    until: &Until,
+    until: &OperationLimit,
 ) -> Result<(), CommandError> {
     let output = shell(command, segment, wal)
         .current_dir(data_dir)
@@ -124,8 +129,8 @@ mod tests {
 
     use super::*;
 
-    fn soon() -> Until {
-        Until::deadline(Instant::now() + std::time::Duration::from_secs(30))
+    fn soon() -> OperationLimit {
+        OperationLimit::deadline(Instant::now() + std::time::Duration::from_secs(30))
     }
 
     #[tokio::test]

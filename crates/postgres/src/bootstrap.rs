@@ -15,7 +15,7 @@ use crate::connection::{Connection, identifier, literal};
 use crate::recovery::{bootstrap_settings, wants_standby};
 use crate::server::BootstrapFiles;
 use crate::settings::Credentials;
-use crate::{Error, Server, StartRequest, Started, StopMode, StopRequest, Until, files};
+use crate::{Error, OperationLimit, Server, StartRequest, Started, StopMode, StopRequest, files};
 
 /// Functions that pg_rewind calls on its source.
 const REWIND_FUNCTIONS: &[&str] = &[
@@ -65,7 +65,7 @@ impl Server {
     pub async fn initdb(
         &self,
         bootstrap_pg_hba: &[String],
-        until: Until,
+        until: OperationLimit,
     ) -> Result<Initialized, Error> {
         self.refuse_root()?;
         self.binaries_version(until.deadline).await?;
@@ -128,7 +128,7 @@ impl Server {
         &self,
         method: &CustomBootstrap,
         bootstrap_pg_hba: &[String],
-        until: Until,
+        until: OperationLimit,
     ) -> Result<Initialized, Error> {
         self.refuse_root()?;
         let major = self.binaries_version(until.deadline).await?;
@@ -205,7 +205,7 @@ impl Server {
     pub async fn post_bootstrap(
         &self,
         hook: Option<&str>,
-        until: Until,
+        until: OperationLimit,
     ) -> Result<Option<Started>, Error> {
         let settings = self.settings();
         let connection = self.connect(until.deadline).await?;
@@ -251,7 +251,7 @@ impl Server {
         self.leave_bootstrap(until).await
     }
 
-    async fn run_post_bootstrap(&self, hook: &str, until: &Until) -> Result<(), Error> {
+    async fn run_post_bootstrap(&self, hook: &str, until: &OperationLimit) -> Result<(), Error> {
         let settings = self.settings();
         let local = settings.local_conninfo();
         let major = self.binaries_version(until.deadline).await?;
@@ -272,7 +272,7 @@ impl Server {
         Ok(())
     }
 
-    async fn leave_bootstrap(&self, until: Until) -> Result<Option<Started>, Error> {
+    async fn leave_bootstrap(&self, until: OperationLimit) -> Result<Option<Started>, Error> {
         let Some(bootstrap) = self.memory(|memory| memory.bootstrap.take()) else {
             return Ok(None);
         };

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::command::Run;
 use crate::settings::Callbacks;
-use crate::{CommandError, Server, Until};
+use crate::{CommandError, OperationLimit, Server};
 
 /// Maximum run time of a callback. Starting another callback also ends it.
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -84,7 +84,7 @@ impl CallbackRunner {
         let mut lane = lane.lock().unwrap_or_else(PoisonError::into_inner);
         let before = lane.take();
         let cancel = CancellationToken::new();
-        let until = Until {
+        let until = OperationLimit {
             deadline: Instant::now() + CALLBACK_TIMEOUT,
             cancel: cancel.clone(),
         };

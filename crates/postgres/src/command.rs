@@ -27,16 +27,16 @@ const CAPTURE_LIMIT: usize = 4 << 20;
 
 /// The deadline and the cancellation token of an operation.
 #[derive(Clone, Debug)]
-pub struct Until {
+pub struct OperationLimit {
     pub deadline: Instant,
     /// Stops the operation as soon as possible and kills the processes that it started.
     pub cancel: CancellationToken,
 }
 
-impl Until {
+impl OperationLimit {
     /// Creates a limit with only a deadline.
     pub fn deadline(deadline: Instant) -> Self {
-        Until {
+        OperationLimit {
             deadline,
             cancel: CancellationToken::new(),
         }
@@ -182,14 +182,14 @@ impl<'a> Run<'a> {
     }
 
     /// Runs the program and fails unless it exits with 0.
-    pub(crate) async fn success(self, until: &Until) -> Result<Output, CommandError> {
+    pub(crate) async fn success(self, until: &OperationLimit) -> Result<Output, CommandError> {
         let program = self.program.clone();
         self.output(until).await?.success(program)
     }
 
     /// Runs the program and returns its output, whatever the exit status. Kills the whole process tree at the deadline, on cancellation,
     /// and when the future is dropped.
-    pub(crate) async fn output(mut self, until: &Until) -> Result<Output, CommandError> {
+    pub(crate) async fn output(mut self, until: &OperationLimit) -> Result<Output, CommandError> {
         let program = self.program.clone();
         if until.cancel.is_cancelled() {
             return Err(CommandError::Cancelled { program });
@@ -425,8 +425,8 @@ mod tests {
         Run::new("sh").args(["-c", script])
     }
 
-    fn soon() -> Until {
-        Until::deadline(Instant::now() + Duration::from_secs(30))
+    fn soon() -> OperationLimit {
+        OperationLimit::deadline(Instant::now() + Duration::from_secs(30))
     }
 
     /// Waits for the exit of the process whose PID the script wrote.
@@ -490,7 +490,7 @@ mod tests {
             format!("sleep 300 & echo $! > {file}.new; mv {file}.new {file}; wait")
         };
 
-        let until = Until::deadline(Instant::now() + Duration::from_secs(3));
+        let until = OperationLimit::deadline(Instant::now() + Duration::from_secs(3));
         let error = shell(&script("deadline"))
             .success(&until)
             .await

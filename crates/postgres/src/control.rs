@@ -5,7 +5,7 @@ use primacy_model::{ControlData, ControlState, Lsn, SystemIdentifier, Timeline};
 use tokio::time::Instant;
 
 use crate::command::Run;
-use crate::{Error, Server, Until};
+use crate::{Error, OperationLimit, Server};
 
 /// The output of pg_controldata.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,7 +82,7 @@ impl Server {
             .arg(data_dir)
             .c_locale()
             .quiet()
-            .success(&Until::deadline(deadline))
+            .success(&OperationLimit::deadline(deadline))
             .await?;
         parse_controldata(&output.stdout).ok_or_else(|| Error::BadFile {
             path: data_dir.join("global/pg_control"),

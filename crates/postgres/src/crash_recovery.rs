@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use crate::command::Run;
-use crate::{Error, Server, Until, files, postmaster, read_lossy};
+use crate::{Error, OperationLimit, Server, files, postmaster, read_lossy};
 
 impl Server {
     /// Removes the signal files and runs crash recovery in single-user mode, which ends with a clean shutdown. Keeps all WAL: pg_rewind
     /// needs it back to the last checkpoint before the divergence.
-    pub async fn crash_recovery(&self, until: Until) -> Result<(), Error> {
+    pub async fn crash_recovery(&self, until: OperationLimit) -> Result<(), Error> {
         self.refuse_root()?;
         if self.process(until.deadline).await?.is_alive() {
             return Err(Error::NotPossible(

@@ -64,7 +64,7 @@ pub use arguments::RaisedParameter;
 pub use bootstrap::{CustomBootstrap, Initialized};
 pub use callbacks::{Callback, CallbackRunner};
 pub use citus::{CitusNode, CitusSession};
-pub use command::{CommandError, Until, withhold};
+pub use command::{CommandError, OperationLimit, withhold};
 pub use conninfo::{Conninfo, ConninfoError};
 pub use control::{ControlFile, parse_controldata};
 pub use describe::{Description, describe};

@@ -13,7 +13,7 @@ use crate::command::Run;
 use crate::conninfo::Conninfo;
 use crate::settings::ReplicaMethod;
 use crate::unfinished::Unfinished;
-use crate::{CommandError, Error, Server, Until, pgpass};
+use crate::{CommandError, Error, OperationLimit, Server, pgpass};
 
 /// Attempts of pg_basebackup, and the time between them.
 const ATTEMPTS: u32 = 2;
@@ -56,7 +56,7 @@ impl Server {
     pub async fn create_replica(
         &self,
         request: ReplicaRequest,
-        until: Until,
+        until: OperationLimit,
     ) -> Result<String, Error> {
         self.refuse_root()?;
         if let Err(error) = self.keep_unarchived_wal(&until).await {
@@ -121,7 +121,7 @@ impl Server {
         &self,
         request: &ReplicaRequest,
         places: Vec<PathBuf>,
-        until: &Until,
+        until: &OperationLimit,
     ) -> Result<(), Error> {
         let Some(source) = &request.source else {
             return Err(Error::NotPossible("pg_basebackup needs a source".into()));
@@ -156,7 +156,7 @@ impl Server {
         &self,
         source: &Conninfo,
         progress: Option<&watch::Sender<BackupProgress>>,
-        until: &Until,
+        until: &OperationLimit,
     ) -> Result<(), Error> {
         let settings = self.settings();
         let major = self.binaries_version(until.deadline).await?;
@@ -212,7 +212,7 @@ impl Server {
         method: &ReplicaMethod,
         source: Option<&Conninfo>,
         places: Vec<PathBuf>,
-        until: &Until,
+        until: &OperationLimit,
     ) -> Result<(), Error> {
         let settings = self.settings();
         // `keep_data` also applies with `no_params`. Patroni ignores it in that case and wipes the data.

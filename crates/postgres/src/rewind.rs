@@ -15,7 +15,7 @@ use crate::connection::{Connection, literal};
 use crate::conninfo::Conninfo;
 use crate::divergence::{Divergence, LocalPosition};
 use crate::unfinished::Unfinished;
-use crate::{CommandError, Error, Server, StopMode, StopRequest, Until};
+use crate::{CommandError, Error, OperationLimit, Server, StopMode, StopRequest};
 
 /// SQLSTATE insufficient_privilege.
 const NO_PERMISSION: &str = "42501";
@@ -58,7 +58,7 @@ impl Server {
         let runs = Run::new(binary)
             .arg("--help")
             .quiet()
-            .success(&Until::deadline(deadline))
+            .success(&OperationLimit::deadline(deadline))
             .await;
         let control = self.control_file(deadline).await;
         runs.is_ok() && control.is_ok_and(|control| control.data.rewindable)
@@ -73,7 +73,7 @@ impl Server {
     pub async fn rewind(
         &self,
         source: &RewindSource,
-        until: Until,
+        until: OperationLimit,
     ) -> Result<RewindOutcome, Error> {
         let stop = StopRequest {
             mode: StopMode::Fast,
@@ -228,7 +228,7 @@ impl Server {
         &self,
         source: &RewindSource,
         writes: &AtomicBool,
-        until: &Until,
+        until: &OperationLimit,
     ) -> Result<Rewound, Error> {
         let settings = self.settings();
         let major = self.binaries_version(until.deadline).await?;

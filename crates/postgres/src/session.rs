@@ -14,7 +14,7 @@ use crate::command::Run;
 use crate::connection::{Connection, SessionOptions, user};
 use crate::conninfo::Conninfo;
 use crate::settings::{LocalAddress, LoginRole, Settings};
-use crate::{Error, MIN_MAJOR, Server, Until};
+use crate::{Error, MIN_MAJOR, OperationLimit, Server};
 
 /// Maximum time for a query. It exceeds the statement timeout of 2 s, so that a responsive server reports its error first.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -202,7 +202,7 @@ impl Server {
             .args(["promote", "-W", "-s", "-D"])
             .arg(&settings.data_dir)
             .c_locale()
-            .success(&Until::deadline(deadline))
+            .success(&OperationLimit::deadline(deadline))
             .await?;
         Ok(())
     }
@@ -277,7 +277,7 @@ impl Server {
     }
 
     /// Runs a hook (`pre_promote`, `before_stop`): words without a shell. `Ok` when it exited with 0.
-    pub async fn run_hook(&self, command: &str, until: Until) -> Result<(), Error> {
+    pub async fn run_hook(&self, command: &str, until: OperationLimit) -> Result<(), Error> {
         Run::words(command)?.success(&until).await?;
         Ok(())
     }

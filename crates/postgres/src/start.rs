@@ -25,7 +25,7 @@ use crate::server_log::StartLog;
 use crate::settings::Settings;
 use crate::wal_marker::WalMarker;
 use crate::working_settings::set_start_error;
-use crate::{Error, Server, Until, files, postmaster, read_lossy, read_only, session};
+use crate::{Error, OperationLimit, Server, files, postmaster, read_lossy, read_only, session};
 
 /// Time between readiness checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -353,7 +353,7 @@ impl Server {
             .arg(config_file_argument(&settings))
             .args(["-C", "data_directory"])
             .quiet()
-            .success(&Until::deadline(deadline))
+            .success(&OperationLimit::deadline(deadline))
             .await;
         // The start itself reports files that PostgreSQL cannot read.
         let Ok(named) = named else { return Ok(()) };

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::{Error, Server, Until, postmaster, session};
+use crate::{Error, OperationLimit, Server, postmaster, session};
 
 /// Maximum time for a short step of the stop, such as reading files.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -192,7 +192,8 @@ impl Server {
             return;
         };
         let server = self.clone();
-        let until = Until::deadline(Instant::now() + request.timeout.unwrap_or(HOOK_TIMEOUT));
+        let until =
+            OperationLimit::deadline(Instant::now() + request.timeout.unwrap_or(HOOK_TIMEOUT));
         let run = async move {
             if let Err(error) = server.run_hook(&hook, until).await {
                 tracing::warn!("before_stop: {error}");

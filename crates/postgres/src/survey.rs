@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::command::Run;
 use crate::promoting::blocking_sessions;
 use crate::server_log::collected_lines;
-use crate::{Error, Server, Until};
+use crate::{Error, OperationLimit, Server};
 
 /// The facts about a running server.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -150,7 +150,7 @@ impl Server {
         let output = program
             .c_locale()
             .quiet()
-            .success(&Until::deadline(deadline))
+            .success(&OperationLimit::deadline(deadline))
             .await?;
         let (major, minor) = (running / 10_000, running % 10_000);
         let prefix = format!("{major}.");

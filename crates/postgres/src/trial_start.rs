@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::arguments::arguments;
 use crate::command::Run;
 use crate::working_settings::set_start_error;
-use crate::{Error, Server, Until};
+use crate::{Error, OperationLimit, Server};
 
 /// Parts of the errors that the configuration alone causes.
 const CONFIGURATION_ERRORS: [&str; 9] = [
@@ -128,7 +128,10 @@ impl Server {
             .args(overrides.iter().flat_map(|setting| ["-c", setting]))
             .c_locale()
             .quiet();
-        Ok(trial.output(&Until::deadline(deadline)).await?.stderr)
+        Ok(trial
+            .output(&OperationLimit::deadline(deadline))
+            .await?
+            .stderr)
     }
 }
 

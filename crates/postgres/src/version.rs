@@ -3,7 +3,7 @@ use std::path::{Path, PathBuf};
 use tokio::time::Instant;
 
 use crate::command::Run;
-use crate::{Error, MAX_MAJOR, MIN_MAJOR, Server, Until};
+use crate::{Error, MAX_MAJOR, MIN_MAJOR, OperationLimit, Server};
 
 impl Server {
     /// Major version of the installed binaries (`postgres --version`).
@@ -11,7 +11,7 @@ impl Server {
     /// Errors: [`Error::UnsupportedVersion`], or the binary is missing.
     pub async fn binaries_version(&self, deadline: Instant) -> Result<u32, Error> {
         let binary = self.settings().binary("postgres");
-        let until = Until::deadline(deadline);
+        let until = OperationLimit::deadline(deadline);
         let output = Run::new(&binary)
             .arg("--version")
             .c_locale()
@@ -27,7 +27,7 @@ impl Server {
             .arg("--describe-config")
             .c_locale()
             .quiet()
-            .success(&Until::deadline(deadline))
+            .success(&OperationLimit::deadline(deadline))
             .await?;
         let names = output
             .stdout

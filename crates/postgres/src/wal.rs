@@ -6,7 +6,7 @@ use primacy_model::{Lsn, Timeline};
 use tokio::time::Instant;
 
 use crate::command::Run;
-use crate::{Error, Server, Until};
+use crate::{Error, OperationLimit, Server};
 
 /// A record, as pg_waldump prints it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl Server {
             ])
             .c_locale()
             .quiet()
-            .output(&Until::deadline(deadline))
+            .output(&OperationLimit::deadline(deadline))
             .await?;
         Ok(match output.status.success() {
             true => ValidWal::All,
@@ -120,7 +120,7 @@ impl Server {
             ])
             .c_locale()
             .quiet()
-            .output(&Until::deadline(deadline))
+            .output(&OperationLimit::deadline(deadline))
             .await?;
         Ok((
             output.stdout.lines().filter_map(parse_record).collect(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::{Error, Server, Until, files};
+use crate::{Error, OperationLimit, Server, files};
 
 /// Maximum time for copying WAL that waits for the archive. There may be hundreds of gigabytes.
 const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -66,7 +66,7 @@ impl Server {
     pub async fn unmark_wal(&self, marker: WalMarker, deadline: Instant) -> Result<(), Error> {
         let deadline = match marker {
             WalMarker::FormerPrimary => {
-                let until = Until::deadline(Instant::now() + COPY_TIMEOUT);
+                let until = OperationLimit::deadline(Instant::now() + COPY_TIMEOUT);
                 self.keep_unarchived_wal(&until).await?;
                 Instant::now() + FILES_TIMEOUT
             }

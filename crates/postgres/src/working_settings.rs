@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::arguments::{RaisedParameter, arguments};
 use crate::command::Run;
-use crate::{Error, Server, Until, is_recovery_guc};
+use crate::{Error, OperationLimit, Server, is_recovery_guc};
 
 /// In the data directory.
 const FILE: &str = "primacy.working_settings";
@@ -137,7 +137,7 @@ impl Server {
             .args(arguments(&settings, &[], None))
             .args(["-C", name])
             .quiet()
-            .success(&Until::deadline(deadline))
+            .success(&OperationLimit::deadline(deadline))
             .await?;
         Ok(output.stdout.trim_end_matches('\n').to_owned())
     }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::route::{Query, collapse};
 use super::status::{Standby, Status};
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 
 /// The code that a health check is answered with: 200 or 503.
 pub(crate) fn check(path: &str, query: &Query, status: &Status<'_>) -> u16 {
@@ -160,7 +160,7 @@ fn tags_match(query: &Query, status: &Status<'_>) -> bool {
 }
 
 /// Returns the status code of `GET /liveness`, which fails if the HA loop is stuck.
-pub(crate) fn liveness(published: &Published, now: Instant) -> u16 {
+pub(crate) fn liveness(published: &StatusSnapshot, now: Instant) -> u16 {
     let primary = published.role == Role::Primary && published.postmaster_alive;
     let timeout = published.global.ttl * if primary { 1 } else { 2 };
     if published.global.pause || published.next_pass + timeout > now {
@@ -188,7 +188,7 @@ pub(crate) enum NotReady {
 }
 
 /// Returns whether the readiness of this member depends on the status of the server.
-pub(crate) fn readiness_needs_status(published: &Published, now: Instant) -> bool {
+pub(crate) fn readiness_needs_status(published: &StatusSnapshot, now: Instant) -> bool {
     !published.holds_lock(now) && published.state == State::Running
 }
 

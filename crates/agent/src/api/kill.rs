@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::Api;
 use super::answer::Answer;
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 use crate::request::Request;
 
 impl Api {
@@ -32,7 +32,11 @@ impl Api {
     }
 }
 
-fn refusal(status: &Published, body: &Map<String, Value>, now: Instant) -> Option<&'static str> {
+fn refusal(
+    status: &StatusSnapshot,
+    body: &Map<String, Value>,
+    now: Instant,
+) -> Option<&'static str> {
     if body.get("leader").and_then(Value::as_str) != Some(status.name.as_str()) {
         return Some("leader must be the name of this member");
     }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::status::Status;
 use crate::logging::QueueStatus;
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 
 /// Maximum age of a cached response. The cluster view and failsafe mode can expire even if the snapshot does not change.
 const RESPONSE_MAX_AGE: Duration = Duration::from_millis(100);
@@ -18,7 +18,7 @@ const RESPONSE_MAX_AGE: Duration = Duration::from_millis(100);
 pub(super) struct ResponseCache(Mutex<Option<Document>>);
 
 struct Document {
-    published: Arc<Published>,
+    published: Arc<StatusSnapshot>,
     log: QueueStatus,
     at: Instant,
     text: Bytes,
@@ -28,7 +28,7 @@ impl ResponseCache {
     /// Returns the response for this snapshot and its observation. Calls `make` on a cache miss.
     pub(super) fn get(
         &self,
-        published: &Arc<Published>,
+        published: &Arc<StatusSnapshot>,
         log: QueueStatus,
         make: impl FnOnce(&Status<'_>) -> String,
     ) -> Bytes {

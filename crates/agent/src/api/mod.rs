@@ -53,7 +53,7 @@ use crate::citus::CitusHandle;
 use crate::journal::Journal;
 use crate::logging::LogQueue;
 use crate::problems::CheckRequest;
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 use crate::pulse::SharedContact;
 use crate::request::Request;
 
@@ -66,7 +66,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state that all handlers share.
 pub struct Api {
-    published: watch::Receiver<Arc<Published>>,
+    published: watch::Receiver<Arc<StatusSnapshot>>,
     requests: mpsc::Sender<Request>,
     store: ClusterStore,
     limits: TimingLimits,
@@ -93,7 +93,7 @@ struct Reloadable {
 impl Api {
     /// Creates the API. `limits` are the store's timing limits, and `peers` is the authenticated client for other members.
     pub fn new(
-        published: watch::Receiver<Arc<Published>>,
+        published: watch::Receiver<Arc<StatusSnapshot>>,
         requests: mpsc::Sender<Request>,
         store: ClusterStore,
         limits: TimingLimits,
@@ -273,7 +273,7 @@ impl Api {
         addresses
     }
 
-    fn published(&self) -> Arc<Published> {
+    fn published(&self) -> Arc<StatusSnapshot> {
         Arc::clone(&self.published.borrow())
     }
 

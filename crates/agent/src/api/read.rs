@@ -15,7 +15,7 @@ use super::route::Query;
 use super::status::Status;
 use super::{Api, health, metrics};
 use crate::journal::JournalQuery;
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 use crate::request::Request;
 
 /// Maximum age of the observation for health checks and metrics. Load balancers that poll every second or two share one observation.
@@ -48,7 +48,7 @@ pub(super) fn description() -> Answer {
 
 /// A snapshot, with an observation if a sufficiently recent one is available.
 struct ObservedStatus {
-    published: Arc<Published>,
+    published: Arc<StatusSnapshot>,
     fresh: Option<Arc<Observation>>,
     /// The age of `fresh`, or else of the snapshot's observation.
     age: Duration,

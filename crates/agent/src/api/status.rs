@@ -10,14 +10,14 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use crate::logging::QueueStatus;
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 
 /// The content of the status document.
 ///
 /// WAL positions come from a fresh observation or are omitted: a stale position could let the wrong member win the leader race.
 #[derive(Clone, Debug)]
 pub(crate) struct Status<'a> {
-    pub(crate) published: &'a Published,
+    pub(crate) published: &'a StatusSnapshot,
     pub(crate) now: Instant,
     /// A [`State`], or `unknown`.
     pub(crate) state: &'static str,
@@ -45,7 +45,7 @@ pub(crate) enum Standby {
 impl<'a> Status<'a> {
     /// `fresh` is the observation taken for this request, if one came in time.
     pub(crate) fn new(
-        published: &'a Published,
+        published: &'a StatusSnapshot,
         fresh: Option<&'a Observation>,
         log: QueueStatus,
         now: Instant,
@@ -245,7 +245,7 @@ impl<'a> Status<'a> {
 
 /// Returns whether PostgreSQL accepts writes. A status query without a response does not disqualify a running primary: it
 /// may only be busy, and a load balancer would disconnect all clients.
-fn accepts_writes(published: &Published, observation: &Observation) -> bool {
+fn accepts_writes(published: &StatusSnapshot, observation: &Observation) -> bool {
     match &observation.wal {
         Some(wal) => wal.is_primary(),
         None => {
@@ -264,7 +264,7 @@ fn hang(probes: &Probes) -> Option<Value> {
     (!probes.is_answered()).then(|| Value::Object(probes.unanswered().map(seconds).collect()))
 }
 
-fn standby(published: &Published, role: Role, now: Instant) -> Option<Standby> {
+fn standby(published: &StatusSnapshot, role: Role, now: Instant) -> Option<Standby> {
     let listed = role == Role::Replica
         && published
             .view(now)

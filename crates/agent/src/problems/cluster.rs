@@ -10,12 +10,12 @@ use primacy_model::{
 };
 use tokio::time::Instant;
 
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 
 /// Time for which an expired slot is reported. Its member may have left for good.
 const EXPIRED_SLOT_MAX_AGE: Duration = Duration::from_secs(3600);
 
-pub(super) fn problems(status: &Published, use_pg_rewind: bool) -> Vec<Problem> {
+pub(super) fn problems(status: &StatusSnapshot, use_pg_rewind: bool) -> Vec<Problem> {
     let (name, scope) = (&status.name, &status.scope);
     let mut found = Vec::new();
     let mut report =
@@ -86,7 +86,7 @@ pub(super) fn problems(status: &Published, use_pg_rewind: bool) -> Vec<Problem> 
     found
 }
 
-pub(super) fn commits_wait(status: &Published) -> bool {
+pub(super) fn commits_wait(status: &StatusSnapshot) -> bool {
     let has_no_standby = |wal: &WalStatus| {
         !wal.senders
             .iter()
@@ -102,7 +102,7 @@ pub(super) fn commits_wait(status: &Published) -> bool {
 }
 
 /// Returns whether this member is a standby that should stream, and does not.
-pub(super) fn lacks_wal(status: &Published) -> bool {
+pub(super) fn lacks_wal(status: &StatusSnapshot) -> bool {
     let has_upstream = match status.role {
         Role::Replica => status
             .view(Instant::now())
@@ -123,7 +123,7 @@ pub(super) fn lacks_wal(status: &Published) -> bool {
 }
 
 /// Predicts the leader race from the member keys, without a request. Returns `None` unless this member is a running leader.
-pub(super) fn forecast(status: &Published) -> Option<Forecast> {
+pub(super) fn forecast(status: &StatusSnapshot) -> Option<Forecast> {
     let now = Instant::now();
     let cluster = status
         .view(now)
@@ -171,7 +171,7 @@ pub(super) struct ExpiredSlots {
 }
 
 impl ExpiredSlots {
-    pub(super) fn problems(&mut self, status: &Published) -> Vec<Problem> {
+    pub(super) fn problems(&mut self, status: &StatusSnapshot) -> Vec<Problem> {
         let now = Instant::now();
         let cluster = status
             .view(now)

@@ -21,7 +21,7 @@ use super::list::{Change, ProblemList};
 use super::{server, store};
 use crate::diagnosis::Diagnosis;
 use crate::journal::Journal;
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 use crate::request::Request;
 use crate::settings;
 use crate::upstream::conninfo;
@@ -48,7 +48,7 @@ pub(crate) struct Monitor {
     pub(crate) server: Server,
     pub(crate) store: Arc<dyn Store>,
     pub(crate) journal: Arc<Journal>,
-    pub(crate) status: watch::Receiver<Arc<Published>>,
+    pub(crate) status: watch::Receiver<Arc<StatusSnapshot>>,
     pub(crate) configuration: watch::Receiver<Arc<Effective>>,
     pub(crate) shell: mpsc::Sender<Request>,
 }
@@ -119,7 +119,7 @@ impl Monitor {
         }
     }
 
-    fn status(&self) -> Arc<Published> {
+    fn status(&self) -> Arc<StatusSnapshot> {
         Arc::clone(&self.status.borrow())
     }
 
@@ -195,7 +195,7 @@ impl Monitor {
     async fn examine_server(
         &self,
         memory: &mut Memory,
-        status: &Published,
+        status: &StatusSnapshot,
         effective: &Effective,
         is_check: bool,
     ) {
@@ -266,7 +266,7 @@ impl Monitor {
         });
     }
 
-    async fn not_streaming(&self, status: &Published, asks_upstream: bool) -> Problem {
+    async fn not_streaming(&self, status: &StatusSnapshot, asks_upstream: bool) -> Problem {
         let reason = match asks_upstream {
             true => self
                 .server
@@ -322,7 +322,7 @@ impl Monitor {
         join_all(tests).await.into_iter().flatten().collect()
     }
 
-    fn log(&self, status: &Published, change: Change) {
+    fn log(&self, status: &StatusSnapshot, change: Change) {
         match &change {
             Change::Ended(problem) => tracing::info!("problem ended [{}]", problem.id),
             Change::Started(problem) | Change::Lasts(problem) => match problem.severity {
@@ -348,7 +348,7 @@ fn deadline() -> Instant {
 }
 
 /// Returns the parts of the status whose change may start or end a problem.
-fn symptoms(status: &Published) -> impl PartialEq + use<> {
+fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
     let (server, failures) = (&status.observation, &status.failures);
     let cluster = status.view.as_ref().map(|it| {
         (

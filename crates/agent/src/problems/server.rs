@@ -9,7 +9,7 @@ use primacy_model::{Problem, ProblemKind, readable_size};
 use primacy_postgres::{DiskSpace, LoginRole, Server, Settings, Survey, is_recovery_guc};
 use tokio::time::Instant;
 
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 
 /// WAL that a slot without a consumer may retain. A consumer that only reconnects stays below it.
 const MAX_RETAINED_BYTES: u64 = 256 << 20;
@@ -21,7 +21,7 @@ const ARCHIVE_GAP_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// Returns the problems that these facts, and the results of the server's earlier operations, show.
 pub(super) fn problems(
-    status: &Published,
+    status: &StatusSnapshot,
     server: &Server,
     survey: Option<&Survey>,
     disk: Option<&DiskSpace>,
@@ -108,7 +108,7 @@ fn fatal_lines(log: &str) -> impl DoubleEndedIterator<Item = &str> {
 }
 
 struct Findings<'a> {
-    status: &'a Published,
+    status: &'a StatusSnapshot,
     name: &'a str,
     found: Vec<Problem>,
 }

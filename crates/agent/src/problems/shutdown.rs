@@ -6,7 +6,7 @@ use primacy_model::{Member, ReplicationState};
 use tokio::time::Instant;
 
 use super::store::embedded_majority;
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 
 /// Warns if the embedded store needs this member for its majority. The member must still run.
 pub(crate) async fn warn_of_lost_majority(section: &RaftSection, is_paused: bool) {
@@ -33,7 +33,7 @@ pub(crate) async fn warn_of_lost_majority(section: &RaftSection, is_paused: bool
 }
 
 /// Warns if no other member can replace this synchronous standby. In a pause, PostgreSQL keeps running.
-pub(crate) fn warn_of_lost_standby(status: &Published) {
+pub(crate) fn warn_of_lost_standby(status: &StatusSnapshot) {
     let global = &status.global;
     let Some(cluster) = status.view(Instant::now()) else {
         return;

@@ -9,14 +9,14 @@ use primacy_model::{Problem, ProblemKind, Role};
 use primacy_raft::RaftClient;
 use tokio::time::Instant;
 
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 
 /// Maximum time for the members of the store to respond. The warning must appear before the primary is demoted.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the problems, and the members if they were asked. An external store gets no request while it works.
 pub(super) async fn problems(
-    status: &Published,
+    status: &StatusSnapshot,
     section: &DcsSection,
     store: &dyn Store,
 ) -> (Vec<Problem>, Option<Majority>) {
@@ -75,7 +75,7 @@ pub(super) async fn embedded_majority(section: &RaftSection) -> Option<Majority>
     Majority::of(client.store().as_ref(), deadline).await
 }
 
-fn consequence(status: &Published) -> String {
+fn consequence(status: &StatusSnapshot) -> String {
     let now = Instant::now();
     match status
         .lease_until

@@ -68,7 +68,7 @@ impl Shell {
                 });
             }
             Action::AnswerSeal { id, answer } => {
-                if let Some(Reply::Seal(reply)) = self.replies.remove(&id) {
+                if let Some(Reply::Seal(reply)) = self.replies.waiting.remove(&id) {
                     let _ = reply.send(answer);
                 }
             }
@@ -86,7 +86,7 @@ impl Shell {
                 });
             }
             Action::AnswerFailsafe { id, answer } => {
-                if let Some(Reply::Failsafe(reply)) = self.replies.remove(&id) {
+                if let Some(Reply::Failsafe(reply)) = self.replies.waiting.remove(&id) {
                     let _ = reply.send(answer);
                 }
             }
@@ -146,11 +146,11 @@ impl Shell {
                     );
                     return;
                 }
-                self.settings_changed = true;
-                self.rules_changed = true;
+                self.pending.parameters = true;
+                self.pending.access_rules = true;
             }
             // The settings ask the machine.
-            Action::ForceHotStandbyFeedback(_) => self.settings_changed = true,
+            Action::ForceHotStandbyFeedback(_) => self.pending.parameters = true,
             Action::Callback(event, role) => self.call_back(event, role),
             Action::Reply { id, answer } => self.reply(id, answer),
             Action::Journal(entry) => {
@@ -190,7 +190,7 @@ impl Shell {
     }
 
     pub(super) fn observe(&mut self, sent: Moment, deadline: Instant, slots: bool) {
-        self.observations_running += 1;
+        self.observations.running += 1;
         let server = self.server.clone();
         let watchdog = self.configuration.effective().local.watchdog.clone();
         self.report(async move {
@@ -276,7 +276,8 @@ impl Shell {
             recovery: self.recovery_context(),
             keep_timelines: global.max_timelines_history,
             in_recovery: self
-                .observation
+                .observations
+                .last
                 .wal
                 .as_ref()
                 .is_some_and(|wal| !wal.is_primary()),
@@ -336,7 +337,7 @@ impl Shell {
                 .unwrap_or_default(),
             post_bootstrap: bootstrap.and_then(|section| section.post_bootstrap.clone()),
             coordinator: self.coordinator(),
-            fence: self.fencing.aimer(),
+            fence: self.fencing.registration(),
             is_optional: self.machine.job().is_some_and(|it| it.is_optional),
         };
         self.take_settings(self.settings(job_role(&job)));
@@ -356,7 +357,7 @@ impl Shell {
         });
     }
 
-    /// The fence: nothing is waited for, nothing is read from a disk.
+    /// Kills PostgreSQL without waiting, and without reading from a disk.
     pub(super) fn kill(&self) {
         if let Some(identity) = self.watched
             && let Err(error) = kill_now(identity)

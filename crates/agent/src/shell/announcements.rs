@@ -45,7 +45,7 @@ pub(super) async fn announce(
                     && accepts_writes
                     && let Some(coordinator) = coordinator
                 {
-                    tokio::spawn(async move { coordinator.tell(CitusEvent::AfterPromote).await });
+                    tokio::spawn(async move { coordinator.notify(CitusEvent::AfterPromote).await });
                 }
                 let deadline = Instant::now() + REGISTRATION_TIMEOUT;
                 registrar.apply(*service, deadline).await;

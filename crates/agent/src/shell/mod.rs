@@ -32,15 +32,15 @@ use crate::api::ApiServer;
 use crate::configuration::Configuration;
 use crate::consul_service::Registrar;
 use crate::diagnosis::{Diagnosis, Failures};
-use crate::fencing::{Fencing, Keeper};
+use crate::fencing::{FenceSupervisor, Fencing};
 use crate::journal::Journal;
 use crate::logging::Logging;
 use crate::problems::warn_of_lost_standby;
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 use crate::pulse::SharedContact;
 use crate::request::Request;
 use crate::store_keys::StoreKeys;
-use crate::supervisor::Supervisor;
+use crate::supervisor::SystemdNotifier;
 use crate::watchdog::WatchdogThread;
 use crate::{clock, pending_restarts, pulse, reconfigure, settings, silent_standbys};
 
@@ -51,7 +51,6 @@ const OBSERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time for each of the last writes before the process exits.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Everything that the shell holds.
 pub(crate) struct Shell {
     machine: Machine,
     configuration: Configuration,
@@ -65,12 +64,7 @@ pub(crate) struct Shell {
     peers: HttpClient,
     journal: Arc<Journal>,
     logging: Logging,
-    /// For log and API, which are reconfigured beside the loop.
-    reconfigure: mpsc::UnboundedSender<reconfigure::Order>,
-    /// The channel for the results of reloads.
-    rereads: mpsc::UnboundedSender<Reread>,
-    reread: mpsc::UnboundedReceiver<Reread>,
-    published: watch::Sender<Arc<Published>>,
+    published: watch::Sender<Arc<StatusSnapshot>>,
     lease: watch::Sender<Lease>,
     events: mpsc::UnboundedSender<Event>,
     announcements: mpsc::UnboundedSender<Announcement>,
@@ -78,35 +72,67 @@ pub(crate) struct Shell {
     status: Option<primacy_model::Status>,
     cancel_job: CancellationToken,
     watched: Option<PostmasterIdentity>,
-    replies: HashMap<u64, Reply>,
-    next_reply: u64,
-    /// Requests that wait for the running observation, which began after them.
-    observation_waiters: Vec<oneshot::Sender<Arc<Observation>>>,
-    /// Requests that arrived during an observation, and need one that begins later.
-    next_observation_waiters: Vec<oneshot::Sender<Arc<Observation>>>,
-    observations_running: u32,
     dcs_last_seen: i64,
-    observation: Arc<Observation>,
     fencing: Fencing,
     watchdog: WatchdogThread,
-    supervisor: Supervisor,
+    supervisor: SystemdNotifier,
     /// The role after the last step.
     role: Role,
-    /// The configuration, or which part of it holds, changed since it was last brought to the server.
-    settings_changed: bool,
-    /// The access rules in the server's files may be older than the configuration.
-    rules_changed: bool,
-    /// The server is to read its files again even if none changes.
-    reload_wanted: bool,
-    /// The address of PostgreSQL that the machine received last, and whether another one waits for a restart.
-    conn_url: String,
-    address_waits: bool,
     failures: Failures,
     diagnosis: Arc<Diagnosis>,
+    pending: PendingSettings,
+    observations: Observations,
+    replies: Replies,
+    address: ServerAddress,
+    reloads: Reloads,
     exit: Option<Exit>,
 }
 
-/// What the shell is made of, and the other ends of its channels.
+/// The changes of the configuration that have not reached the server.
+struct PendingSettings {
+    /// The configuration, or which part of it holds, changed since it was last brought to the server.
+    parameters: bool,
+    /// The access rules in the server's files may be older than the configuration.
+    access_rules: bool,
+    /// The server is to read its files again even if none changes.
+    reload: bool,
+}
+
+/// The observations of the server, and the requests that wait for one.
+#[derive(Default)]
+struct Observations {
+    last: Arc<Observation>,
+    running: u32,
+    /// Requests that wait for the running observation, which began after them.
+    waiters: Vec<oneshot::Sender<Arc<Observation>>>,
+    /// Requests that arrived during an observation, and need one that begins later.
+    next_waiters: Vec<oneshot::Sender<Arc<Observation>>>,
+}
+
+/// The requests that wait for an answer of the machine.
+#[derive(Default)]
+struct Replies {
+    waiting: HashMap<u64, Reply>,
+    next_id: u64,
+}
+
+/// The address under which the server is published.
+struct ServerAddress {
+    /// The address of PostgreSQL that the machine received last, and whether another one waits for a restart.
+    conn_url: String,
+    awaits_restart: bool,
+}
+
+/// The channels of a reload.
+struct Reloads {
+    /// For log and API, which are reconfigured beside the loop.
+    commands: mpsc::UnboundedSender<reconfigure::Order>,
+    /// The channel for the results of reloads.
+    sender: mpsc::UnboundedSender<Reread>,
+    receiver: mpsc::UnboundedReceiver<Reread>,
+}
+
+/// The components that the start of the agent has prepared.
 pub(crate) struct Parts {
     pub(crate) machine: Machine,
     pub(crate) configuration: Configuration,
@@ -119,11 +145,11 @@ pub(crate) struct Parts {
     pub(crate) contact: SharedContact,
     pub(crate) journal: Arc<Journal>,
     pub(crate) logging: Logging,
-    pub(crate) published: watch::Sender<Arc<Published>>,
+    pub(crate) published: watch::Sender<Arc<StatusSnapshot>>,
     pub(crate) fencing: Fencing,
-    pub(crate) keeper: Option<Keeper>,
+    pub(crate) fence_supervisor: Option<FenceSupervisor>,
     pub(crate) watchdog: WatchdogThread,
-    pub(crate) supervisor: Supervisor,
+    pub(crate) supervisor: SystemdNotifier,
 }
 
 /// The signals that the process listens to.
@@ -144,8 +170,8 @@ impl Shell {
         let name = parts.configuration.effective().local.name.clone();
         let leases = StoreKeys::leases(parts.store.clone(), name);
         tokio::spawn(announce(queue, parts.registrar));
-        if let Some(keeper) = parts.keeper {
-            tokio::spawn(keeper.keep(events.clone()));
+        if let Some(fence_supervisor) = parts.fence_supervisor {
+            tokio::spawn(fence_supervisor.run(events.clone()));
         }
         tokio::spawn(pending_restarts::watch(
             parts.server.clone(),
@@ -180,9 +206,6 @@ impl Shell {
             peers: parts.peers,
             journal: parts.journal,
             logging: parts.logging,
-            reconfigure: mpsc::unbounded_channel().0,
-            rereads,
-            reread,
             published: parts.published,
             lease: watch::Sender::new(Lease::None),
             events,
@@ -190,23 +213,28 @@ impl Shell {
             status: None,
             cancel_job: CancellationToken::new(),
             watched: None,
-            replies: HashMap::new(),
-            next_reply: 0,
-            observation_waiters: Vec::new(),
-            next_observation_waiters: Vec::new(),
-            observations_running: 0,
             dcs_last_seen: 0,
-            observation: Arc::default(),
             fencing: parts.fencing,
             watchdog: parts.watchdog,
             supervisor: parts.supervisor,
-            settings_changed: true,
-            rules_changed: true,
-            reload_wanted: false,
-            conn_url,
-            address_waits: false,
             failures: Failures::default(),
             diagnosis: Arc::default(),
+            pending: PendingSettings {
+                parameters: true,
+                access_rules: true,
+                reload: false,
+            },
+            observations: Observations::default(),
+            replies: Replies::default(),
+            address: ServerAddress {
+                conn_url,
+                awaits_restart: false,
+            },
+            reloads: Reloads {
+                commands: mpsc::unbounded_channel().0,
+                sender: rereads,
+                receiver: reread,
+            },
             exit: None,
         };
         (shell, receiver)
@@ -215,11 +243,11 @@ impl Shell {
     /// The API is served from now on.
     pub(crate) fn serve(&mut self, api: ApiServer) {
         let (reconfigure, orders) = mpsc::unbounded_channel();
-        self.reconfigure = reconfigure;
+        self.reloads.commands = reconfigure;
         tokio::spawn(reconfigure::obey(orders, api, self.logging.handle()));
     }
 
-    /// Runs until the machine says exit.
+    /// Runs until the machine decides to exit.
     pub(crate) async fn run(
         mut self,
         mut events: mpsc::UnboundedReceiver<Event>,
@@ -244,7 +272,7 @@ impl Shell {
                 Some(event) = watch.recv() => self.take_watch(event),
                 Ok(()) = reloads.changed() => { self.reloaded(); None }
                 () = clock::until(wake) => Some(Event::Tick),
-                Some(tree) = self.reread.recv() => { self.take_reread(tree); None }
+                Some(tree) = self.reloads.receiver.recv() => { self.take_reread(tree); None }
                 () = clock::until(ping) => { self.supervisor.tick(self.is_on_time()); None }
                 _ = signals.terminate.recv() => Some(Event::Terminate),
                 _ = signals.interrupt.recv() => Some(Event::Terminate),
@@ -267,10 +295,10 @@ impl Shell {
                 let _ = tokio::task::spawn_blocking(move || journal.flush(SHUTDOWN_TIMEOUT)).await;
                 self.watchdog.flush(Instant::now() + SHUTDOWN_TIMEOUT).await;
                 let (done, stopped) = oneshot::channel();
-                let _ = self.reconfigure.send(reconfigure::Order::Stop(done));
+                let _ = self.reloads.commands.send(reconfigure::Order::Stop(done));
                 let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, stopped).await;
                 // A server that runs on as a primary keeps its fence.
-                if self.machine.global().pause || !self.observation.process.is_alive() {
+                if self.machine.global().pause || !self.observations.last.process.is_alive() {
                     self.fencing.quit(Instant::now() + SHUTDOWN_TIMEOUT).await;
                 }
                 return (exit, self.logging);
@@ -278,8 +306,7 @@ impl Shell {
         }
     }
 
-    /// Whether passes are made: every wait in one has a deadline, and there are fewer than three that take
-    /// `retry_timeout`.
+    /// Returns whether the HA loop runs. A pass has fewer than three waits, each of at most `retry_timeout`.
     fn is_on_time(&self) -> bool {
         const SLACK: Duration = Duration::from_secs(30);
         let longest = 3 * self.machine.global().retry_timeout + SLACK;
@@ -291,10 +318,10 @@ impl Shell {
         match &event {
             // The parameters that waited for the restart must be found again.
             Event::JobDone(JobReport::RestartRefused(_)) => {
-                (self.settings_changed, self.reload_wanted) = (true, true)
+                (self.pending.parameters, self.pending.reload) = (true, true)
             }
             Event::Observed { observation, .. } => {
-                self.saw(observation);
+                self.record_observation(observation);
                 self.follow_address();
             }
             Event::JobProgress(JobProgress::Spawned(identity)) => self.watch(*identity),
@@ -303,7 +330,7 @@ impl Shell {
             }
             _ => {}
         }
-        let looked = matches!(event, Event::Observed { .. });
+        let is_observation = matches!(event, Event::Observed { .. });
         let actions = self.machine.step(event, clock::now(), Timestamp::now());
         self.lease.send_replace(self.machine.lease());
         self.follow_role();
@@ -314,30 +341,30 @@ impl Shell {
             self.queue(Publication::Status(status));
         }
         self.publish();
-        if looked {
-            // Before the cluster was seen nobody knows what the agent must set: a standby that stopped telling its
-            // primary what it reads would lose it.
-            let behind = match self.observation.wal {
-                Some(_) => self.settings_changed,
-                None => self.rules_changed && self.may_refuse_agent(),
+        if is_observation {
+            // The managed settings are unknown before the first read of the store. Without `hot_standby_feedback`, for example,
+            // the primary could remove rows that this standby needs.
+            let behind = match self.observations.last.wal {
+                Some(_) => self.pending.parameters,
+                None => self.pending.access_rules && self.may_refuse_agent(),
             };
             if behind && self.machine.memory().store_seen && self.machine.job().is_none() {
                 self.apply_configuration();
             }
-            self.observations_running -= 1;
-            for reply in std::mem::take(&mut self.observation_waiters) {
-                let _ = reply.send(Arc::clone(&self.observation));
+            self.observations.running -= 1;
+            for reply in std::mem::take(&mut self.observations.waiters) {
+                let _ = reply.send(Arc::clone(&self.observations.last));
             }
-            if self.observations_running == 0 && !self.next_observation_waiters.is_empty() {
-                self.observation_waiters = std::mem::take(&mut self.next_observation_waiters);
+            if self.observations.running == 0 && !self.observations.next_waiters.is_empty() {
+                self.observations.waiters = std::mem::take(&mut self.observations.next_waiters);
                 self.observe(clock::now(), Instant::now() + OBSERVATION_TIMEOUT, true);
             }
         }
     }
 
-    /// Remembers the look, and has the postmaster's death reported.
-    fn saw(&mut self, observation: &Observation) {
-        self.observation = Arc::new(observation.clone());
+    /// Records an observation, and watches its postmaster.
+    fn record_observation(&mut self, observation: &Observation) {
+        self.observations.last = Arc::new(observation.clone());
         if let Some(wal) = &observation.wal {
             self.version = wal.server_version;
         }
@@ -346,13 +373,13 @@ impl Shell {
         }
     }
 
-    /// From now on this is the postmaster: to be killed, also by the fence, and whose death is reported.
+    /// Registers a postmaster with the fence, and reports its end to the machine.
     fn watch(&mut self, identity: PostmasterIdentity) {
         if self.watched == Some(identity) {
             return;
         }
         self.watched = Some(identity);
-        self.fencing.aim(identity);
+        self.fencing.register(identity);
         let events = self.events.clone();
         tokio::spawn(async move {
             postmaster_death(identity).await;
@@ -360,7 +387,7 @@ impl Shell {
         });
     }
 
-    /// Nobody is called while a new cluster is being made.
+    /// Runs `on_reload`, except during a bootstrap.
     fn reloaded(&self) {
         let memory = self.machine.memory();
         if memory.bootstrapping.is_none() {

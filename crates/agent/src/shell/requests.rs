@@ -34,10 +34,10 @@ impl Shell {
                 return None;
             }
             Request::Observe { reply } => {
-                if self.observations_running > 0 {
-                    self.next_observation_waiters.push(reply);
+                if self.observations.running > 0 {
+                    self.observations.next_waiters.push(reply);
                 } else {
-                    self.observation_waiters.push(reply);
+                    self.observations.waiters.push(reply);
                     self.observe(clock::now(), Instant::now() + OBSERVATION_TIMEOUT, true);
                 }
                 return None;
@@ -90,13 +90,13 @@ impl Shell {
     }
 
     fn expect(&mut self, reply: Reply) -> u64 {
-        self.next_reply += 1;
-        self.replies.insert(self.next_reply, reply);
-        self.next_reply
+        self.replies.next_id += 1;
+        self.replies.waiting.insert(self.replies.next_id, reply);
+        self.replies.next_id
     }
 
     pub(super) fn reply(&mut self, id: u64, answer: Answer) {
-        match self.replies.remove(&id) {
+        match self.replies.waiting.remove(&id) {
             None => {}
             Some(Reply::Restart(reply)) => {
                 let _ = reply.send(match answer {

@@ -5,7 +5,7 @@ use primacy_ha::Event;
 use primacy_model::{Process, Role};
 
 use super::{Reread, SYNCHRONOUS_STANDBY_NAMES, Shell};
-use crate::configuration::{admit, apply_deadline, apply_to_running, cache};
+use crate::configuration::{apply_deadline, apply_to_running, cache, restore_agent_access};
 use crate::errors::chain;
 use crate::{reconfigure, settings, stores};
 
@@ -16,8 +16,8 @@ impl Shell {
         let before = std::mem::replace(&mut self.role, now);
         let section = &self.configuration.effective().local.postgresql;
         let changed = section.overrides(now) != section.overrides(before);
-        self.settings_changed |= changed;
-        self.rules_changed |= changed;
+        self.pending.parameters |= changed;
+        self.pending.access_rules |= changed;
     }
 
     /// What the configuration says of `synchronous_standby_names` takes the place of what was set last.
@@ -44,7 +44,7 @@ impl Shell {
     pub(super) fn reload(&self) {
         self.supervisor.reloading();
         let read = self.configuration.reader();
-        let rereads = self.rereads.clone();
+        let rereads = self.reloads.sender.clone();
         tokio::task::spawn_blocking(move || rereads.send(read()));
     }
 
@@ -76,14 +76,14 @@ impl Shell {
             }
         }
         let local = &self.configuration.effective().local;
-        let _ = self.reconfigure.send(reconfigure::Order::Settings {
+        let _ = self.reloads.commands.send(reconfigure::Order::Settings {
             log: Box::new(local.log.clone()),
             restapi: Box::new(local.restapi.clone()),
             peers: self.peers.clone(),
         });
-        self.settings_changed = true;
-        self.rules_changed = true;
-        self.reload_wanted = true;
+        self.pending.parameters = true;
+        self.pending.access_rules = true;
+        self.pending.reload = true;
         self.apply_configuration();
     }
 
@@ -96,11 +96,11 @@ impl Shell {
             self.fencing.is_required(),
             self.store.store().takeover_method(),
         );
-        self.address_waits = self.server.listens_elsewhere();
-        if self.address_waits {
-            local.conn_url.clone_from(&self.conn_url);
+        self.address.awaits_restart = self.server.listens_elsewhere();
+        if self.address.awaits_restart {
+            local.conn_url.clone_from(&self.address.conn_url);
         } else {
-            self.conn_url.clone_from(&local.conn_url);
+            self.address.conn_url.clone_from(&local.conn_url);
         }
         self.step(Event::Configured(Box::new(local)));
     }
@@ -109,20 +109,21 @@ impl Shell {
     /// changed while no agent ran, or somebody else started it.
     pub(super) fn follow_address(&mut self) {
         let elsewhere = self.server.listens_elsewhere();
-        if elsewhere == self.address_waits {
+        if elsewhere == self.address.awaits_restart {
             return;
         }
         if elsewhere {
             let config = &self.configuration.effective().local;
             let found = self.server.settings();
-            self.conn_url = settings::found_at(config, &found.listen_addresses, found.port);
+            self.address.conn_url = settings::found_at(config, &found.listen_addresses, found.port);
         }
         self.configure_machine();
     }
 
     /// The server runs and does not answer: perhaps its rules do not let the agent in.
     pub(super) fn may_refuse_agent(&self) -> bool {
-        self.observation.wal.is_none() && matches!(self.observation.process, Process::Running(_))
+        self.observations.last.wal.is_none()
+            && matches!(self.observations.last.process, Process::Running(_))
     }
 
     /// Brings PostgreSQL's files up to the configuration, reloads it where it runs, and finds out which
@@ -130,20 +131,21 @@ impl Shell {
     /// server that runs and does not gets its access rules at once.
     pub(super) fn apply_configuration(&mut self) {
         self.take_settings(self.settings(None));
-        let running = self.observation.wal.is_some();
-        let initialized = self.observation.data_directory == primacy_model::DataDirectory::Valid;
+        let running = self.observations.last.wal.is_some();
+        let initialized =
+            self.observations.last.data_directory == primacy_model::DataDirectory::Valid;
         if self.machine.job().is_some() || !initialized {
             return;
         }
-        self.settings_changed = !running;
+        self.pending.parameters = !running;
         let may_refuse_agent = self.may_refuse_agent() && self.machine.memory().store_seen;
         let reads = running || may_refuse_agent;
-        self.rules_changed = !reads;
-        let always_reload = reads && std::mem::take(&mut self.reload_wanted);
+        self.pending.access_rules = !reads;
+        let always_reload = reads && std::mem::take(&mut self.pending.reload);
         let server = self.server.clone();
         let events = self.events.clone();
         let configuration = self.configuration.dynamic().clone();
-        let postmaster = self.observation.process.postmaster();
+        let postmaster = self.observations.last.process.postmaster();
         tokio::spawn(async move {
             let deadline = apply_deadline();
             // In this order: the cached configuration marks a server that is managed.
@@ -159,7 +161,7 @@ impl Shell {
             }
             if !running {
                 if may_refuse_agent
-                    && let Err(error) = admit(&server, always_reload, deadline).await
+                    && let Err(error) = restore_agent_access(&server, always_reload, deadline).await
                 {
                     tracing::warn!("the new access rules are not in force: {}", chain(&error));
                 }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::Shell;
 use crate::clock;
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 
 impl Shell {
     pub(super) fn publish(&mut self) {
@@ -27,7 +27,7 @@ impl Shell {
             .and_then(|map| serde_json::to_value(map).ok());
         let (_, observed_at) = machine.server();
         let silence = memory.seal.silence.as_ref();
-        self.published.send_replace(Arc::new(Published {
+        self.published.send_replace(Arc::new(StatusSnapshot {
             scope: effective.local.scope.clone(),
             name: effective.local.name.clone(),
             view,
@@ -37,7 +37,7 @@ impl Shell {
             failsafe_map,
             state: memory.state,
             role: memory.role,
-            observation: Arc::clone(&self.observation),
+            observation: Arc::clone(&self.observations.last),
             observed_at: clock::instant(observed_at),
             lease_until: match machine.lease() {
                 Lease::Held { until, .. } => Some(clock::instant(until)),
@@ -53,12 +53,12 @@ impl Shell {
             job: machine.job().map(|job| job.job.name()),
             job_progress: machine.job().and_then(|job| job.progress.clone()),
             watchdog_failed: machine.watchdog_failed(clock::now()),
-            fence: memory.fence.told(),
+            fence: memory.fence.published_name(),
             sealed: memory.seal.seal.as_ref().map(|seal| seal.version),
             leader_silent_since: silence.map(|silence| clock::instant(silence.since)),
             seal_counts: memory.seal.counts,
             next_pass: clock::instant(machine.next_regular_pass()),
-            postmaster_alive: self.observation.process.is_alive(),
+            postmaster_alive: self.observations.last.process.is_alive(),
             outcome: machine.outcome().to_owned(),
             failures: self.failures.clone(),
             diagnosis: Arc::clone(&self.diagnosis),

@@ -33,7 +33,7 @@ const SUMMARIES: [Summary; 24] = [
     Summary(
         CHECK,
         ONE,
-        "Tell whether a failover would work now, and what would go wrong",
+        "Check whether a failover would work now, and what would go wrong",
     ),
     Summary("demote-cluster", ONE, "Demote cluster to a standby cluster"),
     Summary(
@@ -96,7 +96,7 @@ const SUMMARIES: [Summary; 24] = [
     Summary(
         WHY,
         "[OPTIONS] [MEMBER_NAMES]...",
-        "Tell what the members did and left, and why",
+        "Explain what the members did, or did not do, and why",
     ),
 ];
 
@@ -362,7 +362,7 @@ fn arguments(command: &str) -> Vec<Arg> {
                 option("command", Some('c'), "The SQL to execute"),
                 file("file", Some('f'), "Execute the SQL in this file. Use - for stdin."),
                 choice(option("format", None, "Output format").value_name("FORMAT"), &Format::NAMES),
-                option("delimiter", None, "What stands between the columns of format tsv"),
+                option("delimiter", None, "The column separator for format tsv"),
                 option("username", Some('U'), "The user to connect as"),
                 flag("password", "Ask for the user's password"),
                 option("dbname", Some('d'), "The database to connect to"),
@@ -416,10 +416,10 @@ fn arguments(command: &str) -> Vec<Arg> {
         WHY => vec![
             members(),
             option("CLUSTER_NAME", None, "The cluster, instead of the configured one").long("cluster"),
-            option("at", None, "What happened around this time: ISO 8601, or a time of day"),
-            option("since", None, "Not what was before"),
-            option("until", None, "Not what came later"),
-            option("limit", Some('n'), "The newest so many, 100 by default"),
+            option("at", None, "Show entries within one minute of this time: ISO 8601, or a time of day"),
+            option("since", None, "Show only entries from this time on"),
+            option("until", None, "Show only entries up to this time"),
+            option("limit", Some('n'), "Show at most this many of the newest entries (default: 100)"),
             file("file", None, "Read a journal from disk instead of asking the members; may be repeated")
                 .action(ArgAction::Append),
             format(),

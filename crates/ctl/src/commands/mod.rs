@@ -32,7 +32,7 @@ use primacy_model::MemberName;
 
 use crate::cli::{Parsed, Reading, read, usage_text};
 use crate::context::Context;
-use crate::{Failure, Program, Surroundings};
+use crate::{CommandEnvironment, Failure, Program};
 
 /// Runs a command line. `arguments` excludes the program name.
 ///
@@ -41,7 +41,7 @@ use crate::{Failure, Program, Surroundings};
 pub async fn run(
     program: Program,
     arguments: Vec<OsString>,
-    mut surroundings: Surroundings,
+    mut surroundings: CommandEnvironment,
 ) -> ExitCode {
     let parsed = match read(program, arguments) {
         Ok(Reading::Command(parsed)) => *parsed,
@@ -122,7 +122,7 @@ async fn carry_out(
     program: Program,
     command: &str,
     parsed: Parsed,
-    surroundings: Surroundings,
+    surroundings: CommandEnvironment,
 ) -> Result<(), Failure> {
     let mut context = Context::new(program, parsed, surroundings)?;
     let context = &mut context;

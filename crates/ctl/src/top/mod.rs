@@ -28,7 +28,7 @@ use self::terminal::Terminal;
 use self::view::{Effect, View};
 use crate::cli::{Reading, read};
 use crate::context::Context;
-use crate::{Failure, Program, Surroundings};
+use crate::{CommandEnvironment, Failure, Program};
 
 /// Time between two frames if no key is pressed.
 const FRAME_INTERVAL: Duration = Duration::from_millis(200);
@@ -46,9 +46,9 @@ pub async fn show(
     let Reading::Command(parsed) = read(Program::Primacy, arguments)? else {
         unreachable!("the arguments do not ask for help");
     };
-    let surroundings = Surroundings {
+    let surroundings = CommandEnvironment {
         variables: BTreeMap::new(),
-        ..Surroundings::of_process()
+        ..CommandEnvironment::of_process()
     };
     let context = Context::new(Program::Primacy, *parsed, surroundings)?;
     run(&context, interval, extension).await

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use primacy_config::ClientConfig;
-use primacy_ctl::{Console, Failure, OpenStore, Program, Surroundings};
+use primacy_ctl::{CommandEnvironment, Console, Failure, OpenStore, Program};
 use primacy_dcs::{Change, Condition, MemoryStore, Store, Write as StoreWrite};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -163,7 +163,7 @@ impl World {
             Box::new(errors.clone()),
             false,
         );
-        let surroundings = Surroundings {
+        let surroundings = CommandEnvironment {
             variables: self.variables.clone(),
             console,
             stores: Box::new(InMemory(self.store.clone())),

@@ -11,7 +11,7 @@ use std::time::Duration;
 use primacy_model::{CitusGroup, Cluster, Member, Role, State};
 
 use super::topology::{Change, NodeAddress, NodeRole, Registered, Row, Wanted, transition};
-use super::{CitusEvent, CitusNews};
+use super::{CitusEvent, CitusNotification};
 use crate::Moment;
 
 /// Cooldown for changes that no notification requested.
@@ -108,7 +108,7 @@ pub enum Outcome {
 impl CitusCoordinator {
     /// Queues a notification if its sender leads `group`, the current cluster view of that group. Returns a request that can be answered
     /// immediately: this one if it is ignored, or an earlier one that it replaces.
-    pub fn hear(&mut self, id: u64, news: &CitusNews, group: &Cluster) -> Option<u64> {
+    pub fn hear(&mut self, id: u64, news: &CitusNotification, group: &Cluster) -> Option<u64> {
         let paused = news.event == CitusEvent::BeforeDemote;
         let believed = group.is_led_by(&news.leader);
         let Some(wanted) = wanted(group, paused).filter(|_| believed) else {

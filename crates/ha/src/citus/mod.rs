@@ -50,7 +50,7 @@ impl CitusEvent {
 
 /// A notification: the body of `POST /citus`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CitusNews {
+pub struct CitusNotification {
     pub event: CitusEvent,
     pub group: CitusGroup,
     /// The group's leader, which sends the notification.
@@ -63,7 +63,7 @@ pub struct CitusNews {
 
 impl Job {
     /// Returns the event to report to the coordinator just before this job stops or promotes the server.
-    pub fn told_coordinator_before(&self, leads: bool) -> Option<CitusEvent> {
+    pub fn notification_before(&self, leads: bool) -> Option<CitusEvent> {
         match self {
             Job::Stop { reason, .. } => match reason {
                 StopReason::Demotion(DemotionMode::Graceful) => Some(CitusEvent::BeforeDemote),
@@ -77,7 +77,7 @@ impl Job {
     }
 
     /// Returns the event to report to the coordinator after this job has succeeded.
-    pub fn told_coordinator_after(&self) -> Option<CitusEvent> {
+    pub fn notification_after(&self) -> Option<CitusEvent> {
         matches!(self, Job::Restart { upstream: None, .. }).then_some(CitusEvent::AfterPromote)
     }
 }
@@ -148,8 +148,8 @@ mod tests {
             (Job::Bootstrap, true, None, None),
         ];
         for (job, leads, before, after) in rows {
-            assert_eq!(job.told_coordinator_before(leads), before, "{job:?}");
-            assert_eq!(job.told_coordinator_after(), after, "{job:?}");
+            assert_eq!(job.notification_before(leads), before, "{job:?}");
+            assert_eq!(job.notification_after(), after, "{job:?}");
         }
     }
 

@@ -16,26 +16,26 @@ use crate::machine::{Action, KILL_MARGIN, Machine, Pass};
 use crate::time::Moment;
 use crate::{failsafe, slots};
 
-/// For all members to answer: two tries of two seconds each, as in Patroni. Never more than half of what is left of
-/// the lease: after a refusal PostgreSQL has the other half to stop in good order.
+/// Maximum time for the responses: two attempts of two seconds. It is cut to half of the remaining lease, so that PostgreSQL has time
+/// for a clean shutdown after a refusal.
 const PROMISE_TIMEOUT: Duration = Duration::from_secs(4);
-/// A promise is given for no longer than this, whatever the member that asks says its `ttl` is.
+/// Maximum duration of a promise, regardless of the leader's `ttl`.
 const PROMISE_MAX: Duration = Duration::from_secs(3600);
 
 /// What the leader remembers of asking.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PromiseRequests {
     /// The answers are awaited.
-    under_way: bool,
-    /// When they were asked last, and for how long they were to promise.
+    is_pending: bool,
+    /// Time and `ttl` of the last request.
     last: Option<(Moment, Duration)>,
-    /// The last renewal found the lock gone; the next one tells whether it is somebody else's.
+    /// The last renewal found no lock. The next one shows whether another member holds it.
     lapsed: bool,
-    /// Everybody that `/failsafe` may name beside those that were seen in it: writes whose end is not known.
+    /// The members in writes of `/failsafe` whose outcome is unknown.
     written: BTreeMap<MemberName, String>,
     /// The last of them, and when it was sent.
     last_written: Option<(BTreeMap<MemberName, String>, Moment)>,
-    /// One of those writes empties the key, so it may bind nobody.
+    /// One of those writes empties the key.
     emptied: bool,
     /// `/failsafe` as it was last seen.
     seen: BTreeMap<MemberName, String>,
@@ -119,12 +119,12 @@ impl Machine {
         actions.push(Action::WriteFailsafe(map));
     }
 
-    /// The members' promises keep this leadership.
+    /// Returns whether this member leads by promises.
     pub(crate) fn failsafe_holds(&self, now: Moment) -> bool {
         self.lease.is_held(now) && self.memory.failsafe.verdict == Some(FailsafeVerdict::Accepted)
     }
 
-    /// When the members are to be asked next; `None` when there is no need.
+    /// Returns when to request promises next.
     pub(crate) fn failsafe_due(&self) -> Option<Moment> {
         let Lease::Held {
             failing_since: Some(since),
@@ -142,7 +142,7 @@ impl Machine {
             || self.global.pause
             || self.memory.demotion.is_some()
             || !(self.may_accept_writes() || self.restarts_primary())
-            || self.asking.under_way
+            || self.asking.is_pending
             || refused;
         (!idle).then(|| match self.asking.last {
             Some((asked, _)) => asked + self.global.loop_wait,
@@ -150,7 +150,6 @@ impl Machine {
         })
     }
 
-    /// Asks the members when it is time to.
     pub(crate) fn ask_for_promises(
         &mut self,
         now: Moment,
@@ -185,9 +184,9 @@ impl Machine {
         self.asking.last = Some((now, ttl));
         match members {
             Ok(members) => {
-                self.asking.under_way = true;
+                self.asking.is_pending = true;
                 let left = (until - KILL_MARGIN).since(now);
-                let slots = self.positions_to_tell(now);
+                let slots = self.slot_positions(now);
                 actions.push(Action::AskFailsafe {
                     sent: now,
                     deadline: now + PROMISE_TIMEOUT.min(left / 2),
@@ -199,7 +198,7 @@ impl Machine {
         }
     }
 
-    fn positions_to_tell(&self, now: Moment) -> Option<BTreeMap<String, Lsn>> {
+    fn slot_positions(&self, now: Moment) -> Option<BTreeMap<String, Lsn>> {
         let (wal, cluster) = (self.server.wal.as_ref()?, self.last_healthy.as_ref()?);
         let mut seen = self.memory.slots.seen.clone();
         let told = slots::published(&self.local, wal, cluster, &self.global, &mut seen, now);
@@ -214,7 +213,7 @@ impl Machine {
         wall: Timestamp,
         actions: &mut Vec<Action>,
     ) {
-        self.asking.under_way = false;
+        self.asking.is_pending = false;
         for (name, reply) in answers {
             if let FailsafeReply::Accepted(Some(position)) = reply {
                 let positions = &mut self.memory.failsafe.positions;
@@ -239,18 +238,18 @@ impl Machine {
                 if verdict.replace(FailsafeVerdict::Accepted).is_none() {
                     self.passes.rerun_requested = true;
                     let text = "failsafe mode: every member accepts this leader without the store";
-                    self.tell(JournalKind::Event, text.into(), now, wall, actions);
+                    self.record(JournalKind::Event, text.into(), now, wall, actions);
                 }
             }
             FailsafeVerdict::Refused(reason) => self.refused(reason, now, wall, actions),
         }
     }
 
-    /// The leadership ends. That does not wait for a store that does not answer.
+    /// Records a refusal, and decides at once, without waiting for the store.
     fn refused(&mut self, reason: String, now: Moment, wall: Timestamp, actions: &mut Vec<Action>) {
         let text = format!("failsafe mode cannot keep the leadership: {reason}");
         actions.push(Action::Log(LogLevel::Warning, text.clone()));
-        self.tell(JournalKind::Event, text, now, wall, actions);
+        self.record(JournalKind::Event, text, now, wall, actions);
         self.memory.failsafe.verdict = Some(FailsafeVerdict::Refused(reason));
         if matches!(self.pass, Pass::Acting(_)) {
             self.passes.rerun_requested = true;
@@ -259,7 +258,7 @@ impl Machine {
         }
     }
 
-    /// The store has the last word again, or the leadership is over.
+    /// Stops relying on promises, because the store responds again or the leadership has ended.
     pub(crate) fn leave_failsafe(&mut self) {
         self.memory.failsafe.verdict = None;
         if self.lease != Lease::None {
@@ -269,9 +268,8 @@ impl Machine {
         self.asking.lapsed = false;
     }
 
-    /// The renewal found no lock of this member's. `true`: the members' promises keep the leadership, and the next
-    /// renewal creates the key again, unless it is another member's: then it finds the lock lapsed once more.
-    pub(crate) fn survives_lapse(&mut self, now: Moment) -> bool {
+    /// Returns whether promises keep the leadership after a renewal has found no lock. They do so once, and the next renewal creates the key.
+    pub(crate) fn survives_expiry(&mut self, now: Moment) -> bool {
         let survives = self.failsafe_holds(now) && !self.asking.lapsed;
         self.asking.lapsed = survives;
         if survives {
@@ -280,8 +278,8 @@ impl Machine {
         survives
     }
 
-    /// Nothing is known of the lock any more.
-    pub(crate) fn forget_lapse(&mut self) {
+    /// Records that the state of the lock is unknown.
+    pub(crate) fn forget_expiry(&mut self) {
         self.asking.lapsed = false;
     }
 
@@ -324,7 +322,7 @@ impl Machine {
         };
         if let Some(text) = text {
             actions.push(Action::Log(LogLevel::Info, text.clone()));
-            self.tell(JournalKind::Event, text, now, wall, actions);
+            self.record(JournalKind::Event, text, now, wall, actions);
         }
         actions.push(Action::AnswerFailsafe { id, answer });
     }

@@ -3,20 +3,19 @@
 //!
 //! Why there is never a second writer:
 //!
-//! 1. Only members named in `/failsafe` may race, and the leader asks every one of them: all that the key may name,
-//!    also when it is not known whether its last change arrived.
-//! 2. The leader takes the time, `t`, before the first request leaves. It may write until `t + ttl`, and is killed
-//!    half a second (by the fence: a quarter) before that.
-//! 3. A member promises at some `r >= t`, until `r + ttl` or later: `ttl` travels with the question, because the
-//!    member's own configuration may be another one. While the promise holds it sees a leader whatever the store
-//!    says, so it neither races nor takes over a lock that an answer lost in the store's trouble left in its name.
-//! 4. A member that leads, or has asked for the lock and does not know what came of it, does not promise.
-//! 5. A promise is kept in memory. An agent that began less than `ttl` ago may have forgotten one: it takes no lock
-//!    unless every member of `/failsafe` answers, and none is a primary or has promised. One that is not in `/failsafe`
-//!    was not asked: chosen by an operator it takes the lock only if a member that was tells of no promise.
-//! 6. A leader without the store may not know that the mode was switched off. Whom it asks tells it, so 5 holds for
-//!    another `ttl` for them, or after the agent began to find it off. Nobody else does, so for them it holds until a
-//!    leader that knows empties `/failsafe`, and does not lead by promises before the key was seen again.
+//! 1. Only members in `/failsafe` may race, and the leader asks all of them. If the outcome of its last write of that key is unknown,
+//!    it asks the members of both values.
+//! 2. The leader reads its clock, `t`, before the first request. It may write until `t + ttl`. Its agent kills PostgreSQL half a second
+//!    earlier, and the fence a quarter of a second.
+//! 3. A member promises at some `r >= t`, until `r + ttl` or later. The request contains `ttl`, because configurations may differ.
+//!    During the promise, the member does not race, and releases a lock that an earlier request has left in its name.
+//! 4. A member does not promise if it leads, or if the outcome of its lock request is unknown.
+//! 5. Promises are kept in memory, so an agent that started less than `ttl` ago may have lost one. It takes the lock only if every
+//!    member of `/failsafe` reports that it is no primary and has not promised. A member outside `/failsafe` that an operator has
+//!    chosen needs one such report.
+//! 6. A leader without the store may not know that the mode was turned off. Members in `/failsafe` then refuse it, so they apply
+//!    rule 5 for one more `ttl`. Other members apply it until a leader empties the key. That leader relies on no promises before it
+//!    has read the key again.
 //!
 //! So `r + ttl >= t + ttl` ends no earlier than the right to write, as long as two clocks drift apart by less than
 //! that half second within `ttl`.
@@ -24,6 +23,8 @@
 pub(crate) mod bridge;
 pub(crate) mod machine;
 pub(crate) mod state;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 
@@ -40,7 +41,7 @@ use crate::rules::Rule;
 use crate::situation::{Situation, StoreView};
 use crate::time::Moment;
 
-/// Whether a primary goes on although its lock could not be renewed within `retry_timeout`.
+/// Returns whether a primary continues although its lock could not be renewed.
 pub(crate) fn stays(s: &Situation<'_>, why: &mut Reasons) -> bool {
     let bridges = s.global.bridges_outages && s.memory.failsafe.is_listed;
     if !(s.global.failsafe_mode || bridges) || !s.lease.is_held(s.now) {
@@ -52,7 +53,7 @@ pub(crate) fn stays(s: &Situation<'_>, why: &mut Reasons) -> bool {
                 Rule::FailsafeAsk,
                 "asking all members whether they accept me",
             );
-            why.outcome("DCS is not accessible, asking the members in failsafe mode");
+            why.summary("DCS is not accessible, asking the members in failsafe mode");
             true
         }
         Some(FailsafeVerdict::Accepted) => {
@@ -60,7 +61,7 @@ pub(crate) fn stays(s: &Situation<'_>, why: &mut Reasons) -> bool {
                 Rule::FailsafeAccepted,
                 "every member promised not to take over",
             );
-            why.outcome(match bridges {
+            why.summary(match bridges {
 true => "DCS is not accessible, continuing as the leader for a short time because all members agree",
 false => "continue to run as a leader because failsafe mode is enabled and all members are accessible",
 });
@@ -73,8 +74,12 @@ false => "continue to run as a leader because failsafe mode is enabled and all m
     }
 }
 
-/// The store answers again and the lock has lapsed meanwhile: the heartbeat takes it again. Nobody else may have.
-pub(crate) fn lock_lapsed(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
+/// Waits for the heartbeat to create a leader key again that has expired during the promises.
+pub(crate) fn lock_expired(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> Option<Step> {
     let leads = s.lease.is_held(s.now) && (s.is_primary() || s.job.is_some());
     if !cluster.is_unlocked() || !leads {
         return None;
@@ -83,7 +88,7 @@ pub(crate) fn lock_lapsed(s: &Situation<'_>, cluster: &Cluster, why: &mut Reason
         Rule::FailsafeRestored,
         "the lock lapsed while the members kept their promise: taking it again",
     );
-    why.outcome("the leader key lapsed in failsafe mode, taking it again");
+    why.summary("the leader key lapsed in failsafe mode, taking it again");
     Some(Step::Wait)
 }
 
@@ -99,17 +104,14 @@ pub(crate) fn unwanted_lock(s: &Situation<'_>, why: &mut Reasons) -> Option<Step
         Rule::FailsafePromised,
         format!("the lock is mine, but {name} was promised not to be replaced"),
     );
-    why.outcome(format!(
+    why.summary(format!(
         "released the leader key: {name} is the leader in failsafe mode"
     ));
     Some(Step::Store(StoreStep::ReleaseLeader { optime: None }))
 }
 
-/// The members to ask, each by its API address, not counting this one: all that were `seen` in `/failsafe`, and all
-/// that may have been `written` there since. A key that was never seen binds nobody.
-///
-/// # Errors
-/// Nobody can be asked, and why.
+/// Returns the API addresses of the other members that were `seen` in `/failsafe`, or may have been `written` since.
+/// Fails if this member has never seen itself in the key, which then binds no member.
 pub(crate) fn members_to_ask(
     me: &MemberName,
     seen: &BTreeMap<MemberName, String>,
@@ -127,7 +129,7 @@ pub(crate) fn members_to_ask(
     Ok(others)
 }
 
-/// What the answers come to: every one must be an acceptance.
+/// Accepts only if every member has.
 pub(crate) fn verdict(answers: &BTreeMap<MemberName, FailsafeReply>) -> FailsafeVerdict {
     let refusal = answers.iter().find_map(|(name, reply)| match reply {
         FailsafeReply::Accepted(_) => None,
@@ -140,8 +142,7 @@ pub(crate) fn verdict(answers: &BTreeMap<MemberName, FailsafeReply>) -> Failsafe
     }
 }
 
-/// Whether this member promises not to take over from `asking`. `acquiring`: it has asked the store for the lock,
-/// and what came of that is not known.
+/// Decides whether this member promises not to replace `asking`. `acquiring`: the outcome of its lock request is unknown.
 pub(crate) fn answer(
     s: &Situation<'_>,
     acquiring: bool,
@@ -169,8 +170,7 @@ pub(crate) fn answer(
     FailsafeAnswer::Accepted(s.wal().map(primacy_model::WalStatus::position))
 }
 
-/// The leader that this member knows better than the one that asks: the store says so, it was promised to, or the
-/// local WAL went on to a timeline that the one that asks had not reached when its leadership ended.
+/// Returns a leader that takes precedence over `asking`: by the store, by a promise, or by a later timeline.
 fn other_leader(s: &Situation<'_>, asking: &FailsafeLeader) -> Option<MemberName> {
     let differs = |name: &&MemberName| **name != asking.name;
     if let StoreView::Seen(cluster) = s.store
@@ -193,7 +193,7 @@ fn other_leader(s: &Situation<'_>, asking: &FailsafeLeader) -> Option<MemberName
         .cloned()
 }
 
-/// The view with the leader in it that this member promised not to replace; `None` when the view stands as it is.
+/// Returns the view with the leader that this member has promised not to replace, if the view lacks a leader.
 pub(crate) fn with_promised_leader(
     view: &Cluster,
     promise: Option<&FailsafePromise>,
@@ -243,15 +243,13 @@ pub(crate) fn with_promised_leader(
     Some(cluster)
 }
 
-/// Failsafe mode is on, or was until less than `ttl` ago: a leader that cannot reach the store learns that by asking. An agent
-/// that began since then cannot know when it was switched off.
+/// Returns whether a leader may rely on promises: they are in use, or were less than `ttl` ago. A new agent must assume that they were.
 fn may_be_relied_on(s: &Situation<'_>) -> bool {
     let off_since = s.memory.failsafe.off_since.unwrap_or(s.memory.began);
     s.global.failsafe_mode || s.global.bridges_outages || s.now.since(off_since) < s.global.ttl
 }
 
-/// Whether somebody may lead by promises that this member knows nothing of, whatever an operator chose: it began less
-/// than `ttl` ago and may have given one itself, or it is not in `/failsafe` and was not asked.
+/// Returns whether a leader may rely on promises that this member does not know (rule 5). An operator cannot overrule it.
 pub(crate) fn others_may_have_promised(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -262,7 +260,7 @@ pub(crate) fn others_may_have_promised(
     let others = || cluster.failsafe.iter().filter(|(name, _)| *name != s.me());
     let concerned = match cluster.failsafe.contains_key(s.me()) {
         true => young && may_be_relied_on(s),
-        // Without an operator's wish, row 11 keeps it from the race. A failover is the way out once the mode is off, and those
+        // Without an operator's request, `race.failsafe` keeps it from the race. A failover is the way out once the mode is off, and those
         // in the key are gone.
         false => (cluster.failover.as_ref())
             .is_some_and(|request| request.is_switchover() || may_be_relied_on(s)),
@@ -309,8 +307,8 @@ pub(crate) fn others_may_have_promised(
     Ok(danger.is_some())
 }
 
-/// Whether everybody in `/failsafe` tells that it is no primary and promised nobody anything: the leader that wrote the key
-/// is one of them. Patroni's members keep from the race whoever is not in there, for ever if those who are cannot lead.
+/// Returns whether all members in `/failsafe` report that they are no primary and have not promised. Without this check, the cluster
+/// would stay without a leader if none of them can lead.
 pub(crate) fn nobody_leads_by_promises(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -332,8 +330,7 @@ pub(crate) fn nobody_leads_by_promises(
     }))
 }
 
-/// The cluster as far as it is known while the store is out of reach and promises hold: for the slots, so that they do
-/// not hold back WAL for as long as that lasts.
+/// Returns the known state of the cluster while promises replace the store, so that slots keep advancing.
 pub(crate) fn view_without_store(s: &Situation<'_>) -> Option<Cluster> {
     let mut view = s.last_healthy?.clone();
     let failsafe = &s.memory.failsafe;
@@ -352,7 +349,7 @@ pub(crate) fn view_without_store(s: &Situation<'_>) -> Option<Cluster> {
     with_promised_leader(&view, failsafe.promise.as_ref(), s.now)
 }
 
-/// The question that the leader asks.
+/// Returns this leader's request for promises.
 pub(crate) fn question(s: &Situation<'_>, slots: Option<BTreeMap<String, Lsn>>) -> FailsafeLeader {
     FailsafeLeader {
         name: s.me().clone(),

@@ -2,11 +2,15 @@
 
 mod raise_parameters;
 pub(crate) mod state;
+#[cfg(test)]
+mod tests;
+mod upstream;
 
 use std::time::Duration;
 
-use primacy_model::{Cluster, Member, Process, State};
+use primacy_model::{Cluster, Process, State};
 
+use self::upstream::reachable;
 use crate::decision::{DemotionMode, Job, LocalStep, LogLevel, Step, Upstream};
 use crate::leader::demotion::demote;
 use crate::lease::state::Lease;
@@ -14,7 +18,9 @@ use crate::reasons::{Reasons, RuleResult};
 use crate::rewind::state::RewindState;
 use crate::rules::Rule;
 use crate::situation::Situation;
-use crate::{operation, rewind, slots, standby_cluster};
+use crate::{operation, rewind, slots};
+
+pub(crate) use upstream::upstream;
 
 /// Time between checks whether the WAL receiver has exited.
 const RECEIVER_LOOK: Duration = Duration::from_millis(200);
@@ -28,14 +34,14 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     if s.is_primary() && !may_follow_in_pause(s) {
         if s.global.pause {
             why.record(Rule::FollowPaused, "paused: a second primary is tolerated");
-            why.outcome("PAUSE: continue to run as primary without lock");
+            why.summary("PAUSE: continue to run as primary without lock");
             return Ok(Step::Wait);
         }
         why.record(
             Rule::FollowDemote,
             format!("{leader} holds the lock, and I am a primary"),
         );
-        why.outcome(format!(
+        why.summary(format!(
             "demoting self because i do not have the lock and i was a leader; lock owner: {leader}"
         ));
         debug_assert!(s.lease == Lease::None || cluster.leader_name() != Some(s.me()));
@@ -71,7 +77,7 @@ pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Rea
             LogLevel::Warning,
             "resuming replay, which was paused by hand. To keep it paused, use `primacy pause`",
         );
-        why.outcome("resuming replay");
+        why.summary("resuming replay");
         return Step::Local(LocalStep::ResumeReplay);
     }
     if rewind::is_to_be_compared(s) {
@@ -95,12 +101,12 @@ pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Rea
             Rule::DivergenceUnrepairable,
             "neither pg_rewind nor the configuration repairs the local WAL",
         );
-        why.outcome(
+        why.summary(
             "the local WAL has diverged and cannot be repaired automatically; run `reinit` for this member",
         );
         return Step::Wait;
     }
-    why.outcome(match cluster.leader_name() {
+    why.summary(match cluster.leader_name() {
         Some(leader) => {
             format!(
                 "no action. I am ({}), a secondary, and following a leader ({leader})",
@@ -130,7 +136,7 @@ fn set_apart(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<
             Rule::DivergenceWaitReceiver,
             "WAL still arrives from the former upstream",
         );
-        why.outcome("waiting for the WAL receiver to end before the comparison");
+        why.summary("waiting for the WAL receiver to end before the comparison");
         return Some(Step::WaitUntil(s.now + RECEIVER_LOOK));
     }
     None
@@ -181,10 +187,10 @@ fn point_at(
             Rule::FollowRestart,
             "the change of upstream needs a restart",
         );
-        why.outcome("changing primary_conninfo and restarting");
+        why.summary("changing primary_conninfo and restarting");
         return Some(Step::StartJob(Job::Restart {
             upstream: Some(upstream.clone()),
-            timeout: operation::patience(s),
+            timeout: operation::time_limit(s),
         }));
     }
     if s.memory.follow.configured.as_ref() == Some(&(upstream.clone(), identity)) {
@@ -200,7 +206,7 @@ fn point_at(
         _ => format!("following {upstream}"),
     };
     why.record(Rule::FollowUpstream, reason);
-    why.outcome(format!("following {upstream}"));
+    why.summary(format!("following {upstream}"));
     Some(Step::Local(LocalStep::Follow(upstream.clone())))
 }
 
@@ -224,39 +230,6 @@ fn reconnect(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<
         Rule::FollowReconnect,
         format!("no WAL arrives, and {name} is running"),
     );
-    why.outcome(format!("connecting to {name} again"));
+    why.summary(format!("connecting to {name} again"));
     Some(Step::Local(LocalStep::Reconnect))
-}
-
-/// Returns the upstream that this member should follow.
-pub(crate) fn upstream(s: &Situation<'_>, cluster: &Cluster) -> Upstream {
-    if s.local.tags.nostream() {
-        return Upstream::Nobody;
-    }
-    if standby_cluster::follows_remote(s, cluster) {
-        return standby_cluster::remote(s.global, cluster.is_led_by(s.me()));
-    }
-    if s.has_diverged() {
-        // PostgreSQL would stream from a timeline that only has the same number.
-        return Upstream::Nobody;
-    }
-    let named = s.local.tags.replicatefrom().filter(|name| *s.me() != *name);
-    named
-        .and_then(|name| cluster.member(name))
-        .and_then(reachable)
-        .or_else(|| {
-            cluster
-                .leader_member()
-                .filter(|leader| leader.name != *s.me())
-                .and_then(reachable)
-        })
-        .unwrap_or_default()
-}
-
-fn reachable(member: &Member) -> Option<Upstream> {
-    let connection = member.data.connection()?;
-    Some(Upstream::Member {
-        name: member.name.clone(),
-        connection,
-    })
 }

@@ -46,7 +46,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     if let Some(member) = earlier.first()
         && s.now < until
     {
-        why.outcome(format!(
+        why.summary(format!(
             "waiting for {} to restart first, so that readers keep a server",
             member.name
         ));

@@ -28,7 +28,7 @@ pub(crate) fn decide(
             Rule::DemotionRelease,
             "PostgreSQL has stopped: the key may go",
         );
-        why.outcome("released leader key voluntarily");
+        why.summary("released leader key voluntarily");
         return Some(Step::Store(StoreStep::ReleaseLeader {
             optime: demotion.shutdown_lsn,
         }));
@@ -42,7 +42,7 @@ pub(crate) fn decide(
             Rule::DemotionHoldBack,
             "the key was released: the others race first",
         );
-        why.outcome("demoted, waiting for the others to take the lock");
+        why.summary("demoted, waiting for the others to take the lock");
         return Some(Step::WaitUntil(until));
     }
     None

@@ -36,7 +36,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     if right {
         return None;
     }
-    why.outcome("writing the history of timelines");
+    why.summary("writing the history of timelines");
     why.record(
         Rule::HistoryWrite,
         format!("/history does not lead up to timeline {timeline}"),

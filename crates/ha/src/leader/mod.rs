@@ -4,6 +4,8 @@ pub(crate) mod demotion;
 pub(crate) mod history;
 pub(crate) mod repair;
 pub(crate) mod state;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 
@@ -33,13 +35,13 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
                 Rule::LeaderPaused,
                 "paused, and the lock owner is no primary",
             );
-            why.outcome("PAUSE: removed leader lock because postgres is not running as primary");
+            why.summary("PAUSE: removed leader lock because postgres is not running as primary");
             return Ok(Step::Store(StoreStep::ReleaseLeader { optime: None }));
         }
     }
     if !s.lease.is_held(s.now) {
         why.record(Rule::LeaseUnconfirmed, "the lease is not confirmed");
-        why.outcome("waiting for the leader lock to be confirmed");
+        why.summary("waiting for the leader lock to be confirmed");
         return Ok(Step::Wait);
     }
     if (primary || !s.global.pause)
@@ -68,7 +70,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
                 s.global.ttl.as_secs()
             ),
         );
-        why.outcome("released leader key because pre_promote script failed");
+        why.summary("released leader key because pre_promote script failed");
         return Ok(Step::Store(StoreStep::ReleaseLeader { optime: None }));
     }
     if primary {
@@ -80,7 +82,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
 
 /// Decides the next step of a leader that is the primary.
 fn lead(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
-    why.outcome(format!(
+    why.summary(format!(
         "no action. I am ({}), the leader with the lock",
         s.me()
     ));
@@ -92,7 +94,7 @@ fn lead(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
             Some(reason) => format!("refuses the agent's login: {reason}"),
             None => "does not answer".into(),
         };
-        why.outcome(format!(
+        why.summary(format!(
             "no action. I am ({}), the leader with the lock; PostgreSQL {symptom}",
             s.me()
         ));
@@ -110,42 +112,42 @@ fn lead(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
             Rule::LeaderCheckpoint,
             format!("no checkpoint on timeline {timeline} yet"),
         );
-        why.outcome("making the first checkpoint after the promotion");
+        why.summary("making the first checkpoint after the promotion");
         return Step::Background(BackgroundStep::Checkpoint);
     }
     if let Some(step) = slots::decide(s, cluster, why) {
         return step;
     }
-    why.outcome(format!(
+    why.summary(format!(
         "no action. I am ({}), the leader with the lock",
         s.me()
     ));
-    replication::next_look(s, cluster)
+    replication::next_check(s, cluster)
 }
 
 /// Decides the next step of a leader that is not the primary yet.
 fn promote(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
     if s.memory.role == Role::Promoted {
-        why.outcome("waiting for the promotion to finish");
+        why.summary("waiting for the promotion to finish");
         return Step::WaitUntil(s.now + PROMOTION_INTERVAL);
     }
     if s.wal().is_none() {
-        why.outcome("waiting for postgres to answer before the promotion");
+        why.summary("waiting for postgres to answer before the promotion");
         return Step::WaitUntil(s.now + PROMOTION_INTERVAL);
     }
     if let Some(problem) = replication::outdated_race(s, cluster) {
         why.record(Rule::LeaderSyncChanged, problem);
         if s.is_being_promoted() {
-            why.outcome("demoting self because /sync is not what the lock was won by");
+            why.summary("demoting self because /sync is not what the lock was won by");
             return demote(s, DemotionMode::Immediate);
         }
-        why.outcome("released leader key voluntarily: /sync is not what the lock was won by");
+        why.summary("released leader key voluntarily: /sync is not what the lock was won by");
         return Step::Store(StoreStep::ReleaseLeader { optime: None });
     }
     if let Some(step) = replication::before_promotion(s, cluster, why) {
         return step;
     }
     why.record(Rule::LeaderPromote, "I hold the lock: promoting");
-    why.outcome("promoted self to leader by acquiring session lock");
+    why.summary("promoted self to leader by acquiring session lock");
     Step::StartJob(Job::Promote)
 }

@@ -2,8 +2,7 @@
 
 use primacy_model::{Cluster, Initialize};
 
-use crate::bootstrap;
-use crate::decision::{Step, StoreStep};
+use crate::decision::{InitializePrecondition, Step, StoreStep};
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
@@ -24,10 +23,10 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
             Rule::DataRepairKeys,
             "/initialize holds no system identifier",
         );
-        why.outcome("writing the system ID of the cluster");
+        why.summary("writing the system ID of the cluster");
         return Some(Step::Store(StoreStep::WriteInitialize {
             identifier: mine.clone(),
-            over: bootstrap::over(&cluster.initialize),
+            over: initialize_precondition(&cluster.initialize),
         }));
     }
     let usable = cluster
@@ -39,7 +38,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
             Rule::DataRepairKeys,
             "/config is missing, empty or unreadable",
         );
-        why.outcome("writing the dynamic configuration");
+        why.summary("writing the dynamic configuration");
         return Some(write_config(cluster));
     }
     if s.memory.sync.write_outcome_unknown && s.wants_sync() && cluster.sync.has_leader(s.me()) {
@@ -47,8 +46,16 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
             Rule::SyncUnknownWrite,
             "a write of /sync may arrive yet: whatever follows relies on what it holds now",
         );
-        why.outcome("writing /sync once more");
+        why.summary("writing /sync once more");
         return Some(Step::Store(StoreStep::WriteSync(cluster.sync.clone())));
     }
     None
+}
+
+/// An absent key may only be created, because other members may have seen it absent too.
+pub(crate) fn initialize_precondition(initialize: &Initialize) -> InitializePrecondition {
+    match initialize {
+        Initialize::Absent => InitializePrecondition::Absent,
+        _ => InitializePrecondition::Any,
+    }
 }

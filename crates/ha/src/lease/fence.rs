@@ -10,20 +10,20 @@ use crate::rules::Rule;
 use crate::situation::Situation;
 
 /// Time between checks whether the fence is armed, which takes milliseconds.
-const LOOK: Duration = Duration::from_millis(50);
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the step, if any, that must come before this member becomes or remains the primary.
 pub(crate) fn before_leading(s: &Situation<'_>, why: &mut Reasons) -> Option<Step> {
     if !s.local.fence_required || s.global.pause {
         return None;
     }
-    if let Some(problem) = limitation(s) {
+    if let Some(problem) = failover_limitation(s) {
         why.record(Rule::LeaderFence, problem);
         if s.is_primary() || s.may_be_promoted() {
-            why.outcome("demoting self because the fence cannot be started");
+            why.summary("demoting self because the fence cannot be started");
             return Some(demote(s, DemotionMode::Immediate));
         }
-        why.outcome("released leader key because the fence cannot be started");
+        why.summary("released leader key because the fence cannot be started");
         return Some(Step::Store(StoreStep::ReleaseLeader { optime: None }));
     }
     if s.memory.fence != FenceState::Armed && !s.is_primary() {
@@ -31,14 +31,14 @@ pub(crate) fn before_leading(s: &Situation<'_>, why: &mut Reasons) -> Option<Ste
             Rule::LeaderFenceInactive,
             "required: the fence does not hold the deadline yet",
         );
-        why.outcome("waiting for the fence before the promotion");
-        return Some(Step::WaitUntil(s.now + LOOK));
+        why.summary("waiting for the fence before the promotion");
+        return Some(Step::WaitUntil(s.now + CHECK_INTERVAL));
     }
     None
 }
 
 /// Returns why the state of the fence forbids this member to lead.
-pub(crate) fn limitation(s: &Situation<'_>) -> Option<&'static str> {
+pub(crate) fn failover_limitation(s: &Situation<'_>) -> Option<&'static str> {
     (s.local.fence_required && s.memory.fence == FenceState::Failed)
         .then_some("required: the fence cannot be started, or told the deadline")
 }

@@ -1,9 +1,10 @@
 //! Renews the lease on a timer of its own, so that no pass can delay it, and sets the deadline of the fence.
 
 use jiff::Timestamp;
-use primacy_model::{DataDirectory, JournalKind, Process, Readiness, Role};
+use primacy_model::{DataDirectory, JournalKind, Process, Readiness};
 
 use super::state::Lease;
+use crate::bootstrap::state::BootstrapPhase;
 use crate::decision::{DemotionMode, Job, LogLevel, Reason, Step};
 use crate::leader::state::Demotion;
 use crate::machine::{
@@ -91,7 +92,7 @@ impl Machine {
                     self.heartbeat.next_renewal = sent + self.global.loop_wait;
                 }
             }
-            RenewalResult::Lapsed if self.survives_lapse(now) => {}
+            RenewalResult::Lapsed if self.survives_expiry(now) => {}
             RenewalResult::Lapsed => {
                 self.lease = Lease::None;
                 self.leave_failsafe();
@@ -114,12 +115,12 @@ impl Machine {
             }
             RenewalResult::Failed(_) if self.failsafe_holds(now) => {
                 // The first failures were already logged. Retrying is not urgent, because the failsafe promises are renewed meanwhile.
-                self.forget_lapse();
+                self.forget_expiry();
                 self.heartbeat.next_renewal = now + self.global.loop_wait;
             }
             RenewalResult::Failed(reason) => {
                 let text = format!("the leader lock could not be renewed: {reason}");
-                self.tell(JournalKind::Event, text.clone(), now, wall, actions);
+                self.record(JournalKind::Event, text.clone(), now, wall, actions);
                 actions.push(Action::Log(LogLevel::Warning, text));
                 if adopting {
                     self.retry_later(now);
@@ -189,11 +190,11 @@ impl Machine {
     pub(crate) fn may_accept_writes(&self) -> bool {
         let starting_standby =
             self.server.recovery_signal && self.server.readiness == Readiness::Rejecting;
-        let untold = self.server.wal.is_none()
+        let is_unknown = self.server.wal.is_none()
             && self.server.data_directory == DataDirectory::Valid
             && !starting_standby;
         self.server.process.is_alive()
-            && (untold
+            && (is_unknown
                 || self.memory.role.accepts_writes()
                 || self.server.wal.as_ref().is_some_and(|wal| wal.is_primary())
                 || self.is_being_promoted())
@@ -201,11 +202,8 @@ impl Machine {
 
     /// Returns whether a promotion is requested, or about to be, and has not completed.
     fn is_being_promoted(&self) -> bool {
-        let asked = self.memory.role == Role::Promoted
-            || self.server.promoting
-            || matches!(self.job.as_ref().map(|job| &job.job), Some(Job::Promote));
-        let done = self.server.wal.as_ref().is_some_and(|wal| wal.is_primary());
-        asked && !done
+        self.memory
+            .is_being_promoted(&self.server, self.job.as_ref())
     }
 
     /// In pause, a primary keeps running without the lock. A promotion must still stop: it may take minutes, and another member may lead by
@@ -251,7 +249,7 @@ impl Machine {
     pub(crate) fn begin_demotion(&mut self, mode: DemotionMode) {
         if self.memory.bootstrapping.is_some() {
             // Abandon this bootstrap, because another member may create the cluster meanwhile.
-            self.memory.bootstrapping = Some(Some(false));
+            self.memory.bootstrapping = Some(BootstrapPhase::Failed);
         }
         self.memory.demotion = Some(Demotion {
             mode,

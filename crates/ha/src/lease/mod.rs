@@ -3,6 +3,8 @@
 pub(crate) mod fence;
 mod machine;
 pub(crate) mod state;
+#[cfg(test)]
+mod tests;
 
 use primacy_model::{Cluster, DataDirectory};
 
@@ -21,11 +23,11 @@ pub(crate) fn unreachable_store(s: &Situation<'_>, why: &mut Reasons) -> Step {
             Rule::PauseStoreUnreachable,
             "paused: a store out of reach demotes nobody",
         );
-        why.outcome("PAUSE: DCS is not accessible");
+        why.summary("PAUSE: DCS is not accessible");
         return Step::Wait;
     }
     if s.job.is_some() || s.memory.demotion.is_some_and(|demotion| !demotion.stopped) {
-        why.outcome("DCS is not accessible, a long action is under way");
+        why.summary("DCS is not accessible, a long action is under way");
         return Step::Wait;
     }
     if !s.server.process.is_alive() {
@@ -38,17 +40,17 @@ pub(crate) fn unreachable_store(s: &Situation<'_>, why: &mut Reasons) -> Step {
                 Rule::DemotionOffline,
                 "offline demotion: starting read-only, without an upstream",
             );
-            why.outcome("demoted self because DCS is not accessible and I was a leader");
+            why.summary("demoted self because DCS is not accessible and I was a leader");
             return Step::StartJob(Job::Start {
                 upstream: Default::default(),
             });
         }
-        why.outcome("DCS is not accessible");
+        why.summary("DCS is not accessible");
         return Step::Wait;
     }
     let promotion_without_lock = s.is_being_promoted() && s.lease == Lease::None;
     if !s.is_primary() && !promotion_without_lock {
-        why.outcome("DCS is not accessible");
+        why.summary("DCS is not accessible");
         return slots_without_store(s, why).unwrap_or(Step::Wait);
     }
     let lost = match s.lease {
@@ -56,8 +58,8 @@ pub(crate) fn unreachable_store(s: &Situation<'_>, why: &mut Reasons) -> Step {
         // A leader key left by the previous agent expires within `ttl`. Stop waiting for the store `retry_timeout` before that
         // point, so that PostgreSQL has time for a clean shutdown.
         Lease::None => {
-            let patience = s.global.ttl.saturating_sub(s.global.retry_timeout);
-            s.memory.store_seen || s.now.since(s.memory.began) >= patience
+            let time_limit = s.global.ttl.saturating_sub(s.global.retry_timeout);
+            s.memory.store_seen || s.now.since(s.memory.began) >= time_limit
         }
     };
     if !lost {
@@ -65,7 +67,7 @@ pub(crate) fn unreachable_store(s: &Situation<'_>, why: &mut Reasons) -> Step {
             Rule::LeaseHolds,
             "the store cannot be read, the lease still holds",
         );
-        why.outcome("DCS cannot be read, the leader lock still holds");
+        why.summary("DCS cannot be read, the leader lock still holds");
         return Step::Wait;
     }
     if failsafe::stays(s, why) {
@@ -75,7 +77,7 @@ pub(crate) fn unreachable_store(s: &Situation<'_>, why: &mut Reasons) -> Step {
         Rule::LeaseStoreUnreachable,
         "this primary cannot reach the store and holds no failsafe promises, so it must stop accepting writes",
     );
-    why.outcome("demoting self because DCS is not accessible and I was a leader");
+    why.summary("demoting self because DCS is not accessible and I was a leader");
     demote(s, DemotionMode::Offline)
 }
 
@@ -118,7 +120,7 @@ pub(crate) fn lost_lease(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons
         Rule::LeaseNotRenewed,
         "the leader lock could not be renewed within retry_timeout",
     );
-    why.outcome("demoting self because DCS is not accessible and I was a leader");
+    why.summary("demoting self because DCS is not accessible and I was a leader");
     Some(demote(s, DemotionMode::Offline))
 }
 
@@ -140,6 +142,6 @@ pub(crate) fn promotion_without_lock(
         Rule::LeaderPromotionWithoutLock,
         format!("{leader}, and the server here was asked to promote"),
     );
-    why.outcome("demoting self because i do not have the lock and i am being promoted");
+    why.summary("demoting self because i do not have the lock and i am being promoted");
     Some(demote(s, DemotionMode::ImmediateNoLock))
 }

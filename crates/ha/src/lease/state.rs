@@ -38,7 +38,7 @@ pub enum FenceState {
 
 impl FenceState {
     /// Returns the text for status responses, member keys, and `list`.
-    pub fn told(self) -> Option<&'static str> {
+    pub fn published_name(self) -> Option<&'static str> {
         match self {
             FenceState::Disarmed => None,
             FenceState::Armed => Some("armed"),

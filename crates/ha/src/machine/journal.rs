@@ -12,7 +12,7 @@ use primacy_model::{JournalKind, JournalPeer, JournalReason, JournalRecord, Lsn,
 use super::{Action, Machine};
 use crate::decision::{BackgroundStep, Decision, LocalStep, LogLevel, Reason, Step, StoreStep};
 use crate::lease::state::Lease;
-use crate::race::limitation;
+use crate::race::failover_limitation;
 use crate::time::Moment;
 
 /// Window of the rate limit. Six entries an hour suffice to show that a state persists.
@@ -128,8 +128,8 @@ impl Machine {
         if decision.step.asks_members() {
             return;
         }
-        if !decision.outcome.is_empty() {
-            self.log.outcome.clone_from(&decision.outcome);
+        if !decision.summary.is_empty() {
+            self.log.outcome.clone_from(&decision.summary);
         }
         let requests_lock = matches!(
             decision.step,
@@ -142,10 +142,10 @@ impl Machine {
             actions.push(Action::Log(LogLevel::Info, text));
         }
         let resting = matches!(decision.step, Step::Wait | Step::WaitUntil(_));
-        if self.log.line_due || decision.said != self.log.lines {
-            let said = decision.said.iter().cloned();
+        if self.log.line_due || decision.log_lines != self.log.lines {
+            let said = decision.log_lines.iter().cloned();
             actions.extend(said.map(|(level, text)| Action::Log(level, text)));
-            self.log.lines.clone_from(&decision.said);
+            self.log.lines.clone_from(&decision.log_lines);
         }
         if resting && (self.log.line_due || self.log.outcome != self.log.logged) {
             self.log.line_due = false;
@@ -185,7 +185,7 @@ impl Machine {
                     in_recovery: peer.in_recovery,
                     position: peer.position,
                     timeline: peer.timeline,
-                    limitation: limitation(peer).map(str::to_owned),
+                    limitation: failover_limitation(peer).map(str::to_owned),
                 });
                 (name.clone(), peer)
             })
@@ -214,7 +214,7 @@ impl Machine {
     }
 
     /// Records an event or a result, subject to the rate limit.
-    pub(crate) fn tell(
+    pub(crate) fn record(
         &mut self,
         kind: JournalKind,
         text: String,
@@ -277,7 +277,7 @@ fn kind_of(decision: &Decision) -> String {
     let mut kind = format!(
         "{} {}",
         without_values(&decision.step.to_string()),
-        without_values(&decision.outcome)
+        without_values(&decision.summary)
     );
     for reason in &decision.reasons {
         kind.push('|');

@@ -20,6 +20,8 @@ mod pass;
 mod publication;
 mod state;
 mod state_changes;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 
@@ -295,7 +297,7 @@ impl Machine {
             }
             Event::StepDone(outcome) => {
                 if let Pass::Acting(step) = std::mem::replace(&mut self.pass, Pass::Idle) {
-                    self.tell_step(&step, &outcome, now, wall, actions);
+                    self.record_step(&step, &outcome, now, wall, actions);
                     self.step_done(step, outcome, now, actions);
                 }
             }
@@ -347,7 +349,7 @@ impl Machine {
                 }
             }
             Event::JobDone(report) => {
-                self.tell_job(&report, now, wall, actions);
+                self.record_job(&report, now, wall, actions);
                 let unentitled = self.restarts_primary() && !self.may_start_primary(now);
                 let job = self.job.as_ref().map(|job| job.job.clone());
                 self.job_done(report, now, actions);
@@ -366,7 +368,7 @@ impl Machine {
                     FenceState::Armed | FenceState::Disarmed => None,
                 };
                 if let Some(text) = text {
-                    self.tell(JournalKind::Event, text.into(), now, wall, actions);
+                    self.record(JournalKind::Event, text.into(), now, wall, actions);
                 }
                 self.memory.fence = state;
                 self.passes.rerun_requested = true;
@@ -389,12 +391,12 @@ impl Machine {
                 }
             }
             Event::Operator(request) => {
-                self.tell_request(&request, now, wall, actions);
+                self.record_request(&request, now, wall, actions);
                 self.operator(request, actions);
             }
             Event::Terminate => {
                 let text = "the agent is told to end".to_owned();
-                self.tell(JournalKind::Event, text, now, wall, actions);
+                self.record(JournalKind::Event, text, now, wall, actions);
                 self.memory.shutdown.get_or_insert(Shutdown {
                     since: now,
                     stopped: None,

@@ -7,6 +7,7 @@ use primacy_model::{ControlState, Process, Role, State};
 
 use super::pass::is_safe_on_cached_view;
 use super::{Action, Answer, CallbackEvent, JobReport, Machine, StepOutcome};
+use crate::bootstrap::state::BootstrapPhase;
 use crate::decision::{
     DemotionMode, Exit, Job, LocalStep, LogLevel, Step, StopReason, StoreStep, Upstream,
 };
@@ -110,7 +111,7 @@ impl Machine {
                 self.published.member = None;
             }
             Step::Store(StoreStep::ClaimInitialize) if done => {
-                self.memory.bootstrapping = Some(None);
+                self.memory.bootstrapping = Some(BootstrapPhase::Pending);
                 self.start_job(bootstrap::first_job(&self.global), now, actions);
             }
             Step::Store(StoreStep::ClaimInitialize) if outcome == StepOutcome::Refused => {
@@ -120,7 +121,7 @@ impl Machine {
                 if outcome == StepOutcome::Refused && self.memory.bootstrapping.is_some() =>
             {
                 // Another member is creating the cluster, or has created it.
-                self.memory.bootstrapping = Some(Some(false));
+                self.memory.bootstrapping = Some(BootstrapPhase::Failed);
             }
             Step::Local(LocalStep::ForgetBootstrap) if done => self.memory.bootstrapping = None,
             Step::Store(StoreStep::CancelBootstrap) => {
@@ -265,7 +266,7 @@ impl Machine {
             Job::Bootstrap | Job::PostBootstrap => {
                 let done = matches!(report, JobReport::Done | JobReport::Started { .. });
                 if !done {
-                    self.memory.bootstrapping = Some(Some(false));
+                    self.memory.bootstrapping = Some(BootstrapPhase::Failed);
                     // The state shows which phase failed.
                     self.memory.state = match self.memory.state {
                         State::InitializingNewCluster => State::InitdbFailed,
@@ -274,13 +275,17 @@ impl Machine {
                         other => other,
                     };
                 } else if job == Job::PostBootstrap {
-                    self.memory.bootstrapping = Some(Some(true));
+                    self.memory.bootstrapping = Some(BootstrapPhase::Succeeded);
                 }
             }
             Job::BootstrapStandbyLeader { .. } => {
                 // Roles and databases come from the remote cluster, so no post-bootstrap job follows.
                 let copied = matches!(report, JobReport::Started { .. });
-                self.memory.bootstrapping = Some(Some(copied));
+                self.memory.bootstrapping = Some(if copied {
+                    BootstrapPhase::Succeeded
+                } else {
+                    BootstrapPhase::Failed
+                });
                 self.memory.rewind = RewindState::NotNeeded;
                 self.memory.divergence.former_primary = false;
             }
@@ -358,7 +363,7 @@ impl Machine {
             },
             Job::Stop { reason, .. } => {
                 self.stopped(reason, report, now, actions);
-                self.tell_last_position(&job, actions);
+                self.report_last_position(&job, actions);
             }
         }
     }

@@ -9,6 +9,7 @@ use primacy_model::Cluster;
 use super::{
     Action, CallbackEvent, Machine, Pass, RACE_VIEW_LIMIT, RENEWAL_RETRY, RETRY, STEPS_IN_A_ROW_MAX,
 };
+use crate::bootstrap::state::BootstrapPhase;
 use crate::decide::decide;
 use crate::decision::{BackgroundStep, LocalStep, LogLevel, Step, StoreStep};
 use crate::lease::state::Lease;
@@ -92,7 +93,7 @@ impl Machine {
             && !self.heartbeat.acquisition_unverified;
         self.read.sent_at = now;
         self.read.leader_changed = false;
-        let patience = match self.lease {
+        let time_limit = match self.lease {
             // Leave half of the remaining lease for reacting if the store does not respond.
             Lease::Held {
                 until,
@@ -101,7 +102,7 @@ impl Machine {
             _ => self.global.retry_timeout,
         };
         actions.push(Action::ReadCluster {
-            deadline: now + patience,
+            deadline: now + time_limit,
             followed_within: self
                 .read
                 .is_cached
@@ -373,7 +374,7 @@ impl Machine {
                 self.lease = Lease::None;
             }
             StoreStep::CancelBootstrap => {
-                self.memory.bootstrapping = Some(Some(false));
+                self.memory.bootstrapping = Some(BootstrapPhase::Failed);
                 deadline = deadline + self.global.retry_timeout;
             }
             StoreStep::AcquireLeader { .. } | StoreStep::TakeOver(_) => {

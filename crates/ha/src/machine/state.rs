@@ -93,7 +93,7 @@ pub(crate) struct LogState {
     /// The rate limit of the journal.
     pub(crate) limiter: journal::RateLimiter,
     /// The state that the journal has last recorded.
-    pub(crate) recorded: state_changes::Seen,
+    pub(crate) recorded: state_changes::LastRecorded,
     /// The last warnings about the names of slots.
     pub(crate) slot_problems: Vec<String>,
     /// The last logged failure of a step, and its time.

@@ -9,7 +9,7 @@ use crate::time::Moment;
 
 /// The state that was last recorded.
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct LastRecorded {
     /// `None` until the cluster was read.
     leader: Option<Option<MemberName>>,
     store_away: bool,
@@ -34,7 +34,7 @@ impl Machine {
         self.store_changes(&mut texts);
         self.server_changes(&mut texts);
         for text in texts {
-            self.tell(JournalKind::Event, text, now, wall, actions);
+            self.record(JournalKind::Event, text, now, wall, actions);
         }
     }
 
@@ -57,7 +57,7 @@ impl Machine {
             let before = std::mem::replace(&mut self.log.recorded.leader, leader.clone()).flatten();
             texts.push(match (before, leader.flatten()) {
                 (None, Some(leader)) => format!("{leader} leads"),
-                (Some(before), Some(leader)) => format!("{leader} leads; before it {before} did"),
+                (Some(before), Some(leader)) => format!("leader changed from {before} to {leader}"),
                 (Some(before), None) => format!("nobody leads; before {before} did"),
                 (None, None) => "nobody leads".into(),
             });
@@ -143,7 +143,7 @@ impl Machine {
 /// Journal entries for requests and for the results of steps and jobs.
 impl Machine {
     /// Records an unsuccessful step. Success is evident from the entries that follow.
-    pub(crate) fn tell_step(
+    pub(crate) fn record_step(
         &mut self,
         step: &Step,
         outcome: &StepOutcome,
@@ -154,15 +154,15 @@ impl Machine {
         let text = match outcome {
             StepOutcome::Done => return,
             StepOutcome::Refused => {
-                format!("{step}: refused, somebody else changed the key first")
+                format!("{step}: not applied: another member changed the key first")
             }
             StepOutcome::NeedsRestart => format!("{step}: takes a restart"),
             StepOutcome::Failed(reason) => format!("{step}: failed: {reason}"),
         };
-        self.tell(JournalKind::Result, text, now, wall, actions);
+        self.record(JournalKind::Result, text, now, wall, actions);
     }
 
-    pub(crate) fn tell_job(
+    pub(crate) fn record_job(
         &mut self,
         report: &JobReport,
         now: Moment,
@@ -194,10 +194,10 @@ impl Machine {
         };
         let took = now.since(job.since).as_secs_f64();
         let text = format!("{}: {came}, after {took:.1} s", job.job.name());
-        self.tell(JournalKind::Result, text, now, wall, actions);
+        self.record(JournalKind::Result, text, now, wall, actions);
     }
 
-    pub(crate) fn tell_request(
+    pub(crate) fn record_request(
         &mut self,
         request: &OperatorRequest,
         now: Moment,
@@ -216,7 +216,7 @@ impl Machine {
             }
         };
         let text = format!("an operator asks {what}");
-        self.tell(JournalKind::Event, text, now, wall, actions);
+        self.record(JournalKind::Event, text, now, wall, actions);
     }
 }
 

@@ -4,6 +4,8 @@ mod machine;
 mod schedule;
 pub(crate) mod shutdown;
 pub(crate) mod state;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 
@@ -32,7 +34,7 @@ pub(crate) fn decide(
             }
             let primary =
                 s.is_primary() && cluster.is_led_by(s.me()) || is_primary_in_pause(s, cluster);
-            let timeout = timeout.unwrap_or_else(|| patience(s));
+            let timeout = timeout.unwrap_or_else(|| time_limit(s));
             why.record(
                 Rule::OperatorRestart,
                 format!(
@@ -40,7 +42,7 @@ pub(crate) fn decide(
                     timeout.as_secs()
                 ),
             );
-            why.outcome("restarting on request");
+            why.summary("restarting on request");
             let may_not_fit = s.has_diverged() || rewind::is_to_be_compared(s);
             let apart = may_not_fit && !s.global.pause || rewind::is_to_be_promoted(s, cluster);
             let upstream = || match apart {
@@ -66,14 +68,14 @@ pub(crate) fn decide(
                     Rule::OperatorReinitialize,
                     "nobody leads whom this member could copy",
                 );
-                why.outcome("waiting for a member to reinitialize from");
+                why.summary("waiting for a member to reinitialize from");
                 return Step::Wait;
             };
             why.record(
                 Rule::OperatorReinitialize,
                 "an operator asked for a new copy",
             );
-            why.outcome(format!("reinitialize from {source}"));
+            why.summary(format!("reinitialize from {source}"));
             Step::StartJob(Job::CreateReplica {
                 source: Some(source),
                 reinitialize: true,
@@ -97,7 +99,7 @@ pub(crate) fn replaces_data(s: &Situation<'_>, operation: &PendingOperation) -> 
 }
 
 /// Returns the default timeout of a planned restart. `primary_start_timeout: 0` applies only after a crash.
-pub(crate) fn patience(s: &Situation<'_>) -> Duration {
+pub(crate) fn time_limit(s: &Situation<'_>) -> Duration {
     match s.global.primary_start_timeout {
         Duration::ZERO => RESTART_PATIENCE,
         timeout => timeout,
@@ -135,7 +137,7 @@ pub(crate) fn leave_sync(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons
             Rule::SyncLeave,
             "a synchronous standby leaves before it stops",
         );
-        why.outcome("asking to leave synchronous replication");
+        why.summary("asking to leave synchronous replication");
         return Some(Step::WithdrawFromSync);
     };
     let until = since + 2 * s.global.loop_wait;
@@ -146,6 +148,6 @@ pub(crate) fn leave_sync(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons
         );
         return None;
     }
-    why.outcome("waiting to be released from synchronous replication");
+    why.summary("waiting to be released from synchronous replication");
     Some(Step::WaitUntil(until))
 }

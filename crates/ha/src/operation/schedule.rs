@@ -84,7 +84,7 @@ impl Machine {
         });
         self.passes.rerun_requested = true;
         let text = "the scheduled restart is due".to_owned();
-        self.tell(JournalKind::Event, text, now, wall, actions);
+        self.record(JournalKind::Event, text, now, wall, actions);
     }
 
     fn drop_scheduled_restart(
@@ -97,7 +97,7 @@ impl Machine {
         self.memory.scheduled_restart = None;
         let text = format!("the scheduled restart is dropped: {why}");
         actions.push(Action::Log(LogLevel::Warning, text.clone()));
-        self.tell(JournalKind::Event, text, now, wall, actions);
+        self.record(JournalKind::Event, text, now, wall, actions);
     }
 
     /// Returns when the next scheduled switchover or restart is due.

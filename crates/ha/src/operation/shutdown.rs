@@ -16,7 +16,7 @@ pub(crate) fn decide(
     why: &mut Reasons,
 ) -> RuleResult<Step> {
     why.record(Rule::AgentShutdown, "the agent was told to end");
-    why.outcome("shutting down");
+    why.summary("shutting down");
     let end = |code: i32, reason: &str| {
         Ok(Step::Exit(Exit {
             code,

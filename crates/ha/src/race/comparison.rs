@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use primacy_model::{Cluster, Lsn, MemberName, Role, State};
 
-use super::members::limitation;
+use super::members::failover_limitation;
 use super::position::WalPosition;
 use crate::decision::LogLevel;
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
@@ -71,14 +71,14 @@ pub(super) fn compare_with_peers(
             }
             why.record(
                 Rule::RacePeerUnreachable,
-                format!("{name} does not answer: it does not count"),
+                format!("{name} did not respond and is ignored"),
             );
             continue;
         };
-        if let Some(limitation) = limitation(peer) {
+        if let Some(failover_limitation) = failover_limitation(peer) {
             why.record(
                 Rule::RacePeerIneligible,
-                format!("{name} does not count: {limitation}"),
+                format!("{name} does not count: {failover_limitation}"),
             );
             continue;
         }

@@ -104,13 +104,13 @@ pub(crate) fn recheck_unconfirmed_lock(
         let (rule, text) = primary_disqualification(s, cluster, wal)?;
         why.record(rule, text);
         if !s.global.pause && s.job.is_none() {
-            why.outcome("demoting self because I am not the healthiest node");
+            why.summary("demoting self because I am not the healthiest node");
             return Some(demote(s, DemotionMode::Immediate));
         }
     }
     let (reason, outcome) = match late {
         true => (
-            "the lock is mine by an acquisition that had no answer: others may have led before it arrived",
+            "the response to the lock request was lost, and another member may have led since; repeating the race",
             "released leader key voluntarily: it was acquired too late, racing for it again",
         ),
         false => (
@@ -120,7 +120,7 @@ pub(crate) fn recheck_unconfirmed_lock(
         ),
     };
     why.record(Rule::RaceUnconfirmedLock, reason);
-    why.outcome(outcome);
+    why.summary(outcome);
     Some(Step::Store(StoreStep::ReleaseLeader { optime: None }))
 }
 

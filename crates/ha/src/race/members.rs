@@ -42,7 +42,7 @@ fn member_url(member: &Member) -> Option<(MemberName, String)> {
 }
 
 /// Returns why a member cannot be a candidate, based on its report.
-pub(crate) fn limitation(peer: &PeerReport) -> Option<&'static str> {
+pub(crate) fn failover_limitation(peer: &PeerReport) -> Option<&'static str> {
     if peer.tags.nofailover() {
         Some("not allowed to promote")
     } else if peer.watchdog_failed {

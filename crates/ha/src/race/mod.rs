@@ -7,6 +7,8 @@ pub(crate) mod new_store;
 pub(crate) mod position;
 mod request;
 pub(crate) mod state;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 
@@ -17,6 +19,7 @@ use self::comparison::compare_with_peers;
 use self::former_leader::primary_disqualification;
 use self::members::{in_sync, listed, race_members};
 use self::request::{drop_schedule, failover_after_winning, manual_failover};
+use self::state::RACE_INTERVAL;
 use crate::decision::{DemotionMode, Reason, Step, StoreStep};
 use crate::leader::demotion::demote;
 use crate::lease::fence;
@@ -29,10 +32,7 @@ use crate::time::Moment;
 use crate::{failsafe, follow, slots, watchdog};
 
 pub(crate) use former_leader::recheck_unconfirmed_lock;
-pub(crate) use members::{everybody, limitation};
-
-/// Time between races while no member leads. Any member that joins or leaves can change the result.
-pub(crate) const RACE_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) use members::{everybody, failover_limitation};
 
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<Step> {
     if let Some(step) = drop_schedule(s, cluster, why) {
@@ -44,7 +44,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     if let Some((until, reason)) = back_off(s, cluster, why) {
         let step = follow::keep_following(s, cluster, why);
         if step == Step::Wait {
-            why.outcome(format!(
+            why.summary(format!(
                 "the old primary may still be alive, {reason}: not racing for the lock yet"
             ));
             return Ok(Step::WaitUntil(until));
@@ -53,32 +53,32 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     }
     if is_healthiest(s, cluster, why)? {
         if let Some(until) = slots::defer_to_better_slots(s, cluster, why) {
-            why.outcome(
+            why.summary(
                 "a member with better replication slots may take the lock: not racing for it yet",
             );
             return Ok(Step::WaitUntil(until));
         }
-        why.outcome("trying to acquire the leader lock");
+        why.summary("trying to acquire the leader lock");
         return Ok(Step::Store(StoreStep::AcquireLeader {
             failover: failover_after_winning(s, cluster),
         }));
     }
     if s.is_primary() {
         if s.global.pause {
-            why.outcome("PAUSE: continue to run as primary without lock");
+            why.summary("PAUSE: continue to run as primary without lock");
             return Ok(Step::Wait);
         }
         why.record(
             Rule::RaceLost,
             "a primary that may not take the lock may not accept writes",
         );
-        why.outcome("demoting self because I am not the healthiest node");
+        why.summary("demoting self because I am not the healthiest node");
         return Ok(demote(s, DemotionMode::ImmediateNoLock));
     }
     let step = follow::keep_following(s, cluster, why);
     if step == Step::Wait {
         // Alerts match both texts.
-        why.outcome(match s.local.tags.nofailover() {
+        why.summary(match s.local.tags.nofailover() {
             true => "following a different leader because I am not allowed to promote",
             false => "following a different leader because i am not the healthiest node",
         });
@@ -218,7 +218,7 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
     if s.global.pause {
         return no(Rule::RacePaused, "paused: replicas do not race".into());
     }
-    if let Some(hang) = hang::limitation(s) {
+    if let Some(hang) = hang::failover_limitation(s) {
         return no(Rule::RaceNotResponding, hang);
     }
     if s.local.tags.nofailover() {
@@ -238,10 +238,10 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
         // Only in a paused cluster does a request leave the decision to other rules.
         return Ok(manual_failover(s, cluster, request, why)?.unwrap_or(false));
     }
-    if let Some(problem) = fence::limitation(s) {
+    if let Some(problem) = fence::failover_limitation(s) {
         return no(Rule::RaceFence, problem.into());
     }
-    if let Some(problem) = watchdog::limitation(s) {
+    if let Some(problem) = watchdog::failover_limitation(s) {
         return no(
             Rule::RaceWatchdog,
             format!("watchdog.mode is required: {problem}"),

@@ -10,7 +10,7 @@
 
 use primacy_model::{Cluster, Lsn, MemberName, Role};
 
-use super::RACE_INTERVAL;
+use super::state::RACE_INTERVAL;
 use crate::decision::{LogLevel, Step, StoreStep};
 use crate::reasons::Reasons;
 use crate::rules::Rule;
@@ -39,13 +39,13 @@ pub(crate) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> 
                  `primacy failover --candidate {me}`"
             ),
         );
-        why.outcome("waiting for the last primary, or for an operator to choose a candidate");
+        why.summary("waiting for the last primary, or for an operator to choose a candidate");
         return Some(Step::Wait);
     }
     // In maintenance mode only a running primary or a chosen candidate takes the lock.
     let end = wait_end(s).filter(|_| !s.global.pause)?;
     why.record_and_log(Rule::NewStoreWait, LogLevel::Warning, format!("the store knows of no earlier leader of this cluster, but {} has its data. Waiting {} s (ttl) for a running primary", s.me(), s.global.ttl.as_secs()));
-    why.outcome(
+    why.summary(
         "waiting for ttl before the leader race, since another member may run as the primary",
     );
     Some(Step::WaitUntil(end.min(s.now + RACE_INTERVAL)))
@@ -68,7 +68,7 @@ pub(crate) fn publish_configuration(
         Rule::DataRepairKeys,
         "/config is missing, and no leader has written it within ttl",
     );
-    why.outcome("writing the dynamic configuration that this member remembers");
+    why.summary("writing the dynamic configuration that this member remembers");
     Some(Step::Store(StoreStep::WriteConfig(None)))
 }
 

@@ -6,7 +6,7 @@ use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, FailoverRequest, MemberName, Version};
 
 use super::comparison::compare_with_peers;
-use super::members::{everybody, in_sync, limitation, race_members};
+use super::members::{everybody, failover_limitation, in_sync, race_members};
 use super::position::WalPosition;
 use super::state::PeerReport;
 use crate::decision::{Step, StoreStep};
@@ -84,7 +84,7 @@ pub(super) fn manual_failover(
                 && member.is_some_and(|member| member.data.withdrawn.is_some());
             let able = |peer: &PeerReport| match overruled {
                 true => !peer.watchdog_failed,
-                false => limitation(peer).is_none(),
+                false => failover_limitation(peer).is_none(),
             };
             if let Some(Some(peer)) = peers.get(candidate)
                 && able(peer)
@@ -169,7 +169,7 @@ pub(super) fn drop_schedule(
         Rule::SwitchoverStaleSchedule,
         "the switchover is scheduled for later, and the leader is gone already",
     );
-    why.outcome("dropping the scheduled switchover: the leader is gone before its time");
+    why.summary("dropping the scheduled switchover: the leader is gone before its time");
     Some(Step::Store(StoreStep::ClearFailover(request.version)))
 }
 

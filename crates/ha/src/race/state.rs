@@ -1,12 +1,16 @@
 //! The reports of other members, and what a member remembers of a leader race.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use primacy_config::scalar::truthy;
 use primacy_model::{Lsn, MemberName, Role, Tags, Timeline, Version};
 use serde_json::Value;
 
 use crate::time::Moment;
+
+/// Time between races while no member leads. Any member that joins or leaves can change the result.
+pub(crate) const RACE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The report of each member that was asked, or `None` if it did not respond.
 pub type Peers = BTreeMap<MemberName, Option<PeerReport>>;

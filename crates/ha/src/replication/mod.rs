@@ -8,6 +8,8 @@ pub(crate) mod confirmation;
 mod names;
 mod quorum;
 pub(crate) mod state;
+#[cfg(test)]
+mod tests;
 mod walsenders;
 
 use std::collections::BTreeSet;
@@ -52,7 +54,7 @@ fn next_change(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Optio
         return switch_off(s, cluster, why);
     }
     let wal = s.wal()?;
-    why.outcome("adjusting the synchronous standbys");
+    why.summary("adjusting the synchronous standbys");
     if s.global.synchronous_mode == SynchronousMode::Quorum {
         return maintain_quorum(s, cluster, why);
     }
@@ -258,7 +260,7 @@ fn spell(lower: &Names, cluster: &Cluster) -> Vec<MemberName> {
 }
 
 /// Returns the wait that ends a pass. It is short while a change is incomplete.
-pub(crate) fn next_look(s: &Situation<'_>, cluster: &Cluster) -> Step {
+pub(crate) fn next_check(s: &Situation<'_>, cluster: &Cluster) -> Step {
     if let Some(at) = s.next_names_attempt() {
         return Step::WaitUntil(at);
     }
@@ -338,7 +340,7 @@ pub(crate) fn before_promotion(
             Rule::SyncBeforePromotion,
             "publishing myself in /sync before the promotion",
         );
-        why.outcome("publishing the synchronous state before the promotion");
+        why.summary("publishing the synchronous state before the promotion");
         return Some(write(s, cluster, standbys));
     }
     names_before_promotion(s, cluster, why)
@@ -359,7 +361,7 @@ fn names_before_promotion(s: &Situation<'_>, cluster: &Cluster, why: &mut Reason
             Rule::SyncBeforePromotion,
             format!("synchronous_standby_names is {value:?} before the promotion"),
         );
-        why.outcome("setting synchronous_standby_names before the promotion");
+        why.summary("setting synchronous_standby_names before the promotion");
         return Some(Step::Local(LocalStep::SetSynchronousStandbyNames(Some(
             value,
         ))));
@@ -370,10 +372,10 @@ fn names_before_promotion(s: &Situation<'_>, cluster: &Cluster, why: &mut Reason
             "synchronous_standby_names cannot be put into effect, and strict mode needs it",
         );
         if s.is_being_promoted() {
-            why.outcome("demoting self because synchronous_standby_names has no effect");
+            why.summary("demoting self because synchronous_standby_names has no effect");
             return Some(demote(s, DemotionMode::Immediate));
         }
-        why.outcome("released leader key because synchronous_standby_names has no effect");
+        why.summary("released leader key because synchronous_standby_names has no effect");
         return Some(Step::Store(StoreStep::ReleaseLeader { optime: None }));
     }
     if cluster.sync.standbys.is_empty() {
@@ -384,7 +386,7 @@ fn names_before_promotion(s: &Situation<'_>, cluster: &Cluster, why: &mut Reason
         LogLevel::Warning,
         "synchronous_standby_names cannot be put into effect: promoting without synchronous standbys",
     );
-    why.outcome("removing the synchronous standbys from /sync before the promotion");
+    why.summary("removing the synchronous standbys from /sync before the promotion");
     Some(write(s, cluster, BTreeSet::new()))
 }
 
@@ -428,7 +430,7 @@ fn before_quorum_promotion(
             Rule::SyncBeforePromotion,
             "naming myself in /sync before the promotion",
         );
-        why.outcome("publishing the synchronous state before the promotion");
+        why.summary("publishing the synchronous state before the promotion");
         return Some(Step::Store(StoreStep::WriteSync(SyncState {
             leader: Some(s.me().clone()),
             standbys: members
@@ -460,7 +462,7 @@ fn switch_off(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option
 
 fn unpublish(cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     let version = cluster.sync.version.filter(|_| cluster.sync.is_active())?;
-    why.outcome("leaving synchronous mode");
+    why.summary("leaving synchronous mode");
     why.record(Rule::SyncOff, "synchronous mode is off: /sync goes first");
     Some(Step::Store(StoreStep::DeleteSync(version)))
 }
@@ -623,7 +625,7 @@ fn cascades_from(member: &Member, cluster: &Cluster, eligible: &BTreeSet<&str>) 
 /// Why a synchronous standby is no longer one.
 fn removal_reason(s: &Situation<'_>, cluster: &Cluster, name: &MemberName) -> String {
     let Some(member) = cluster.member(name) else {
-        return format!("{name} publishes nothing any more");
+        return format!("{name} has no member key");
     };
     if member.data.tags.nosync() {
         return format!("{name} does not want to be synchronous");

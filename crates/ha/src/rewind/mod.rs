@@ -1,6 +1,8 @@
 //! Detects and repairs divergence from the leader's WAL.
 
 pub(crate) mod state;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 
@@ -52,7 +54,7 @@ impl<'a> Primary<'a> {
 
     /// Returns the retry interval, and the number of attempts before a stopped server starts without a result. A remote primary may be down
     /// for long, or be a standby while two sites swap roles.
-    fn patience(&self, s: &Situation<'_>) -> (Duration, u32) {
+    fn time_limit(&self, s: &Situation<'_>) -> (Duration, u32) {
         match self {
             Primary::Leader(_) => (RETRY, TRIES_BEFORE_START),
             Primary::Remote(_) => (s.global.loop_wait, 1),
@@ -104,7 +106,7 @@ fn position_is_unknown(s: &Situation<'_>) -> bool {
 /// Returns the next step, if any, to detect or repair divergence.
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     let primary = Primary::of(s, cluster)?;
-    let (retry, tries_before_start) = primary.patience(s);
+    let (retry, tries_before_start) = primary.time_limit(s);
     let stopped = !s.server.process.is_alive();
     match s.memory.rewind {
         RewindState::FitsSoFar if stopped => {
@@ -134,7 +136,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         RewindState::Check {
             undecided: Some((at, _)),
         } if stopped => {
-            why.outcome(format!(
+            why.summary(format!(
                 "waiting for {} to be ready for a comparison",
                 primary.name()
             ));
@@ -182,14 +184,14 @@ fn check(s: &Situation<'_>, primary: &Primary<'_>, why: &mut Reasons) -> Option<
             Rule::DivergenceWaitPromotion,
             format!("{name} leads, and is not a primary yet"),
         );
-        why.outcome(format!("waiting for {name} to be promoted"));
+        why.summary(format!("waiting for {name} to be promoted"));
         return Some(Step::WaitUntil(s.now + RETRY));
     };
     why.record(
         Rule::DivergenceCompare,
         "whether the local WAL is part of the primary's must be known first",
     );
-    why.outcome(format!("comparing the local WAL with that of {source}"));
+    why.summary(format!("comparing the local WAL with that of {source}"));
     Some(Step::StartJob(Job::CheckDivergence { source }))
 }
 
@@ -208,7 +210,7 @@ fn repair(
                 Rule::DivergenceWaitCheckpoint,
                 format!("{} has made no checkpoint since its promotion", leader.name),
             );
-            why.outcome(format!(
+            why.summary(format!(
                 "waiting for checkpoint on {} before rewind",
                 leader.name
             ));
@@ -224,11 +226,11 @@ fn repair(
                 Rule::DivergenceCrashRecovery,
                 "pg_rewind needs a server that was shut down in good order",
             );
-            why.outcome("doing crash recovery in a single user mode");
+            why.summary("doing crash recovery in a single user mode");
             return Some(Step::StartJob(Job::CrashRecovery));
         }
         why.record(Rule::DivergenceRewind, "the local WAL left the primary's");
-        why.outcome(format!("running pg_rewind from {source}"));
+        why.summary(format!("running pg_rewind from {source}"));
         // A remote primary does not publish its checkpoint in this cluster's store.
         let checkpoint_confirmed = match primary {
             Primary::Leader(leader) => leader.data.version.is_some(),
@@ -269,7 +271,7 @@ fn reinitialize(
         Some(leader) => bootstrap::member_source(leader, true),
         None => primary.source(),
     }?;
-    why.outcome(format!(
+    why.summary(format!(
         "reinitialize due to diverged timelines, from {source}"
     ));
     Some(Step::StartJob(Job::CreateReplica {

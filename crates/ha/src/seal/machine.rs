@@ -19,7 +19,7 @@ impl Machine {
         if silence.is_suspicious {
             let seconds = now.since(silence.since).as_secs_f64();
             let text = format!("{} has not responded for {seconds:.2} s", silence.leader);
-            self.tell(JournalKind::Event, text, now, wall, actions);
+            self.record(JournalKind::Event, text, now, wall, actions);
         }
         // A slow store is read while the second half of the timeout passes.
         self.passes.rerun_requested = true;

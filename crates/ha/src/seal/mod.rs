@@ -21,6 +21,8 @@ mod contact;
 mod machine;
 pub(crate) mod rules;
 mod standbys;
+#[cfg(test)]
+mod tests;
 pub(crate) mod two_writes;
 
 use std::collections::BTreeMap;

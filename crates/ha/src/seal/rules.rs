@@ -60,7 +60,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         };
         if let Err(reason) = confirm(s, cluster, leader, pulses) {
             why.record(Rule::SealUnconfirmed, reason);
-            why.outcome(format!(
+            why.summary(format!(
                 "{leader} does not respond to this member, which does not suffice for a failover"
             ));
             let interval = Contact::interval(s.global.primary_silence_timeout);
@@ -71,7 +71,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         Rule::SealSilence,
         format!("{leader} has been silent for {silent_for:.2} s"),
     );
-    why.outcome(format!(
+    why.summary(format!(
         "refusing WAL from {leader}, which does not respond"
     ));
     cluster.sync.version.map(LocalStep::Seal).map(Step::Local)
@@ -216,7 +216,7 @@ pub(crate) fn end(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Op
     let seal = s.memory.seal.current(cluster)?;
     let reason = end_of_seal(s, cluster, seal)?;
     why.record(Rule::SealEnd, reason);
-    why.outcome("writing /sync again, so that this member may receive WAL");
+    why.summary("writing /sync again, so that this member may receive WAL");
     Some(Step::Store(StoreStep::TouchSync(cluster.sync.clone())))
 }
 
@@ -233,10 +233,10 @@ fn while_sealed(
     }
     if !seal.is_effective {
         why.record(Rule::SealSilence, "the stream may not have ended");
-        why.outcome("ending the stream from the leader");
+        why.summary("ending the stream from the leader");
         return Some(Step::Local(LocalStep::Seal(seal.version)));
     }
-    why.outcome(format!("waiting for the failover from {leader}"));
+    why.summary(format!("waiting for the failover from {leader}"));
     let wait = |at: Moment| Some(Step::WaitUntil(at.min(seal.since + SEAL_TIMEOUT)));
     if let Some(reason) = closed(s, cluster).or_else(|| disqualification(s)) {
         why.record(Rule::SealIneligible, reason);
@@ -288,7 +288,7 @@ fn while_sealed(
         Rule::SealTakeover,
         format!("{counted} synchronous standbys refuse WAL from {leader}, and none of them is ahead of {}", mine.flushed),
     );
-    why.outcome(format!("taking over from {leader}, which does not respond"));
+    why.summary(format!("taking over from {leader}, which does not respond"));
     take_over(s, cluster, leader)
 }
 

@@ -38,10 +38,10 @@ pub(crate) fn give_up(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -
         format!("this member holds the leader key, but /sync names {successor} as the leader"),
     );
     if s.server.process.is_alive() && !s.global.pause {
-        why.outcome(format!("demoting self because {successor} is taking over"));
+        why.summary(format!("demoting self because {successor} is taking over"));
         return Some(demote(s, DemotionMode::Immediate));
     }
-    why.outcome(format!(
+    why.summary(format!(
         "released leader key voluntarily: {successor} is taking over"
     ));
     Some(Step::Store(StoreStep::ReleaseLeader { optime: None }))

@@ -3,6 +3,7 @@
 use primacy_model::{Cluster, DataDirectory, Initialize};
 
 use crate::decision::{Exit, Job, Step, StopMode, StopReason, StoreStep};
+use crate::leader::repair;
 use crate::race::new_store;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
@@ -22,7 +23,7 @@ pub(crate) fn data_directory(
                 Rule::DataNotPostgresql,
                 "files that are not a PostgreSQL cluster are never touched",
             );
-            why.outcome(format!("waiting: {text}"));
+            why.summary(format!("waiting: {text}"));
             if cluster.is_led_by(s.me()) {
                 return Some(Step::Store(StoreStep::ReleaseLeader { optime: None }));
             }
@@ -44,7 +45,7 @@ pub(crate) fn data_directory(
             Rule::DataMissing,
             "the data directory is gone under the running server",
         );
-        why.outcome("stopping PostgreSQL, its data directory is gone");
+        why.summary("stopping PostgreSQL, its data directory is gone");
         return Some(Step::StartJob(Job::Stop {
             mode: StopMode::Immediate,
             checkpoint: false,
@@ -54,15 +55,15 @@ pub(crate) fn data_directory(
     }
     if cluster.is_led_by(s.me()) {
         why.record(Rule::DataMissing, "no data directory, and I own the lock");
-        why.outcome("released leader key voluntarily as data dir empty");
+        why.summary("released leader key voluntarily as data dir empty");
         return Some(Step::Store(StoreStep::ReleaseLeader { optime: None }));
     }
     if let Some(text) = reason {
-        why.outcome(format!("data directory is not accessible: {text}"));
+        why.summary(format!("data directory is not accessible: {text}"));
         return Some(Step::Wait);
     }
     if s.global.pause {
-        why.outcome("PAUSE: running with empty data directory");
+        why.summary("PAUSE: running with empty data directory");
         return Some(Step::Wait);
     }
     Some(bootstrap::empty_data_directory(s, cluster, why))
@@ -81,7 +82,7 @@ pub(crate) fn half_rewound(
         "pg_rewind was interrupted while it wrote: what it left is neither started nor rewound again",
     );
     if cluster.is_led_by(s.me()) {
-        why.outcome(format!("released leader key voluntarily: {text}"));
+        why.summary(format!("released leader key voluntarily: {text}"));
         return Step::Store(StoreStep::ReleaseLeader { optime: None });
     }
     let replaced = s.local.remove_on_rewind_failure || s.local.remove_on_divergence;
@@ -92,7 +93,7 @@ pub(crate) fn half_rewound(
     {
         return step;
     }
-    why.outcome(format!("{text}: reinitialize this member"));
+    why.summary(format!("{text}: reinitialize this member"));
     Step::Wait
 }
 
@@ -111,7 +112,7 @@ pub(crate) fn system_identifier(
             Rule::DataUnreadableIdentifier,
             "the system identifier of the data directory cannot be read",
         );
-        why.outcome(match s.server.control {
+        why.summary(match s.server.control {
             Some(_) => format!("system ID is invalid, {} needs to be reinitialized", s.me()),
             None => "waiting for the control file to be read".into(),
         });
@@ -125,7 +126,7 @@ pub(crate) fn system_identifier(
             );
             if s.global.pause {
                 if cluster.is_led_by(s.me()) {
-                    why.outcome(
+                    why.summary(
                         "PAUSE: released leader key voluntarily due to the system ID mismatch",
                     );
                     return Some(Step::Store(StoreStep::ReleaseLeader { optime: None }));
@@ -145,13 +146,13 @@ pub(crate) fn system_identifier(
                 Rule::BootstrapExistingData,
                 "this member has data, and the store has no such cluster: the store is new or was emptied, or scope has changed",
             );
-            why.outcome(format!(
+            why.summary(format!(
                 "initializing the cluster with the data of {}",
                 s.me()
             ));
             Some(Step::Store(StoreStep::WriteInitialize {
                 identifier: mine.clone(),
-                over: bootstrap::over(&cluster.initialize),
+                over: repair::initialize_precondition(&cluster.initialize),
             }))
         }
         _ => None,

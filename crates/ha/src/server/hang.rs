@@ -13,9 +13,9 @@ use crate::situation::Situation;
 use crate::switchover;
 
 /// Time between checks for a candidate while the leader's server hangs.
-const LOOK: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time for a killed server to exit before it counts as blocked on disk I/O. If it exits in time, the leader restarts it.
-const DYING: Duration = Duration::from_secs(1);
+const EXIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the probe that has shown a hang for longest, and that time. While WAL is still flushed, an unresponsive disk is only busy.
 fn verdict(probes: &Probes) -> Option<(&'static str, Duration)> {
@@ -54,13 +54,13 @@ pub(crate) fn decide(
     }
     why.record(Rule::HangNoResponse, compared(">="));
     if !switchover::anybody_can_take_over(s, cluster, None, why)? {
-        why.outcome(format!(
+        why.summary(format!(
             "PostgreSQL hangs ({probe}), and nobody can take over: {} keeps the leader lock",
             s.me()
         ));
-        return Ok(Some(Step::WaitUntil(s.now + LOOK)));
+        return Ok(Some(Step::WaitUntil(s.now + CHECK_INTERVAL)));
     }
-    why.outcome(format!("demoting self because PostgreSQL hangs ({probe})"));
+    why.summary(format!("demoting self because PostgreSQL hangs ({probe})"));
     Ok(Some(give_up(s)))
 }
 
@@ -89,21 +89,21 @@ pub(crate) fn dying(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> 
         Rule::HangBlockedExit,
         "the killed server accepts nothing any more; nothing is started beside it",
     );
-    let patience = s.memory.start.dying_since.unwrap_or(s.now) + DYING;
-    if s.now < patience {
-        why.outcome("waiting for the killed PostgreSQL to end");
-        return Step::WaitUntil(patience);
+    let time_limit = s.memory.start.dying_since.unwrap_or(s.now) + EXIT_INTERVAL;
+    if s.now < time_limit {
+        why.summary("waiting for the killed PostgreSQL to end");
+        return Step::WaitUntil(time_limit);
     }
     if cluster.is_led_by(s.me()) {
-        why.outcome("released leader key voluntarily: the disk does not let PostgreSQL end");
+        why.summary("released leader key voluntarily: the disk does not let PostgreSQL end");
         return Step::Store(StoreStep::ReleaseLeader { optime: None });
     }
-    why.outcome("waiting for the disk to let the killed PostgreSQL end");
+    why.summary("waiting for the disk to let the killed PostgreSQL end");
     Step::Wait
 }
 
 /// Returns a reason not to race if the server hangs, because it could not be promoted.
-pub(crate) fn limitation(s: &Situation<'_>) -> Option<String> {
+pub(crate) fn failover_limitation(s: &Situation<'_>) -> Option<String> {
     let (probe, hung) = s
         .server
         .probes

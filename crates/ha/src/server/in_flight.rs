@@ -19,7 +19,7 @@ pub(crate) fn decide(
     why: &mut Reasons,
 ) -> RuleResult<Step> {
     let has_failed = s.memory.joined && s.memory.role != Role::Demoted && !s.memory.start.copied;
-    why.outcome(match job.job {
+    why.summary(match job.job {
         Job::Start { .. } if !has_failed => "starting as a secondary".into(),
         _ => format!("{} in progress", job.job.name()),
     });

@@ -6,6 +6,8 @@ pub(crate) mod in_flight;
 pub(crate) mod recover;
 pub(crate) mod starting;
 pub(crate) mod state;
+#[cfg(test)]
+mod tests;
 
 use primacy_model::{Cluster, Role};
 
@@ -19,9 +21,9 @@ use crate::watchdog;
 
 /// Why this member may not lead, as far as its server, fence, and watchdog are concerned.
 pub(crate) fn limitation_of_self(s: &Situation<'_>) -> Option<String> {
-    hang::limitation(s)
-        .or_else(|| fence::limitation(s).map(str::to_owned))
-        .or_else(|| watchdog::limitation(s))
+    hang::failover_limitation(s)
+        .or_else(|| fence::failover_limitation(s).map(str::to_owned))
+        .or_else(|| watchdog::failover_limitation(s))
 }
 
 /// Handles a failed start. A leader releases the lock, and any member retries after `loop_wait`.
@@ -38,7 +40,7 @@ pub(crate) fn failed_start(
     if s.now >= retry_at {
         return None;
     }
-    why.outcome("failed to start postgres");
+    why.summary("failed to start postgres");
     if cluster.is_led_by(s.me()) {
         why.record(
             Rule::StartFailed,
@@ -64,7 +66,7 @@ pub(crate) fn process_absent(
     }
     if cluster.is_led_by(s.me()) {
         why.record(Rule::PauseStopped, "paused, and PostgreSQL does not run");
-        why.outcome("PAUSE: removed leader lock because postgres is not running");
+        why.summary("PAUSE: removed leader lock because postgres is not running");
         return Ok(Step::Store(StoreStep::ReleaseLeader { optime: None }));
     }
     if was_stopped_here(s) {
@@ -78,7 +80,7 @@ pub(crate) fn process_absent(
         Rule::PauseStopped,
         "paused: a stopped server is not started",
     );
-    why.outcome("PAUSE: postgres is not running");
+    why.summary("PAUSE: postgres is not running");
     Ok(Step::Wait)
 }
 

@@ -22,12 +22,12 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
             Rule::StartFailover,
             "PostgreSQL died, primary_start_timeout is 0: another member takes over",
         );
-        why.outcome("stopped PostgreSQL to fail over after a crash");
+        why.summary("stopped PostgreSQL to fail over after a crash");
         return Ok(demote(s, DemotionMode::Immediate));
     }
     let Some(control) = &s.server.control else {
         why.record(Rule::StartControlFile, "the control file cannot be read");
-        why.outcome("waiting: the control file cannot be read");
+        why.summary("waiting: the control file cannot be read");
         return Ok(Step::Wait);
     };
     let died_as_primary = control.state.is_a_primarys()
@@ -39,7 +39,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
             Rule::StartRestartPrimary,
             "the primary died and still holds the lock: starting it again",
         );
-        why.outcome("starting primary after failure");
+        why.summary("starting primary after failure");
         return Ok(Step::StartJob(Job::StartPrimary {
             timeout: s.global.primary_start_timeout,
         }));
@@ -52,7 +52,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
             Rule::StartReadOnly,
             "I hold the lock: starting read-only, the promotion follows",
         );
-        why.outcome("starting as readonly because i had the session lock");
+        why.summary("starting as readonly because i had the session lock");
         return Ok(Step::StartJob(Job::Start {
             upstream: Upstream::Nobody,
         }));
@@ -68,7 +68,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         Rule::StartReplica,
         format!("starting as a replica of {upstream}"),
     );
-    why.outcome("starting as a secondary");
+    why.summary("starting as a secondary");
     Ok(Step::StartJob(Job::Start { upstream }))
 }
 
@@ -93,6 +93,6 @@ fn crash_recovery(
         Rule::StartCrashRecovery,
         format!("the control file says {state:?}: recovering before anything else"),
     );
-    why.outcome("doing crash recovery in a single user mode");
+    why.summary("doing crash recovery in a single user mode");
     Some(Step::StartJob(Job::CrashRecovery))
 }

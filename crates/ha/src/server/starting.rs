@@ -25,7 +25,7 @@ pub(crate) fn decide(
         return Ok(Some(step));
     }
     let Some(since) = s.memory.start.since else {
-        why.outcome("PostgreSQL is still starting up, waiting");
+        why.summary("PostgreSQL is still starting up, waiting");
         return Ok(Some(Step::Wait));
     };
     let timeout = s.memory.start.timeout;
@@ -45,9 +45,9 @@ pub(crate) fn decide(
         ),
     );
     if starting >= timeout && switchover::failover_is_possible(s, cluster, None, why)? {
-        why.outcome("demoting self because postgres is still starting up");
+        why.summary("demoting self because postgres is still starting up");
         return Ok(Some(demote(s, DemotionMode::Immediate)));
     }
-    why.outcome("PostgreSQL is still starting up, waiting");
+    why.summary("PostgreSQL is still starting up, waiting");
     Ok(Some(Step::Wait))
 }

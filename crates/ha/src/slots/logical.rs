@@ -68,7 +68,7 @@ fn in_background(
         Rule::SlotsChange,
         format!("in database {database}: {}", describe_logical(&changes)),
     );
-    why.outcome("changing logical replication slots");
+    why.summary("changing logical replication slots");
     Some(Step::Background(BackgroundStep::ChangeLogicalSlots {
         database: database.clone(),
         changes,
@@ -144,7 +144,7 @@ fn copy(
         Rule::SlotsCopy,
         format!("not here, or without its WAL: {}", names.join(", ")),
     );
-    why.outcome(format!(
+    why.summary(format!(
         "Copying logical slots {} from the primary",
         names.join(", ")
     ));
@@ -175,7 +175,7 @@ fn compare(
         Rule::SlotsCompare,
         format!("not known to be good: {}", logical.join(", ")),
     );
-    why.outcome("asking the primary about logical slots");
+    why.summary("asking the primary about logical slots");
     Some(Step::Background(BackgroundStep::CompareLogicalSlots {
         source,
         physical,

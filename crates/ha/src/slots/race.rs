@@ -6,7 +6,7 @@ use std::time::Duration;
 use primacy_model::{Cluster, MemberName, SlotKind};
 
 use super::ahead_of_holders;
-use crate::race::limitation;
+use crate::race::failover_limitation;
 use crate::race::position::WalPosition;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
@@ -67,7 +67,7 @@ fn as_good<'a>(s: &Situation<'a>, cluster: &Cluster) -> Option<&'a MemberName> {
     let found = s.peers?.iter().find(|(name, peer)| {
         peer.as_ref().is_some_and(|peer| {
             peer.in_recovery
-                && limitation(peer).is_none()
+                && failover_limitation(peer).is_none()
                 && WalPosition::of_peer(peer).equals(mine)
                 && peer.tags.failover_priority() >= priority
                 && (!s.sync_is_active(cluster) || cluster.sync.has_member(name))

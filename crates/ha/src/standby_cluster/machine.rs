@@ -105,7 +105,7 @@ impl Machine {
     }
 
     /// Publishes the primary's final WAL position when the cluster becomes a standby cluster. Its standbys must reach that position.
-    pub(crate) fn tell_last_position(&mut self, job: &Job, actions: &mut Vec<Action>) {
+    pub(crate) fn report_last_position(&mut self, job: &Job, actions: &mut Vec<Action>) {
         let Some(demotion) = &self.memory.demotion else {
             return;
         };

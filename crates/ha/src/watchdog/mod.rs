@@ -2,6 +2,8 @@
 
 mod machine;
 pub(crate) mod state;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 
@@ -45,7 +47,7 @@ pub(crate) fn before_leading(s: &Situation<'_>, why: &mut Reasons) -> Option<Ste
                 Rule::LeaderWatchdogInactive,
                 format!("{} is not active yet", config.device),
             );
-            why.outcome("activating the watchdog");
+            why.summary("activating the watchdog");
             return Some(Step::Local(LocalStep::ActivateWatchdog { timeout }));
         }
         why.record(
@@ -65,15 +67,15 @@ pub(crate) fn before_leading(s: &Situation<'_>, why: &mut Reasons) -> Option<Ste
         format!("watchdog.mode is required: {problem}"),
     );
     if s.is_primary() || s.may_be_promoted() {
-        why.outcome("Demoting self because watchdog could not be activated");
+        why.summary("Demoting self because watchdog could not be activated");
         return Some(demote(s, DemotionMode::Immediate));
     }
-    why.outcome("Not promoting self because watchdog could not be activated");
+    why.summary("Not promoting self because watchdog could not be activated");
     Some(Step::Store(StoreStep::ReleaseLeader { optime: None }))
 }
 
 /// Why this member may not lead, as far as the watchdog is concerned.
-pub(crate) fn limitation(s: &Situation<'_>) -> Option<String> {
+pub(crate) fn failover_limitation(s: &Situation<'_>) -> Option<String> {
     (s.local.watchdog.mode == WatchdogMode::Required && !s.memory.watchdog.active)
         .then(|| problem(s))
         .flatten()

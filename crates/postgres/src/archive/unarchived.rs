@@ -17,7 +17,9 @@ use tokio::time::{Instant, sleep};
 use super::run_command;
 use crate::history::{HistoryLine, parse_history};
 use crate::unfinished::Unfinished;
-use crate::{Conninfo, Error, Server, Until, WalMarker, WalsenderClient, files, read_lossy};
+use crate::{
+    Conninfo, Error, OperationLimit, Server, WalMarker, WalsenderClient, files, read_lossy,
+};
 
 /// Time between two attempts to archive what is left. PostgreSQL's archiver waits as long.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -90,7 +92,7 @@ impl Server {
     /// Copies the WAL files of a former primary that wait for the archive to a place that survives a rewind and a new copy.
     /// Files that do not fit on the disk are archived at once if the server is stopped. Logs one error that names the files
     /// that are lost.
-    pub(crate) async fn keep_unarchived_wal(&self, until: &Until) -> Result<(), Error> {
+    pub(crate) async fn keep_unarchived_wal(&self, until: &OperationLimit) -> Result<(), Error> {
         let _keeping = KEEPING.lock().await;
         let data_dir = self.settings().data_dir.clone();
         let wal = data_dir.join("pg_wal");
@@ -194,7 +196,7 @@ impl Server {
         &self,
         files: Vec<String>,
         problem: &mut String,
-        until: &Until,
+        until: &OperationLimit,
     ) -> Result<Vec<String>, Error> {
         let commands = self.archive_commands(until.deadline).await;
         let wal = self.settings().data_dir.join("pg_wal");
@@ -218,9 +220,9 @@ impl Server {
 
     /// Archives what is kept of a member that is about to be rewound, as far as this is quick: the server may need these files
     /// from the archive when it starts.
-    pub(crate) async fn archive_before_rewind(&self, source: &Conninfo, until: &Until) {
+    pub(crate) async fn archive_before_rewind(&self, source: &Conninfo, until: &OperationLimit) {
         let deadline = Instant::now() + REWIND_DELAY;
-        let until = Until {
+        let until = OperationLimit {
             deadline: deadline.min(until.deadline),
             cancel: until.cancel.clone(),
         };
@@ -296,7 +298,8 @@ impl Server {
             .await?;
         match history {
             Some(history) => {
-                let until = Until::deadline(Instant::now() + Duration::from_secs(24 * 3600));
+                let until =
+                    OperationLimit::deadline(Instant::now() + Duration::from_secs(24 * 3600));
                 self.archive_kept(&kept, &history, &until).await
             }
             None => Ok(()),
@@ -322,7 +325,7 @@ impl Server {
         &self,
         kept: &Path,
         history: &ClusterHistory,
-        until: &Until,
+        until: &OperationLimit,
     ) -> Result<(), Error> {
         let Ok(_archiving) = ARCHIVING.try_lock() else {
             return Ok(());
@@ -428,13 +431,13 @@ impl Server {
         commands: &Commands,
         wal: &Path,
         file: &str,
-        until: &Until,
+        until: &OperationLimit,
     ) -> Result<(), Error> {
         if commands.archive.is_empty() {
             return Err(Error::Configuration("archive_command is empty".into()));
         }
         let data_dir = &self.settings().data_dir;
-        let until = Until {
+        let until = OperationLimit {
             deadline: until.deadline.min(Instant::now() + COMMAND_TIMEOUT),
             cancel: until.cancel.clone(),
         };

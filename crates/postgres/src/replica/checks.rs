@@ -14,7 +14,7 @@ use crate::connection::Connection;
 use crate::conninfo::Conninfo;
 use crate::observe::data_directory;
 use crate::settings::ReplicaMethod;
-use crate::{Error, ReplicaRequest, Server, Until, WalsenderClient};
+use crate::{Error, OperationLimit, ReplicaRequest, Server, WalsenderClient};
 
 impl Server {
     /// Checks what a new copy needs, while the old data is still there and the server may still run.
@@ -86,7 +86,10 @@ impl Server {
         }
         if is_base_backup {
             let program = Run::new(settings.binary("pg_basebackup")).arg("--version");
-            program.quiet().success(&Until::deadline(deadline)).await?;
+            program
+                .quiet()
+                .success(&OperationLimit::deadline(deadline))
+                .await?;
         } else {
             check_program(&method.command)?;
         }

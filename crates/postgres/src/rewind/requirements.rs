@@ -5,7 +5,7 @@ use tokio::time::Instant;
 use crate::command::Run;
 use crate::connection::{literal, user};
 use crate::version::parse_major;
-use crate::{Error, Server, Until};
+use crate::{Error, OperationLimit, Server};
 
 /// The functions that pg_rewind calls on its source. Only superusers may, unless they are granted.
 const FUNCTIONS: &str = "'pg_catalog.pg_ls_dir(text,boolean,boolean)', 'pg_catalog.pg_stat_file(text,boolean)', \
@@ -24,7 +24,7 @@ impl Server {
             .arg("--version")
             .c_locale()
             .quiet()
-            .success(&Until::deadline(deadline))
+            .success(&OperationLimit::deadline(deadline))
             .await;
         match version {
             Ok(output) if parse_major(&output.stdout) == Some(server) => {}

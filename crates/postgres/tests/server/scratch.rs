@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use primacy_model::{Observation, Process};
 use primacy_postgres::{
-    Conninfo, Credentials, LocalAddress, ObserveOptions, RecoveryTarget, ReplicaRequest, Secret,
-    Server, Settings, StartRequest, Started, StopMode, StopRequest, Until, kill_leftovers,
+    Conninfo, Credentials, LocalAddress, ObserveOptions, OperationLimit, RecoveryTarget,
+    ReplicaRequest, Secret, Server, Settings, StartRequest, Started, StopMode, StopRequest,
+    kill_leftovers,
 };
 use primacy_testkit::ports;
 use primacy_testkit::processes::MARK;
@@ -20,8 +21,8 @@ pub(crate) fn soon() -> Instant {
     Instant::now() + LONG
 }
 
-pub(crate) fn until() -> Until {
-    Until::deadline(soon())
+pub(crate) fn until() -> OperationLimit {
+    OperationLimit::deadline(soon())
 }
 
 /// Reruns the test `name` in a scratch environment, which kills the test's processes even after an interruption. Root runs it as

@@ -76,7 +76,7 @@ fn messages_and_records() {
 fn logs() {
     let serve = |op: &str| {
         format!(
-            r#"{{"reign":1,"at":7,"action":{{"Serve":{{"id":{{"client":"c","settled":0,"number":1}},"op":{op}}}}}}}"#
+            r#"{{"reign":1,"at":7,"action":{{"Serve":{{"id":{{"client":"c","settled":0,"seq":1}},"op":{op}}}}}}}"#
         )
     };
     let log = [

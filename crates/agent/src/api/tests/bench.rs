@@ -20,7 +20,7 @@ use super::gated::{Gated, Reads};
 use crate::citus::CitusHandle;
 use crate::logging::LogQueue;
 use crate::problems::CheckRequest;
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 use crate::request::{Request, RestartAnswer};
 
 /// Long enough for a busy host.
@@ -31,17 +31,17 @@ pub(super) struct Bench {
     pub(super) address: SocketAddr,
     pub(super) store: ClusterStore,
     pub(super) memory: Arc<MemoryStore>,
-    pub(super) published: watch::Sender<Arc<Published>>,
+    pub(super) published: watch::Sender<Arc<StatusSnapshot>>,
 }
 
 impl Bench {
-    pub(super) async fn new(published: Published, section: RestApi) -> Self {
+    pub(super) async fn new(published: StatusSnapshot, section: RestApi) -> Self {
         let memory = MemoryStore::new();
         Bench::with_store(published, section, memory.clone(), memory, None).await
     }
 
     /// Creates an API whose store reads block until the test releases them.
-    pub(super) async fn gated(published: Published, section: RestApi) -> (Self, Reads) {
+    pub(super) async fn gated(published: StatusSnapshot, section: RestApi) -> (Self, Reads) {
         let memory = MemoryStore::new();
         let (gated, reads) = Gated::new(memory.clone());
         let bench = Bench::with_store(published, section, memory, gated, None).await;
@@ -49,7 +49,7 @@ impl Bench {
     }
 
     /// Creates the API of a member of the coordinator group.
-    pub(super) async fn of_coordinator(published: Published, section: RestApi) -> Self {
+    pub(super) async fn of_coordinator(published: StatusSnapshot, section: RestApi) -> Self {
         let memory = MemoryStore::new();
         let citus = Some(CitusHandle::disconnected());
         Bench::with_store(published, section, memory.clone(), memory, citus).await
@@ -57,7 +57,7 @@ impl Bench {
 
     /// `api_store` is how the API sees `memory`.
     async fn with_store(
-        published: Published,
+        published: StatusSnapshot,
         section: RestApi,
         memory: Arc<MemoryStore>,
         api_store: Arc<dyn Store>,
@@ -145,7 +145,7 @@ async fn monitor(mut requests: mpsc::Receiver<CheckRequest>) {
 /// Runs the fake HA loop.
 async fn machine(
     mut requests: mpsc::Receiver<Request>,
-    published: watch::Receiver<Arc<Published>>,
+    published: watch::Receiver<Arc<StatusSnapshot>>,
 ) {
     let mut scheduled = false;
     while let Some(request) = requests.recv().await {

@@ -200,7 +200,7 @@ async fn with_allowlist() -> Bench {
 }
 
 /// Returns members in all states that the status document distinguishes.
-fn situations() -> Vec<Published> {
+fn situations() -> Vec<StatusSnapshot> {
     let configured = |view: &mut Cluster| {
         view.config = Some(primacy_model::DynamicConfig {
             version: Version(1),

@@ -7,7 +7,7 @@ use super::super::status::Status;
 use super::*;
 use crate::logging::QueueStatus;
 
-fn text(published: &Published) -> String {
+fn text(published: &StatusSnapshot) -> String {
     let fresh = Some(&*published.observation);
     let status = Status::new(published, fresh, QueueStatus::default(), Instant::now());
     json_line(&status.to_json()).replace(PATRONI_VERSION, "4.1.4")
@@ -100,7 +100,7 @@ fn flags_stand_where_the_original_has_them() {
             .with_view(listed_in_sync)
             .with_global(|global| global.synchronous_mode = mode)
     };
-    let restart = |p: &mut Published| {
+    let restart = |p: &mut StatusSnapshot| {
         let reasons = [
             ("max_connections", ("50", "61")),
             ("shared_preload_libraries", ("", "pg_stat_statements")),
@@ -340,7 +340,7 @@ fn metrics_without_an_answer_are_zero() {
     }
 }
 
-fn metrics_text(published: &Published) -> String {
+fn metrics_text(published: &StatusSnapshot) -> String {
     let fresh = Some(&*published.observation);
     metrics::text(&Status::new(
         published,

@@ -23,13 +23,13 @@ use primacy_model::{
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 
-use crate::published::Published;
+use crate::published::StatusSnapshot;
 
 /// Returns `pg1`, a healthy streaming replica of `pg0`.
-fn replica() -> Published {
+fn replica() -> StatusSnapshot {
     let now = Instant::now();
     let later = now + Duration::from_secs(30);
-    Published {
+    StatusSnapshot {
         scope: "demo".into(),
         name: "pg1".into(),
         view: Some(Arc::new(cluster())),
@@ -65,9 +65,9 @@ fn replica() -> Published {
 }
 
 /// The leader `pg0` of the same cluster.
-fn primary() -> Published {
+fn primary() -> StatusSnapshot {
     let replica = replica();
-    Published {
+    StatusSnapshot {
         name: "pg0".into(),
         role: Role::Primary,
         observation: Arc::new(observation(primary_wal())),
@@ -165,7 +165,7 @@ trait With: Sized {
     fn without_view(self) -> Self;
 }
 
-impl With for Published {
+impl With for StatusSnapshot {
     fn with(mut self, change: impl FnOnce(&mut Self)) -> Self {
         change(&mut self);
         self

@@ -7,7 +7,7 @@ use super::super::route::Query;
 use super::super::status::Status;
 use super::*;
 
-fn codes(published: &Published, paths: &[&str]) -> String {
+fn codes(published: &StatusSnapshot, paths: &[&str]) -> String {
     let now = Instant::now();
     let status = Status::new(
         published,
@@ -48,7 +48,7 @@ fn codes_in_common_situations() {
         "/liveness",
         "/readiness",
     ];
-    let standby_cluster = |published: Published| {
+    let standby_cluster = |published: StatusSnapshot| {
         published.with_global(|global| {
             global.standby_cluster = Some(StandbyCluster {
                 host: Some("up".into()),
@@ -56,13 +56,13 @@ fn codes_in_common_situations() {
             });
         })
     };
-    let no_receiver = |published: Published| published.with_wal(|wal| wal.receiver = None);
+    let no_receiver = |published: StatusSnapshot| published.with_wal(|wal| wal.receiver = None);
     let mode = |mode| move |global: &mut GlobalConfig| global.synchronous_mode = mode;
-    let lock = |published: Published| published.with(|p| p.lease_until = Some(p.view_until));
-    let no_lock = |published: Published| published.with(|p| p.lease_until = None);
-    let state = |published: Published, state| published.with(|p| p.state = state);
-    let paused = |published: Published| published.with_global(|global| global.pause = true);
-    let process = |published: &mut Published, process| {
+    let lock = |published: StatusSnapshot| published.with(|p| p.lease_until = Some(p.view_until));
+    let no_lock = |published: StatusSnapshot| published.with(|p| p.lease_until = None);
+    let state = |published: StatusSnapshot, state| published.with(|p| p.state = state);
+    let paused = |published: StatusSnapshot| published.with_global(|global| global.pause = true);
+    let process = |published: &mut StatusSnapshot, process| {
         Arc::make_mut(&mut published.observation).process = process;
     };
     #[rustfmt::skip]
@@ -178,7 +178,7 @@ fn parameters_limit_replicas() {
 /// The parameters of `/replica` apply to all standbys. Only the tags apply to the leader.
 #[test]
 fn parameters_limit_standbys_of_every_kind() {
-    let tag = |p: &mut Published| {
+    let tag = |p: &mut StatusSnapshot| {
         p.configured_tags = Tags::from_json(&json!({"key": "value"})).published();
     };
     let listed = |mode| {
@@ -186,7 +186,7 @@ fn parameters_limit_standbys_of_every_kind() {
         let replica = replica.with_wal(|wal| wal.replay_lsn = Lsn(50_331_744 - 16_384));
         replica.with_global(move |global| global.synchronous_mode = mode)
     };
-    let asked = |published: &Published, path: &str| {
+    let asked = |published: &StatusSnapshot, path: &str| {
         let queries = [
             "",
             "?tag_key=value",
@@ -230,7 +230,7 @@ fn parameters_limit_standbys_of_every_kind() {
 /// A view older than `ttl` counts as absent, regardless of its leader.
 #[test]
 fn a_view_expires() {
-    let old = |p: &mut Published| p.view_until = Instant::now();
+    let old = |p: &mut StatusSnapshot| p.view_until = Instant::now();
     let paths = ["/replica", "/async", "/read-only-sync", "/primary"];
     assert_eq!(codes(&replica(), &paths), "11..");
     assert_eq!(codes(&replica().with(old), &paths), "1...");
@@ -249,7 +249,7 @@ fn a_view_expires() {
 
 #[test]
 fn tags_must_be_there_and_match() {
-    let tagged = |published: Published| {
+    let tagged = |published: StatusSnapshot| {
         published.with(|p| {
             p.configured_tags = Tags::from_json(&json!({
                 "key": "value", "flag": true, "number": 1.4, "list": [1, "two"], "nothing": null,
@@ -308,7 +308,7 @@ fn a_diverged_replica_serves_no_reads() {
 #[test]
 fn liveness_follows_the_loop() {
     let late = |seconds| {
-        move |p: &mut Published| p.next_pass = Instant::now() - Duration::from_secs(seconds)
+        move |p: &mut StatusSnapshot| p.next_pass = Instant::now() - Duration::from_secs(seconds)
     };
     let cases = [
         (primary().with(late(29)), "1"),
@@ -367,7 +367,7 @@ fn readiness_looks_at_the_lag() {
 /// Readiness needs no observation on a leader, or if PostgreSQL is not running.
 #[test]
 fn readiness_says_what_is_missing() {
-    let reason = |published: Published, query: &str| {
+    let reason = |published: StatusSnapshot, query: &str| {
         let look = Some(&*published.observation);
         let status = Status::new(&published, look, Default::default(), Instant::now());
         let reason = readiness(&Query::parse(query), &status).err();
@@ -413,14 +413,14 @@ fn readiness_says_what_is_missing() {
 
 #[test]
 fn hang_no_response_excludes_a_replica_from_health_checks() {
-    let hangs = |published: Published| {
+    let hangs = |published: StatusSnapshot| {
         published.with(|p| {
             Arc::make_mut(&mut p.observation).probes.connection = Some(Duration::from_secs(7));
         })
     };
     assert_eq!(codes(&replica(), &["/replica", "/health"]), "11");
     assert_eq!(codes(&hangs(replica()), &["/replica", "/health"]), "..");
-    let document = |published: &Published| {
+    let document = |published: &StatusSnapshot| {
         let fresh = Some(&*published.observation);
         Status::new(published, fresh, Default::default(), Instant::now()).to_json()
     };

@@ -1,0 +1,2 @@
+mod fence;
+mod rules;

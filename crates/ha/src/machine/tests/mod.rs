@@ -1,0 +1,6 @@
+mod callbacks;
+mod jobs;
+mod journal;
+mod passes;
+mod pause;
+mod weaknesses;

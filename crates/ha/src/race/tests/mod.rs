@@ -1,0 +1,4 @@
+mod late_lock;
+mod machine;
+mod new_store;
+mod rules;

@@ -1,0 +1,189 @@
+//! The store is new, was emptied, or is not the one that the cluster used.
+
+use std::time::Duration;
+
+use primacy_model::{
+    Cluster, ControlState, DataDirectory, Initialize, Role, Status, SyncState, SystemIdentifier,
+};
+
+use crate::tests::world::{NOW, World, system};
+use crate::{InitializePrecondition, Job, Rule, Step, StoreStep, Upstream};
+
+const TTL: Duration = Duration::from_secs(30);
+
+/// The agent of this member sees a free lock since `age`, and nothing but member keys.
+fn emptied(me: &str, age: Duration) -> World {
+    World::unlocked(me).silence().with(|w| {
+        let members = std::mem::take(&mut w.cluster.members);
+        w.cluster = Cluster {
+            members,
+            ..Cluster::default()
+        };
+        w.last_healthy = Some(w.cluster.clone());
+        w.memory.race.unlocked_since = Some(NOW - age);
+    })
+}
+
+fn initialized(world: World) -> World {
+    world.with(|w| w.cluster.initialize = Initialize::Done(system()))
+}
+
+fn paused(world: World) -> World {
+    world.with(|w| w.global.pause = true)
+}
+
+fn configured(world: World) -> World {
+    world.with(|w| w.cluster.config = World::of("pg1").cluster.config)
+}
+
+fn acquires(world: &World) -> bool {
+    matches!(world.step(), Step::Store(StoreStep::AcquireLeader { .. }))
+}
+
+fn initializes(world: &World) -> bool {
+    matches!(
+        world.step(),
+        Step::Store(StoreStep::WriteInitialize {
+            over: InitializePrecondition::Absent,
+            ..
+        })
+    )
+}
+
+#[test]
+fn new_store_standby_never_leads_by_itself() {
+    for joined in [false, true] {
+        let standby = || configured(emptied("pg2", 9 * TTL)).with(|w| w.memory.joined = joined);
+        for world in [standby(), initialized(standby()), paused(standby())] {
+            let decision = world.decide();
+            assert_eq!(decision.step, Step::Wait);
+            let advice = "run `primacy failover --candidate pg2`";
+            assert!(
+                decision
+                    .log_lines
+                    .iter()
+                    .any(|(_, text)| text.contains(advice))
+            );
+        }
+        for state in [
+            ControlState::ShutDownInRecovery,
+            ControlState::InArchiveRecovery,
+        ] {
+            let upstream = Upstream::Nobody;
+            let stopped = standby().stopped(state);
+            assert_eq!(stopped.step(), Step::StartJob(Job::Start { upstream }));
+        }
+    }
+}
+
+#[test]
+fn new_store_standby_can_be_chosen() {
+    let chosen = || {
+        let world = emptied("pg2", Duration::ZERO).failover(None, Some("pg2"));
+        world.with(|w| w.memory.race.is_operator_candidate = true)
+    };
+    assert!(initializes(&chosen()));
+    assert!(acquires(&initialized(chosen())));
+    assert!(acquires(&paused(chosen())));
+}
+
+#[test]
+fn a_running_primary_leads_at_once() {
+    for joined in [false, true] {
+        let primary = || emptied("pg1", Duration::ZERO).with(|w| w.memory.joined = joined);
+        assert!(initializes(&primary()));
+        assert!(acquires(&initialized(primary())));
+        assert!(acquires(&paused(primary())));
+    }
+}
+
+/// Another member may still run as the primary.
+#[test]
+fn new_store_wait_of_a_stopped_primary() {
+    let former = |age| emptied("pg2", age).with(|w| w.memory.divergence.former_primary = true);
+    let early = TTL - Duration::from_millis(400);
+    assert!(initializes(&former(early)), "no new cluster is created");
+    let waiting = initialized(former(early));
+    let end = NOW + Duration::from_millis(400);
+    assert_eq!(waiting.because(Rule::NewStoreWait), Step::WaitUntil(end));
+    assert!(acquires(&configured(initialized(former(TTL)))));
+    let standby_cluster = |age| {
+        configured(initialized(emptied("pg2", age)))
+            .with(|w| w.global.standby_cluster = Some(Default::default()))
+    };
+    assert!(!acquires(&standby_cluster(early)));
+    assert!(acquires(&standby_cluster(TTL)));
+}
+
+/// With what a leader leaves in the store, the rules of the leader race decide.
+#[test]
+fn a_store_that_had_a_leader_is_not_new() {
+    let traces: [fn(&mut Cluster); 3] = [
+        |cluster| {
+            cluster.status = Status {
+                optime: primacy_model::Lsn(1),
+                ..Status::default()
+            }
+        },
+        |cluster| cluster.history = Some(Default::default()),
+        |cluster| {
+            cluster.sync = SyncState {
+                leader: Some("pg1".into()),
+                ..SyncState::default()
+            }
+        },
+    ];
+    for trace in traces {
+        let world = || emptied("pg2", Duration::ZERO).with(|w| trace(&mut w.cluster));
+        assert!(acquires(&initialized(world())));
+        assert_eq!(world().step(), Step::Wait, "/initialize was deleted");
+    }
+}
+
+#[test]
+fn bootstrap_existing_cluster_prevents_a_new_one() {
+    let empty = |role| {
+        emptied("pg1", 9 * TTL).with(|w| {
+            w.server = Default::default();
+            w.server.data_directory = DataDirectory::Empty;
+            w.cluster.members.truncate(2);
+            w.cluster.members[1].data.role = Some(role);
+        })
+    };
+    assert_eq!(
+        empty(Role::Replica).because(Rule::BootstrapExistingCluster),
+        Step::Wait
+    );
+    assert_eq!(
+        empty(Role::Uninitialized).step(),
+        Step::Store(StoreStep::ClaimInitialize)
+    );
+}
+
+/// Without `/config`, `resume` would say that the cluster is not paused.
+#[test]
+fn data_repair_keys_without_a_leader() {
+    let remembering = |age| {
+        let stopped = emptied("pg2", age).stopped(ControlState::ShutDownInRecovery);
+        [emptied("pg2", age), stopped]
+    };
+    for world in remembering(TTL).into_iter().map(paused) {
+        assert_eq!(
+            world.because(Rule::DataRepairKeys),
+            Step::Store(StoreStep::WriteConfig(None))
+        );
+        assert_eq!(configured(world).step(), Step::Wait);
+    }
+    assert_eq!(
+        emptied("pg2", TTL).step(),
+        Step::Store(StoreStep::WriteConfig(None))
+    );
+    for world in remembering(TTL - Duration::from_secs(1)) {
+        assert_eq!(paused(world).step(), Step::Wait, "a leader's is newer");
+    }
+    let foreign = paused(emptied("pg2", TTL)).with(|w| {
+        let other = SystemIdentifier::parse("7710395762296189999").expect("an identifier");
+        w.cluster.initialize = Initialize::Done(other);
+    });
+    assert_eq!(foreign.step(), Step::Wait);
+}

@@ -1,0 +1,4 @@
+mod sync;
+mod sync_candidates;
+mod sync_rows;
+mod sync_switches;

@@ -1,0 +1,328 @@
+//! A silent leader: when its synchronous standbys refuse its WAL, and which of them takes over.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use primacy_config::SynchronousMode;
+use primacy_model::{
+    ControlState, DataDirectory, Lsn, SyncState, TakeoverMethod, Timeline, Version, WalReceiver,
+};
+use serde_json::json;
+
+use crate::tests::world::{NOW, POSITION, POSTMASTER, World};
+use crate::{
+    FailsafeLeader, FailsafePromise, FollowedLeader, Job, LocalStep, Pulse, RewindState, Rule,
+    Seal, SealReport, SealRequest, Silence, Step, StoreStep, Upstream,
+};
+
+/// Version of `/sync` in these worlds.
+const SYNC: Version = Version(5);
+
+/// pg1 leads and has been silent for `millis`. pg2 and pg3 are synchronous.
+fn silent(me: &str, millis: u64) -> World {
+    World::of(me).sync("pg1", &["pg2", "pg3"]).with(|w| {
+        for member in &mut w.cluster.members {
+            member.data.seals = true;
+        }
+        w.memory.seal.leader_since = Some(("pg1".into(), NOW - Duration::from_secs(3600)));
+        w.memory.seal.silence = Some(Silence {
+            leader: "pg1".into(),
+            since: NOW - Duration::from_millis(millis),
+            is_suspicious: millis >= 1000,
+        });
+        w.memory.seal.followed = Some(FollowedLeader {
+            name: "pg1".into(),
+            timeline: Timeline(1),
+            server: POSTMASTER,
+        });
+        let wal = w.wal();
+        wal.receive_lsn = POSITION;
+        wal.receiver = Some(WalReceiver {
+            status: "streaming".into(),
+            timeline: Some(Timeline(1)),
+            ..WalReceiver::default()
+        });
+    })
+}
+
+fn confirmed_by(name: &str, millis: u64) -> impl FnOnce(&mut World) {
+    let pulse = Pulse {
+        leader: Some("pg1".into()),
+        silence: Duration::from_millis(millis),
+    };
+    let pulses = BTreeMap::from([(name.into(), Some(pulse))]);
+    |w| w.answers.pulses = Some(pulses)
+}
+
+/// The member has refused WAL for `millis`.
+fn sealed(me: &str, millis: u64) -> World {
+    silent(me, 2000).with(|w| {
+        w.memory.seal.seal = Some(Seal {
+            version: SYNC,
+            since: NOW - Duration::from_millis(millis),
+            leader: Some("pg1".into()),
+            is_effective: true,
+        });
+    })
+}
+
+fn report(flushed: Lsn) -> SealReport {
+    SealReport {
+        version: SYNC,
+        timeline: Some(Timeline(1)),
+        flushed,
+        followed: Some("pg1".into()),
+        is_eligible: true,
+    }
+}
+
+fn answered(name: &str, report: Result<SealReport, &str>) -> impl FnOnce(&mut World) {
+    let seals = BTreeMap::from([(name.into(), report.map_err(str::to_owned))]);
+    |w| w.answers.seals = Some(seals)
+}
+
+fn quorum(w: &mut World) {
+    w.global.synchronous_mode = SynchronousMode::Quorum;
+    w.cluster.sync.quorum = 1;
+}
+
+#[test]
+fn seal_silence_is_confirmed_by_other_members() {
+    assert!(matches!(silent("pg2", 900).step(), Step::Wait));
+    assert!(matches!(silent("pg2", 1000).step(), Step::AskPulses(members) if members.len() == 1));
+    let confirmed = silent("pg2", 1000).with(confirmed_by("pg3", 600));
+    assert_eq!(
+        confirmed.because(Rule::SealSilence),
+        Step::Local(LocalStep::Seal(SYNC))
+    );
+}
+
+#[test]
+fn seal_unconfirmed_while_members_disagree_or_do_not_respond() {
+    let contradicted = silent("pg2", 1000).with(confirmed_by("pg3", 100));
+    assert!(matches!(
+        contradicted.because(Rule::SealUnconfirmed),
+        Step::WaitUntil(_)
+    ));
+    let alone =
+        silent("pg2", 1000).with(|w| w.answers.pulses = Some([("pg3".into(), None)].into()));
+    assert!(matches!(
+        alone.because(Rule::SealUnconfirmed),
+        Step::WaitUntil(_)
+    ));
+}
+
+#[test]
+fn seal_closed_where_seals_cannot_depose_the_leader() {
+    type Change = fn(&mut World);
+    let changes: [(&str, Change); 9] = [
+        (
+            "a leader that would not ask this member in failsafe mode",
+            |w| {
+                w.cluster.failsafe = [("pg1".into(), "http://pg1:8008/patroni".into())].into();
+            },
+        ),
+        ("pause", |w| w.global.pause = true),
+        ("asynchronous", |w| {
+            w.global.synchronous_mode = SynchronousMode::Off;
+        }),
+        ("switched off", |w| {
+            w.global.primary_silence_timeout = Duration::ZERO;
+        }),
+        ("a member with Patroni", |w| {
+            w.cluster.members[2].data.seals = false;
+        }),
+        ("a store without transactions", |w| {
+            w.local.takeover_method = TakeoverMethod::Unsupported;
+        }),
+        ("a new leader", |w| {
+            w.memory.seal.leader_since = Some(("pg1".into(), NOW - Duration::from_secs(29)));
+        }),
+        ("/sync of another leader", |w| {
+            w.cluster.sync.leader = Some("pg3".into());
+        }),
+        ("a promise in failsafe mode", |w| {
+            w.memory.failsafe.promise = Some(FailsafePromise {
+                leader: FailsafeLeader {
+                    name: "pg1".into(),
+                    conn_url: String::new(),
+                    api_url: String::new(),
+                    slots: None,
+                    ttl: None,
+                    is_bridging: false,
+                },
+                until: NOW + Duration::from_secs(1),
+            });
+        }),
+    ];
+    for (name, change) in changes {
+        let world = silent("pg2", 5000).with(confirmed_by("pg3", 600));
+        let step = world.with(change).because(Rule::SealClosed);
+        assert!(
+            !matches!(step, Step::Local(LocalStep::Seal(_))),
+            "{name}: {step:?}"
+        );
+    }
+}
+
+#[test]
+fn seal_preference_of_the_longest_wal() {
+    let behind = Lsn(POSITION.0 - 1);
+    let ahead = Lsn(POSITION.0 + 1);
+    assert!(matches!(
+        sealed("pg2", 10).step(),
+        Step::AskSeals {
+            request: SealRequest { version: SYNC, .. },
+            ..
+        }
+    ));
+    let takes_over = |world: World| matches!(world.step(), Step::Store(StoreStep::TakeOver(_)));
+    assert!(takes_over(
+        sealed("pg2", 10).with(answered("pg3", Ok(report(behind))))
+    ));
+    assert!(!takes_over(
+        sealed("pg2", 10).with(answered("pg3", Ok(report(ahead))))
+    ));
+    // One seal is enough in this mode, and pg3 has had its time.
+    assert!(takes_over(
+        sealed("pg2", 700).with(answered("pg3", Ok(report(ahead))))
+    ));
+}
+
+#[test]
+fn seal_count_depends_on_the_quorum() {
+    let behind = Lsn(POSITION.0 - 1);
+    let ahead = Lsn(POSITION.0 + 1);
+    let takes_over = |world: World| matches!(world.step(), Step::Store(StoreStep::TakeOver(_)));
+    let in_quorum = |report| {
+        let world = sealed("pg2", 700).with(quorum);
+        takes_over(world.with(answered("pg3", report)))
+    };
+    assert!(in_quorum(Ok(report(POSITION))));
+    assert!(!in_quorum(Ok(report(ahead))));
+    assert!(!in_quorum(Err("no response")));
+    let stranger = SealReport {
+        followed: None,
+        ..report(behind)
+    };
+    assert!(!in_quorum(Ok(stranger)));
+    let restarted = sealed("pg2", 700).with(|w| w.memory.seal.followed = None);
+    assert!(!takes_over(
+        restarted.with(answered("pg3", Ok(report(behind))))
+    ));
+}
+
+#[test]
+fn seal_takeover_replaces_the_versions_that_were_read() {
+    let world = sealed("pg2", 10).with(quorum);
+    let Step::Store(StoreStep::TakeOver(takeover)) =
+        world.with(answered("pg3", Ok(report(POSITION)))).step()
+    else {
+        panic!("no takeover");
+    };
+    assert_eq!(
+        takeover.sync,
+        SyncState {
+            leader: Some("pg2".into()),
+            standbys: vec!["pg1".into(), "pg3".into()],
+            quorum: 1,
+            version: Some(SYNC),
+        }
+    );
+    assert_eq!(takeover.config, Some(Version(1)));
+}
+
+#[test]
+fn a_sealed_member_gets_no_upstream_before_sync_has_changed() {
+    let stopped = sealed("pg2", 10)
+        .stopped(ControlState::ShutDownInRecovery)
+        .with(|w| w.memory.rewind = RewindState::NotNeeded);
+    let starts_with = |world: &World| match world.step() {
+        Step::StartJob(Job::Start { upstream }) => Some(upstream),
+        _ => None,
+    };
+    assert_eq!(starts_with(&stopped), Some(Upstream::Nobody));
+    let changed = stopped.with(|w| w.cluster.sync.version = Some(Version(6)));
+    assert!(matches!(
+        starts_with(&changed),
+        Some(Upstream::Member { .. })
+    ));
+}
+
+#[test]
+fn seal_end_without_a_takeover_writes_sync() {
+    let touches = |world: World| {
+        matches!(
+            world.because(Rule::SealEnd),
+            Step::Store(StoreStep::TouchSync(_))
+        )
+    };
+    assert!(touches(sealed("pg2", 3000)));
+    assert!(touches(
+        sealed("pg2", 10).with(|w| w.memory.seal.silence = None)
+    ));
+    // Otherwise it could not copy the leader.
+    let without_data = sealed("pg2", 3000).stopped(ControlState::ShutDownInRecovery);
+    assert!(touches(without_data.with(|w| {
+        w.server.data_directory = DataDirectory::Empty;
+        w.server.control = None;
+    })));
+}
+
+#[test]
+fn seal_ineligible_member_does_not_take_over() {
+    let tagged = sealed("pg2", 10)
+        .tags(json!({"nofailover": true}))
+        .with(answered("pg3", Ok(report(POSITION))));
+    let step = tagged.because(Rule::SealIneligible);
+    assert!(matches!(step, Step::WaitUntil(_)), "{step:?}");
+}
+
+/// pg2 has replaced `/sync`, and the leader key still names pg1.
+fn between_two_writes(me: &str) -> World {
+    World::of(me)
+        .sync("pg2", &["pg1", "pg3"])
+        .with(|w| w.local.takeover_method = TakeoverMethod::TwoWrites)
+}
+
+#[test]
+fn seal_deposed_leader_leaves_sync_alone() {
+    let step = between_two_writes("pg1").because(Rule::SealDeposed);
+    assert!(matches!(step, Step::StartJob(Job::Stop { .. })), "{step:?}");
+    let paused = between_two_writes("pg1").with(|w| w.global.pause = true);
+    assert_eq!(
+        paused.because(Rule::SealDeposed),
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
+    );
+    let winner = between_two_writes("pg1").with(|w| w.memory.seal.may_claim_sync = true);
+    assert!(matches!(
+        winner.because(Rule::SyncClaim),
+        Step::Store(StoreStep::WriteSync(_))
+    ));
+}
+
+#[test]
+fn seal_deposed_leader_gets_no_standby_back() {
+    let standby = || between_two_writes("pg3").with(|w| w.memory.follow.configured = None);
+    assert!(matches!(standby().step(), Step::WaitUntil(_)));
+    let agreed = standby().sync("pg1", &["pg3"]);
+    assert!(matches!(agreed.step(), Step::Local(LocalStep::Follow(_))));
+}
+
+#[test]
+fn race_lag_ignores_wal_of_a_deposed_leader() {
+    let behind = |leader, standby| {
+        World::unlocked("pg2").sync(leader, &[standby]).with(|w| {
+            w.memory.seal.followed = silent("pg2", 0).memory.seal.followed;
+            w.cluster.status.optime = Lsn(POSITION.0 + (8 << 20));
+        })
+    };
+    let races = |world: World| {
+        matches!(
+            world.step(),
+            Step::Store(StoreStep::AcquireLeader { .. }) | Step::AskPeers(_)
+        )
+    };
+    assert!(races(behind("pg2", "pg1")));
+    assert!(!races(behind("pg1", "pg2")));
+}

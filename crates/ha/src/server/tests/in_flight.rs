@@ -1,0 +1,118 @@
+//! A job is running.
+
+use std::time::Duration;
+
+use primacy_model::ControlState;
+
+use crate::tests::world::{NOW, POSITION, World};
+use crate::{DemotionMode, Job, Lease, PendingOperation, Rule, Step, StopMode, StopReason};
+
+fn recovering(for_seconds: u64) -> World {
+    let world = World::of("pg1")
+        .stopped(ControlState::InCrashRecovery)
+        .job(Job::CrashRecovery)
+        .peers(&[("pg2", Some(POSITION.0))]);
+    world.with(|w| {
+        w.job.as_mut().expect("a job").since = NOW - Duration::from_secs(for_seconds);
+    })
+}
+
+#[test]
+fn start_timeout_ends_a_long_crash_recovery() {
+    assert_eq!(recovering(299).step(), Step::Wait);
+    assert_eq!(recovering(300).because(Rule::StartTimeout), Step::CancelJob);
+    let alone = recovering(300).silence();
+    assert_eq!(alone.because(Rule::SwitchoverPeerUnreachable), Step::Wait);
+}
+
+#[test]
+fn leader_waits_for_its_own_operation() {
+    for job in [
+        Job::Promote,
+        Job::StartPrimary {
+            timeout: Duration::from_secs(300),
+        },
+        Job::Restart {
+            upstream: None,
+            timeout: Duration::from_secs(300),
+        },
+    ] {
+        assert_eq!(World::of("pg1").job(job).step(), Step::Wait);
+    }
+}
+
+#[test]
+fn operator_reinitialize_by_force_cancels_the_current_operation() {
+    let restart = || Job::Restart {
+        upstream: None,
+        timeout: Duration::from_secs(300),
+    };
+    let forced = |force| {
+        World::of("pg2").job(restart()).with(|w| {
+            w.memory.operation = Some(PendingOperation::Reinitialize {
+                from_leader: false,
+                force,
+            });
+        })
+    };
+    assert_eq!(forced(false).step(), Step::Wait);
+    assert_eq!(forced(true).step(), Step::CancelJob);
+    let cancelled = forced(true).with(|w| w.job.as_mut().expect("a job").cancelling = true);
+    assert_eq!(cancelled.step(), Step::Wait);
+}
+
+#[test]
+fn demotion_modes() {
+    use DemotionMode::{DemoteCluster, Graceful, Immediate, ImmediateNoLock, Offline};
+    for (mode, stop, releases) in [
+        (Graceful, StopMode::Fast, true),
+        (Immediate, StopMode::Immediate, true),
+        (ImmediateNoLock, StopMode::Immediate, false),
+        (Offline, StopMode::Fast, false),
+        // The key stays here, unlike with Patroni.
+        (DemoteCluster, StopMode::Fast, false),
+    ] {
+        assert_eq!(
+            (mode.stop_mode(), mode.releases()),
+            (stop, releases),
+            "{mode:?}"
+        );
+    }
+    let graceful = World::of("pg1")
+        .failover(Some("pg1"), Some("pg2"))
+        .peers(&[("pg2", Some(POSITION.0))]);
+    let Step::StartJob(Job::Stop {
+        checkpoint, reason, ..
+    }) = graceful.step()
+    else {
+        panic!("no stop")
+    };
+    assert!(checkpoint && reason == StopReason::Demotion(Graceful));
+}
+
+/// The demotion of a leader without the store waits for the running job. Meanwhile, the lease expiry kills the server if necessary.
+#[test]
+fn demotion_waits_for_the_current_operation() {
+    let away = || {
+        World::of("pg1").with(|w| {
+            w.reachable = false;
+            w.lease = Lease::Held {
+                until: NOW + Duration::from_secs(2),
+                failing_since: Some(NOW - Duration::from_secs(20)),
+            };
+        })
+    };
+    assert!(matches!(away().step(), Step::StartJob(Job::Stop { .. })));
+    let restart = Job::Restart {
+        upstream: None,
+        timeout: Duration::from_secs(300),
+    };
+    let copy = Job::CreateReplica {
+        source: None,
+        reinitialize: true,
+        basebackup_only: false,
+    };
+    for job in [restart, copy, Job::Promote, Job::PostBootstrap] {
+        assert_eq!(away().job(job.clone()).step(), Step::Wait, "{job:?}");
+    }
+}

@@ -1,0 +1,3 @@
+mod hang;
+mod in_flight;
+mod recover;

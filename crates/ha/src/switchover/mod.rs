@@ -1,0 +1,123 @@
+//! Rules for a switchover or failover that an operator requests.
+
+mod candidates;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use primacy_model::{Cluster, FailoverRequest, ScheduledAt};
+
+use self::candidates::possible_for;
+use crate::decision::{DemotionMode, Step, StoreStep};
+use crate::leader::demotion::demote;
+use crate::reasons::{Reasons, RuleResult};
+use crate::rules::Rule;
+use crate::server::hang;
+use crate::situation::Situation;
+
+pub(crate) use candidates::{anybody_can_take_over, failover_is_possible, refusal};
+
+/// Time between checks while a switchover waits for a hung server.
+const HANG_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the leader's reaction to the request in `/failover`.
+pub(crate) fn leader_side(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> RuleResult<Option<Step>> {
+    let Some(request) = &cluster.failover else {
+        return Ok(None);
+    };
+    let clear = |why: &mut Reasons, text: String| {
+        why.record(Rule::SwitchoverInvalid, text);
+        why.summary("clearing the failover request");
+        Ok(Some(Step::Store(StoreStep::ClearFailover(request.version))))
+    };
+    match due(s, request) {
+        Due::NotYet => return Ok(None),
+        Due::Unusable(text) => return clear(why, text),
+        Due::Now => {}
+    }
+    if let Some(leader) = &request.leader
+        && leader != s.me()
+    {
+        return clear(
+            why,
+            format!("the request is for {leader}, and I am the leader"),
+        );
+    }
+    if request.candidate.as_ref() == Some(s.me()) {
+        return clear(why, "I am the candidate, and lead already".into());
+    }
+    if request.candidate.is_none() && s.global.pause {
+        return clear(why, "paused: only a named candidate can take over".into());
+    }
+    if !possible_for(s, cluster, Some(request), None, None, why)? {
+        return clear(why, "nobody can take over now".into());
+    }
+    if let Some(hang) = hang::failover_limitation(s) {
+        // A hung server would not shut down cleanly, if at all.
+        why.record(Rule::SwitchoverNotResponding, hang);
+        if request.is_switchover() {
+            why.summary("the switchover waits: PostgreSQL hangs; a failover would not wait");
+            return Ok(Some(Step::WaitUntil(s.now + HANG_INTERVAL)));
+        }
+        why.summary("manual failover: demoting myself");
+        return Ok(Some(hang::give_up(s)));
+    }
+    why.summary(if request.is_switchover() {
+        "switchover: demoting myself"
+    } else {
+        "manual failover: demoting myself"
+    });
+    Ok(Some(demote(s, DemotionMode::Graceful)))
+}
+
+enum Due {
+    Now,
+    /// The machine wakes up at the scheduled time.
+    NotYet,
+    Unusable(String),
+}
+
+fn due(s: &Situation<'_>, request: &FailoverRequest) -> Due {
+    let timestamp = match &request.scheduled_at {
+        None => return Due::Now,
+        Some(ScheduledAt::Unusable(text)) => {
+            return Due::Unusable(format!("the scheduled time {text:?} is not a timestamp"));
+        }
+        Some(ScheduledAt::At { timestamp, .. }) => *timestamp,
+    };
+    if s.global.pause {
+        return Due::NotYet;
+    }
+    let late = s.wall.duration_since(timestamp);
+    if late.is_negative() {
+        return Due::NotYet;
+    }
+    let stale = Duration::from_secs(s.global.loop_wait.as_secs() * 3 / 2);
+    if late.unsigned_abs() > stale {
+        return Due::Unusable(format!(
+            "the scheduled time {timestamp} passed {:.0} s ago while nobody could act on it, more than {} s",
+            late.as_secs_f64(),
+            stale.as_secs()
+        ));
+    }
+    Due::Now
+}
+
+/// Returns whether the request is scheduled for the future.
+pub(crate) fn lies_ahead(s: &Situation<'_>, request: &FailoverRequest) -> bool {
+    request.scheduled_at.is_some() && matches!(due(s, request), Due::NotYet)
+}
+
+/// Returns the time of the scheduled switchover.
+pub(crate) fn next_schedule(cluster: &Cluster) -> Option<Timestamp> {
+    match cluster.failover.as_ref()?.scheduled_at.as_ref()? {
+        ScheduledAt::At { timestamp, .. } => Some(*timestamp),
+        ScheduledAt::Unusable(_) => None,
+    }
+}
