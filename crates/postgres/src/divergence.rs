@@ -274,7 +274,7 @@ impl Server {
         });
         if same == Some(false) {
             tracing::warn!(
-                "the WAL before {} is another one than the primary's: timeline {} was begun twice",
+                "the WAL before {} differs from the primary's: two members created timeline {}",
                 local.lsn,
                 local.timeline
             );

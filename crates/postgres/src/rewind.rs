@@ -131,7 +131,9 @@ impl Server {
         self.archive_before_rewind(&source.conninfo, &until).await;
         if let Err(error) = self.mark_begun(Unfinished::Rewind, until.deadline).await {
             // Prefer availability here: the parent of a mount point may be read-only, and failing would prevent every rewind.
-            tracing::warn!("the data would be used although pg_rewind is interrupted: {error}");
+            tracing::warn!(
+                "cannot create the rewind marker; if pg_rewind is interrupted, the agent will not detect the damaged data: {error}"
+            );
         }
         let writes = AtomicBool::new(false);
         let run = self.run_rewind(source, &writes, &until).await;

@@ -103,7 +103,7 @@ impl Server {
             Process::Running(identity) => identity,
             Process::Dying(identity) => {
                 return Err(Error::NotPossible(format!(
-                    "the killed postmaster {} cannot end before its disk answers",
+                    "postmaster {} was killed but is blocked on disk I/O",
                     identity.pid
                 )));
             }

@@ -310,7 +310,7 @@ impl Server {
         }
         if postmaster::is_killed_but_blocked(identity) {
             tracing::warn!(
-                "the killed postmaster {} cannot end before its disk answers",
+                "postmaster {} was killed but is blocked on disk I/O",
                 identity.pid
             );
             return Ok(None);
