@@ -57,7 +57,7 @@ test-versions:
 	@set -e; etcd=$$(scripts/program.sh etcd); PATH=$$(dirname $$etcd):$$PATH $(CARGO) nextest run --locked -p primacy-dcs \
 	    --test etcd3 --test etcd3_secured --run-ignored all -E 'not test(other_users_change)'
 
-# Runs the store-dependent scenarios on every store, and writes the table in docs/stores.md. `make test` runs each on one store only.
+# Runs the store-dependent scenarios on every store, and writes the table in docs/develop/store-tests.md. `make test` runs each on one store only.
 # To run a subset, choose from PARTS="contract faults scenarios mixed".
 test-stores:
 	@scripts/setup.sh --with-tests

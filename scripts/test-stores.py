@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests every store, and writes what passed into the table of docs/stores.md.
+"""Tests every store, and writes what passed into the table of docs/develop/store-tests.md.
 
 Arguments choose parts: contract, faults, scenarios, mixed. The results of the others are kept in target/stores.json.
 """
@@ -15,7 +15,7 @@ ROOT = Path(__file__).parent.parent
 # nextest writes it there whatever CARGO_TARGET_DIR is.
 REPORT = ROOT / "target/nextest/stores/junit.xml"
 RESULTS = ROOT / "target/stores.json"
-PAGE = ROOT / "docs/stores.md"
+PAGE = ROOT / "docs/develop/store-tests.md"
 BEGIN, END = "<!-- results -->\n", "<!-- end of results -->\n"
 
 # The section that names a store, and the program that tests its contract.

@@ -2,7 +2,7 @@
 #
 #     kubectl apply -f packaging/kubernetes
 #
-# Clients connect to the service `demo`, or for reading to `demo-replicas`. docs/configuration.md describes the settings.
+# Clients connect to the service `demo`, or for reading to `demo-replicas`. docs/operate/stores.md describes the settings.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

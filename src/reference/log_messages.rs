@@ -9,7 +9,9 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const PAGE: &str = "docs/reference/log-messages.md";
 
 /// The crates that write to the log of an agent or a witness.
-const CRATES: [&str; 7] = ["agent", "config", "dcs", "ha", "net", "postgres", "raft"];
+const CRATES: [&str; 8] = [
+    "agent", "config", "dcs", "ha", "leases", "net", "postgres", "raft",
+];
 
 /// The code that precedes a message, and the level of that message.
 const CALLS: [(&str, &str); 4] = [

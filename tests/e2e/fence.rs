@@ -221,7 +221,7 @@ async fn what_the_configuration_wants_of_the_fence() -> Result<()> {
     let locked = status.lines().find_map(|line| line.strip_prefix("VmLck:"));
     let locked = locked.is_some_and(|locked| !locked.trim().starts_with('0'));
     ensure!(
-        locked != log.contains("the fence may not lock itself into memory"),
+        locked != log.contains("the fence process cannot lock its memory"),
         "locked: {locked}"
     );
 

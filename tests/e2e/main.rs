@@ -59,6 +59,7 @@ mod parameters;
 mod partition;
 mod pause;
 mod problems;
+mod promotion;
 mod quorum_change;
 mod quorum_loss;
 mod reload;

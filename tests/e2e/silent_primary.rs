@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::{
-    ClusterBuilder, Network, Signal, StoreKind, TestCluster, Writer, account, processes, sql,
-    wait_until,
+    ClusterBuilder, Implementation, Network, Signal, StoreKind, TestCluster, Writer, account,
+    processes, sql, wait_until,
 };
 use serde_json::json;
 
@@ -204,6 +204,17 @@ async fn with_a_member_of_patroni_the_failover_waits_for_the_lease() -> Result<(
         .then_some(())
         .context(why)?;
     cluster.start_agent(scenario.old)?;
+
+    // Without Patroni, the next failover does not wait.
+    cluster.agents[2].sigterm(cluster.timing.failover()).await?;
+    cluster.run_by(2, Implementation::Primacy)?;
+    cluster.start_agent(2)?;
+    scenario.old = cluster.wait_healthy().await?;
+    tokio::time::sleep(cluster.timing.ttl + cluster.timing.loop_wait).await;
+    let wake = scenario.freeze();
+    let new = scenario.wait_takeover().await;
+    wake();
+    let new = new?;
     scenario.finish(new).await
 }
 

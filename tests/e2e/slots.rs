@@ -508,3 +508,15 @@ async fn slots_from_before_a_takeover_are_kept() -> Result<()> {
     cluster.pass();
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_with_the_same_slot_name_stream_and_switch_over() -> Result<()> {
+    let names = [1, 2, 3].map(|number| format!("{}{number}", "x".repeat(63)));
+    let builder = crate::cluster(StoreKind::Embedded).names(&names.each_ref().map(String::as_str));
+    let cluster = builder.start().await?;
+    let (writer, old) = (cluster.writer().await?, cluster.leader().await?);
+    cluster.control_ok(&["switchover", "--force"]).await?;
+    ensure!(cluster.wait_healthy().await? != old);
+    let ledger = TestCluster::collect([writer]).await?;
+    cluster.finish(ledger).await
+}

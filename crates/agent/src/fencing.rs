@@ -219,7 +219,7 @@ impl FenceSupervisor {
             last_error = error_text;
             if std::mem::replace(&mut locked, self.client.is_locked()) && !locked {
                 tracing::warn!(
-                    "the fence may not lock itself into memory: on a machine that is short of it, the fence may act late. Give \
+                    "the fence process cannot lock its memory and may act too late when memory is low. Give \
                      the agent a higher limit of locked memory (LimitMEMLOCK=infinity in its service, or ulimit -l)"
                 );
             }

@@ -455,7 +455,36 @@ async fn promote(context: &JobContext, job: &Job) -> Result<JobReport, postgres:
         context.server.clone(),
         context.lease.clone(),
     ));
-    Ok(JobReport::Done)
+    let search = context.server.find_hanging_restore(context.retry_timeout);
+    match context.cancel.run_until_cancelled(search).await {
+        Some(Ok(Some(pid))) => restart_without_archive(context, pid).await,
+        _ => Ok(JobReport::Done),
+    }
+}
+
+/// Ends a `restore_command` that hangs. That takes a restart, because PostgreSQL stops if the command is killed. The server returns as a
+/// standby, and the HA rules decide about its promotion again.
+async fn restart_without_archive(
+    context: &JobContext,
+    pid: i32,
+) -> Result<JobReport, postgres::Error> {
+    tracing::warn!(
+        "restore_command (process {pid}) has delayed the promotion for {} s: restarting PostgreSQL without it",
+        context.retry_timeout.as_secs()
+    );
+    let request = StopRequest {
+        mode: postgres::StopMode::Fast,
+        checkpoint: false,
+        timeout: Some(context.retry_timeout),
+        events: None,
+    };
+    context.server.stop(request).await?;
+    let mut target = context.recovery_target(&Upstream::Nobody);
+    target
+        .settings
+        .insert("restore_command".into(), String::new());
+    start(context, Some(target), Some(context.retry_timeout)).await?;
+    Ok(JobReport::Cancelled)
 }
 
 /// Wakes PostgreSQL, and ends what blocks the promotion, until it has ended or the leader lock is lost.

@@ -66,6 +66,6 @@ pub use seal::{
 pub use server::state::{JobInFlight, StartProgress};
 pub use situation::{Local, Memory, Situation, StoreView};
 pub use slots::state::SlotsProgress;
-pub use slots::{LogicalSlot, LogicalSlotChange, SlotChange, unknown_slots};
+pub use slots::{LogicalSlot, LogicalSlotChange, SlotChange, shares_slot, unknown_slots};
 pub use time::Moment;
 pub use watchdog::state::WatchdogProgress;

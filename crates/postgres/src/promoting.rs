@@ -2,6 +2,7 @@
 //! promotion may outlive the agent. The marker names the postmaster, so it has no effect after a restart or in a copy of the directory.
 
 mod replay;
+mod restore;
 
 pub(crate) use replay::blocking_sessions;
 

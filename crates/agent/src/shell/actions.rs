@@ -5,7 +5,7 @@ use std::sync::Arc;
 use primacy_config::parameters::Managed;
 use primacy_ha::{
     Action, BackgroundStep, CallbackEvent, Event, Job, JobReport, Lease, LocalStep, LogLevel,
-    Moment, StoreStep, Upstream,
+    Moment, StoreStep, Upstream, shares_slot,
 };
 use primacy_leases::Publication;
 use primacy_model::{JournalKind, MemberName, Role, State};
@@ -302,9 +302,13 @@ impl Shell {
 
     fn recovery_context(&self) -> RecoveryContext {
         let global = self.machine.global();
+        let (name, view) = (
+            &self.configuration.effective().local.name,
+            self.machine.view(),
+        );
         RecoveryContext {
-            member: self.configuration.effective().local.name.to_string(),
-            use_slots: global.use_slots,
+            member: name.to_string(),
+            use_slots: global.use_slots && !view.is_some_and(|(view, _)| shares_slot(view, name)),
             standby_cluster: global.standby_cluster.clone(),
         }
     }

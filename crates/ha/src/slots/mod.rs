@@ -27,6 +27,7 @@ use crate::situation::Situation;
 
 pub use change::{LogicalSlot, LogicalSlotChange, SlotChange};
 pub(crate) use change::{describe, describe_logical};
+pub use wanted::shares_slot;
 
 pub use foreign::unknown_slots;
 pub(crate) use logical::{is_ready, logical_slots};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use primacy_config::{ClusterType, GlobalConfig, PermanentSlot};
-use primacy_model::{Cluster, Lsn, Member, SlotKind, slot_name};
+use primacy_model::{Cluster, Lsn, Member, MemberName, SlotKind, slot_name};
 
 use super::path;
 use crate::situation::Situation;
@@ -42,8 +42,16 @@ pub(super) fn slots(s: &Situation<'_>, cluster: &Cluster) -> BTreeMap<String, De
             && (!nofailover || member.replicates_from() == Some(s.me().as_str()));
         let name = slot_name(&member.name);
         if (expected_active || kept) && name != own {
-            let position = position(cluster, member, &name);
-            add_member(&mut wanted, name, expected_active, position);
+            let (expected_active, position) = match shares_slot(cluster, &member.name) {
+                true => (false, member.data.xlog_location),
+                false => (expected_active, position(cluster, member, &name)),
+            };
+            let slot = wanted.entry(name).or_insert(DesiredSlot {
+                kind: SlotKind::Physical,
+                holder: SlotConsumer::Member { expected_active },
+                position,
+            });
+            slot.position = slot.position.min(position);
         }
     }
     if nofailover {
@@ -73,37 +81,6 @@ pub(super) fn slots(s: &Situation<'_>, cluster: &Cluster) -> BTreeMap<String, De
         }
     }
     wanted
-}
-
-/// Adds a member's slot. Members whose names map to the same slot share it, and it retains WAL for all of them.
-fn add_member(
-    wanted: &mut BTreeMap<String, DesiredSlot>,
-    name: String,
-    expected: bool,
-    at: Option<Lsn>,
-) {
-    let other = wanted
-        .get(&name)
-        .map(|slot: &DesiredSlot| (slot.holder, slot.position));
-    let (expected_active, position) = match other {
-        Some((holder, position)) => (
-            expected
-                || holder
-                    == SlotConsumer::Member {
-                        expected_active: true,
-                    },
-            at.min(position),
-        ),
-        None => (expected, at),
-    };
-    wanted.insert(
-        name,
-        DesiredSlot {
-            kind: SlotKind::Physical,
-            holder: SlotConsumer::Member { expected_active },
-            position,
-        },
-    );
 }
 
 /// Returns the other members without the tag `nostream`.
@@ -179,4 +156,12 @@ pub(crate) fn problems(cluster: &Cluster, global: &GlobalConfig) -> Vec<String> 
         }
     }
     problems
+}
+
+/// Returns whether another member's name yields the same slot name. Only one connection can use a slot, so such members stream without
+/// it. The slot follows the position of the slowest, and keeps the WAL for all of them.
+pub fn shares_slot(cluster: &Cluster, name: &MemberName) -> bool {
+    let slot = slot_name(name);
+    let mut others = cluster.members.iter().filter(|other| other.name != *name);
+    others.any(|other| slot_name(&other.name) == slot)
 }

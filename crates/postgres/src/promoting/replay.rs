@@ -76,7 +76,7 @@ impl Server {
         let command = postmaster::descendants(startup.identity.pid);
         match command.first() {
             Some(pid) if end_blockers => Err(Error::NotPossible(format!(
-                "process {pid} has not ended, which runs restore_command or recovery_end_command; the promotion continues after it"
+                "process {pid} has not ended, which runs restore_command or recovery_end_command"
             ))),
             _ => Ok(true),
         }
