@@ -206,7 +206,7 @@ rules! {
         condition: "A member does not take the leader lock while a leader may rely on failsafe promises that this member does not know: \
                     it is not in `/failsafe`, or its agent started less than `ttl` ago.",
         reason: "In failsafe mode a leader keeps accepting writes without the store, because the members promised not to replace it.",
-        remedy: "Start the members that are in `/failsafe`, or restore their connection.",
+        remedy: "Start the members that are in `/failsafe`, or restore their connection. If `failsafe_mode` is not set, the wait ends after 90 s.",
     }
     RaceAheadButSilent = "race.ahead-but-silent" {
         condition: "A replica leaves the leader lock for one `ttl` to a standby that does not respond and whose last published WAL position \
@@ -780,7 +780,8 @@ rules! {
     }
 
     FailsafeAsk = "failsafe.ask" {
-        condition: "In failsafe mode, a primary that loses the store asks all members whether they accept it as the leader.",
+        condition: "In failsafe mode, a primary that loses the store asks all members whether they accept it as the leader. If \
+                    `failsafe_mode` is not set, it does so for about a minute.",
         reason: "It may continue only if no other member takes over.",
         remedy: "Restore the connection to the store.",
     }

@@ -21,7 +21,7 @@ struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run one seed after the other until so many cluster-hours have passed, or so many seeds failed
+    /// Run one seed after the other until --hours have passed or --failures seeds have failed
     Run {
         /// The first seed; without it, one that was never used
         #[arg(long)]
@@ -35,7 +35,7 @@ enum Command {
         /// Threads; all cores if absent
         #[arg(long)]
         jobs: Option<usize>,
-        /// Go on until so many seeds have failed
+        /// Stop after this many failed seeds
         #[arg(long, default_value_t = 1)]
         failures: usize,
     },

@@ -41,7 +41,7 @@ struct Lease {
 #[derive(Clone, Debug)]
 pub(crate) struct Keyed<T> {
     pub(crate) value: T,
-    version: Version,
+    pub(crate) version: Version,
     lease: Option<LeaseId>,
 }
 
@@ -562,6 +562,7 @@ impl World {
         if present != sync.version {
             return false;
         }
+        invariants::sealed::sync_replaced(self, node);
         sync.version = Some(self.store.version());
         let text = sync.to_json();
         self.trace(

@@ -99,6 +99,15 @@ const LATER_THEMES: &[Theme] = &[
         prepare: |_, _| {},
         storm: promotions_that_outlive_their_agent,
     },
+    Theme {
+        prepare: |plan, _| {
+            plan.nodes = 2;
+            plan.dynamic.shift_remove("failsafe_mode");
+            set(plan, "synchronous_mode", json!(false));
+            set(plan, "maximum_lag_on_failover", json!(1_u64 << 40));
+        },
+        storm: return_during_a_bridge,
+    },
 ];
 
 /// Half of the themes from [`TAKEOVERS`] on.
@@ -684,4 +693,13 @@ fn successor_leaves(storm: &mut Storm<'_>) {
     storm.add(6.0, 0.0, Whom::Leader, What::TerminateAgent);
     let gone = storm.between(7.0, 10.0);
     storm.add(gone, storm.ttl, Whom::LastLeader, What::KillNode);
+}
+
+/// A member that has left `/failsafe` returns to the store while the isolated leader bridges the outage.
+fn return_during_a_bridge(storm: &mut Storm<'_>) {
+    let isolated_at = 2.0 * storm.ttl;
+    let away = isolated_at + storm.between(0.0, 60.0);
+    storm.add(0.0, away, Whom::Other(0), What::KillNode);
+    let lasts = storm.between(30.0, 240.0);
+    storm.add(isolated_at, lasts, Whom::Leader, What::Isolate);
 }

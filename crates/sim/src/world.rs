@@ -8,6 +8,7 @@ use std::collections::BinaryHeap;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use primacy_model::Version;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -79,6 +80,8 @@ pub(crate) struct World {
     pub(crate) pulse_late_at: Instant,
     /// The leader that was replaced last because it was silent.
     pub(crate) deposed: Option<Deposed>,
+    /// The candidate that last made the first of two writes, and the version of the leader key that it may still replace.
+    pub(crate) half_taken_over: Option<(NodeId, Version)>,
     /// When a member took over from a silent leader last.
     pub(crate) taken_over_at: Option<Instant>,
     /// The node that the last fault aimed at the leader hit.
@@ -141,6 +144,7 @@ impl World {
             is_single_fault: false,
             pulse_late_at: Duration::ZERO,
             deposed: None,
+            half_taken_over: None,
             taken_over_at: None,
             last_hit: 0,
             trace: trace.then(Vec::new),

@@ -14,7 +14,7 @@ use primacy_model::{Cluster, MemberName};
 
 use crate::situation::Situation;
 
-/// Maximum time for which promises replace the lease. With the default `ttl`, the leader asks for the last time after a minute.
+/// Maximum time for which promises replace the lease. With default settings, the leader begins a clean shutdown after 70 s.
 pub(super) const MAX_DURATION: Duration = Duration::from_secs(90);
 
 /// Returns whether every bridge has ended that this member may not know of.

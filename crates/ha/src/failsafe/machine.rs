@@ -27,7 +27,7 @@ const PROMISE_MAX: Duration = Duration::from_secs(3600);
 pub(crate) struct PromiseRequests {
     /// The answers are awaited.
     is_pending: bool,
-    /// Time and `ttl` of the last request.
+    /// When the last request was sent, and for how long the leader may rely on its promises.
     last: Option<(Moment, Duration)>,
     /// The last renewal found no lock. The next one shows whether another member holds it.
     lapsed: bool,
@@ -78,6 +78,10 @@ impl Machine {
         asking.has_seen = cluster.has_failsafe;
         bridge::track_unsupported(&mut asking.unsupported, cluster);
         self.memory.failsafe.is_listed = cluster.failsafe.contains_key(&self.local.name);
+        if self.global.bridges_outages && self.failsafe_holds(now) {
+            // The store is back, and the bridge may end before the next regular renewal.
+            self.heartbeat.next_renewal = now;
+        }
     }
 
     /// Returns the value for `/failsafe`: all members with an address, or none if this leader will not ask for promises.
@@ -171,9 +175,12 @@ impl Machine {
         }
         let (seen, written) = (&self.asking.seen, &self.asking.written);
         let ttl = self.global.ttl;
+        let time_to_stop = self.global.loop_wait + self.global.retry_timeout;
         let members = if self.asking.emptied {
             Err("the mode was off a moment ago, and /failsafe may be empty".into())
-        } else if self.global.bridges_outages && now.since(since) + ttl > bridge::MAX_DURATION {
+        } else if self.global.bridges_outages
+            && now.since(since) + time_to_stop > bridge::MAX_DURATION
+        {
             Err(format!(
                 "the store has failed for {} s, and longer outages need failsafe_mode: true",
                 now.since(since).as_secs()
@@ -181,7 +188,11 @@ impl Machine {
         } else {
             failsafe::members_to_ask(&self.local.name, seen, written)
         };
-        self.asking.last = Some((now, ttl));
+        let relied_on = match self.global.bridges_outages {
+            true => ttl.min((since + bridge::MAX_DURATION).since(now)),
+            false => ttl,
+        };
+        self.asking.last = Some((now, relied_on));
         match members {
             Ok(members) => {
                 self.asking.is_pending = true;

@@ -50,6 +50,9 @@ impl Machine {
         }
         let done = outcome == StepOutcome::Done;
         self.log.last_failure.take_if(|_| done);
+        if done && let Step::Store(StoreStep::WriteSync(sync)) = &step {
+            self.amend_view(sync);
+        }
         if matches!(step, Step::Store(StoreStep::WriteSync(_))) && outcome != StepOutcome::Refused {
             self.memory.seal.may_claim_sync = false;
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use primacy_config::SynchronousMode;
-use primacy_model::Cluster;
+use primacy_model::{Cluster, SyncState};
 
 use super::{
     Action, CallbackEvent, Machine, Pass, RACE_VIEW_LIMIT, RENEWAL_RETRY, RETRY, STEPS_IN_A_ROW_MAX,
@@ -40,10 +40,12 @@ impl Machine {
         self.passes.next = self.passes.next_regular;
         let reused_until = self.reusable_until().filter(|until| now < *until);
         self.pass = Pass::Gathering {
-            cluster: reused_until.is_some(),
+            cluster: reused_until.is_some() || self.read.is_amended,
             server: false,
         };
-        if let Some(until) = reused_until {
+        if self.read.is_amended {
+            self.passes.rerun_requested = false;
+        } else if let Some(until) = reused_until {
             self.passes.next = self.passes.next.min(until);
             self.passes.rerun_requested = false;
         } else if self.read.is_pending {
@@ -84,6 +86,21 @@ impl Machine {
             .since(self.read.sent_at)
             .min(FAILOVER_VIEW_MAX_AGE);
         (is_failing_over && was_read).then(|| self.read.received_at + max_age)
+    }
+
+    /// Applies a confirmed removal from `/sync` to the view. Commits wait for the removed standby until the names have changed too,
+    /// and a read would only delay that.
+    pub(crate) fn amend_view(&mut self, sync: &SyncState) {
+        let is_primary = self.server.wal.as_ref().is_some_and(|wal| wal.is_primary());
+        if is_primary
+            && !self.read.is_pending
+            && let Some(view) = &mut self.view
+            && sync.standbys.len() < view.sync.standbys.len()
+        {
+            view.sync = sync.clone();
+            self.read.is_amended = true;
+            self.passes.acting_since = self.read.sent_at;
+        }
     }
 
     pub(crate) fn ask_for_view(&mut self, now: Moment, actions: &mut Vec<Action>) {
@@ -204,6 +221,7 @@ impl Machine {
 
     pub(crate) fn decide(&mut self, now: Moment, wall: Timestamp, actions: &mut Vec<Action>) {
         self.record_changes(now, wall, actions);
+        let is_amended = std::mem::take(&mut self.read.is_amended);
         let compared_at = self.compared_at;
         let before = self
             .read
@@ -227,6 +245,13 @@ impl Machine {
         }
         let situation = self.situation(promised.as_ref(), now, wall);
         let decision = decide(&situation);
+        let sets_names = matches!(
+            decision.step,
+            Step::Local(LocalStep::SetSynchronousStandbyNames(_))
+        );
+        if is_amended && !sets_names {
+            return self.restart_pass();
+        }
         if let Some((memory, compared_with)) = before
             && (!is_safe_on_cached_view(&decision.step)
                 || memory != self.memory

@@ -43,6 +43,8 @@ pub(crate) struct StoreRead {
     pub(crate) leader_changed: bool,
     /// The view comes from the watch. It suffices only to find that there is nothing to do.
     pub(crate) is_cached: bool,
+    /// The view contains a write of `/sync` that was not read back. It suffices only to change `synchronous_standby_names`.
+    pub(crate) is_amended: bool,
 }
 
 /// The timing of the HA loop, and what the current pass has collected.

@@ -64,7 +64,21 @@ pub(crate) fn demoted(world: &mut World, node: NodeId, how: &str) {
         .as_ref()
         .and_then(|sync| sync.leader.as_ref());
     let is_deposed = named.is_some_and(|name| World::node_of(name) != Some(node));
-    if undisturbed && !others && !is_deposed && world.now() <= at + ttl {
+    // A hang that has just ended remains a reason until the next probe.
+    let has_hung = agent
+        .machine
+        .server()
+        .0
+        .probes
+        .unanswered()
+        .next()
+        .is_some();
+    // A bridge may reach its limit before the renewal arrives.
+    let verdict = &agent.machine.memory().failsafe.verdict;
+    let is_too_late = agent.machine.global().bridges_outages
+        && matches!(verdict, Some(FailsafeVerdict::Refused(_)));
+    if undisturbed && !has_hung && !is_too_late && !others && !is_deposed && world.now() <= at + ttl
+    {
         let text = format!(
             "{} lived by promises until the store answered at {at:?}, and is not let lead on: {how}",
             World::name(node)

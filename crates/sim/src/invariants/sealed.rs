@@ -76,3 +76,14 @@ pub(crate) fn taken_over(world: &mut World, node: NodeId, ttl: Duration) {
     let text = format!("{} takes over from the leader {why}", World::name(node));
     world.violate("I5 liveness", text);
 }
+
+/// Checks that a deposed leader does not free itself from its standbys while the second write of the takeover can still apply.
+pub(crate) fn sync_replaced(world: &mut World, writer: NodeId) {
+    if let (Some((candidate, version)), Some(leader)) = (world.half_taken_over, &world.store.leader)
+        && (leader.value, leader.version) == (writer, version)
+    {
+        let (writer, candidate) = (World::name(writer), World::name(candidate));
+        let text = format!("{writer} writes /sync although {candidate} has deposed it");
+        world.violate("I2 no lost commit", text);
+    }
+}

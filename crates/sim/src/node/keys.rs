@@ -139,8 +139,14 @@ impl Keys for SimulatedKeys {
             && let KeyWrite::TakeOver(takeover, _) = &write
         {
             // The read before the two writes is omitted, because anything may happen after it.
-            let sync = takeover.sync.clone();
-            let first = self.request(by, move |world| world.write_sync(node, sync));
+            let (sync, leader) = (takeover.sync.clone(), takeover.leader);
+            let first = self.request(by, move |world| {
+                let done = world.write_sync(node, sync);
+                if done {
+                    world.half_taken_over = Some((node, leader));
+                }
+                done
+            });
             if !first.await? {
                 return Ok(None);
             }

@@ -125,7 +125,7 @@ fn failsafe_accepted_bridge_lasts_for_a_minute() {
     let failed = driver.now;
     assert!(!driver.pass_time(65 * SECOND, demotes));
     assert!(until(&driver) <= failed + 90 * SECOND);
-    assert!(driver.pass_time(15 * SECOND, demotes));
+    assert!(driver.pass_time(20 * SECOND, demotes));
     assert!(!driver.saw(kills));
 }
 

@@ -110,7 +110,7 @@ fn race_failsafe_applies_to_a_member_that_was_not_asked() {
 fn race_failsafe_applies_until_the_key_is_empty() {
     let off = || {
         failsafe(World::unlocked("pg2")).with(|w| {
-            w.global.failsafe_mode = false;
+            (w.global.failsafe_mode, w.global.bridges_outages) = (false, false);
             w.cluster.failsafe.remove("pg2");
             w.memory.failsafe.off_since = Some(NOW - Duration::from_secs(3600));
         })
