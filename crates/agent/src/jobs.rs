@@ -48,6 +48,8 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(1);
 const WAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct JobContext {
+    /// A promotion may give up on an archive that does not respond.
+    pub(crate) may_skip_archive: bool,
     pub(crate) server: Server,
     pub(crate) cancel: CancellationToken,
     pub(crate) progress: mpsc::UnboundedSender<JobProgress>,
@@ -455,8 +457,13 @@ async fn promote(context: &JobContext, job: &Job) -> Result<JobReport, postgres:
         context.server.clone(),
         context.lease.clone(),
     ));
+    if !context.may_skip_archive {
+        return Ok(JobReport::Done);
+    }
     let search = context.server.find_hanging_restore(context.retry_timeout);
     match context.cancel.run_until_cancelled(search).await {
+        // `on_role_change` must not announce a primary after the lock was lost.
+        _ if !context.lease.borrow().is_held(clock::now()) => Ok(JobReport::Cancelled),
         Some(Ok(Some(pid))) => restart_without_archive(context, pid).await,
         _ => Ok(JobReport::Done),
     }
@@ -551,6 +558,7 @@ mod tests {
         let (_leadership, lease) = watch::channel(lease);
         let context = JobContext {
             is_optional: false,
+            may_skip_archive: false,
             server: Server::new(settings),
             cancel: CancellationToken::new(),
             progress,

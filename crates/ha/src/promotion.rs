@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use crate::machine::Machine;
+
 /// Time between two signals to a startup process that may have missed the last one.
 pub const PROMOTION_WAKE_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum time for a promotion before its blockers are terminated. An unblocked promotion takes a tenth of it.
@@ -11,6 +13,18 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(1);
 /// Returns whether to terminate the blockers of a promotion that was requested `elapsed` ago.
 pub fn ends_promotion_blockers(elapsed: Duration) -> bool {
     elapsed >= BLOCKED_TIMEOUT
+}
+
+impl Machine {
+    /// Returns whether a promotion may give up on an archive that does not respond. It must not if the server gets its WAL from there,
+    /// or lacks more than `maximum_lag_on_failover`: the archive may then have much more.
+    pub fn may_skip_archive(&self) -> bool {
+        let (Some(wal), Some(view)) = (&self.server.wal, &self.view) else {
+            return false;
+        };
+        wal.receive_lsn >= wal.replay_lsn
+            && wal.position().behind(view.status.optime) <= self.global.maximum_lag_on_failover
+    }
 }
 
 #[cfg(test)]

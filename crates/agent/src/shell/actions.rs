@@ -342,6 +342,7 @@ impl Shell {
             post_bootstrap: bootstrap.and_then(|section| section.post_bootstrap.clone()),
             coordinator: self.coordinator(),
             fence: self.fencing.registration(),
+            may_skip_archive: self.machine.may_skip_archive(),
             is_optional: self.machine.job().is_some_and(|it| it.is_optional),
         };
         self.take_settings(self.settings(job_role(&job)));

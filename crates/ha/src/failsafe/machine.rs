@@ -37,12 +37,13 @@ pub(crate) struct PromiseRequests {
     last_written: Option<(BTreeMap<MemberName, String>, Moment)>,
     /// One of those writes empties the key.
     emptied: bool,
+    /// One of those writes marks the key as that of a bridge.
+    marked: bool,
     /// `/failsafe` as it was last seen.
     seen: BTreeMap<MemberName, String>,
     /// The key was there.
     has_seen: bool,
-    /// The members that prevent a bridge.
-    unsupported: BTreeSet<MemberName>,
+    support: bridge::Support,
 }
 
 impl Machine {
@@ -73,10 +74,11 @@ impl Machine {
             asking.written.clear();
             asking.last_written = None;
             asking.emptied = false;
+            asking.marked = false;
         }
         asking.seen.clone_from(&cluster.failsafe);
         asking.has_seen = cluster.has_failsafe;
-        bridge::track_unsupported(&mut asking.unsupported, cluster);
+        asking.support.record(cluster);
         self.memory.failsafe.is_listed = cluster.failsafe.contains_key(&self.local.name);
         if self.global.bridges_outages && self.failsafe_holds(now) {
             // The store is back, and the bridge may end before the next regular renewal.
@@ -84,11 +86,19 @@ impl Machine {
         }
     }
 
+    /// Records whether the view that has just arrived has a leader.
+    pub(crate) fn track_leaderless(&mut self, now: Moment) {
+        let period = &mut self.memory.failsafe.leaderless;
+        let is_unlocked = self.view.as_ref().is_some_and(Cluster::is_unlocked);
+        *period =
+            is_unlocked.then(|| bridge::extend(*period, self.read.sent_at, now, self.global.ttl));
+    }
+
     /// Returns the value for `/failsafe`: all members with an address, or none if this leader will not ask for promises.
     pub(crate) fn failsafe_members(&self, view: &Cluster) -> BTreeMap<MemberName, String> {
         let bridges = self.global.bridges_outages
             && self.global.standby_cluster.is_none()
-            && self.asking.unsupported.is_empty();
+            && self.asking.support.is_complete(view);
         if !self.global.failsafe_mode && !bridges {
             return BTreeMap::new();
         }
@@ -96,13 +106,18 @@ impl Machine {
         let mut map: BTreeMap<MemberName, String> = addresses
             .filter_map(|member| Some((member.name.clone(), member.data.api_url.clone()?)))
             .collect();
-        map.insert(self.local.name.clone(), self.local.api_url.clone());
+        let mark = if bridges { bridge::MARK } else { "" };
+        map.insert(self.local.name.clone(), self.local.api_url.clone() + mark);
         map
     }
 
     /// Empties `/failsafe` before the leader key is released, so that no member waits for the end of a bridge.
     pub(crate) fn end_bridging(&mut self, now: Moment, actions: &mut Vec<Action>) {
-        if self.global.bridges_outages && self.memory.failsafe.is_listed {
+        // A member that releases a lock which it did not want has no lease, and another leader may rely on the key.
+        if self.global.bridges_outages
+            && self.memory.failsafe.is_listed
+            && self.lease != Lease::None
+        {
             self.write_failsafe(BTreeMap::new(), now, actions);
         }
     }
@@ -119,6 +134,7 @@ impl Machine {
         let entries = map.iter().map(|(name, url)| (name.clone(), url.clone()));
         asking.written.extend(entries);
         asking.emptied |= map.is_empty();
+        asking.marked |= bridge::is_marked(&map);
         asking.last_written = Some((map.clone(), now));
         actions.push(Action::WriteFailsafe(map));
     }
@@ -175,12 +191,12 @@ impl Machine {
         }
         let (seen, written) = (&self.asking.seen, &self.asking.written);
         let ttl = self.global.ttl;
+        let is_limited =
+            self.global.bridges_outages || self.asking.marked || bridge::is_marked(seen);
         let time_to_stop = self.global.loop_wait + self.global.retry_timeout;
         let members = if self.asking.emptied {
             Err("the mode was off a moment ago, and /failsafe may be empty".into())
-        } else if self.global.bridges_outages
-            && now.since(since) + time_to_stop > bridge::MAX_DURATION
-        {
+        } else if is_limited && now.since(since) + time_to_stop > bridge::MAX_DURATION {
             Err(format!(
                 "the store has failed for {} s, and longer outages need failsafe_mode: true",
                 now.since(since).as_secs()
@@ -188,7 +204,7 @@ impl Machine {
         } else {
             failsafe::members_to_ask(&self.local.name, seen, written)
         };
-        let relied_on = match self.global.bridges_outages {
+        let relied_on = match is_limited {
             true => ttl.min((since + bridge::MAX_DURATION).since(now)),
             false => ttl,
         };

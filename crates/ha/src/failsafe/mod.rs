@@ -20,7 +20,7 @@
 //! So `r + ttl >= t + ttl` ends no earlier than the right to write, as long as two clocks drift apart by less than
 //! that half second within `ttl`.
 
-pub(crate) mod bridge;
+mod bridge;
 pub(crate) mod machine;
 pub(crate) mod state;
 #[cfg(test)]
@@ -265,7 +265,7 @@ pub(crate) fn others_may_have_promised(
         false => (cluster.failover.as_ref())
             .is_some_and(|request| request.is_switchover() || may_be_relied_on(s)),
     };
-    if !concerned || bridge::has_ended(s) || others().next().is_none() {
+    if !concerned || bridge::has_ended(s, cluster) || others().next().is_none() {
         return Ok(false);
     }
     let Some(peers) = s.peers else {
@@ -314,7 +314,7 @@ pub(crate) fn nobody_leads_by_promises(
     cluster: &Cluster,
     everybody: impl FnOnce() -> BTreeMap<MemberName, String>,
 ) -> RuleResult<bool> {
-    if bridge::has_ended(s) {
+    if bridge::has_ended(s, cluster) {
         return Ok(true);
     }
     let Some(peers) = s.peers else {

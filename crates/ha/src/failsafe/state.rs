@@ -20,6 +20,8 @@ pub struct Failsafe {
     pub off_since: Option<Moment>,
     /// `/failsafe` named this member when it was last read.
     pub is_listed: bool,
+    /// The period, up to the last read, in which the store is known to have had no leader.
+    pub leaderless: Option<(Moment, Moment)>,
 }
 
 /// The result of asking all members for their promises.

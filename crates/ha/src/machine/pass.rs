@@ -134,6 +134,7 @@ impl Machine {
     pub(crate) fn has_view(&mut self, now: Moment) {
         self.read.is_pending = false;
         self.read.received_at = now;
+        self.track_leaderless(now);
         if let Pass::Gathering { cluster, .. } = &mut self.pass {
             *cluster = true;
         }
@@ -165,6 +166,7 @@ impl Machine {
                 self.take_configuration(&cluster, now, actions);
                 self.view = Some(cluster);
                 self.read.received_at = now;
+                self.track_leaderless(now);
             }
             Err(reason) => {
                 actions.push(Action::Log(LogLevel::Warning, reason));

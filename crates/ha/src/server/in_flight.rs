@@ -87,7 +87,7 @@ pub(crate) fn decide(
         return Ok(Step::CancelJob);
     }
 
-    if job.job == Job::Promote && !owner && !s.global.pause {
+    if job.job == Job::Promote && !owner {
         why.record(
             Rule::StartLockLost,
             "the lock was lost before the promotion",

@@ -163,20 +163,6 @@ fn failsafe_refused_bridge_if_the_mode_is_set_to_false() {
 }
 
 #[test]
-fn race_failsafe_unlisted_member_waits_for_the_end_of_a_bridge() {
-    let mut driver = bridging("pg2", None);
-    driver
-        .cluster
-        .failsafe
-        .insert("pg1".into(), "http://pg1:8008/patroni".into());
-    driver.cluster.leader = None;
-    driver.peers.clear();
-    let promotes = |action: &Action| matches!(action, Action::StartJob(Job::Promote));
-    assert!(!driver.pass_time(89 * SECOND, promotes));
-    assert!(driver.pass_time(15 * SECOND, promotes));
-}
-
-#[test]
 fn failsafe_accepted_counts_from_before_the_request() {
     let mut driver = leading();
     driver.reachable = false;
@@ -697,4 +683,54 @@ fn switch(driver: &mut Driver, mode: bool) {
     let config = driver.cluster.config.as_mut().expect("a configuration");
     config.value.insert("failsafe_mode".into(), json!(mode));
     config.version = Version(config.version.0 + 1);
+}
+
+#[test]
+fn race_failsafe_unlisted_member_waits_for_the_end_of_a_bridge() {
+    let promotes = |action: &Action| matches!(action, Action::StartJob(Job::Promote));
+    for (mark, ends) in [("?bridge=1", true), ("", false)] {
+        let mut driver = bridging("pg2", None);
+        let url = format!("http://pg1:8008/patroni{mark}");
+        driver.cluster.failsafe.insert("pg1".into(), url);
+        driver.cluster.leader = None;
+        driver.peers.clear();
+        // Another member may have led, and begun a bridge, while the store was unreachable.
+        for reachable in [true, false, true] {
+            driver.reachable = reachable;
+            assert!(!driver.pass_time(89 * SECOND, promotes));
+        }
+        assert_eq!(driver.pass_time(15 * SECOND, promotes), ends);
+    }
+}
+
+#[test]
+fn failsafe_ask_is_omitted_while_an_unknown_member_has_a_slot() {
+    let mut driver = bridging("pg1", None);
+    assert_eq!(driver.cluster.failsafe.len(), 3);
+    driver
+        .cluster
+        .status
+        .retain_slots
+        .extend(["pg4".to_owned()]);
+    driver.pass_time(TTL, demotes);
+    assert!(driver.cluster.failsafe.is_empty());
+}
+
+#[test]
+fn failsafe_promised_member_leaves_the_key_of_a_bridge() {
+    let mut driver = bridging("pg2", None);
+    driver.cluster.failsafe = bridging("pg1", None).cluster.failsafe;
+    post(
+        &mut driver,
+        FailsafeLeader {
+            is_bridging: true,
+            ..asking("pg1")
+        },
+    );
+    driver.cluster.leader = Some(world::leader("pg2"));
+    driver.pass_time(TTL / 2, demotes);
+    assert_eq!(
+        (driver.cluster.leader, driver.cluster.failsafe.len()),
+        (None, 3)
+    );
 }

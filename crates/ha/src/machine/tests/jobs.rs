@@ -224,3 +224,15 @@ fn a_standby_that_was_started_is_not_taken_for_crashed_by_the_look_of_somebody_e
     let process = Process::Running(world::POSTMASTER);
     assert_eq!(driver.machine.server().0.process, process);
 }
+
+#[test]
+fn only_a_current_streaming_standby_may_skip_the_archive() {
+    for (streamed, lag, expected) in [(true, 0, true), (false, 0, false), (true, 1 << 30, false)] {
+        let mut driver = Driver::starting(World::of("pg2"));
+        let wal = driver.server.wal.as_mut().expect("a running server");
+        wal.receive_lsn.0 = if streamed { wal.replay_lsn.0 } else { 0 };
+        driver.cluster.status.optime.0 = wal.replay_lsn.0 + lag;
+        driver.rest();
+        assert_eq!(driver.machine.may_skip_archive(), expected);
+    }
+}
