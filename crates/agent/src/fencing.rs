@@ -307,6 +307,7 @@ impl FenceSupervisor {
             _ if result.is_err() => FenceState::Failed,
             Some(Status::Armed) => FenceState::Armed,
             Some(Status::Fired) => FenceState::Fired,
+            // The fence refuses an invalid message, a timer that it cannot set, and a target that has exited.
             // A refusal is a failure only if the target still exists.
             Some(Status::Refused) if self.wanted().target().is_some_and(lives) => {
                 FenceState::Failed

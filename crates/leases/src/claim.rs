@@ -48,7 +48,7 @@ impl<K: Keys> Leases<K> {
         Ok(())
     }
 
-    pub(crate) async fn renew_claim(&self, by: K::Instant) -> Result<(), KeyError> {
+    pub(crate) async fn renew_bootstrap_claim(&self, by: K::Instant) -> Result<(), KeyError> {
         let mut claim = self.claim.lock().await;
         if let Some((lease, _)) = claim.as_ref()
             && let Renewal::Lost = self.keys.renew(lease, by).await?

@@ -36,7 +36,7 @@ struct Lease<K: Keys> {
     ttl: Duration,
     /// When the last successful grant or renewal was sent.
     renewed_at: K::Instant,
-    /// The response showed that the mirror was up to date.
+    /// The response showed that the mirror, the cluster view that the watch maintains, was up to date.
     confirms_mirror: bool,
 }
 

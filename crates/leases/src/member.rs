@@ -19,7 +19,7 @@ impl<K: Keys> Leases<K> {
         ttl: Duration,
         by: K::Instant,
     ) -> Result<(), KeyError> {
-        self.renew_claim(by).await?;
+        self.renew_bootstrap_claim(by).await?;
         let share = |lease: &Lease<K>| Lease {
             id: lease.id.clone(),
             confirms_mirror: false,

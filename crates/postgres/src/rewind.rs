@@ -113,7 +113,7 @@ impl Server {
         let needed = match &changed_modes {
             Ok(unlocked) => {
                 let locked = &unlocked.locked;
-                self.first_needed(&source.conninfo, locked, until.deadline)
+                self.first_blocking_file(&source.conninfo, locked, until.deadline)
                     .await?
             }
             Err(Error::File { path, .. }) => Some(path.clone()),
@@ -305,8 +305,8 @@ impl Server {
         }
     }
 
-    /// Returns the first of these files in the data directory that the source has as well.
-    async fn first_needed(
+    /// Returns the first of these read-only files that the source has too. pg_rewind fails on those, and removes the others.
+    async fn first_blocking_file(
         &self,
         source: &Conninfo,
         files: &[PathBuf],

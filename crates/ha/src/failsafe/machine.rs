@@ -1,6 +1,6 @@
 //! Failsafe mode beside the heartbeat (the rules and why they are safe: `mod.rs`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;

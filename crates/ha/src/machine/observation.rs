@@ -263,7 +263,7 @@ impl Machine {
             self.memory.divergence.former_primary = false;
             if matches!(
                 self.memory.rewind,
-                RewindState::Check { .. } | RewindState::FitsSoFar | RewindState::Succeeded
+                RewindState::Check { .. } | RewindState::AwaitingReplay | RewindState::Succeeded
             ) {
                 self.memory.rewind = RewindState::NotNeeded;
             }
@@ -302,7 +302,7 @@ impl Machine {
         });
         let open = matches!(
             self.memory.rewind,
-            RewindState::Initial | RewindState::Check { .. } | RewindState::FitsSoFar
+            RewindState::Initial | RewindState::Check { .. } | RewindState::AwaitingReplay
         );
         self.memory.divergence.found_earlier = self.server.diverged && open && !refuted;
         let holds = self.memory.divergence.found_earlier || self.memory.has_diverged();
@@ -321,7 +321,7 @@ impl Machine {
         let found = matches!(
             self.memory.rewind,
             RewindState::Initial
-                | RewindState::FitsSoFar
+                | RewindState::AwaitingReplay
                 | RewindState::NotNeeded
                 | RewindState::Succeeded
         );

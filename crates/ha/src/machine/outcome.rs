@@ -316,7 +316,7 @@ impl Machine {
                 self.memory.rewind = match (report, self.memory.rewind) {
                     (JobReport::Compared(Some(true)), _) => RewindState::Needed,
                     (JobReport::Compared(Some(false)), _) if self.is_standby_at_rest() => {
-                        RewindState::FitsSoFar
+                        RewindState::AwaitingReplay
                     }
                     (JobReport::Compared(Some(false)), _) => RewindState::NotNeeded,
                     (

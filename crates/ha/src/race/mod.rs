@@ -208,6 +208,7 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
         );
         return Ok(same);
     }
+    // Only a primary has this value.
     if let Some(timeline) = wal.timeline {
         why.record(
             Rule::RaceCurrentPrimary,
@@ -247,7 +248,8 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
             format!("watchdog.mode is required: {problem}"),
         );
     }
-    // This applies even if failsafe mode is now off. A leader without the store learns that only from the members in `/failsafe`.
+    // This applies even if failsafe mode is now off. A leader without the store learns of the change only
+    // when a member in `/failsafe` refuses to promise.
     if !cluster.failsafe.is_empty()
         && !cluster.failsafe.contains_key(s.me())
         && !failsafe::nobody_leads_by_promises(s, cluster, || race_members(s, cluster))?
@@ -255,7 +257,7 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
         return no(
             Rule::RaceFailsafe,
             format!(
-                "I am not in /failsafe, and not all who are tell that they neither lead nor promised: {}",
+                "I am not in /failsafe, and one of its members may be a primary or bound by a failsafe promise: {}",
                 listed(cluster.failsafe.keys())
             ),
         );
@@ -274,7 +276,7 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
     }
     let old_leader = s.last_healthy.and_then(Cluster::leader_name);
     let compared = match s.memory.rewind {
-        RewindState::Check { .. } | RewindState::FitsSoFar => false,
+        RewindState::Check { .. } | RewindState::AwaitingReplay => false,
         // An agent that has not seen a leader does not know which one its server followed, and a former primary has not
         // followed any.
         RewindState::Initial => old_leader.is_some() && !s.memory.divergence.former_primary,

@@ -67,7 +67,7 @@ impl<'a> Primary<'a> {
 pub(crate) fn is_to_be_compared(s: &Situation<'_>) -> bool {
     let streams = receives(s);
     let unknown = match s.memory.rewind {
-        RewindState::Check { .. } | RewindState::FitsSoFar => true,
+        RewindState::Check { .. } | RewindState::AwaitingReplay => true,
         RewindState::Initial => !streams,
         _ => false,
     };
@@ -109,14 +109,14 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     let (retry, tries_before_start) = primary.time_limit(s);
     let stopped = !s.server.process.is_alive();
     match s.memory.rewind {
-        RewindState::FitsSoFar if stopped => {
+        RewindState::AwaitingReplay if stopped => {
             why.record(
                 Rule::DivergenceStartFirst,
                 "the control file fits; how far the WAL goes is known once it is replayed",
             );
             None
         }
-        RewindState::FitsSoFar => check(s, &primary, why),
+        RewindState::AwaitingReplay => check(s, &primary, why),
         RewindState::Initial if stopped => check(s, &primary, why),
         RewindState::Check { undecided: None } => check(s, &primary, why),
         RewindState::Check {

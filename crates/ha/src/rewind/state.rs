@@ -16,7 +16,7 @@ pub enum RewindState {
     },
     /// The position in a stopped standby's control file is part of the leader's history. Only replay shows whether its WAL goes further, so
     /// it must not stream until then.
-    FitsSoFar,
+    AwaitingReplay,
     /// The local WAL has diverged.
     Needed,
     /// The local WAL has not diverged.

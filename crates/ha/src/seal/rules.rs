@@ -1,4 +1,5 @@
-//! When a member seals, and which member replaces the leader.
+//! Decides when a standby seals, and which member replaces the leader. A seal is a promise to receive no WAL until `/sync` has a later
+//! version.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -107,7 +108,7 @@ fn request(cluster: &Cluster) -> Option<SealRequest> {
 fn closed(s: &Situation<'_>, cluster: &Cluster) -> Option<String> {
     let leader = cluster.leader_name()?;
     let promise = s.memory.failsafe.promise.as_ref();
-    let silent = cluster.members.iter().find(|member| !member.data.seals);
+    let unsupported = cluster.members.iter().find(|member| !member.data.seals);
     let seen = s.memory.seal.leader_since.as_ref();
     let is_new =
         seen.is_none_or(|(name, since)| name != leader || s.now.since(*since) < s.global.ttl);
@@ -132,7 +133,7 @@ fn closed(s: &Situation<'_>, cluster: &Cluster) -> Option<String> {
     } else if !cluster.failsafe.is_empty() && !cluster.failsafe.contains_key(s.me()) {
         // Without the store, the leader continues if all members in /failsafe accept it. It would not ask this one.
         "this member is not in /failsafe"
-    } else if let Some(member) = silent {
+    } else if let Some(member) = unsupported {
         return Some(format!(
             "{} does not support faster failovers (another version, or synchronous_commit is off)",
             member.name
@@ -379,6 +380,7 @@ fn take_over(s: &Situation<'_>, cluster: &Cluster, leader: &MemberName) -> Optio
 
 /// Changes a step so that a sealed member receives no WAL by it.
 pub(crate) fn without_upstream(s: &Situation<'_>, step: Step) -> Step {
+    // Without transactions, a takeover writes `/sync` first, which ends all seals. WAL is refused until the leader key follows.
     let sealed = match s.store {
         StoreView::Seen(cluster) => {
             s.memory.seal.current(cluster).is_some() || two_writes::successor(s, cluster).is_some()

@@ -82,7 +82,7 @@ impl Machine {
             self.memory.divergence.remote_compared_at = None;
             if matches!(
                 self.memory.rewind,
-                RewindState::Check { .. } | RewindState::FitsSoFar | RewindState::Succeeded
+                RewindState::Check { .. } | RewindState::AwaitingReplay | RewindState::Succeeded
             ) {
                 self.memory.rewind = RewindState::NotNeeded;
             }
