@@ -31,7 +31,7 @@ fn a_seed_is_one_run_to_the_letter() {
     }
 }
 
-/// Those by which the mutants are found. Themes begin after 120, and further faults at 990,000 and 10,000,000.
+///  Themes begin after 120, and further faults at 990,000 and 10,000,000.
 const ALWAYS: [RangeInclusive<u64>; 11] = [
     1..=38,
     48..=48,

@@ -47,7 +47,7 @@ kinds! {
     NoCandidate "cluster.no-candidate" Critical: "No member would win the leader race if the leader were lost now."
         => "Remove the obstacle that the text names for one of the members, or add a member.";
     NotPromoted "cluster.not-promoted" Critical: "The leader is still read-only, because replay has not ended or `pre_promote` still runs."
-        => "The agent ends queries that block replay. A `restore_command` or a script that hangs must end first.";
+        => "The agent ends queries that block replay. Check whether `restore_command` or a script hangs.";
     Untested "cluster.untested" Warning: "The leader has not changed for 180 days. Only `check` reports it."
         => "Run `primacy drill`.";
     Versions "cluster.versions" Warning: "The members run different releases of PostgreSQL. Only `check` reports it."
