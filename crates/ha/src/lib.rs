@@ -41,6 +41,7 @@ pub use decision::{
     Address, BackgroundStep, Decision, DemotionMode, Exit, InitializePrecondition, Job, LocalStep,
     LogLevel, Reason, Remote, Source, Step, StopMode, StopReason, StoreStep, Upstream,
 };
+pub use failsafe::bridge::bridge_delay;
 pub use failsafe::state::{
     Failsafe, FailsafeAnswer, FailsafeLeader, FailsafePromise, FailsafeReply, FailsafeVerdict,
 };

@@ -35,7 +35,7 @@ use crate::{Error, Server};
 
 const NAME: &str = "synchronous_standby_names";
 /// Time between two queries while a condition in the server is waited for.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum time that the names may delay a promotion. A server that is not busy needs a tenth of a second.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum age of the statistics that PostgreSQL before version 15 shows: half a second, and a margin.

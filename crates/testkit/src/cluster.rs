@@ -769,11 +769,13 @@ impl TestCluster {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let mut command = tokio::process::Command::from(command);
-        let output =
-            tokio::time::timeout(Duration::from_secs(90), command.kill_on_drop(true).output())
-                .await
-                .map_err(|_| anyhow!("`{}` did not end", arguments.join(" ")))?
-                .with_context(|| format!("cannot run {}", control.program.display()))?;
+        let output = tokio::time::timeout(
+            Duration::from_secs(150),
+            command.kill_on_drop(true).output(),
+        )
+        .await
+        .map_err(|_| anyhow!("`{}` did not end", arguments.join(" ")))?
+        .with_context(|| format!("cannot run {}", control.program.display()))?;
         Ok(output)
     }
 

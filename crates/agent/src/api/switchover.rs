@@ -262,12 +262,14 @@ impl Api {
         global: &GlobalConfig,
         before: Option<&MemberName>,
     ) -> Answer {
-        let limit = 2 * global.loop_wait.max(Duration::from_secs(10));
-        let deadline = Instant::now() + limit;
-        while Instant::now() < deadline {
+        let usual = 2 * global.loop_wait.max(Duration::from_secs(10));
+        let (began, mut limit) = (Instant::now(), usual);
+        while began.elapsed() < limit {
+            let deadline = began + limit;
             tokio::time::sleep(POLL_INTERVAL).await;
             match self.read_store(deadline.min(self.store_deadline())).await {
                 Ok(cluster) => {
+                    limit = limit.max(usual + primacy_ha::bridge_delay(&cluster));
                     if let Some(answer) = request.outcome(before, &cluster) {
                         return answer;
                     }

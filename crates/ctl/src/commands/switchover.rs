@@ -302,6 +302,7 @@ async fn ask_member(remote: &Remote, cluster: &Cluster, plan: &Plan) -> Result<A
         .loop_wait
         .max(Duration::from_secs(10))
         * 2
+        + primacy_ha::bridge_delay(cluster)
         + REQUEST_TIMEOUT;
     let post = |endpoint| {
         remote

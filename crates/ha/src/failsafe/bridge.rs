@@ -27,6 +27,14 @@ pub(super) fn is_marked(members: &BTreeMap<MemberName, String>) -> bool {
     members.values().any(|url| url.ends_with(MARK))
 }
 
+/// Returns the maximum time for which a candidate waits for the end of a bridge.
+pub fn bridge_delay(cluster: &Cluster) -> Duration {
+    match cluster.is_unlocked() && is_marked(&cluster.failsafe) {
+        true => MAX_DURATION,
+        false => Duration::ZERO,
+    }
+}
+
 /// Returns whether every bridge has ended that this member may not know of.
 pub(super) fn has_ended(s: &Situation<'_>, cluster: &Cluster) -> bool {
     let leaderless = s.memory.failsafe.leaderless;

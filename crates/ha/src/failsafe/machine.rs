@@ -193,7 +193,11 @@ impl Machine {
         let ttl = self.global.ttl;
         let is_limited =
             self.global.bridges_outages || self.asking.marked || bridge::is_marked(seen);
-        let time_to_stop = self.global.loop_wait + self.global.retry_timeout;
+        let time_to_stop = match self.view {
+            // The store can be read again, so a renewal is about to succeed.
+            Some(_) => self.global.retry_timeout,
+            None => self.global.retry_timeout + self.global.loop_wait,
+        };
         let members = if self.asking.emptied {
             Err("the mode was off a moment ago, and /failsafe may be empty".into())
         } else if is_limited && now.since(since) + time_to_stop > bridge::MAX_DURATION {

@@ -20,7 +20,7 @@
 //! So `r + ttl >= t + ttl` ends no earlier than the right to write, as long as two clocks drift apart by less than
 //! that half second within `ttl`.
 
-mod bridge;
+pub(crate) mod bridge;
 pub(crate) mod machine;
 pub(crate) mod state;
 #[cfg(test)]

@@ -76,7 +76,7 @@ fn every_refusal_in_a_race_states_its_values() {
                 w.cluster.failsafe = [(MemberName::from("pg9"), "http://pg9".to_owned())].into();
             }),
             Rule::RaceFailsafe,
-            "neither lead nor promised: pg9",
+            "failsafe promise: pg9",
         ),
         (
             World::unlocked("pg2").silence().sync("pg1", &["pg3"]),
