@@ -10,7 +10,9 @@ on_both_stores!(store_loses_quorum);
 
 /// The primary cannot renew its lease, and must stop accepting writes before it expires.
 async fn store_loses_quorum(store: StoreKind) -> Result<()> {
-    let mut cluster = crate::cluster(store).start().await?;
+    // The members would otherwise bridge the outage.
+    let builder = crate::cluster(store).dynamic("failsafe_mode", false.into());
+    let mut cluster = builder.start().await?;
     let writer = cluster.writer().await?;
     let mut writers = cluster.direct_writers();
 
