@@ -60,7 +60,8 @@ impl World {
             self.pulse_late_at = self.now();
         }
         let responds = delay < interval && self.responds(task.node, leader);
-        self.agent_after(task, interval, move |world| {
+        // The model records a response only with the next pulse. That must stay below half of the timeout on a fast clock too.
+        self.agent_after(task, interval - interval / 250, move |world| {
             let now = world.nodes[task.node].moment(world.now());
             let Some(agent) = world.nodes[task.node].agent.as_mut() else {
                 return;

@@ -463,6 +463,13 @@ impl Machine {
         {
             self.passes.next = self.passes.next.min(promise.until);
         }
+        // The watch may be connected to the leader's host, and then reports no successor.
+        if let Some(silence) = &self.memory.seal.silence
+            && silence.is_suspicious
+            && now.since(silence.since) < self.global.ttl
+        {
+            self.passes.next = self.passes.next.min(now + RETRY);
+        }
         self.due_restart(now, wall, actions);
         self.write_status(now, actions);
         if self.view.is_some() {

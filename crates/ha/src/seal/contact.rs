@@ -22,6 +22,8 @@ pub struct Contact {
     /// Doubled by each wrong suspicion, so that a member with a bad connection does not depose one leader after the other.
     factor: u32,
     suspected_at: Option<Moment>,
+    /// The leader whose return has last doubled the factor.
+    doubled_for: Option<MemberName>,
 }
 
 impl Contact {
@@ -67,11 +69,22 @@ impl Contact {
         if self.suspected_at.is_none_or(|at| now.since(at) >= CALM) {
             self.factor = 1;
         }
+        // A deposed leader may respond again before this member learns of its successor. That suspicion was right.
+        let is_recent = self.suspected_at.is_some_and(|at| now.since(at) < ttl);
+        if self
+            .doubled_for
+            .take_if(|name| !is_recent || name != leader)
+            .is_some()
+            && is_recent
+        {
+            self.factor = (self.factor / 2).max(1);
+        }
         let silence = now.since(self.last);
         if silence < timeout / 2 {
             let before = self.reported.take()?;
             if before.is_suspicious && before.leader == *leader {
                 self.factor = self.factor.saturating_mul(2);
+                self.doubled_for = Some(before.leader);
             }
             return Some(Event::LeaderResponds);
         }
@@ -100,32 +113,37 @@ mod tests {
     const TTL: Duration = Duration::from_secs(20);
 
     /// Exchanges messages four times per second and returns when the machine was told what.
-    fn told(contact: &mut Contact, from: u64, to: u64, responds: bool) -> Vec<(u64, &'static str)> {
+    fn events(
+        contact: &mut Contact,
+        from: u64,
+        to: u64,
+        responds: bool,
+    ) -> Vec<(u64, &'static str)> {
         let pg1: MemberName = "pg1".into();
-        let mut told = Vec::new();
+        let mut events = Vec::new();
         for millis in (from..to).step_by(250) {
             let now = Moment(Duration::from_millis(millis));
             let response = responds.then_some(now);
             match contact.record(Some(&pg1), response, TIMEOUT, TTL, now) {
                 Some(Event::LeaderSilent(silence)) if silence.is_suspicious => {
-                    told.push((millis, "suspicious"));
+                    events.push((millis, "suspicious"));
                 }
-                Some(Event::LeaderSilent(_)) => told.push((millis, "silent")),
-                Some(_) => told.push((millis, "responds")),
+                Some(Event::LeaderSilent(_)) => events.push((millis, "silent")),
+                Some(_) => events.push((millis, "responds")),
                 None => {}
             }
         }
-        told
+        events
     }
 
     #[test]
     fn silence_is_reported_after_half_of_the_timeout_and_after_the_timeout() {
         let mut contact = Contact::default();
-        assert_eq!(told(&mut contact, 0, 10_000, true), []);
-        let silent = told(&mut contact, 10_000, 15_000, false);
+        assert_eq!(events(&mut contact, 0, 10_000, true), []);
+        let silent = events(&mut contact, 10_000, 15_000, false);
         assert_eq!(silent, [(10_250, "silent"), (10_750, "suspicious")]);
         assert_eq!(
-            told(&mut contact, 15_000, 16_000, true),
+            events(&mut contact, 15_000, 16_000, true),
             [(15_000, "responds")]
         );
     }
@@ -133,29 +151,41 @@ mod tests {
     #[test]
     fn a_wrong_suspicion_doubles_the_timeout_for_a_while() {
         let mut contact = Contact::default();
-        told(&mut contact, 0, 1_000, true);
-        told(&mut contact, 1_000, 3_000, false);
-        told(&mut contact, 3_000, 10_000, true);
-        let again = told(&mut contact, 10_000, 13_000, false);
+        events(&mut contact, 0, 1_000, true);
+        events(&mut contact, 1_000, 3_000, false);
+        events(&mut contact, 3_000, 10_000, true);
+        let again = events(&mut contact, 10_000, 13_000, false);
         assert_eq!(again, [(10_250, "silent"), (11_750, "suspicious")]);
-        told(&mut contact, 13_000, 700_000, true);
-        let later = told(&mut contact, 700_000, 703_000, false);
+        events(&mut contact, 13_000, 700_000, true);
+        let later = events(&mut contact, 700_000, 703_000, false);
         assert_eq!(later, [(700_250, "silent"), (700_750, "suspicious")]);
+    }
+
+    #[test]
+    fn the_return_of_a_deposed_leader_is_no_wrong_suspicion() {
+        for (until, backs_off) in [(5_000, false), (60_000, true)] {
+            let mut contact = Contact::default();
+            events(&mut contact, 0, 3_000, false);
+            events(&mut contact, 3_000, until, true);
+            let now = Moment(Duration::from_millis(until));
+            contact.record(Some(&"pg2".into()), Some(now), TIMEOUT, TTL, now);
+            assert_eq!(contact.is_backing_off(), backs_off);
+        }
     }
 
     #[test]
     fn a_silence_that_is_not_measured_is_withdrawn() {
         let mut contact = Contact::default();
-        told(&mut contact, 0, 2_000, false);
+        events(&mut contact, 0, 2_000, false);
         assert!(matches!(contact.suspend(), Some(Event::LeaderResponds)));
         assert!(contact.suspend().is_none());
-        assert_eq!(told(&mut contact, 2_000, 2_500, false), []);
+        assert_eq!(events(&mut contact, 2_000, 2_500, false), []);
     }
 
     #[test]
     fn a_frozen_member_suspects_nobody_when_it_wakes() {
         let mut contact = Contact::default();
-        told(&mut contact, 0, 1_000, true);
-        assert_eq!(told(&mut contact, 60_000, 60_500, false), []);
+        events(&mut contact, 0, 1_000, true);
+        assert_eq!(events(&mut contact, 60_000, 60_500, false), []);
     }
 }
