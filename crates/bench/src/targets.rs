@@ -20,6 +20,9 @@ const TTL: Duration = Duration::from_secs(20);
 /// Duration of a fault of the store.
 const STORE_FAULT: Duration = Duration::from_secs(40);
 
+/// Time until a client tries a standby again.
+const RETRY_DELAY: Duration = Duration::from_millis(15);
+
 /// Clusters that exist at the same time. They mostly wait.
 const CLUSTERS: usize = 4;
 
@@ -134,7 +137,9 @@ async fn outages(
         let leader = cluster.leader().await?;
         let members = cluster.agents.iter().zip(&mut numbers);
         let writers: Vec<Writer> = members
-            .map(|(agent, number)| Writer::start(number, Target::Server(agent.postgres_port)))
+            .map(|(agent, number)| {
+                Writer::with_retry(number, Target::Server(agent.postgres_port), RETRY_DELAY)
+            })
             .collect();
         writers[leader]
             .wait_progress(cluster.timing.failover())

@@ -48,11 +48,17 @@ pub struct Writer {
 impl Writer {
     /// Starts a writer with the id `number`. It retries until the ledger table exists.
     pub fn start(number: i32, target: Target) -> Self {
+        Self::with_retry(number, target, RETRY_DELAY)
+    }
+
+    /// Starts a writer that waits for `retry` if a standby refuses its write. That limits the precision of a measured outage.
+    pub fn with_retry(number: i32, target: Target, retry: Duration) -> Self {
         let shared = Arc::new(Mutex::new(Ledger::default()));
         let (stop, stopped) = watch::channel(false);
         let task = tokio::spawn(write_until_stopped(
             number,
             target,
+            retry,
             Arc::clone(&shared),
             stopped,
         ));
@@ -99,6 +105,7 @@ fn lock(shared: &Mutex<Ledger>) -> std::sync::MutexGuard<'_, Ledger> {
 async fn write_until_stopped(
     number: i32,
     target: Target,
+    retry: Duration,
     shared: Arc<Mutex<Ledger>>,
     mut stopped: watch::Receiver<bool>,
 ) {
@@ -113,9 +120,7 @@ async fn write_until_stopped(
         };
         let pause = match write(&mut client, &target, entry, &shared).await {
             Ok(()) => WRITE_INTERVAL,
-            Err(error) if matches!(target, Target::Server(_)) && is_read_only(&error) => {
-                RETRY_DELAY
-            }
+            Err(error) if matches!(target, Target::Server(_)) && is_read_only(&error) => retry,
             Err(_) => {
                 client = None;
                 RETRY_DELAY
