@@ -47,6 +47,8 @@ enum Fault {
 enum Variant {
     Quorum,
     Embedded,
+    /// The store runs on hosts of its own.
+    StoreApart,
 
     /// Each request to the store takes 500 ms longer.
     DistantStore,
@@ -56,8 +58,10 @@ type Case = (&'static str, Fault, &'static [Variant]);
 
 #[rustfmt::skip]
 const CASES: &[Case] = &[
-    ("host lost", Fault::HostLost, &[]),
-    ("host lost, quorum mode", Fault::HostLost, &[Variant::Quorum]),
+    ("host lost, etcd elsewhere", Fault::HostLost, &[Variant::StoreApart]),
+    ("host lost, etcd elsewhere, quorum mode", Fault::HostLost, &[Variant::StoreApart, Variant::Quorum]),
+    ("host lost with a member of etcd", Fault::HostLost, &[]),
+    ("host lost with a member of etcd, quorum mode", Fault::HostLost, &[Variant::Quorum]),
     ("host lost, embedded store", Fault::HostLost, &[Variant::Embedded]),
     ("host lost, store slower by 500 ms", Fault::HostLost, &[Variant::DistantStore]),
     ("synchronous standby lost", Fault::StandbyLost, &[]),
@@ -184,7 +188,10 @@ async fn start(
     if fault == Fault::StoreSlow {
         builder = builder.dynamic("retry_timeout", json!(3));
     }
-    if fault == Fault::StoreSlow || variants.contains(&Variant::DistantStore) {
+    if fault == Fault::StoreSlow
+        || variants.contains(&Variant::StoreApart)
+        || variants.contains(&Variant::DistantStore)
+    {
         builder = builder.store_apart();
     }
     let _turn = TURN.lock().await;

@@ -10,7 +10,10 @@ use tokio::time::{Instant, timeout_at};
 /// Minimum time for one attempt. A shorter one only adds load.
 const SHORTEST_ATTEMPT: Duration = Duration::from_secs(1);
 
-/// Delay after the first round of attempts. It doubles up to the longest delay, plus a random part.
+/// Time for which rounds follow each other quickly. It covers an election in the store, for which a failover may be waiting.
+const ELECTION_TIME: Duration = Duration::from_secs(3);
+
+/// Delay between two rounds during that time. Afterwards it doubles up to the longest delay, plus a random part.
 const FIRST_DELAY: Duration = Duration::from_millis(100);
 const LONGEST_DELAY: Duration = Duration::from_secs(1);
 const JITTER_MILLIS: u64 = 800;
@@ -21,17 +24,24 @@ pub(crate) const LAST_RESULTS_TIMEOUT: Duration = Duration::from_millis(50);
 /// The delays between the rounds of one call.
 pub(crate) struct Backoff {
     next: Duration,
+    began: Instant,
 }
 
 impl Backoff {
     pub(crate) fn new() -> Self {
-        Backoff { next: FIRST_DELAY }
+        Backoff {
+            next: FIRST_DELAY,
+            began: Instant::now(),
+        }
     }
 
     /// Returns when to begin the next round. `None`: the deadline leaves no time for one.
     pub(crate) fn next_round(&mut self, deadline: Instant) -> Option<Instant> {
-        let delay = self.next + Duration::from_millis(rand::random_range(0..JITTER_MILLIS));
-        self.next = (self.next * 2).min(LONGEST_DELAY);
+        let mut delay = self.next;
+        if self.began.elapsed() >= ELECTION_TIME {
+            delay += Duration::from_millis(rand::random_range(0..JITTER_MILLIS));
+            self.next = (self.next * 2).min(LONGEST_DELAY);
+        }
         Some(Instant::now() + delay).filter(|begin| *begin < deadline)
     }
 }
@@ -89,6 +99,17 @@ pub(crate) fn share(budget: Duration, count: usize) -> (usize, Duration) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn rounds_slow_down_only_after_an_election() {
+        let (began, mut backoff, mut rounds) = (Instant::now(), Backoff::new(), Vec::new());
+        while let Some(at) = backoff.next_round(began + Duration::from_secs(10)) {
+            tokio::time::sleep_until(at).await;
+            rounds.push(at - began);
+        }
+        let early = rounds.partition_point(|at| *at <= ELECTION_TIME);
+        assert!(early >= 29 && rounds.len() - early <= 10, "{rounds:?}");
+    }
 
     #[test]
     fn shares_of_the_budget() {

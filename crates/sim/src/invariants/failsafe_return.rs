@@ -4,9 +4,14 @@
 //! The check covers one `ttl` after the store's first response, and only if no fault occurs and all agents have run for a `ttl`. A starting
 //! agent makes no promise, and a request that a fault delayed may still fail.
 
-use primacy_ha::{Event, FailsafeReply, FailsafeVerdict, RenewalResult};
+use std::time::Duration;
+
+use primacy_ha::{Event, FailsafeReply, FailsafeVerdict, Lease, RenewalResult};
 
 use crate::world::{Instant, NodeId, World};
+
+/// The outage that a leader must survive if `failsafe_mode` is not set.
+const BRIDGED: Duration = Duration::from_secs(60);
 
 /// When the store responded again to a leader that relied on promises.
 #[derive(Debug, Default)]
@@ -38,7 +43,9 @@ pub(crate) fn heard(world: &mut World, node: NodeId, event: &Event) {
     };
     let machine = &agent.machine;
     let by_promises = machine.memory().failsafe.verdict == Some(FailsafeVerdict::Accepted);
-    if !answers {
+    let is_beyond_bridge = machine.global().bridges_outages
+        && matches!(machine.lease(), Lease::Held { failing_since: Some(since), .. } if now.since(since) > BRIDGED);
+    if !answers || is_beyond_bridge {
         agent.returned = Returned::default();
     } else if by_promises && primary && !machine.global().pause && machine.lease().is_held(now) {
         agent.returned = Returned(Some(at));
