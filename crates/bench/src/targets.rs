@@ -81,11 +81,17 @@ pub(crate) async fn measure(options: &Options) -> Result<String> {
             .filter(|(name, ..)| name.contains(&options.only))
     };
     let all = async |implementation| -> Result<Vec<Vec<f64>>> {
-        let runs = stream::iter(cases()).map(|case| async move {
-            let outages = outages(case, implementation, options).await;
-            outages.with_context(|| format!("{}, {implementation:?}", case.0))
-        });
-        runs.buffered(CLUSTERS).try_collect().await
+        // Outages of tenths of a second are work, which even idle clusters would prolong.
+        let is_work = |case: &Case| matches!(case.1, Fault::PostgresKilled | Fault::Switchover);
+        let mut results = Vec::new();
+        for group in Vec::from_iter(cases()).chunk_by(|a, b| !is_work(a) && !is_work(b)) {
+            let runs = stream::iter(group).map(|case| async move {
+                let outages = outages(case, implementation, options).await;
+                outages.with_context(|| format!("{}, {implementation:?}", case.0))
+            });
+            results.extend(runs.buffered(CLUSTERS).try_collect::<Vec<_>>().await?);
+        }
+        Ok(results)
     };
     let (primacy, patroni) = (
         all(Implementation::Primacy).await?,
