@@ -147,6 +147,7 @@ impl World {
             explained::heard(self, task.node, &event);
             failsafe_return::heard(self, task.node, &event);
         }
+        let paused = self.believes_in_pause(task.node);
         let Some(agent) = self.nodes[task.node]
             .agent
             .as_mut()
@@ -161,9 +162,9 @@ impl World {
                 agent.leader = leads.map(|leader| (leader, now));
             }
         }
-        let paused = agent.machine.global().pause;
+
         let actions = agent.machine.step(event, moment, wall);
-        if paused && !agent.machine.global().pause {
+        if paused && !self.believes_in_pause(task.node) {
             self.nodes[task.node].pause_left_at = now;
         }
         for action in actions {
