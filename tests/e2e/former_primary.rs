@@ -81,6 +81,8 @@ async fn without_its_successor() -> Result<(TestCluster, usize, Writer)> {
     )
     .await?;
     writer.wait_progress(cluster.timing.failover()).await?;
+    // The successor must not remove the standbys from `/sync` while they are killed.
+    cluster.agents[successor].sigstop()?;
     for other in cluster.others(former) {
         cluster.agents[other].kill_node().await?;
     }
