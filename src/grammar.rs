@@ -112,7 +112,7 @@ pub(crate) fn man() -> Command {
                 .required(true)
                 .value_hint(ValueHint::DirPath)
                 .value_parser(value_parser!(PathBuf))
-                .help("Where the pages go"),
+                .help("The output directory"),
         )
 }
 

@@ -135,7 +135,7 @@ async fn a_primary_that_must_stay_stays() -> Result<()> {
         DETECTION_TIMEOUT,
         async || {
             let journal = agent.get("/journal").await?.to_string();
-            ensure!(journal.contains("nobody can take over"), "{journal}");
+            ensure!(journal.contains("no member can take over"), "{journal}");
             Ok(())
         },
     )

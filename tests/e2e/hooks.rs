@@ -291,7 +291,7 @@ async fn every_command_is_called_as_documented() -> Result<()> {
             .wait_leader_other_than(vetoed, cluster.timing.failover())
             .await
             .is_ok(),
-        "nobody leads after the veto; {} did before",
+        "no member leads after the veto; {} did before",
         name(before)
     );
     let promoted = format!("on_role_change primary {SCOPE}");

@@ -24,7 +24,7 @@ async fn a_failover_is_explained() -> Result<()> {
 
     let told = cluster.control_ok(&["why", "--limit", "500"]).await?;
     for expected in [
-        format!("nobody leads; before {old_name} did"),
+        format!("no member leads; the last leader was {old_name}"),
         format!("{new_name} since "),
         "-> acquire the leader key".into(),
         format!("asked {old_name}: no answer"),

@@ -429,7 +429,7 @@ async fn long_a_new_standby_lacks_what_a_slow_consumer_needs() -> Result<()> {
 
     let consumed = consume(port, "cdc").await?;
     ensure!(consumed.len() == 300, "{consumed:?}");
-    wait_log(&cluster, replica, "what it needs is gone").await?;
+    wait_log(&cluster, replica, "its WAL was removed").await?;
     // Further consumption advances the slot past the missing WAL.
     let again = std::sync::atomic::AtomicI64::new(300);
     let agent = &cluster.agents[replica];

@@ -41,7 +41,7 @@ async fn primary_then_standby_stopped() -> Result<()> {
         .sigterm(Duration::from_secs(60))
         .await?;
     let released = format!(
-        "{} does not want to be synchronous",
+        "{} has opted out of synchronous replication",
         cluster.agents[standby].name
     );
     ensure!(

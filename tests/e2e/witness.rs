@@ -54,7 +54,7 @@ async fn any_one_of_three_is_lost() -> Result<()> {
             let takes_part = ["a witness: follower; ", "a witness: leader; "];
             ensure!(
                 last.is_some_and(|last| takes_part.iter().any(|told| last.contains(told))
-                    && !last.contains("nobody leads")),
+                    && !last.contains("no member leads")),
                 "{log}"
             );
             Ok(())

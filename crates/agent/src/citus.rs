@@ -70,7 +70,7 @@ impl CoordinatorClient {
         let api_url = leader.data.api_url.as_deref().unwrap_or_default();
         let (base, _) = api_url
             .rsplit_once('/')
-            .ok_or_else(|| format!("its leader {} tells no API address", leader.name))?;
+            .ok_or_else(|| format!("its leader {} publishes no API address", leader.name))?;
         let news = CitusNotification {
             event,
             group: self.group,
@@ -238,7 +238,7 @@ impl Coordinator {
     async fn hear(&mut self, queued: QueuedNotification) {
         let QueuedNotification { news, reply } = queued;
         tracing::info!(
-            "group {} tells {} of {}",
+            "group {} reports {} of {}",
             news.group,
             news.event.as_str(),
             news.leader
@@ -346,7 +346,7 @@ impl Coordinator {
                 Statement::Commit => session.commit(long).await?,
                 Statement::Rollback => {
                     tracing::warn!(
-                        "nobody accepts writes in group {} in time: its clients go on without",
+                        "no primary in group {} within the timeout: resuming its clients",
                         work.group
                     );
                     session.rollback(short).await?;

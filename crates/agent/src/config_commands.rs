@@ -306,7 +306,7 @@ fn this_host() -> Host {
         Ok(Host { name, address })
     };
     found().unwrap_or_else(|error| {
-        eprintln!("Warning: the address of this machine's name cannot be found out: {error:#}");
+        eprintln!("Warning: cannot resolve this host's name: {error:#}");
         Host::default()
     })
 }

@@ -52,7 +52,7 @@ async fn ask(client: &HttpClient, name: &str, url: &str, deadline: Instant) -> O
         .ok()
         .and_then(|document| PeerReport::from_json(&document));
     if status.is_none() {
-        tracing::debug!("{name} tells no WAL position");
+        tracing::debug!("{name} reports no WAL position");
     }
     status
 }

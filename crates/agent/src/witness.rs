@@ -103,7 +103,7 @@ fn reload(
         }
     };
     if config.raft != former.raft {
-        tracing::warn!("the raft section changed: that is in force after a restart of the witness");
+        tracing::warn!("the raft section changed: restart the witness to apply it");
     }
     if let Err(error) = log.reconfigure(&config.log) {
         tracing::error!("the log section cannot be used: {error}");
@@ -113,7 +113,7 @@ fn reload(
 
 fn state(node: &RaftNode) -> String {
     let status = node.status();
-    let leader = status.leader.as_deref().unwrap_or("nobody");
+    let leader = status.leader.as_deref().unwrap_or("no member");
     format!(
         "I am {}, a witness: {}; {leader} leads the store",
         status.addr, status.state

@@ -29,8 +29,7 @@ pub(crate) fn command() -> Command {
         .about("Restore from Barman, or switch its configuration, through pg-backup-api")
         .disable_help_subcommand(true)
         .after_help(
-            "Exit status: 254 the API is not in order, 255 no command was given. recover: 0 done, 1 failed, 2 the API \
-             failed. config-switch: 0 done, 1 skipped, 2 failed, 3 the API failed, 4 the options do not fit together.",
+            "Exit status: 254 the API is not available, 255 no command was given. recover: 0 done, 1 failed, 2 the API failed. config-switch: 0 done, 1 skipped, 2 failed, 3 the API failed, 4 the options conflict.",
         )
         .infer_long_args(true)
         .arg(
@@ -40,17 +39,17 @@ pub(crate) fn command() -> Command {
             )
             .required(true),
         )
-        .arg(file("cert-file", "Certificate to show to the API"))
+        .arg(file("cert-file", "Client certificate for the API"))
         .arg(file("key-file", "Key of the certificate"))
         .arg(seconds("retry-wait", "2", "Seconds between attempts"))
         .arg(
-            option("max-retries", "Attempts until an answer is understood")
+            option("max-retries", "Maximum number of attempts if a response is invalid")
                 .default_value("5")
                 .value_parser(value_parser!(u32)),
         )
         .arg(file(
             "log-file",
-            "Where messages go, instead of the error stream",
+            "Log file, instead of standard error",
         ))
         .subcommand(recover_command())
         .subcommand(switch_command())
@@ -62,19 +61,23 @@ fn recover_command() -> Command {
         .infer_long_args(true)
         .args_override_self(true)
         .arg(server())
+        .arg(option("backup-id", "The backup ID for `barman recover`").default_value("latest"))
         .arg(
-            option("backup-id", "The backup, as `barman recover` takes it").default_value("latest"),
+            option(
+                "ssh-command",
+                "The SSH command with which the Barman host connects to this host",
+            )
+            .required(true),
         )
-        .arg(option("ssh-command", "How the Barman host reaches this one").required(true))
         .arg(
-            option("data-directory", "Where the backup goes")
+            option("data-directory", "The directory to restore into")
                 .visible_alias("datadir")
                 .required(true),
         )
         .arg(seconds(
             "loop-wait",
             "10",
-            "Seconds between looks at the recovery",
+            "Seconds between checks of the recovery",
         ))
         .arg(rest())
 }
@@ -103,7 +106,7 @@ fn switch_command() -> Command {
             Arg::new("reset")
                 .long("reset")
                 .action(ArgAction::SetTrue)
-                .help("Take the applied model away"),
+                .help("Reset the applied model"),
         )
         .group(
             ArgGroup::new("what")

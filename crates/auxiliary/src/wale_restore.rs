@@ -31,12 +31,12 @@ pub(crate) fn command() -> Command {
             .value_parser(value_parser!(u64))
     };
     Command::new("wale-restore")
-        .about("Make a replica from the newest backup of WAL-E's")
+        .about("Create a replica from the newest WAL-E backup")
         .infer_long_args(true)
         .after_help("Exit status: 0 done, 1 it may be tried again, 2 another method is needed.")
         .arg(option("scope", "The cluster").required(true))
         .arg(option("role", "The member's role"))
-        .arg(option("datadir", "The data directory to make").required(true))
+        .arg(option("datadir", "The data directory to create").required(true))
         .arg(
             option(
                 "connstring",
@@ -45,16 +45,16 @@ pub(crate) fn command() -> Command {
             .required(true),
         )
         .arg(option("envdir", "Directory with WAL-E's environment").required(true))
-        .arg(number("retries", "1", "How often to try again"))
+        .arg(number("retries", "1", "Maximum number of retries"))
         .arg(number(
             "threshold_megabytes",
             "10240",
-            "Up to so much WAL since the backup it is used",
+            "Maximum WAL since the backup, in megabytes",
         ))
         .arg(number(
             "threshold_backup_size_percentage",
             "30",
-            "Likewise, in percent of the backup's size",
+            "Maximum WAL since the backup, in percent of the backup's size",
         ))
         .arg(number(
             "use_iam",
@@ -171,7 +171,7 @@ impl Restore {
                 Err(FAIL)
             }
             (Some(_), Some(_)) => {
-                self.log.warning("wal-e tells of more than one backup");
+                self.log.warning("wal-e lists more than one backup");
                 Err(FAIL)
             }
         }
@@ -203,7 +203,7 @@ impl Restore {
         }
         if self.no_leader {
             self.log
-                .info("going on with the backup, since the leader is not available");
+                .info("using the backup, because the leader is not available");
             return Some(0);
         }
         None

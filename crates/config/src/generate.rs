@@ -339,9 +339,9 @@ pub fn to_text(tree: &Map) -> String {
     if let Some(Value::Object(dcs)) = dcs {
         let comments = [
             "",
-            "# For the member that makes a new cluster; afterwards nobody reads this section.",
+            "# Used only once, by the member that creates the cluster.",
             "bootstrap:",
-            "  # What the cluster-wide configuration is at first: the key /<namespace>/<scope>/config in the store.",
+            "  # The initial cluster-wide configuration: the key /<namespace>/<scope>/config in the store.",
             "  # To change it later, use `edit-config`.",
             "  dcs:",
         ];

@@ -95,7 +95,7 @@ pub(crate) fn of_cluster(tree: &Map, warnings: &mut Vec<Warning>) {
     for key in only_in(Layer::Cluster, "").filter(|key| given(postgresql, key)) {
         warn.no_effect(
             &format!("postgresql.{key} in the dynamic configuration"),
-            "it belongs to the top",
+            "it belongs at the top level",
         );
     }
     for spellings in ALIASES {
@@ -106,7 +106,7 @@ pub(crate) fn of_cluster(tree: &Map, warnings: &mut Vec<Warning>) {
         for (ignored, counts) in filled.zip(counts.into_iter().cycle()) {
             warn.no_effect(
                 &format!("{ignored} in the dynamic configuration"),
-                &format!("{counts} is what counts where both are given"),
+                &format!("{counts} takes precedence"),
             );
         }
     }
@@ -138,7 +138,7 @@ pub(crate) fn of_both(effective: &Map, dynamic: &Map, warnings: &mut Vec<Warning
     if is_standby_cluster(dynamic) && methods.is_some_and(truthy) && !own.is_some_and(truthy) {
         Warnings(warnings).no_effect(
             "postgresql.create_replica_methods",
-            "in a standby cluster standby_cluster.create_replica_methods counts, and without it basebackup",
+            "a standby cluster uses standby_cluster.create_replica_methods, or else basebackup",
         );
     }
 }
@@ -213,7 +213,7 @@ impl Warnings<'_> {
             if slot.get("cluster_type").and_then(Value::as_str) == Some("standby") {
                 self.no_effect(
                     &format!("{key}.{name}.cluster_type"),
-                    "the members of a cluster that is no standby cluster have the slot all the same",
+                    "outside of a standby cluster, all members have the slot",
                 );
             }
         }
@@ -270,7 +270,7 @@ impl Warnings<'_> {
         if let Some(name) = recovery.filter(|_| given(postgresql, "recovery_conf")) {
             self.no_effect(
                 "postgresql.recovery_conf",
-                &format!("postgresql.parameters.{name} stands in its place, with all others of recovery there"),
+                &format!("the recovery settings in postgresql.parameters, such as {name}, take precedence"),
             );
         }
         for role in ["superuser", "replication", "rewind"] {
@@ -314,7 +314,10 @@ impl Warnings<'_> {
         }
         let lists = |section: &Map| section.get("pg_hba").is_some_and(truthy);
         if lists(bootstrap) && lists(object(tree, "postgresql")) {
-            self.no_effect("bootstrap.pg_hba", "postgresql.pg_hba is the whole file");
+            self.no_effect(
+                "bootstrap.pg_hba",
+                "postgresql.pg_hba replaces the whole file",
+            );
         }
     }
 

@@ -168,7 +168,7 @@ fn settings_of_a_member_that_do_nothing() {
         ),
         (
             json!({"postgresql": {"parameters": {"restore_command": "x"}, "recovery_conf": {"recovery_end_command": "y"}}}),
-            "postgresql.recovery_conf has no effect: postgresql.parameters.restore_command stands in its place",
+            "postgresql.recovery_conf has no effect: the recovery settings in postgresql.parameters, such as restore_command,",
         ),
         (
             json!({"postgresql": {"authentication": {"superuser": {"user": "x"}}}}),
@@ -188,7 +188,7 @@ fn settings_of_a_member_that_do_nothing() {
         ),
         (
             json!({"bootstrap": {"pg_hba": ["a"]}, "postgresql": {"pg_hba": ["b"]}}),
-            "bootstrap.pg_hba has no effect: postgresql.pg_hba is the whole file",
+            "bootstrap.pg_hba has no effect: postgresql.pg_hba replaces the whole file",
         ),
         (
             json!({"postgresql": {"use_pg_rewind": "false"}}),
@@ -226,7 +226,7 @@ fn settings_of_the_cluster_that_do_nothing() {
         ),
         (
             json!({"postgresql": {"synchronous_mode": true}}),
-            "postgresql.synchronous_mode in the dynamic configuration has no effect: it belongs to the top",
+            "postgresql.synchronous_mode in the dynamic configuration has no effect: it belongs at the top level",
         ),
         (
             json!({"primary_start_timeout": 5, "master_start_timeout": 6}),
@@ -254,7 +254,7 @@ fn settings_of_the_cluster_that_do_nothing() {
                 "standby_cluster": {"restore_command": "r"},
                 "postgresql": {"create_replica_methods": ["archive"], "archive": {"command": "a"}},
             }),
-            "postgresql.create_replica_methods has no effect: in a standby cluster",
+            "postgresql.create_replica_methods has no effect: a standby cluster uses",
         ),
         (
             json!({"slots": {"a": {"type": "physical", "cluster_type": "standby"}, "b": {"cluster_type": "primary"}}}),

@@ -71,7 +71,7 @@ pub(crate) async fn choose_among(
             .filter(|name| !chosen.iter().any(|member| member.name == ***name))
         {
             context.console.warn(&format!(
-                "{name} is left out: it is no member in the role {}",
+                "{name} is skipped: it is not a member with the role {}",
                 purpose.role
             ));
         }

@@ -80,7 +80,7 @@ impl fmt::Display for Report {
         } = self;
         match &self.new_leader {
             Some(new) => writeln!(f, "{scenario}: {new} took over from {old_leader}")?,
-            None => writeln!(f, "{scenario}: nobody took over from {old_leader}")?,
+            None => writeln!(f, "{scenario}: no member took over from {old_leader}")?,
         }
         if let Some(problem) = &self.problem {
             writeln!(f, "  problem            {problem}")?;

@@ -173,7 +173,7 @@ impl Demo {
                 error = refused => Err(error),
             }
         };
-        self.within(TAKEOVER_TIMEOUT, "nobody took over", outcome)
+        self.within(TAKEOVER_TIMEOUT, "no member took over", outcome)
             .await
     }
 

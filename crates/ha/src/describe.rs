@@ -29,7 +29,7 @@ impl fmt::Display for Step {
             Step::Store(StoreStep::WriteInitialize { identifier, .. }) => {
                 write!(f, "write /initialize {identifier}")
             }
-            Step::Store(StoreStep::CancelBootstrap) => f.write_str("give the bootstrap up"),
+            Step::Store(StoreStep::CancelBootstrap) => f.write_str("abandon the bootstrap"),
             Step::Local(LocalStep::AbandonBootstrap) => {
                 f.write_str("move the unfinished data directory aside")
             }
@@ -58,7 +58,10 @@ impl fmt::Display for Step {
                 slots::describe_logical(changes)
             ),
             Step::Background(BackgroundStep::CompareLogicalSlots { source, .. }) => {
-                write!(f, "ask the {source} what it holds back for logical slots")
+                write!(
+                    f,
+                    "ask the {source} which rows it retains for logical slots"
+                )
             }
             Step::Local(LocalStep::Follow(upstream)) => write!(f, "follow {upstream}"),
             Step::Local(LocalStep::Reconnect) => f.write_str("connect to the upstream again"),
@@ -69,7 +72,7 @@ impl fmt::Display for Step {
             Step::Background(BackgroundStep::Checkpoint) => f.write_str("make a checkpoint"),
             Step::WithdrawFromSync => f.write_str("ask to leave synchronous replication"),
             Step::StartJob(job) => write!(f, "start: {}", job.name()),
-            Step::CancelJob => f.write_str("cancel the long action"),
+            Step::CancelJob => f.write_str("cancel the running job"),
             Step::Exit(exit) => write!(f, "end the agent with code {}", exit.code),
         }
     }

@@ -206,20 +206,20 @@ impl Memory {
     pub fn may_have_diverged(&self) -> Option<(Rule, String)> {
         if let Some((timeline, at)) = self.divergence.left_history {
             let text =
-                format!("the cluster left timeline {timeline} at {at}, and my WAL goes on there");
+                format!("the cluster left timeline {timeline} at {at}, but my WAL continues on it");
             return Some((Rule::RaceDiverged, text));
         }
         if let Some(name) = &self.divergence.superseded_by {
             // The later primary kept this member in /sync as a standby. But the local WAL may be on a different timeline with the same
             // number, and be longer.
             let text = format!(
-                "I was a primary, the one in /sync is {name}, and my WAL was not compared with that of a primary since"
+                "I was a primary, the leader in /sync is {name}, and my WAL has not been compared with a later primary's"
             );
             return Some((Rule::RaceReplacedPrimary, text));
         }
         let left = self.has_diverged() || self.divergence.found_earlier;
         left.then(|| {
-            let text = "my WAL left the last leader's: however much of it there is, it is not what clients were told";
+            let text = "my WAL has diverged from the last leader's, so it may lack acknowledged commits whatever its position";
             (Rule::RaceDiverged, text.to_owned())
         })
     }

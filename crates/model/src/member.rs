@@ -426,7 +426,7 @@ mod tests {
         let member = |text: &str| MemberData::from_json(text);
         assert!(member("{}").may_be_chosen());
         assert!(!member(r#"{"tags":{"nofailover":true}}"#).may_be_chosen());
-        let itself = r#"{"tags":{"nofailover":true},"withdrawn":"my WAL left"}"#;
+        let itself = r#"{"tags":{"nofailover":true},"withdrawn":"my WAL has diverged"}"#;
         assert!(member(itself).may_be_chosen());
         assert_eq!(member(itself).to_json(), itself);
     }

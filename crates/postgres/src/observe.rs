@@ -242,13 +242,13 @@ pub(crate) fn data_directory(data_dir: &Path) -> DataDirectory {
     match data_dir.join("global/pg_control").try_exists() {
         _ if empty => DataDirectory::Empty,
         Ok(true) if Unfinished::Rewind.is_marked(data_dir) => DataDirectory::HalfRewound(format!(
-            "pg_rewind did not come to its end in {}, as {} says",
+            "pg_rewind did not complete in {}, according to {}",
             data_dir.display(),
             Unfinished::Rewind.marker(data_dir).display()
         )),
         Ok(true) => DataDirectory::Valid,
         Ok(false) if copy_marker::is_incomplete(data_dir) => DataDirectory::Incomplete(format!(
-            "{} is incomplete, as {} says",
+            "{} is incomplete, according to {}",
             data_dir.display(),
             copy_marker::record_file(data_dir).display()
         )),

@@ -23,7 +23,9 @@ pub enum SlotError {
     #[error("replication slot {0} does not exist")]
     Missing(String),
     /// The slot can never advance again: its WAL was removed, or it was invalidated.
-    #[error("replication slot {name} cannot be moved, what it needs is gone")]
+    #[error(
+        "cannot advance replication slot {name}: its WAL was removed, or the slot was invalidated"
+    )]
     WithoutWal {
         name: String,
         #[source]

@@ -502,7 +502,7 @@ impl Server {
             .map_err(failed)?;
         let pid: i32 = text.trim().parse().map_err(|_| {
             Error::NotPossible(format!(
-                "the shell that starts PostgreSQL said {text:?}, not a process id"
+                "the shell that starts PostgreSQL printed {text:?}, not a process id"
             ))
         })?;
         tracing::info!("postmaster pid={pid}");

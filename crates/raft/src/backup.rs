@@ -44,7 +44,7 @@ impl Backup {
     /// The text is not a backup, or a later release has written it.
     pub fn parse(text: &str) -> Result<Backup, String> {
         let backup: Backup = serde_json::from_str(text)
-            .map_err(|error| format!("this is no backup of a store: {error}"))?;
+            .map_err(|error| format!("this is not a backup of a store: {error}"))?;
         if backup.primacy_store_backup != FORMAT {
             return Err(format!(
                 "the backup has format {}, and this release reads format {FORMAT}: use the release that wrote it",
@@ -76,7 +76,7 @@ impl RaftClient {
         let mut keys = BTreeMap::new();
         for entry in entries.into_iter().filter(is_kept) {
             let value = String::from_utf8(entry.value)
-                .map_err(|_| format!("the value of {} is no text", entry.key))?;
+                .map_err(|_| format!("the value of {} is not text", entry.key))?;
             keys.insert(entry.key, value);
         }
         Ok(Backup {

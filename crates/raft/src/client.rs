@@ -287,7 +287,7 @@ impl Outside {
                 Reply::Resync => WatchEvent::Resync,
                 Reply::Alive => continue,
                 Reply::Unavailable { reason } => return Err(AskError::NotSent(reason)),
-                _ => return Err(lost("the reply does not fit the question")),
+                _ => return Err(lost("the reply does not fit the request")),
             };
             if events.send(event).await.is_err() {
                 return Ok(());

@@ -261,8 +261,7 @@ fn decide_in_group(
         .count();
     if lost >= majority {
         return JoinDecision::Wait(format!(
-            "{lost} of {total} members have lost their files: what the group had agreed on cannot be known; to begin \
-             anew with an empty store, stop all members and move away their files"
+            "{lost} of {total} members have lost their files, so committed changes may be lost; to start again with an empty store, stop all members and move away their files"
         ));
     }
     JoinDecision::Recover {

@@ -74,7 +74,7 @@ impl PeerClient {
 
 fn unexpected() -> PeerError {
     PeerError::Unreachable(Unreachable::new(&AnyError::error(
-        "the reply does not fit the question",
+        "the reply does not fit the request",
     )))
 }
 

@@ -110,7 +110,7 @@ impl<R: Route> RaftStore<R> {
                     });
                 }
                 Ok(Err(AskError::Denied(reason))) => refused = reason,
-                Ok(Ok(_)) => lost = Some("the reply does not fit the question".to_owned()),
+                Ok(Ok(_)) => lost = Some("the reply does not fit the request".to_owned()),
                 Err(_) => lost = Some("no answer in time".to_owned()),
             }
             if deadline.saturating_duration_since(Instant::now()) <= RETRY_DELAY {
@@ -198,7 +198,7 @@ impl Drop for Open<'_> {
 fn unexpected_answer() -> StoreError {
     StoreError::Unknown {
         store: KIND,
-        reason: "the answer does not fit the request".into(),
+        reason: "the reply does not fit the request".into(),
     }
 }
 
@@ -223,7 +223,7 @@ impl<R: Route> Store for RaftStore<R> {
             }),
             Settled::Answer(_) => Err(StoreError::Unavailable {
                 store: KIND,
-                reason: "the reply does not fit the question".into(),
+                reason: "the reply does not fit the request".into(),
             }),
         }
     }

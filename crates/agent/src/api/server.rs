@@ -318,7 +318,7 @@ fn tls_options(section: &RestApi) -> Result<Option<TlsServerOptions>, TlsError> 
     let unknown = ciphers.as_ref().map_or(&[][..], Ciphers::unknown);
     if !unknown.is_empty() {
         tracing::warn!(
-            "restapi.ciphers: {} cannot be offered; the others on the list are",
+            "restapi.ciphers: {} cannot be offered; the other listed ciphers are used",
             unknown.join(", ")
         );
     }

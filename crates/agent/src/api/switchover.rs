@@ -274,7 +274,9 @@ impl Api {
                         return answer;
                     }
                 }
-                Err(error) => tracing::debug!("cannot see yet what became of the request: {error}"),
+                Err(error) => {
+                    tracing::debug!("the outcome of the request is not known yet: {error}")
+                }
             }
         }
         let (title, seconds) = (request.action.title(), limit.as_secs());

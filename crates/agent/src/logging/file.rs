@@ -54,7 +54,7 @@ impl RotatedFile {
             let path = self.path.display();
             let _ = writeln!(
                 io::stderr(),
-                "cannot rotate {path} ({error}): it goes on growing"
+                "cannot rotate {path} ({error}): the file keeps growing"
             );
         }
         self.file.write_all(line.as_bytes())?;

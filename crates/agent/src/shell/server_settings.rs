@@ -163,7 +163,7 @@ impl Shell {
                 if may_refuse_agent
                     && let Err(error) = restore_agent_access(&server, always_reload, deadline).await
                 {
-                    tracing::warn!("the new access rules are not in force: {}", chain(&error));
+                    tracing::warn!("the new access rules are not in effect: {}", chain(&error));
                 }
                 return;
             }
@@ -177,7 +177,7 @@ impl Shell {
                     });
                 }
                 Err(error) => {
-                    tracing::warn!("the new settings are not in force: {}", chain(&error))
+                    tracing::warn!("the new settings are not in effect: {}", chain(&error))
                 }
             }
         });

@@ -142,7 +142,7 @@ impl Ec2 {
             return Err(Ec2Error::Refused {
                 action,
                 status: answer.status,
-                reason: read_refusal(&text).unwrap_or_else(|| "it does not say why".to_owned()),
+                reason: read_refusal(&text).unwrap_or_else(|| "no reason given".to_owned()),
             });
         }
         Ok(text.into_owned())
@@ -192,7 +192,7 @@ fn domain(region: &str) -> &'static str {
 /// Appends the volumes in a response and returns the token of the next page, if any. The outer `None` means a malformed response.
 #[expect(
     clippy::option_option,
-    reason = "no answer is something else than no next page"
+    reason = "an invalid response differs from a last page"
 )]
 fn read_volumes(answer: &str, volumes: &mut Vec<String>) -> Option<Option<String>> {
     let document = Document::parse(answer).ok()?;

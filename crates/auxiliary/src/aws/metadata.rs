@@ -33,7 +33,7 @@ pub(super) enum MetadataError {
     Http(#[from] HttpError),
     #[error("/{path} is answered with status {status}")]
     Refused { path: String, status: StatusCode },
-    #[error("/{path} is not as it should be: {problem}")]
+    #[error("/{path} is invalid: {problem}")]
     Malformed { path: String, problem: &'static str },
     #[error("AWS_ACCESS_KEY_ID is set, but AWS_SECRET_ACCESS_KEY is not")]
     MissingSecretKey,
@@ -139,7 +139,7 @@ impl Metadata {
         }
         let text = std::str::from_utf8(&answer.body).unwrap_or_default();
         if text.is_empty() {
-            return Err(malformed(path, "it is no text"));
+            return Err(malformed(path, "it is not text"));
         }
         Ok(text.to_owned())
     }

@@ -137,7 +137,7 @@ pub fn command(program: Program) -> Command {
         .disable_version_flag(true)
         .args_override_self(true)
         .subcommand_value_name("COMMAND")
-        .about("What operators do with a cluster of PostgreSQL servers")
+        .about("Manage a cluster of PostgreSQL servers")
         .args(configuration_options())
         .arg(help_option());
     command.subcommands(subcommands(program))

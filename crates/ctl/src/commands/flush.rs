@@ -115,7 +115,7 @@ async fn switchover(context: &mut Context, target: &Target) -> Result<(), Failur
         .await;
     written(
         outcome,
-        "the scheduled switchover was changed meanwhile: look at it again",
+        "the scheduled switchover was changed meanwhile: check it with `list`",
     )
 }
 

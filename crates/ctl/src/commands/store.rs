@@ -89,9 +89,7 @@ async fn restore(context: &mut Context, path: &Path) -> Result<(), Failure> {
         context.console.print(key)?;
     }
     context.console.print(
-        "These keys are written to the store unless they exist. Given up is everything that the store has lost since the backup. \
-         The store does not know which standbys were synchronous: start all agents before a new primary is elected, or it may \
-         lack transactions. Members of the store that the backup was made of cannot return with their files.",
+        "These keys are written to the store unless they exist. Changes since the backup are lost. The store does not know which standbys were synchronous: start all agents before a new primary is elected, or it may lack transactions. Members of the former store cannot return with their files.",
     )?;
     if !context
         .confirmed("Are you sure you want to restore the store?")

@@ -141,7 +141,7 @@ impl MergedJournal {
         }
         let mut text = String::from("Who led\n");
         for (index, (at, leader)) in leaders.iter().enumerate() {
-            let leader = leader.as_ref().map_or("nobody", |name| name.as_str());
+            let leader = leader.as_ref().map_or("none", |name| name.as_str());
             let since = if index == 0 { "by" } else { "since" };
             let lasted = leaders.get(index + 1).map_or(String::new(), |(until, _)| {
                 format!(", for {}", span(until.duration_since(*at)))
@@ -152,7 +152,7 @@ impl MergedJournal {
             ));
         }
         if leaders.is_empty() {
-            text.push_str("  nobody, as far as is told\n");
+            text.push_str("  none, according to the journals\n");
         }
         text.push_str("\nWhat happened, and why\n");
         let entries = self.entries();
@@ -369,8 +369,20 @@ mod tests {
                 Wait,
                 "no action. I am (pg3), a secondary, and following a leader (pg1)",
             ),
-            record(31_000, "pg2", None, Event, "nobody leads; before pg1 did"),
-            record(31_050, "pg3", None, Event, "nobody leads; before pg1 did"),
+            record(
+                31_000,
+                "pg2",
+                None,
+                Event,
+                "no member leads; the last leader was pg1",
+            ),
+            record(
+                31_050,
+                "pg3",
+                None,
+                Event,
+                "no member leads; the last leader was pg1",
+            ),
             lagging,
             won,
             record(31_400, "pg3", Some("pg2"), Event, "pg2 leads"),
@@ -389,13 +401,13 @@ mod tests {
             "\
 Who led
   pg1 by 2026-11-21 02:00:00.000, for 31.0 s
-  nobody since 2026-11-21 02:00:31.000, for 0.3 s
+  none since 2026-11-21 02:00:31.000, for 0.3 s
   pg2 since 2026-11-21 02:00:31.300
 
 What happened, and why
 2026-11-21
   02:00:00.000  pg1       PostgreSQL's process 7 is gone
-  02:00:31.000  pg2, pg3  nobody leads; before pg1 did
+  02:00:31.000  pg2, pg3  no member leads; the last leader was pg1
   02:00:31.100  pg3       following a different leader because i am not the healthiest node
                           - lag 2097152 > maximum_lag_on_failover 1048576 [race.lag]
                           (2 similar entries omitted before this one)

@@ -109,7 +109,7 @@ fn footer(document: &Map<String, Value>) -> String {
             && !is_listed(name)
         {
             text.push_str(&format!(
-                " {name} cannot take over: {reason}. If its WAL has diverged and this does not end by itself, run `reinit` for it\n"
+                " {name} cannot take over: {reason}. If its WAL has diverged and this persists, run `reinit` for it\n"
             ));
         }
     }

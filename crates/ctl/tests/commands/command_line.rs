@@ -148,7 +148,7 @@ async fn configuration_is_found_where_it_may_be() {
 #[tokio::test]
 async fn warnings_are_told_unless_the_level_is_higher() {
     let mut world = World::demo().await;
-    let warning = "TIME - WARNING - nosuch is left out: it is no member in the role any\n";
+    let warning = "TIME - WARNING - nosuch is skipped: it is not a member with the role any\n";
     for (name, level, told) in [
         ("LOGLEVEL", "ERROR", ""),
         ("PATRONI_LOGLEVEL", "info", warning),

@@ -32,7 +32,7 @@ Restart if the PostgreSQL version is less than provided (e.g. 9.5.2)  []: ";
     world.run(line, "").await.is(
         0,
         &after_table("Success: restart scheduled on member pg1\n"),
-        "TIME - WARNING - nosuch is left out: it is no member in the role any\n",
+        "TIME - WARNING - nosuch is skipped: it is not a member with the role any\n",
     );
     let expected = json!({"postgres_version": "15.20", "schedule": "2040-01-01T10:00:00+00:00", "timeout": "5"});
     assert_eq!(body(&world.asked()[0]), expected);

@@ -105,7 +105,7 @@ async fn switchover_refused() {
         let refusal = format!("Error: No candidates found to {verb} to\n");
         assert_eq!(outcome.errors, refusal);
     }
-    let why = json!({"tags": {"nofailover": true}, "withdrawn": "my WAL left the last leader's"});
+    let why = json!({"tags": {"nofailover": true}, "withdrawn": "my WAL has diverged from the last leader's"});
     world.member("pg2", why).await;
     let led = world.run("failover --force --candidate pg2", "").await;
     assert!(led.errors.contains("is tagged as nofailover"), "{led:?}");
@@ -190,7 +190,7 @@ async fn failover_to_a_member_that_withdrew_itself_where_nobody_leads() {
     world
         .member(
             "pg1",
-            json!({"tags": {"nofailover": true}, "withdrawn": "my WAL left the last leader's"}),
+            json!({"tags": {"nofailover": true}, "withdrawn": "my WAL has diverged from the last leader's"}),
         )
         .await;
     world

@@ -88,7 +88,9 @@ impl Transaction {
     /// Reads the response to this transaction.
     pub(super) fn outcome(&self, response: &Value) -> Result<Outcome, Refusal> {
         if response.get("Results").is_none() {
-            return Err(Refusal::Other("this is no result of a transaction".into()));
+            return Err(Refusal::Other(
+                "the response is not the result of a transaction".into(),
+            ));
         }
         let mut errors = response["Errors"].as_array().into_iter().flatten();
         let Some(error) = errors.next() else {

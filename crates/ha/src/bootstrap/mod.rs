@@ -36,7 +36,7 @@ pub(crate) fn empty_data_directory(
         } else if s.local.may_bootstrap {
             why.record(
                 Rule::BootstrapNew,
-                "no leader, never initialized: bidding for the bootstrap",
+                "no leader, and the cluster was never initialized: claiming the bootstrap",
             );
             why.summary("trying to bootstrap a new cluster");
             return Step::Store(StoreStep::ClaimInitialize);
@@ -71,12 +71,16 @@ pub(crate) fn empty_data_directory(
     why.record(
         Rule::BootstrapWait,
         match &cluster.initialize {
-            Initialize::Absent => "/initialize is absent, and there is nobody to copy".into(),
-            Initialize::Running => "/initialize is claimed, and there is nobody to copy yet".into(),
-            Initialize::Done(identifier) => {
-                format!("/initialize is {identifier}, and there is nobody to copy now")
+            Initialize::Absent => "/initialize is absent, and there is no member to copy".into(),
+            Initialize::Running => {
+                "/initialize is claimed, and there is no member to copy yet".into()
             }
-            Initialize::Invalid(text) => format!("/initialize is no system identifier: {text:?}"),
+            Initialize::Done(identifier) => {
+                format!("/initialize is {identifier}, and there is no member to copy now")
+            }
+            Initialize::Invalid(text) => {
+                format!("/initialize is not a system identifier: {text:?}")
+            }
         },
     );
     why.summary(if cluster.is_unlocked() {
@@ -137,7 +141,7 @@ pub(crate) fn unfinished(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons
     }
     why.record(
         Rule::BootstrapInterrupted,
-        "an earlier bootstrap of this member did not come to its end, and the cluster does not know it",
+        "an earlier bootstrap of this member did not complete, and was never published",
     );
     why.summary("moving the data directory of an unfinished bootstrap aside");
     Some(Step::Local(LocalStep::AbandonBootstrap))
@@ -152,7 +156,7 @@ fn published(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<
     }
     why.record(
         Rule::BootstrapInterrupted,
-        format!("/initialize is {published}, as the data directory has it"),
+        format!("/initialize is {published}, which matches the data directory"),
     );
     why.summary("the bootstrap is finished");
     Some(Step::Local(LocalStep::ForgetBootstrap))
@@ -242,7 +246,7 @@ fn publish_new_cluster(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) 
         Initialize::Done(_) => {
             why.record(
                 Rule::BootstrapOvertaken,
-                "somebody else initialized the cluster meanwhile",
+                "another member initialized the cluster meanwhile",
             );
             return Step::Store(StoreStep::CancelBootstrap);
         }

@@ -86,9 +86,9 @@ pub(crate) fn lock_expired(
     }
     why.record(
         Rule::FailsafeRestored,
-        "the lock lapsed while the members kept their promise: taking it again",
+        "the leader key expired while the members kept their promises: creating it again",
     );
-    why.summary("the leader key lapsed in failsafe mode, taking it again");
+    why.summary("the leader key expired in failsafe mode, taking it again");
     Some(Step::Wait)
 }
 
@@ -296,12 +296,12 @@ pub(crate) fn others_may_have_promised(
     };
     if let Some(text) = &danger {
         let mine = match young {
-            true => "this agent began less than ttl ago",
+            true => "this agent started less than ttl ago",
             false => "I am not in /failsafe",
         };
         why.record(
             Rule::RaceFailsafe,
-            format!("{mine}, and {text}: somebody may lead in failsafe mode"),
+            format!("{mine}, and {text}: another member may lead in failsafe mode"),
         );
     }
     Ok(danger.is_some())

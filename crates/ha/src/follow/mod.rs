@@ -30,7 +30,9 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Decides the next step while another member holds the lock.
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<Step> {
-    let leader = cluster.leader_name().map_or("nobody", |name| name.as_str());
+    let leader = cluster
+        .leader_name()
+        .map_or("no member", |name| name.as_str());
     if s.is_primary() && !may_follow_in_pause(s) {
         if s.global.pause {
             why.record(Rule::FollowPaused, "paused: a second primary is tolerated");
@@ -85,7 +87,7 @@ pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Rea
     } else if rewind::is_to_be_promoted(s, cluster) {
         why.record(
             Rule::DivergenceWaitPromotion,
-            "the leader is not promoted yet: it keeps the upstream that it has",
+            "the leader is not promoted yet: keeping the current upstream",
         );
     } else if let Some(step) = point_at(s, cluster, &upstream(s, cluster), why) {
         return step;

@@ -26,7 +26,7 @@ pub(crate) fn decide(
     if demotion.mode.releases() && demotion.released_at.is_none() && cluster.is_led_by(s.me()) {
         why.record(
             Rule::DemotionRelease,
-            "PostgreSQL has stopped: the key may go",
+            "PostgreSQL has stopped, so the leader key can be released",
         );
         why.summary("released leader key voluntarily");
         return Some(Step::Store(StoreStep::ReleaseLeader {

@@ -33,7 +33,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         if chosen != Some(s.me()) {
             why.record(
                 Rule::LeaderPaused,
-                "paused, and the lock owner is no primary",
+                "paused, and the lock owner is not a primary",
             );
             why.summary("PAUSE: removed leader lock because postgres is not running as primary");
             return Ok(Step::Store(StoreStep::ReleaseLeader { optime: None }));
@@ -138,10 +138,10 @@ fn promote(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
     if let Some(problem) = replication::outdated_race(s, cluster) {
         why.record(Rule::LeaderSyncChanged, problem);
         if s.is_being_promoted() {
-            why.summary("demoting self because /sync is not what the lock was won by");
+            why.summary("demoting self because /sync has changed since the leader race");
             return demote(s, DemotionMode::Immediate);
         }
-        why.summary("released leader key voluntarily: /sync is not what the lock was won by");
+        why.summary("released leader key voluntarily: /sync has changed since the leader race");
         return Step::Store(StoreStep::ReleaseLeader { optime: None });
     }
     if let Some(step) = replication::before_promotion(s, cluster, why) {

@@ -44,7 +44,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     if s.memory.sync.write_outcome_unknown && s.wants_sync() && cluster.sync.has_leader(s.me()) {
         why.record(
             Rule::SyncUnknownWrite,
-            "a write of /sync may arrive yet: whatever follows relies on what it holds now",
+            "an earlier write of /sync may still be applied: a new version makes it fail",
         );
         why.summary("writing /sync once more");
         return Some(Step::Store(StoreStep::WriteSync(cluster.sync.clone())));

@@ -40,5 +40,5 @@ pub(crate) fn before_leading(s: &Situation<'_>, why: &mut Reasons) -> Option<Ste
 /// Returns why the state of the fence forbids this member to lead.
 pub(crate) fn failover_limitation(s: &Situation<'_>) -> Option<&'static str> {
     (s.local.fence_required && s.memory.fence == FenceState::Failed)
-        .then_some("required: the fence cannot be started, or told the deadline")
+        .then_some("required: the fence cannot be started or armed")
 }

@@ -105,7 +105,7 @@ impl Machine {
                     // Another member may lead from now on.
                     let reason = Reason {
                         rule: Rule::LeaseLost,
-                        text: "the store says that the leader key is not mine any more".into(),
+                        text: "the leader key has expired, or another member holds it".into(),
                     };
                     let outcome = "the leader lock is lost: killed PostgreSQL";
                     self.journal_forced(KILL, outcome, reason, wall, actions);

@@ -21,13 +21,13 @@ pub(crate) fn unreachable_store(s: &Situation<'_>, why: &mut Reasons) -> Step {
     if s.global.pause {
         why.record(
             Rule::PauseStoreUnreachable,
-            "paused: a store out of reach demotes nobody",
+            "paused: an unreachable store causes no demotion",
         );
         why.summary("PAUSE: DCS is not accessible");
         return Step::Wait;
     }
     if s.job.is_some() || s.memory.demotion.is_some_and(|demotion| !demotion.stopped) {
-        why.summary("DCS is not accessible, a long action is under way");
+        why.summary("DCS is not accessible, waiting for the running job");
         return Step::Wait;
     }
     if !s.server.process.is_alive() {
@@ -136,7 +136,7 @@ pub(crate) fn promotion_without_lock(
     }
     let leader = match cluster.leader_name() {
         Some(leader) => format!("{leader} holds the lock"),
-        None => "nobody holds the lock".into(),
+        None => "no member holds the lock".into(),
     };
     why.record(
         Rule::LeaderPromotionWithoutLock,

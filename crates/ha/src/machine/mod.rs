@@ -364,7 +364,7 @@ impl Machine {
             Event::Fence(state) => {
                 let text = match state {
                     FenceState::Fired => Some("the fence killed PostgreSQL: the lease had ended"),
-                    FenceState::Failed => Some("the fence cannot be started, or told the deadline"),
+                    FenceState::Failed => Some("the fence cannot be started or armed"),
                     FenceState::Armed | FenceState::Disarmed => None,
                 };
                 if let Some(text) = text {
@@ -395,7 +395,7 @@ impl Machine {
                 self.operator(request, actions);
             }
             Event::Terminate => {
-                let text = "the agent is told to end".to_owned();
+                let text = "the agent received a shutdown request".to_owned();
                 self.record(JournalKind::Event, text, now, wall, actions);
                 self.memory.shutdown.get_or_insert(Shutdown {
                     since: now,

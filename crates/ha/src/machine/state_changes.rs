@@ -58,15 +58,15 @@ impl Machine {
             texts.push(match (before, leader.flatten()) {
                 (None, Some(leader)) => format!("{leader} leads"),
                 (Some(before), Some(leader)) => format!("leader changed from {before} to {leader}"),
-                (Some(before), None) => format!("nobody leads; before {before} did"),
-                (None, None) => "nobody leads".into(),
+                (Some(before), None) => format!("no member leads; the last leader was {before}"),
+                (None, None) => "no member leads".into(),
             });
             self.log.limiter.begin_episode();
         }
         if self.global.pause != self.log.recorded.paused {
             self.log.recorded.paused = self.global.pause;
             texts.push(if self.global.pause {
-                "the cluster is paused: nothing fails over by itself".into()
+                "the cluster is paused: automatic failover is off".into()
             } else {
                 "the cluster is no longer paused".into()
             });
@@ -76,7 +76,7 @@ impl Machine {
             self.log.recorded.request.clone_from(request);
             texts.push(match request {
                 Some(request) => describe_request(request),
-                None => "no switchover or failover is requested any more".into(),
+                None => "the switchover or failover request was cleared".into(),
             });
         }
     }
@@ -180,7 +180,9 @@ impl Machine {
                 shutdown_lsn: Some(lsn),
             } => format!("PostgreSQL has stopped, its WAL ends at {lsn}"),
             JobReport::Stopped { shutdown_lsn: None } => "PostgreSQL has stopped".into(),
-            JobReport::Compared(Some(true)) => "the local WAL left the leader's".into(),
+            JobReport::Compared(Some(true)) => {
+                "the local WAL has diverged from the leader's".into()
+            }
             JobReport::Compared(Some(false)) => "the local WAL is part of the leader's".into(),
             JobReport::Compared(None) => "the comparison could not be made".into(),
             JobReport::RewindLater(reason) => format!("not now: {reason}"),
@@ -207,12 +209,12 @@ impl Machine {
         let what = match request {
             OperatorRequest::WakeUp => return,
             OperatorRequest::Restart { .. } => "to restart PostgreSQL".into(),
-            OperatorRequest::Reinitialize { .. } => "to copy the data directory anew".into(),
+            OperatorRequest::Reinitialize { .. } => "to reinitialize this member".into(),
             OperatorRequest::ScheduleRestart { restart, .. } => {
                 format!("to restart PostgreSQL at {}", restart.schedule)
             }
             OperatorRequest::DeleteScheduledRestart { .. } => {
-                "to forget the scheduled restart".into()
+                "to cancel the scheduled restart".into()
             }
         };
         let text = format!("an operator asks {what}");

@@ -64,10 +64,7 @@ pub(crate) fn decide(
                 None => None,
             };
             let Some(source) = source else {
-                why.record(
-                    Rule::OperatorReinitialize,
-                    "nobody leads whom this member could copy",
-                );
+                why.record(Rule::OperatorReinitialize, "there is no leader to copy");
                 why.summary("waiting for a member to reinitialize from");
                 return Step::Wait;
             };

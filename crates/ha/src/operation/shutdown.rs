@@ -15,7 +15,7 @@ pub(crate) fn decide(
     shutdown: &Shutdown,
     why: &mut Reasons,
 ) -> RuleResult<Step> {
-    why.record(Rule::AgentShutdown, "the agent was told to end");
+    why.record(Rule::AgentShutdown, "the agent received a shutdown request");
     why.summary("shutting down");
     let end = |code: i32, reason: &str| {
         Ok(Step::Exit(Exit {
@@ -48,10 +48,7 @@ pub(crate) fn decide(
         if matches!(job.job, Job::Stop { .. }) || job.cancelling {
             return Ok(Step::Wait);
         }
-        why.record(
-            Rule::AgentShutdown,
-            "the long action under way is cancelled first",
-        );
+        why.record(Rule::AgentShutdown, "the running job is cancelled first");
         return Ok(Step::CancelJob);
     }
     if let Some(cluster) = cluster
@@ -84,7 +81,7 @@ pub(crate) fn decide(
     {
         why.record(
             Rule::DemotionRelease,
-            "PostgreSQL has stopped: the key may go",
+            "PostgreSQL has stopped, so the leader key can be released",
         );
         return Ok(Step::Store(StoreStep::ReleaseLeader {
             optime: shutdown.stopped.flatten(),

@@ -43,7 +43,7 @@ pub(super) fn compare_with_peers(
         return Ok(false);
     }
     if candidates.is_empty() {
-        why.record(Rule::RaceNoPeers, "there is nobody to compare with");
+        why.record(Rule::RaceNoPeers, "there is no member to compare with");
         return Ok(Votes::begin(s, cluster).suffice(s, cluster, mine, why));
     }
     let Some(peers) = s.peers else {
@@ -224,7 +224,7 @@ impl Votes {
         if !s.needs_votes(cluster) {
             why.record(
                 Rule::RaceWon,
-                format!("nobody is ahead of my WAL position {}", mine.position),
+                format!("no member is ahead of my WAL position {}", mine.position),
             );
             return true;
         }
@@ -241,7 +241,7 @@ impl Votes {
         if !self.somebody_ahead && cluster.sync.has_leader(s.me()) && led_last {
             why.record(
                 Rule::RaceVotes,
-                "I was the primary, and nobody is ahead of me",
+                "I was the primary, and no member is ahead of me",
             );
             return true;
         }

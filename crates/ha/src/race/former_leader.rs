@@ -24,8 +24,7 @@ pub(super) fn primary_disqualification(
             return Some((
                 Rule::RaceOldPrimary,
                 format!(
-                    "paused, and I am a primary on timeline {timeline}, the cluster got to {known}: I lead again only as \
-                     the candidate of a failover"
+                    "paused, and I am a primary on timeline {timeline}, the cluster has reached {known}: I lead again only as the candidate of a failover"
                 ),
             ));
         }
@@ -34,7 +33,7 @@ pub(super) fn primary_disqualification(
         let superseded = !published && timeline <= known && !is_renamed_leader(s, cluster, wal);
         return superseded.then(|| {
             let text = format!(
-                "paused, and I am a primary, but the one in /sync is {}: I lead again only as the candidate of a failover",
+                "paused, and I am a primary, but the leader in /sync is {}: I lead again only as the candidate of a failover",
                 in_sync(cluster)
             );
             (Rule::RaceReplacedPrimary, text)
@@ -43,7 +42,7 @@ pub(super) fn primary_disqualification(
     if let Some((_, known)) = behind_the_cluster(cluster, wal) {
         return Some((
             Rule::RaceOldPrimary,
-            format!("I am a primary on timeline {timeline}, the cluster got to {known}"),
+            format!("I am a primary on timeline {timeline}, the cluster has reached {known}"),
         ));
     }
     if !published {
@@ -51,7 +50,7 @@ pub(super) fn primary_disqualification(
         return Some((
             Rule::RaceReplacedPrimary,
             format!(
-                "I am a primary, but the one in /sync is {}",
+                "I am a primary, but the leader in /sync is {}",
                 in_sync(cluster)
             ),
         ));

@@ -127,7 +127,7 @@ fn back_off(
     why.record(
         Rule::RaceBackoff,
         format!(
-            "nobody leads for {:.1} s < primary_race_backoff {} s, and {reason}",
+            "no leader for {:.1} s < primary_race_backoff {} s, and {reason}",
             s.now.since(since).as_secs_f64(),
             backoff.as_secs(),
         ),

@@ -114,13 +114,13 @@ pub(super) fn manual_failover(
         if switchover::anybody_can_take_over(s, cluster, excluded, why)? {
             why.record(
                 Rule::SwitchoverHandedOver,
-                "I handed over: another member can take the lock",
+                "I released the lock for a switchover, and another member can take it",
             );
             return Ok(Some(false));
         }
         why.record(
             Rule::SwitchoverHandedOver,
-            "I handed over, and nobody else can take the lock",
+            "I released the lock for a switchover, but no other member can take it",
         );
         return Ok(Some(true));
     }

@@ -145,7 +145,7 @@ fn maintain_quorum(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> O
         let value = wal.synchronous_standby_names.clone();
         why.record(
             Rule::SyncNotInEffect,
-            format!("synchronous_standby_names is {value:?}, and commits may not obey it yet"),
+            format!("synchronous_standby_names is {value:?}, and may not be in effect yet"),
         );
         return Some(Step::Local(LocalStep::SetSynchronousStandbyNames(Some(
             value,
@@ -198,7 +198,10 @@ fn maintain_quorum(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> O
             let value = any_names(listed.count, &spelled(&listed.members));
             let priority_form = !listed.members.is_empty() && !listed.any;
             if priority_form || s.memory.sync.managed.is_none() {
-                why.record(Rule::SyncQuorum, "the names take the quorum form");
+                why.record(
+                    Rule::SyncQuorum,
+                    "changing synchronous_standby_names to the quorum syntax",
+                );
                 return Some(Step::Local(LocalStep::SetSynchronousStandbyNames(Some(
                     value,
                 ))));
@@ -305,7 +308,7 @@ pub(crate) fn outdated_race(s: &Situation<'_>, cluster: &Cluster) -> Option<Stri
     if s.needs_votes(cluster) {
         // The members reported their positions under a different /sync.
         return Some(format!(
-            "the votes were not counted by this /sync, quorum {} of {members}",
+            "/sync has changed since the votes were counted, to quorum {} of {members}",
             sync.quorum
         ));
     }
@@ -463,7 +466,10 @@ fn switch_off(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option
 fn unpublish(cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     let version = cluster.sync.version.filter(|_| cluster.sync.is_active())?;
     why.summary("leaving synchronous mode");
-    why.record(Rule::SyncOff, "synchronous mode is off: /sync goes first");
+    why.record(
+        Rule::SyncOff,
+        "synchronous mode is off: clearing /sync first",
+    );
     Some(Step::Store(StoreStep::DeleteSync(version)))
 }
 
@@ -628,7 +634,7 @@ fn removal_reason(s: &Situation<'_>, cluster: &Cluster, name: &MemberName) -> St
         return format!("{name} has no member key");
     };
     if member.data.tags.nosync() {
-        return format!("{name} does not want to be synchronous");
+        return format!("{name} has opted out of synchronous replication");
     }
     if s.wal().is_some_and(|wal| is_ambiguous(s, wal, name)) {
         return format!("another server streams as {name}, PostgreSQL cannot tell them apart");
@@ -638,7 +644,7 @@ fn removal_reason(s: &Situation<'_>, cluster: &Cluster, name: &MemberName) -> St
         .iter()
         .find(|sender| name.matches_application_name(&sender.application_name));
     match (member.data.state, sender) {
-        (_, None) => format!("{name} receives nothing from here"),
+        (_, None) => format!("{name} does not stream from this server"),
         (Some(State::Running), Some(sender)) if sender.state != "streaming" => {
             format!("{name} does not stream: {}", sender.state)
         }
@@ -647,7 +653,7 @@ fn removal_reason(s: &Situation<'_>, cluster: &Cluster, name: &MemberName) -> St
                 Some(limit) => format!("; maximum_lag_on_syncnode {limit}"),
                 None => String::new(),
             };
-            format!("others are to be synchronous instead of {name}{limit}")
+            format!("other standbys are preferred to {name}{limit}")
         }
         (state, Some(_)) => {
             let state = state.map_or("in no known state", State::as_str);

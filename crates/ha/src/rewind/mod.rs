@@ -112,7 +112,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         RewindState::AwaitingReplay if stopped => {
             why.record(
                 Rule::DivergenceStartFirst,
-                "the control file fits; how far the WAL goes is known once it is replayed",
+                "the control file shows no divergence, but the end of the WAL is known only after replay",
             );
             None
         }
@@ -189,7 +189,7 @@ fn check(s: &Situation<'_>, primary: &Primary<'_>, why: &mut Reasons) -> Option<
     };
     why.record(
         Rule::DivergenceCompare,
-        "whether the local WAL is part of the primary's must be known first",
+        "the local WAL must first be compared with the primary's",
     );
     why.summary(format!("comparing the local WAL with that of {source}"));
     Some(Step::StartJob(Job::CheckDivergence { source }))
@@ -224,12 +224,15 @@ fn repair(
         if crashed_standby && !s.server.process.is_alive() && !s.memory.start.crash_recovery_tried {
             why.record(
                 Rule::DivergenceCrashRecovery,
-                "pg_rewind needs a server that was shut down in good order",
+                "pg_rewind needs a clean shutdown",
             );
             why.summary("doing crash recovery in a single user mode");
             return Some(Step::StartJob(Job::CrashRecovery));
         }
-        why.record(Rule::DivergenceRewind, "the local WAL left the primary's");
+        why.record(
+            Rule::DivergenceRewind,
+            "the local WAL has diverged from the primary's",
+        );
         why.summary(format!("running pg_rewind from {source}"));
         // A remote primary does not publish its checkpoint in this cluster's store.
         let checkpoint_confirmed = match primary {
@@ -244,7 +247,7 @@ fn repair(
     if s.local.remove_on_divergence && s.global.standby_cluster.is_none() {
         why.record(
             Rule::DivergenceReinitialize,
-            "the local WAL left the leader's, pg_rewind cannot be used",
+            "the local WAL has diverged from the leader's, and pg_rewind cannot be used",
         );
         return reinitialize(s, cluster, primary, why);
     }

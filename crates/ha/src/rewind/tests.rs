@@ -231,7 +231,7 @@ fn race_replaced_primary_can_be_chosen() {
     let data = published(&driver);
     assert!(data.tags.nofailover() && data.may_be_chosen(), "{data:?}");
     let why = data.withdrawn.unwrap();
-    assert!(why.contains("the one in /sync is pg3"), "{why}");
+    assert!(why.contains("the leader in /sync is pg3"), "{why}");
     let ask = |driver: &mut Driver, leader: Option<&str>, candidate: &str| {
         driver.cluster.failover = Some(FailoverRequest {
             leader: leader.map(Into::into),

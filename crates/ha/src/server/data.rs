@@ -79,7 +79,7 @@ pub(crate) fn half_rewound(
 ) -> Step {
     why.record(
         Rule::DivergenceRewindInterrupted,
-        "pg_rewind was interrupted while it wrote: what it left is neither started nor rewound again",
+        "pg_rewind was interrupted while it wrote: the data can be neither started nor rewound again",
     );
     if cluster.is_led_by(s.me()) {
         why.summary(format!("released leader key voluntarily: {text}"));

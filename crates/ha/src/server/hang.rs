@@ -55,7 +55,7 @@ pub(crate) fn decide(
     why.record(Rule::HangNoResponse, compared(">="));
     if !switchover::anybody_can_take_over(s, cluster, None, why)? {
         why.summary(format!(
-            "PostgreSQL hangs ({probe}), and nobody can take over: {} keeps the leader lock",
+            "PostgreSQL hangs ({probe}), and no member can take over: {} keeps the leader lock",
             s.me()
         ));
         return Ok(Some(Step::WaitUntil(s.now + CHECK_INTERVAL)));
@@ -76,7 +76,7 @@ pub(crate) fn stop_is_stuck(s: &Situation<'_>) -> Option<String> {
     let hung = s.server.probes.connection?;
     (!limit.is_zero() && hung >= limit).then(|| {
         format!(
-            "no answer to the connection probe for {} s >= primary_hang_timeout {} s: the stop is not heard",
+            "no answer to the connection probe for {} s >= primary_hang_timeout {} s: PostgreSQL ignores the stop request",
             hung.as_secs(),
             limit.as_secs()
         )
@@ -87,7 +87,7 @@ pub(crate) fn stop_is_stuck(s: &Situation<'_>) -> Option<String> {
 pub(crate) fn dying(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
     why.record(
         Rule::HangBlockedExit,
-        "the killed server accepts nothing any more; nothing is started beside it",
+        "the killed server accepts no writes, but must exit before another one starts",
     );
     let time_limit = s.memory.start.dying_since.unwrap_or(s.now) + EXIT_INTERVAL;
     if s.now < time_limit {

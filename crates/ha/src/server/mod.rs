@@ -44,7 +44,7 @@ pub(crate) fn failed_start(
     if cluster.is_led_by(s.me()) {
         why.record(
             Rule::StartFailed,
-            "PostgreSQL failed to start here: another member shall try",
+            "PostgreSQL failed to start here: another member should take over",
         );
         return Some(Step::Store(StoreStep::ReleaseLeader { optime: None }));
     }

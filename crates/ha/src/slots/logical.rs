@@ -142,7 +142,10 @@ fn copy(
     let names: Vec<&str> = slots.iter().map(|slot| slot.name.as_str()).collect();
     why.record(
         Rule::SlotsCopy,
-        format!("not here, or without its WAL: {}", names.join(", ")),
+        format!(
+            "slots that are missing here or have lost their WAL: {}",
+            names.join(", ")
+        ),
     );
     why.summary(format!(
         "Copying logical slots {} from the primary",
@@ -173,7 +176,10 @@ fn compare(
     let logical: Vec<String> = slots.unready.keys().cloned().collect();
     why.record(
         Rule::SlotsCompare,
-        format!("not known to be good: {}", logical.join(", ")),
+        format!(
+            "slots that are not yet known to be safe after a failover: {}",
+            logical.join(", ")
+        ),
     );
     why.summary("asking the primary about logical slots");
     Some(Step::Background(BackgroundStep::CompareLogicalSlots {

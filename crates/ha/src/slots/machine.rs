@@ -161,8 +161,7 @@ impl Machine {
         if !unready.is_empty() {
             let names: Vec<&str> = unready.keys().map(String::as_str).collect();
             let text = format!(
-                "Logical replication slots that might be unsafe to use after promote: {}; what they decode may \
-                 have gaps, copy the data of their consumers anew",
+                "Logical replication slots that might be unsafe to use after promote: {}; changes may be missing, so resynchronize their consumers",
                 names.join(", ")
             );
             actions.push(Action::Log(LogLevel::Warning, text));
@@ -174,8 +173,7 @@ impl Machine {
         let ahead = rules::ahead_of_holders(view, &self.global, existing);
         if !ahead.is_empty() {
             let text = format!(
-                "Replication slots that begin after where the former leader had them: {}; WAL from before may be \
-                 missing here",
+                "Replication slots that are ahead of their position on the former leader: {}; earlier WAL may be missing here",
                 ahead.join(", ")
             );
             actions.push(Action::Log(LogLevel::Warning, text));

@@ -49,8 +49,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         why.record(Rule::SlotsChange, describe(&changes));
         for slot in existing.iter().filter(|slot| slot.lost) {
             if wanted.contains_key(&slot.name) {
-                let text = "lost WAL that it had to keep (max_slot_wal_keep_size) or was invalidated; who reads it \
-                            has a gap";
+                let text = "lost WAL that it had to keep (max_slot_wal_keep_size) or was invalidated; its consumer misses changes";
                 why.record(Rule::SlotsLost, format!("{} {text}", slot.name));
             }
         }

@@ -36,7 +36,7 @@ pub(crate) fn defer_to_better_slots(
     why.record(
         Rule::RaceBetterSlots,
         format!(
-            "replication slots that lack something here: {}; {other} is as far, and may have better ones",
+            "replication slots that are incomplete here: {}; {other} has as much WAL, and may have better slots",
             lacking.join(", ")
         ),
     );

@@ -24,7 +24,7 @@ pub(crate) use remote::{follows_remote, has_method_without_source, remote, sourc
 pub(crate) fn lead(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
     if s.is_primary() {
         if s.global.pause {
-            why.record(Rule::FollowPaused, "paused: a primary stays what it is");
+            why.record(Rule::FollowPaused, "paused: a primary is not demoted");
             why.summary("PAUSE: continue to run as primary without lock");
             return Step::Wait;
         }

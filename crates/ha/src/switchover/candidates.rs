@@ -82,7 +82,7 @@ pub(super) fn possible_for(
         let needed = cluster.sync.quorum as usize + 1;
         why.record(
             Rule::SwitchoverVotes,
-            format!("{able} able candidates, quorum mode needs {needed}"),
+            format!("{able} eligible candidates, quorum mode needs {needed}"),
         );
         return Ok(able >= needed);
     }
@@ -106,7 +106,7 @@ fn nobody(
                 format!("{name} is tagged nofailover")
             } else if candidate.is_some_and(|candidate| candidate != name) || excluded == Some(name)
             {
-                format!("{name} is not the one to take over")
+                format!("{name} is not the chosen candidate")
             } else if sync && !cluster.sync.has_standby(name) {
                 format!("{name} is not in /sync")
             } else {

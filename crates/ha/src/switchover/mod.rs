@@ -56,7 +56,7 @@ pub(crate) fn leader_side(
         return clear(why, "paused: only a named candidate can take over".into());
     }
     if !possible_for(s, cluster, Some(request), None, None, why)? {
-        return clear(why, "nobody can take over now".into());
+        return clear(why, "no member can take over now".into());
     }
     if let Some(hang) = hang::failover_limitation(s) {
         // A hung server would not shut down cleanly, if at all.
@@ -101,7 +101,7 @@ fn due(s: &Situation<'_>, request: &FailoverRequest) -> Due {
     let stale = Duration::from_secs(s.global.loop_wait.as_secs() * 3 / 2);
     if late.unsigned_abs() > stale {
         return Due::Unusable(format!(
-            "the scheduled time {timestamp} passed {:.0} s ago while nobody could act on it, more than {} s",
+            "the scheduled time {timestamp} passed {:.0} s ago while no leader could act on it, more than {} s",
             late.as_secs_f64(),
             stale.as_secs()
         ));

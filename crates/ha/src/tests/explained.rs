@@ -56,12 +56,12 @@ fn every_refusal_in_a_race_states_its_values() {
             as_primary(World::unlocked("pg1"))
                 .with(|w| w.cluster.history = History::from_json(r#"[[1,5,"r","t","pg2"]]"#)),
             Rule::RaceOldPrimary,
-            "I am a primary on timeline 1, the cluster got to 2",
+            "I am a primary on timeline 1, the cluster has reached 2",
         ),
         (
             as_primary(World::unlocked("pg1")).sync("pg2", &["pg3"]),
             Rule::RaceReplacedPrimary,
-            "the one in /sync is pg2, pg3",
+            "the leader in /sync is pg2, pg3",
         ),
         (
             World::unlocked("pg2")
@@ -176,7 +176,7 @@ fn every_refusal_to_hand_over_states_its_values() {
                 .sync("pg1", &[])
                 .failover(Some("pg1"), Some("pg2")),
             Rule::SwitchoverCandidates,
-            "there is no candidate: pg2 is not in /sync, pg3 is not the one to take over",
+            "there is no candidate: pg2 is not in /sync, pg3 is not the chosen candidate",
         ),
         (
             switchover(&[("pg2", Some(HERE)), ("pg3", Some(HERE))]).with(|w| {
@@ -220,13 +220,13 @@ fn sync_remove_states_the_cause() {
     for (world, text) in [
         (
             primary().names("pg2", &[]),
-            "pg2 receives nothing from here",
+            "pg2 does not stream from this server",
         ),
         (
             primary().names("pg2", &[("pg2", "sync")]).with(|w| {
                 w.cluster.members[1].data.tags = Tags::from_json(&json!({"nosync": true}))
             }),
-            "pg2 does not want to be synchronous",
+            "pg2 has opted out of synchronous replication",
         ),
         (
             primary()

@@ -29,7 +29,7 @@ pub(crate) fn somebody_leads(world: &World) -> bool {
 pub(crate) fn late(world: &mut World, since: Instant) {
     let waited = world.now() - since;
     let text = format!(
-        "nobody leads {waited:?} after the faults; {}",
+        "no member leads {waited:?} after the faults; {}",
         summary(world)
     );
     world.violate("I5 liveness", text);
@@ -43,7 +43,7 @@ pub(crate) fn check(world: &mut World) {
 
 pub(super) fn healed(world: &World) -> Result<(), String> {
     let Some(leader) = world.store.leader.as_ref().map(|leader| leader.value) else {
-        return Err(format!("nobody leads; {}", summary(world)));
+        return Err(format!("no member leads; {}", summary(world)));
     };
     let is_whole = |node: NodeId| {
         let server = &world.servers[node];

@@ -19,7 +19,7 @@ impl World {
         let mut seen = Observation {
             data_directory: match disk.valid {
                 true if disk.half_rewound => {
-                    DataDirectory::HalfRewound("pg_rewind did not come to its end".into())
+                    DataDirectory::HalfRewound("pg_rewind did not complete".into())
                 }
                 true => DataDirectory::Valid,
                 false => DataDirectory::Empty,

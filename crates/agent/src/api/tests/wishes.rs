@@ -277,7 +277,7 @@ fn race_replaced_primary_can_be_chosen_over_the_api_without_a_leader() {
             .overrules_withdrawal(&cluster)
     };
     let tags = || json!({"nofailover": true});
-    let why = Some("my WAL left the last leader's");
+    let why = Some("my WAL has diverged from the last leader's");
     assert!(overrules(Action::Failover, false, tags(), why));
     assert!(
         !overrules(Action::Failover, false, tags(), None),

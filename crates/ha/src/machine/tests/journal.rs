@@ -49,7 +49,7 @@ fn journal_explains_a_missing_failover() {
     let texts: Vec<String> = journaled(&driver).into_iter().map(|e| e.outcome).collect();
     let gone = texts
         .iter()
-        .position(|text| text == "nobody leads; before pg3 did");
+        .position(|text| text == "no member leads; the last leader was pg3");
     let refused = texts
         .iter()
         .rposition(|text| text.contains("not the healthiest"));
@@ -147,7 +147,7 @@ fn journal_records_events_and_results() {
     );
     let texts: Vec<&str> = entries.iter().map(|entry| entry.outcome.as_str()).collect();
     for expected in [
-        "nobody leads",
+        "no member leads",
         "pg2 leads",
         "promote: done, after 0.0 s",
         "PostgreSQL: primary, running, timeline 1; before promoted, running",

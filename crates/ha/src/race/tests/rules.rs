@@ -388,7 +388,7 @@ fn switchover_other_chosen_candidate_may_have_diverged() {
         let mut members = world.cluster.members.iter_mut();
         let chosen = members.find(|member| member.name == *"pg3").unwrap();
         chosen.data.tags = tags;
-        chosen.data.withdrawn = withdrawn.then(|| "my WAL left".into());
+        chosen.data.withdrawn = withdrawn.then(|| "my WAL has diverged".into());
         world.step()
     };
     assert!(!acquires(&request(None, true)));

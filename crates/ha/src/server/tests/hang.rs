@@ -106,7 +106,7 @@ fn hang_no_response_without_a_candidate_keeps_the_lock() {
     ));
     let outcome = alone.decide().summary;
     assert!(
-        outcome.contains("nobody can take over: pg1 keeps the leader lock"),
+        outcome.contains("no member can take over: pg1 keeps the leader lock"),
         "{outcome}"
     );
     let lagging = hung(connection(LIMIT))

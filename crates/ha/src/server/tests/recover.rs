@@ -140,7 +140,7 @@ fn divergence_rewind_interrupted_data_is_not_used() {
     for (case, me, change, expected) in [
         ("stopped", "pg2", (|_| {}) as fn(&mut World), Step::Wait),
         (
-            "nobody leads",
+            "no member leads",
             "pg2",
             |w| w.cluster.leader = None,
             Step::Wait,

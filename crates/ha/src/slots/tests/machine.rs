@@ -257,7 +257,7 @@ fn slots_that_are_incomplete_are_logged_at_a_promotion() {
         "{queue:#?}"
     );
     assert!(
-        warns("begin after where the former leader had them: pg3"),
+        warns("are ahead of their position on the former leader: pg3"),
         "{queue:#?}"
     );
 }

@@ -505,7 +505,7 @@ fn slots_change_ignores_failover_slots_of_postgresql_17() {
         ("one that the server keeps", &synced, false, true, vec![]),
         ("nothing goes in pause", &unsynced, true, true, vec![]),
         (
-            "nothing goes while nobody leads",
+            "nothing goes while no member leads",
             &unsynced,
             false,
             false,
@@ -629,7 +629,7 @@ fn slots_change_drops_a_slot_with_an_old_xmin() {
         ),
         ("of a member, on a replica", "pg2", "pg3", |_| {}, &["-pg3"]),
         (
-            "not while nobody leads: it may be the next primary's",
+            "not while no member leads: it may be the next primary's",
             "pg2",
             "pg3",
             |w| {
@@ -762,7 +762,7 @@ fn slots_copy_missing_logical_slots() {
             false,
         ),
         (
-            "nobody leads",
+            "no member leads",
             |w| {
                 w.cluster.leader = None;
                 w.global.pause = true;
