@@ -399,7 +399,8 @@ impl Machine {
                 self.record(JournalKind::Event, text, now, wall, actions);
                 self.memory.shutdown.get_or_insert(Shutdown {
                     since: now,
-                    stopped: None,
+                    has_stopped: false,
+                    shutdown_lsn: None,
                     stop_failed: false,
                     leave_server: None,
                 });

@@ -501,7 +501,8 @@ impl Machine {
             }
             StopReason::Shutdown => {
                 if let Some(shutdown) = &mut self.memory.shutdown {
-                    shutdown.stopped = Some(shutdown_lsn);
+                    shutdown.has_stopped = true;
+                    shutdown.shutdown_lsn = shutdown_lsn;
                 }
             }
             StopReason::StaleData => {}

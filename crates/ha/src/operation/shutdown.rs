@@ -52,7 +52,7 @@ pub(crate) fn decide(
         return Ok(Step::CancelJob);
     }
     if let Some(cluster) = cluster
-        && shutdown.stopped.is_none()
+        && !shutdown.has_stopped
         && let Some(step) = operation::leave_sync(s, cluster, why)
     {
         return Ok(step);
@@ -84,7 +84,7 @@ pub(crate) fn decide(
             "PostgreSQL has stopped, so the leader key can be released",
         );
         return Ok(Step::Store(StoreStep::ReleaseLeader {
-            optime: shutdown.stopped.flatten(),
+            optime: shutdown.shutdown_lsn,
         }));
     }
     end(0, "shut down")

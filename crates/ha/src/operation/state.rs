@@ -10,8 +10,10 @@ use crate::time::Moment;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shutdown {
     pub since: Moment,
-    /// Set when the shutdown has stopped PostgreSQL. Contains the final WAL position, if known.
-    pub stopped: Option<Option<Lsn>>,
+    /// The shutdown has stopped PostgreSQL.
+    pub has_stopped: bool,
+    /// The final WAL position, if known.
+    pub shutdown_lsn: Option<Lsn>,
     /// The stop failed: nothing more can be done.
     pub stop_failed: bool,
     /// Leave PostgreSQL running: this member never joined.

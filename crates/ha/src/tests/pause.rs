@@ -458,7 +458,8 @@ fn pause_shutdown_leaves_the_server_running() {
         paused(World::of("pg1").with(|w| {
             w.memory.shutdown = Some(Shutdown {
                 since: NOW,
-                stopped: None,
+                has_stopped: false,
+                shutdown_lsn: None,
                 stop_failed: false,
                 leave_server: None,
             });

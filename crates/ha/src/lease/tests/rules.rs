@@ -224,7 +224,8 @@ fn agent_stop_failed_leaves_the_leader_key() {
     let ending = World::of("pg1").with(|w| {
         w.memory.shutdown = Some(Shutdown {
             since: NOW,
-            stopped: None,
+            has_stopped: false,
+            shutdown_lsn: None,
             stop_failed: true,
             leave_server: None,
         });

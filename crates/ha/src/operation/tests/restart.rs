@@ -84,7 +84,8 @@ fn demotion_is_limited_by_primary_stop_timeout() {
             w.global.synchronous_mode = mode;
             w.memory.shutdown = Some(Shutdown {
                 since: NOW,
-                stopped: None,
+                has_stopped: false,
+                shutdown_lsn: None,
                 stop_failed: false,
                 leave_server: None,
             });

@@ -176,7 +176,8 @@ fn sync_leave_before_the_agent_shuts_down() {
             w.memory.shutdown = Some(Shutdown {
                 since: NOW,
                 leave_server: None,
-                stopped: None,
+                has_stopped: false,
+                shutdown_lsn: None,
                 stop_failed: false,
             })
         })
