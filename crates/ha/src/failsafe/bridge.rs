@@ -20,7 +20,7 @@ use crate::time::Moment;
 /// A query that the REST API ignores, so that the key keeps its format.
 pub(super) const MARK: &str = "?bridge=1";
 
-/// Maximum time for which promises replace the lease. With default settings, the leader begins a clean shutdown after 70 s.
+/// Maximum time for which promises replace the lease. With default settings, the leader begins a clean shutdown after 80 s.
 pub(super) const MAX_DURATION: Duration = Duration::from_secs(90);
 
 pub(super) fn is_marked(members: &BTreeMap<MemberName, String>) -> bool {

@@ -165,9 +165,22 @@ impl Machine {
             || self.asking.is_pending
             || refused;
         (!idle).then(|| match self.asking.last {
+            Some((asked, _)) if self.is_time_limited() => {
+                (asked + self.global.loop_wait).min(self.bridge_stop_time(since))
+            }
             Some((asked, _)) => asked + self.global.loop_wait,
             None => since + self.global.retry_timeout,
         })
+    }
+
+    /// Returns whether other members may count on the time limit of a bridge.
+    fn is_time_limited(&self) -> bool {
+        self.global.bridges_outages || self.asking.marked || bridge::is_marked(&self.asking.seen)
+    }
+
+    /// Returns when a bridge must be given up, so that PostgreSQL has time for a clean shutdown.
+    fn bridge_stop_time(&self, failing_since: Moment) -> Moment {
+        failing_since + bridge::MAX_DURATION.saturating_sub(self.global.retry_timeout)
     }
 
     pub(crate) fn ask_for_promises(
@@ -191,16 +204,10 @@ impl Machine {
         }
         let (seen, written) = (&self.asking.seen, &self.asking.written);
         let ttl = self.global.ttl;
-        let is_limited =
-            self.global.bridges_outages || self.asking.marked || bridge::is_marked(seen);
-        let time_to_stop = match self.view {
-            // The store can be read again, so a renewal is about to succeed.
-            Some(_) => self.global.retry_timeout,
-            None => self.global.retry_timeout + self.global.loop_wait,
-        };
+        let is_limited = self.is_time_limited();
         let members = if self.asking.emptied {
             Err("the mode was off a moment ago, and /failsafe may be empty".into())
-        } else if is_limited && now.since(since) + time_to_stop > bridge::MAX_DURATION {
+        } else if is_limited && now >= self.bridge_stop_time(since) {
             Err(format!(
                 "the store has failed for {} s, and longer outages need failsafe_mode: true",
                 now.since(since).as_secs()

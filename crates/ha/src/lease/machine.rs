@@ -114,9 +114,8 @@ impl Machine {
                 }
             }
             RenewalResult::Failed(_) if self.failsafe_holds(now) => {
-                // The first failures were already logged. Retrying is not urgent, because the failsafe promises are renewed meanwhile.
+                // The first failures were already logged. The next regular renewal is early enough, because the promises are renewed meanwhile.
                 self.forget_expiry();
-                self.heartbeat.next_renewal = now + self.global.loop_wait;
             }
             RenewalResult::Failed(reason) => {
                 let text = format!("the leader lock could not be renewed: {reason}");

@@ -144,6 +144,22 @@ fn failsafe_ask_is_omitted_if_patroni_may_return() {
 }
 
 #[test]
+fn failsafe_refused_bridge_leaves_retry_timeout_for_a_clean_shutdown() {
+    for loop_wait in [3, 9, 10] {
+        let mut driver = bridging("pg1", None);
+        let config = driver.cluster.config.as_mut().expect("a configuration");
+        config.value.insert("loop_wait".into(), json!(loop_wait));
+        config.version = Version(config.version.0 + 1);
+        driver.pass_time(TTL, demotes);
+        driver.reachable = false;
+        assert!(driver.pass_time(TTL, |action| matches!(action, Action::Renew { .. })));
+        let failed = driver.now;
+        assert!(driver.pass_time(90 * SECOND, demotes));
+        assert_eq!(driver.now.since(failed), 80 * SECOND);
+    }
+}
+
+#[test]
 fn failsafe_refused_bridge_if_the_mode_is_set_to_false() {
     let request = FailsafeLeader {
         is_bridging: true,
