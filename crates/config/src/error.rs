@@ -32,7 +32,7 @@ pub enum ConfigError {
     },
     /// No store is configured.
     #[error(
-        "Can not find suitable configuration of distributed configuration store\nAvailable implementations: etcd3, raft"
+        "Can not find suitable configuration of distributed configuration store\nAvailable implementations: consul, etcd, etcd3, exhibitor, kubernetes, raft, zookeeper"
     )]
     NoStore,
     /// The file cannot be read.

@@ -6,7 +6,7 @@ use crate::Map;
 use crate::local::STORES;
 use crate::scalar::python_str;
 use crate::settings::{Kind, Layer, Setting, of_section};
-use crate::timing;
+use crate::timing::{self, TimingLimits};
 
 /// Checks the whole local configuration. The order of the checks determines the order of the messages.
 pub(super) fn root(report: &mut Report, map: &Map) {
@@ -38,17 +38,25 @@ fn bootstrap(report: &mut Report, root: &Place<'_>) {
         return;
     };
     if let Some(dcs) = report.enter(&bootstrap, "dcs", true) {
-        dynamic(report, &dcs);
+        let limits = match root.map.contains_key("raft") {
+            true => TimingLimits::EMBEDDED,
+            false => TimingLimits::PATRONI,
+        };
+        dynamic(report, &dcs, limits);
     }
     report.settings(&bootstrap, &of_section("bootstrap", Layer::Member));
 }
 
 /// Checks the cluster-wide settings: the timings, and then the others by their names, as Patroni does.
-fn dynamic(report: &mut Report, dcs: &Place<'_>) {
-    let (timings, mut others): (Vec<_>, Vec<_>) = of_section("", Layer::Cluster)
-        .into_iter()
-        .partition(|(key, _)| timing::KEYS.contains(key));
-    report.settings(dcs, &timings);
+fn dynamic(report: &mut Report, dcs: &Place<'_>, limits: TimingLimits) {
+    let minimums = [limits.ttl, limits.loop_wait, limits.retry_timeout];
+    for (key, min) in timing::KEYS.into_iter().zip(minimums) {
+        if let Some(value) = dcs.map.get(key) {
+            report.value(&dcs.key(key), value, &Kind::Seconds(min));
+        }
+    }
+    let mut others = of_section("", Layer::Cluster);
+    others.retain(|(key, _)| !timing::KEYS.contains(key));
     others.sort_by_key(|(key, _)| *key);
     let before = |section: &str| others.partition_point(|(key, _)| *key < section);
     let (postgresql, standby_cluster) = (before("postgresql"), before("standby_cluster"));
