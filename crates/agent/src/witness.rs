@@ -66,9 +66,11 @@ async fn witness(path: Option<PathBuf>) -> anyhow::Result<u8> {
                 // Use a blocking thread, so that a hung disk cannot stall the Raft member.
                 let (read, handle) = (read.clone(), logging.handle());
                 let former = config.clone();
-                let reread = tokio::task::spawn_blocking(move || reload(read, &handle, former)).await;
-                if let Ok(reread) = reread {
-                    config = reread;
+                let reread = tokio::task::spawn_blocking(move || reload(read, &handle, former));
+                tokio::select! {
+                    reread = reread => config = reread.unwrap_or(config),
+                    _ = terminate.recv() => break,
+                    _ = interrupt.recv() => break,
                 }
                 supervisor.reloaded();
             }
