@@ -472,3 +472,14 @@ fn printing_shows_the_default() {
         json!({"postgresql": {"bin_dir": ""}})
     );
 }
+
+#[test]
+fn the_embedded_store_allows_short_timings() {
+    let site = Site::new();
+    for (ttl, errors) in [(4, 0), (3, 1)] {
+        let dcs = json!({"ttl": ttl, "loop_wait": 1, "retry_timeout": 1});
+        let mut lines = site.lines(json!({"etcd3": null, "raft": {"self_addr": "10.0.0.1:2380"}, "bootstrap": {"dcs": dcs}}));
+        lines.retain(|line| line.starts_with("bootstrap"));
+        assert_eq!(lines.len(), errors, "{lines:?}");
+    }
+}
