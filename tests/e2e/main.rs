@@ -64,6 +64,7 @@ mod quorum_change;
 mod quorum_loss;
 mod reload;
 mod rest;
+mod restarted_voter;
 mod restarts;
 mod rewind;
 mod silent_primary;

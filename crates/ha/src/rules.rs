@@ -107,8 +107,8 @@ rules! {
         remedy: "To prefer another member, change the tags.",
     }
     RaceVotes = "race.votes" {
-        condition: "In quorum mode, a replica takes the leader lock only if enough members in `/sync` respond and are not ahead of it.",
-        reason: "Every group of that many members contains one that has all acknowledged commits.",
+        condition: "In quorum mode, a replica takes the leader lock only if enough members in `/sync` respond and are not ahead of it. A restarted member counts after it has replayed its WAL.",
+        reason: "Every group of that many members contains one that has all acknowledged commits. After a restart, PostgreSQL reports only the WAL that it has replayed.",
         remedy: "Start more of the members in `/sync`. To accept the loss of commits, run `primacy failover --candidate MEMBER`.",
     }
     RaceNotCompared = "race.not-compared" {

@@ -123,6 +123,8 @@ pub struct WalStatus {
     pub replay_lsn: Lsn,
     /// Recovery: received and flushed, or written where that is further.
     pub receive_lsn: Lsn,
+    /// Recovery: replay has not reached the end of the WAL that was on disk at the start. The server may have confirmed more than its position.
+    pub is_replaying_local_wal: bool,
     /// Recovery: replay is paused.
     pub replay_paused: bool,
     /// Recovery: commit time of the last replayed transaction.

@@ -291,6 +291,9 @@ fn status_query(major: u32, slots: bool) -> String {
     let own_synchronous_commit = "SELECT FROM pg_db_role_setting, unnest(setconfig) AS setting, pg_database d, pg_roles r \
          WHERE setting LIKE 'synchronous_commit=%' AND datname = current_database() AND rolname = session_user \
          AND (setdatabase, setrole) IN ((0, r.oid), (d.oid, 0), (d.oid, r.oid))";
+    // The startup process requests a stream, or waits for WAL, only after it has replayed all of pg_wal.
+    let waits_for_wal = "SELECT FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' \
+         AND wait_event IN ('RecoveryRetrieveRetryInterval', 'RecoveryWalStream', 'RecoveryWalAll')";
     format!(
         "SELECT json_build_object(\
          'server_version', current_setting('server_version_num')::int, \
@@ -302,6 +305,7 @@ fn status_query(major: u32, slots: bool) -> String {
          'flush', CASE WHEN r.recovery THEN NULL ELSE pg_current_wal_flush_lsn()::text END, \
          'replay', pg_last_wal_replay_lsn()::text, \
          'receive', pg_last_wal_receive_lsn()::text, \
+         'replaying_local_wal', CASE WHEN r.recovery AND pg_last_wal_receive_lsn() IS NULL THEN NOT EXISTS ({waits_for_wal}) END, \
          'paused', CASE WHEN r.recovery THEN pg_is_wal_replay_paused() ELSE false END, \
          'replayed_text', pg_last_xact_replay_timestamp()::text, \
          'replayed', (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000000)::bigint, \
@@ -336,6 +340,7 @@ pub(crate) fn parse_status(json: &Value) -> WalStatus {
         flush_lsn: lsn(&json["flush"]).unwrap_or_default(),
         replay_lsn,
         receive_lsn: lsn(&json["receive"]).unwrap_or_default().max(written),
+        is_replaying_local_wal: json["replaying_local_wal"] == true,
         replay_paused: json["paused"].as_bool().unwrap_or_default(),
         replayed_timestamp: time(&json["replayed"]),
         replayed_timestamp_text: json["replayed_text"].as_str().map(str::to_owned),

@@ -101,6 +101,8 @@ pub enum What {
     SlowDisk,
     /// Recovery and promotions stall.
     SlowStart,
+    /// A standby receives and confirms WAL, but does not replay it.
+    StallReplay,
     /// A backend crashes, and the postmaster runs crash recovery.
     CrashBackend,
     CutFromStore,
@@ -275,6 +277,9 @@ pub(crate) const LATER: u64 = 990_000;
 
 /// The first seed with takeovers in two writes, silent standbys, and the themes for them.
 pub(crate) const TAKEOVERS: u64 = 10_000_000;
+
+/// The first seed with the themes that restart a server or an agent at a harmful moment.
+pub(crate) const RESTARTS: u64 = 20_000_000;
 
 /// Adds the faults that only seeds from [`LATER`] on have.
 fn add_later(plan: &mut Plan) {
@@ -514,6 +519,7 @@ fn apply(world: &mut World, node: NodeId, what: &What, lasts: Duration, begins: 
         What::FillDisk => count_fault(&mut world.servers[node].full, begins),
         What::FillWal => count_fault(&mut world.servers[node].wal_full, begins),
         What::SlowStart => count_fault(&mut world.servers[node].slow_start, begins),
+        What::StallReplay => world.stall_replay(node, begins),
         What::CrashBackend => {
             if begins && world.servers[node].hung == 0 {
                 world.crash_restart(node, "SIGKILL of a backend");
@@ -701,6 +707,7 @@ fn kind(what: &What) -> &'static str {
         What::FillWal => "disk of the WAL full",
         What::SlowDisk => "disk slow",
         What::SlowStart => "start slow",
+        What::StallReplay => "replay stalled",
         What::CrashBackend => "backend crashed",
         What::CutFromStore => "cut from the store",
         What::CutToStore => "cut towards the store",

@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
-use crate::faults::{Fault, LATER, Plan, TAKEOVERS, What, Whom, whole_millis};
+use crate::faults::{Fault, LATER, Plan, RESTARTS, TAKEOVERS, What, Whom, whole_millis};
 use crate::invariants::short_outage::SETTLING;
 
 /// The last seed that never has a theme. Every test run uses the seeds up to this one, so their faults must not change.
@@ -101,10 +101,8 @@ const LATER_THEMES: &[Theme] = &[
     },
     Theme {
         prepare: |plan, _| {
-            plan.nodes = 2;
+            asynchronous_pair(plan);
             plan.dynamic.shift_remove("failsafe_mode");
-            set(plan, "synchronous_mode", json!(false));
-            set(plan, "maximum_lag_on_failover", json!(1_u64 << 40));
         },
         storm: return_during_a_bridge,
     },
@@ -146,6 +144,32 @@ const TAKEOVER_THEMES: &[Theme] = &[
     },
 ];
 
+/// A fifth of the themes from [`RESTARTS`] on.
+const RESTART_THEMES: &[Theme] = &[
+    Theme {
+        prepare: |plan, _| {
+            plan.nodes = 3;
+            set(plan, "synchronous_mode", json!("quorum"));
+            set(plan, "synchronous_node_count", json!(1));
+        },
+        storm: voter_restarts_before_replay,
+    },
+    Theme {
+        prepare: |plan, rng| {
+            patient(plan, rng);
+            asynchronous_pair(plan);
+        },
+        storm: agent_dies_after_a_late_renewal,
+    },
+    Theme {
+        prepare: |plan, _| {
+            asynchronous_pair(plan);
+            set(plan, "failsafe_mode", json!(true));
+        },
+        storm: promise_is_forgotten,
+    },
+];
+
 /// Gives every second plan a theme.
 pub(crate) fn direct(plan: &mut Plan) {
     let mut rng = ChaCha8Rng::seed_from_u64(plan.seed ^ 0x7e3e_5707_12a9_c0de);
@@ -157,6 +181,7 @@ pub(crate) fn direct(plan: &mut Plan) {
         false => LATER_THEMES,
     };
     let themes: Vec<&Theme> = match plan.seed >= TAKEOVERS && rng.random_bool(0.5) {
+        _ if plan.seed >= RESTARTS && rng.random_bool(0.2) => RESTART_THEMES.iter().collect(),
         true => TAKEOVER_THEMES.iter().collect(),
         false => THEMES.iter().chain(later).collect(),
     };
@@ -207,6 +232,13 @@ fn patient(plan: &mut Plan, rng: &mut ChaCha8Rng) {
     set(plan, "retry_timeout", json!(retry_timeout));
     set(plan, "synchronous_mode", json!(false));
     set(plan, "failsafe_mode", json!(false));
+}
+
+/// Configures two members, of which the standby may always lead.
+fn asynchronous_pair(plan: &mut Plan) {
+    plan.nodes = 2;
+    set(plan, "synchronous_mode", json!(false));
+    set(plan, "maximum_lag_on_failover", json!(1_u64 << 40));
 }
 
 fn quorum_of_many(plan: &mut Plan, rng: &mut ChaCha8Rng) {
@@ -702,4 +734,38 @@ fn return_during_a_bridge(storm: &mut Storm<'_>) {
     storm.add(0.0, away, Whom::Other(0), What::KillNode);
     let lasts = storm.between(30.0, 240.0);
     storm.add(isolated_at, lasts, Whom::Leader, What::Isolate);
+}
+
+/// The only standby with the last commits restarts when the leader is lost, and reports less WAL than the other one.
+fn voter_restarts_before_replay(storm: &mut Storm<'_>) {
+    let lost = storm.between(10.0, 20.0);
+    let lasts = storm.ttl * storm.between(0.3, 2.0);
+    storm.add(0.0, lost + lasts, Whom::Other(0), What::StallReplay);
+    storm.add(5.0, lost - 4.9, Whom::Other(1), What::CutFromMembers);
+    let restart = storm.one_of(&[What::KillPostmaster, What::CrashBackend, What::KillNode]);
+    storm.add(lost, 0.5, Whom::Other(0), restart);
+    storm.add(lost, lasts + 20.0, Whom::Leader, What::KillNode);
+}
+
+/// The response to the leader's last renewal is late, and then only the fence can stop its server.
+fn agent_dies_after_a_late_renewal(storm: &mut Storm<'_>) {
+    let dies = storm.between(15.0, 30.0);
+    storm.add(0.0, dies, Whom::Leader, What::AnswersOfStoreLate);
+    storm.add(dies, storm.ttl + 20.0, Whom::LastLeader, What::KillAgent);
+}
+
+/// The standby's agent restarts while a frozen leader relies on its promise. Failsafe mode may have been switched off meanwhile.
+fn promise_is_forgotten(storm: &mut Storm<'_>) {
+    let (frozen, lasts) = (storm.ttl * storm.between(1.1, 2.0), 2.0 * storm.ttl);
+    storm.add(0.0, frozen + lasts, Whom::Leader, What::CutFromStore);
+    storm.add(frozen, lasts, Whom::LastLeader, What::FreezeAgent);
+    // The leader key has expired, so `Other` would not exclude the leader.
+    let whom = Whom::Node(storm.one_of(&[0, 1]));
+    storm.add(frozen, 1.0, whom, What::KillAgent);
+    if storm.rng.random_bool(0.5) {
+        for (at, on) in [(frozen, false), (frozen + lasts, true)] {
+            let what = What::Configure("failsafe_mode".into(), json!(on));
+            storm.add(at, 1.0, whom, what);
+        }
+    }
 }

@@ -222,12 +222,16 @@ impl<'a> Status<'a> {
         if wal.is_primary() {
             return json!({ "location": wal.flush_lsn });
         }
-        json!({
+        let mut positions = json!({
             "received_location": self.received().unwrap_or_default(),
             "replayed_location": self.replayed(),
             "replayed_timestamp": replayed_time(wal),
             "paused": wal.replay_paused,
-        })
+        });
+        if wal.is_replaying_local_wal {
+            positions["replaying_local_wal"] = true.into();
+        }
+        positions
     }
 
     /// Returns `None` before and during the bootstrap.

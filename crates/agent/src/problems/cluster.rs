@@ -143,6 +143,7 @@ pub(super) fn forecast(status: &StatusSnapshot) -> Option<Forecast> {
             .chain(data.xlog_location)
             .max()?;
         (data.state == Some(State::Running) && data.hang.is_empty()).then(|| PeerReport {
+            is_replaying_local_wal: false,
             in_recovery: data.role != Some(Role::Primary),
             position,
             timeline: data.timeline,

@@ -130,6 +130,15 @@ pub(super) fn compare_with_peers(
             );
             return Ok(false);
         }
+        if peer.is_replaying_local_wal && s.needs_votes(cluster) {
+            why.record(
+                Rule::RaceVotes,
+                format!(
+                    "{name} cannot vote before it has replayed the WAL from before its restart"
+                ),
+            );
+            continue;
+        }
         why.record(
             Rule::RacePeerAhead,
             format!(

@@ -22,6 +22,8 @@ pub struct PeerReport {
     pub in_recovery: bool,
     /// The greater of the received and replayed positions, or the flush position of a primary.
     pub position: Lsn,
+    /// The server has restarted, and its WAL may go beyond `position`.
+    pub is_replaying_local_wal: bool,
     pub timeline: Option<Timeline>,
     pub tags: Tags,
     /// The member's watchdog is required but does not work.
@@ -45,6 +47,7 @@ impl PeerReport {
                 true => location("received_location").max(location("replayed_location")),
                 false => location("location"),
             },
+            is_replaying_local_wal: wal.get("replaying_local_wal").is_some_and(truthy),
             timeline: document["timeline"].as_u64().and_then(Timeline::known),
             tags: document
                 .get("tags")

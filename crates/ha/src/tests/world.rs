@@ -148,6 +148,7 @@ impl World {
     /// Sets the members' reports from names and positions. `None` stands for a primary.
     pub(crate) fn peers(mut self, answers: &[(&str, Option<u64>)]) -> World {
         let report = |position: Option<u64>| PeerReport {
+            is_replaying_local_wal: false,
             in_recovery: position.is_some(),
             position: Lsn(position.unwrap_or(0)),
             timeline: Some(Timeline(1)),

@@ -297,6 +297,7 @@ impl World {
                     let report = world.observe(peer).wal.map(|wal| PeerReport {
                         in_recovery: !wal.is_primary(),
                         position: wal.position(),
+                        is_replaying_local_wal: wal.is_replaying_local_wal,
                         timeline: wal.timeline_in_use(),
                         tags: world
                             .machine(peer)

@@ -90,6 +90,7 @@ impl World {
             phase: Phase::Starting,
             primary: false,
             promoting: false,
+            replayed: None,
             inserted: server.disk.flushed,
             flushing: false,
             session_names: server.disk.names.clone(),
@@ -172,12 +173,27 @@ impl World {
                 disk.min_recovery = disk.flushed;
             }
             disk.state = Some(ControlState::InArchiveRecovery);
+            running.replayed = (server.replay_stalled_at)
+                .filter(|(branch, position)| *branch == disk.branch && *position < disk.flushed)
+                .map(|(_, position)| position);
             self.connect(node);
         } else {
             running.primary = true;
             server.disk.state = Some(ControlState::InProduction);
             server.disk.checkpoint_timeline = self.history.timeline(server.disk.branch).0;
             self.became_primary(node);
+        }
+    }
+
+    /// Stalls or resumes replay.
+    pub(crate) fn stall_replay(&mut self, node: NodeId, begins: bool) {
+        let server = &mut self.servers[node];
+        server.replay_stalled_at = begins.then_some((server.disk.branch, server.disk.flushed));
+        if !begins
+            && let Some(running) = &mut server.running
+            && running.replayed.take().is_some()
+        {
+            self.connect(node);
         }
     }
 
@@ -221,6 +237,7 @@ impl World {
             phase: Phase::Starting,
             primary: false,
             promoting: false,
+            replayed: None,
             inserted: server.disk.flushed,
             flushing: false,
             session_names: server.disk.names.clone(),

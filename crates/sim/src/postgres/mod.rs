@@ -55,6 +55,8 @@ pub(crate) struct Server {
     pub(crate) wal_full: u32,
     /// Recovery and promotions stall.
     pub(crate) slow_start: u32,
+    /// Where the replay of a standby has stalled. It matters after a restart, when PostgreSQL reports only this position.
+    replay_stalled_at: Option<(Branch, u64)>,
     /// The server is frozen by SIGSTOP or hung storage.
     pub(crate) hung: u32,
     hung_since: Option<Instant>,
@@ -109,6 +111,8 @@ pub(crate) struct Running {
     pub(crate) phase: Phase,
     pub(crate) primary: bool,
     promoting: bool,
+    /// The position of a standby that has not yet replayed the WAL from before its start.
+    replayed: Option<u64>,
     pub(crate) inserted: u64,
     flushing: bool,
     /// `synchronous_standby_names` as sessions show it.

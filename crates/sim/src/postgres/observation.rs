@@ -110,8 +110,9 @@ impl World {
             wal.timeline = Some(timeline);
             wal.flush_lsn = Lsn(disk.flushed);
         } else {
-            wal.replay_lsn = Lsn(disk.flushed);
-            wal.receive_lsn = Lsn(disk.flushed);
+            wal.replay_lsn = Lsn(running.replayed.unwrap_or(disk.flushed));
+            wal.receive_lsn = Lsn(running.replayed.map_or(disk.flushed, |_| 0));
+            wal.is_replaying_local_wal = running.replayed.is_some();
             wal.replay_timeline = Some(timeline);
             wal.receiver = running.receiver.as_ref().map(|receiver| WalReceiver {
                 status: "streaming".into(),

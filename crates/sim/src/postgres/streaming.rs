@@ -54,6 +54,7 @@ impl World {
         };
         if running.primary
             || running.promoting
+            || running.replayed.is_some()
             || running.phase != Phase::Ready
             || running.receiver.is_some()
         {

@@ -228,6 +228,7 @@ fn requests_that_do_not_fit_the_cluster_are_refused() {
 #[test]
 fn somebody_must_be_able_to_take_over() {
     let peer = |tags: Value, watchdog_failed| PeerReport {
+        is_replaying_local_wal: false,
         failsafe_active: false,
         in_recovery: true,
         position: Lsn(1),

@@ -266,6 +266,17 @@ fn race_votes_are_counted_in_quorum_mode() {
     assert!(!acquires(&race(&[], 1).because(Rule::RaceVotes)));
     assert!(!acquires(&race(&[("pg3", Some(HERE + 1))], 1).step()));
     assert!(acquires(&race(&[], 0).step()));
+    let restarted = race(&[("pg3", Some(HERE - 1))], 1).with(|w| {
+        for peer in w
+            .peers
+            .iter_mut()
+            .flat_map(|peers| peers.values_mut())
+            .flatten()
+        {
+            peer.is_replaying_local_wal = true;
+        }
+    });
+    assert!(!acquires(&restarted.because(Rule::RaceVotes)));
     // A member that is not a voter needs one more vote.
     let outsider = World::unlocked("pg2")
         .sync("pg1", &["pg3"])
