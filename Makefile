@@ -78,9 +78,6 @@ test-all: test test-stores test-versions test-deb test-container
 	$(CARGO) test --workspace --locked --doc
 	$(CARGO) nextest run --workspace --exclude primacy --locked --run-ignored only --no-tests pass
 
-# A third of the simulator's time is spent in malloc, unless each thread keeps its freed blocks.
-sim sim-mutants: export GLIBC_TUNABLES = glibc.malloc.tcache_count=4096
-
 # Uses new seeds unless `--seed` is given. `primacy-sim minimise SEED` shrinks a failing run.
 sim:
 	@scripts/setup.sh

@@ -1,3 +1,5 @@
+use std::sync::Arc;
+
 use serde_json::{Value, json};
 
 use crate::{Lsn, Timeline};
@@ -5,7 +7,8 @@ use crate::{Lsn, Timeline};
 /// The `/history` key: the timelines that ended, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct History {
-    pub entries: Vec<HistoryEntry>,
+    /// Shared, because the cluster view is copied in every pass, and this list only grows.
+    pub entries: Arc<[HistoryEntry]>,
 }
 
 /// One ended timeline.

@@ -164,21 +164,20 @@ impl World {
 
     /// Returns whether the server's WAL contains all guaranteed commits.
     pub(crate) fn has_promised(&self, node: NodeId) -> bool {
-        self.first_missing(node).is_none()
+        self.missing_commit(node).is_none()
     }
 
-    pub(crate) fn first_missing(&self, node: NodeId) -> Option<(Branch, u64)> {
+    pub(crate) fn missing_commit(&self, node: NodeId) -> Option<(Branch, u64)> {
         let disk = &self.servers[node].disk;
-        let missing = |(branch, end): &(&Branch, &u64)| {
-            !self
-                .history
-                .contains(disk.branch, disk.flushed, **branch, **end)
-        };
-        self.clients
-            .guaranteed
-            .iter()
-            .find(missing)
-            .map(|(branch, end)| (*branch, *end))
+        // Ancestors have lower numbers, so one walk from the newest branch visits all of them.
+        let (mut at, mut reach) = (disk.branch, disk.flushed);
+        for (&branch, &end) in self.clients.guaranteed.iter().rev() {
+            match self.history.reach(at, reach, branch) {
+                Some(found) if end <= found => (at, reach) = (branch, found),
+                _ => return Some((branch, end)),
+            }
+        }
+        None
     }
 
     /// Returns a guaranteed commit that `node` would lose if its data were replaced with that of `other`.

@@ -12,6 +12,10 @@ use clap::{Parser, Subcommand};
 use primacy_ha::Rule;
 use primacy_sim::{Plan, Report, Violation, minimise, run};
 
+/// With the system's allocator, a third of the time is spent in malloc.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Run the high-availability machine in a simulated world
 #[derive(Debug, Parser)]
 struct Options {

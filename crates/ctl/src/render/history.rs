@@ -50,7 +50,7 @@ mod tests {
 "
         );
         let one = History {
-            entries: two.entries[..1].to_vec(),
+            entries: two.entries[..1].into(),
         };
         assert_eq!(
             history(&one, Format::Json),

@@ -80,7 +80,9 @@ pub fn merge(
     if keep_newest > 0 && entries.len() > keep_newest {
         entries.drain(..entries.len() - keep_newest);
     }
-    History { entries }
+    History {
+        entries: entries.into(),
+    }
 }
 
 #[cfg(test)]

@@ -290,14 +290,17 @@ fn kind_of(decision: &Decision) -> String {
 
 /// The text without its numbers, positions and times. A member's name keeps its digits.
 fn without_values(text: &str) -> String {
-    let word = |word: &str| {
+    fn word(word: &str) -> &str {
+        if word.bytes().all(|byte| byte.is_ascii_alphabetic()) {
+            return word;
+        }
         let core = word.trim_matches(|c: char| !c.is_ascii_alphanumeric());
         let number = core.trim_end_matches(|c: char| c.is_ascii_alphabetic());
         let unit = &core[number.len()..];
         let is_value =
             core.parse::<Lsn>().is_ok() || (unit.len() <= 2 && number.parse::<f64>().is_ok());
-        if is_value { "#" } else { word }.to_owned()
-    };
+        if is_value { "#" } else { word }
+    }
     text.split_whitespace()
         .map(word)
         .collect::<Vec<_>>()

@@ -12,7 +12,7 @@ pub(crate) fn became_primary(world: &mut World, node: NodeId) {
         // Its server restarts under a lease that has not expired, and acknowledges nothing without its standbys.
         return;
     }
-    if let Some((branch, end)) = world.first_missing(node) {
+    if let Some((branch, end)) = world.missing_commit(node) {
         let disk = &world.servers[node].disk;
         let text = format!(
             "{} became the primary with WAL up to {:X} on branch {}, without the commit at {end:X} on branch {branch} that was \

@@ -24,7 +24,7 @@ pub(crate) fn check(world: &mut World) {
                 .is_some_and(|node| world.servers[node].disk.valid && !world.has_promised(node))
         })
         .map(|name| {
-            let missing = World::node_of(name).and_then(|node| world.first_missing(node));
+            let missing = World::node_of(name).and_then(|node| world.missing_commit(node));
             let (branch, end) = missing.unwrap_or_default();
             format!("{name} lacks {end:X} on branch {branch}")
         })
