@@ -39,7 +39,9 @@ pub(crate) fn fault_begins(world: &mut World, node: NodeId, what: &What, lasts: 
     let lost_at = world.now();
     world.hurry_clients();
     world.after(limit, move |world| {
-        if world.is_single_fault && world.clients.confirmed_at < lost_at + IN_FLIGHT {
+        // A request that is due closes the fast path. It stays in the store if the leader's wall clock is behind.
+        let is_open = world.store.read().failover.is_none();
+        if is_open && world.is_single_fault && world.clients.confirmed_at < lost_at + IN_FLIGHT {
             let text = format!(
                 "no commit {limit:?} after the loss of {}; {}",
                 World::name(node),
