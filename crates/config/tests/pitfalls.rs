@@ -230,11 +230,11 @@ fn settings_of_the_cluster_that_do_nothing() {
         ),
         (
             json!({"primary_start_timeout": 5, "master_start_timeout": 6}),
-            "master_start_timeout in the dynamic configuration has no effect: primary_start_timeout is what counts",
+            "master_start_timeout in the dynamic configuration has no effect: primary_start_timeout takes precedence",
         ),
         (
             json!({"slots": {"a": null}, "permanent_slots": {"b": null}}),
-            "slots in the dynamic configuration has no effect: permanent_slots is what counts",
+            "slots in the dynamic configuration has no effect: permanent_slots takes precedence",
         ),
         (
             json!({"standby_cluster": {"primary_slot_name": "x"}}),

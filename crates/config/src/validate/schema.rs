@@ -38,9 +38,12 @@ fn bootstrap(report: &mut Report, root: &Place<'_>) {
         return;
     };
     if let Some(dcs) = report.enter(&bootstrap, "dcs", true) {
-        let limits = match root.map.contains_key("raft") {
-            true => TimingLimits::EMBEDDED,
-            false => TimingLimits::PATRONI,
+        let limits = match STORES
+            .into_iter()
+            .find(|store| root.map.contains_key(*store))
+        {
+            Some("raft") => TimingLimits::EMBEDDED,
+            _ => TimingLimits::PATRONI,
         };
         dynamic(report, &dcs, limits);
     }
