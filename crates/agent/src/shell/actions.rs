@@ -146,6 +146,11 @@ impl Shell {
                     );
                     return;
                 }
+                // The next step may already write the recovery settings.
+                let settings = self.settings(None);
+                if settings.recovery_conf != self.server.settings().recovery_conf {
+                    self.server.replace_settings(settings);
+                }
                 self.pending.parameters = true;
                 self.pending.access_rules = true;
             }

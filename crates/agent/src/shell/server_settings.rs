@@ -1,4 +1,4 @@
-//! Brings a changed configuration to the machine and to PostgreSQL's files.
+//! Applies a changed configuration to the machine and to PostgreSQL's files.
 
 use primacy_config::parameters::Managed;
 use primacy_ha::Event;
@@ -10,7 +10,7 @@ use crate::errors::chain;
 use crate::{reconfigure, settings, stores};
 
 impl Shell {
-    /// What the configuration says for one role alone takes the place of what it says for another.
+    /// Schedules the role-specific settings after a change of the role.
     pub(super) fn follow_role(&mut self) {
         let now = self.machine.memory().role;
         let before = std::mem::replace(&mut self.role, now);
@@ -20,7 +20,7 @@ impl Shell {
         self.pending.access_rules |= changed;
     }
 
-    /// What the configuration says of `synchronous_standby_names` takes the place of what was set last.
+    /// Replaces the server's settings, including the last value of `synchronous_standby_names`.
     pub(super) fn take_settings(&self, settings: primacy_postgres::Settings) {
         let names = settings.parameters.get(SYNCHRONOUS_STANDBY_NAMES).cloned();
         self.server.replace_settings(settings);
@@ -87,8 +87,7 @@ impl Shell {
         self.apply_configuration();
     }
 
-    /// Tells the machine of this member's own settings. The others are sent to where PostgreSQL is found now, which may
-    /// change with its next start only.
+    /// Passes the local settings to the machine. A new address is published only after PostgreSQL has restarted with it.
     fn configure_machine(&mut self) {
         let effective = self.configuration.effective();
         let mut local = settings::local(
@@ -105,8 +104,8 @@ impl Shell {
         self.step(Event::Configured(Box::new(local)));
     }
 
-    /// The server may have begun to listen where it is configured to, or turn out to listen elsewhere: its files were
-    /// changed while no agent ran, or somebody else started it.
+    /// Publishes the address on which the server really listens. It differs from the configured one if the files were
+    /// changed while no agent ran, or if an operator started the server.
     pub(super) fn follow_address(&mut self) {
         let elsewhere = self.server.listens_elsewhere();
         if elsewhere == self.address.awaits_restart {
@@ -127,8 +126,8 @@ impl Shell {
     }
 
     /// Brings PostgreSQL's files up to the configuration, reloads it where it runs, and finds out which
-    /// parameters wait for a restart. What cannot be done now is done after the next look at a server that answers; a
-    /// server that runs and does not gets its access rules at once.
+    /// parameters wait for a restart. If the server does not respond, it gets only its access rules now,
+    /// and the rest after the next successful observation.
     pub(super) fn apply_configuration(&mut self) {
         self.take_settings(self.settings(None));
         let running = self.observations.last.wal.is_some();

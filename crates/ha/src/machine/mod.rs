@@ -83,6 +83,8 @@ pub struct Machine {
     pub(crate) asking: PromiseRequests,
     pub(crate) view: Option<Cluster>,
     pub(crate) config_version: Option<Version>,
+    /// The section `postgresql` of that version, which contains the recovery settings.
+    postgresql_section: Option<serde_json::Value>,
     pub(crate) last_healthy: Option<Cluster>,
     pub(crate) server: Observation,
     pub(crate) observed_at: Moment,
@@ -125,6 +127,7 @@ impl Machine {
             asking: PromiseRequests::default(),
             view: None,
             config_version: None,
+            postgresql_section: None,
             last_healthy: None,
             server: Observation::default(),
             observed_at: now,

@@ -209,7 +209,11 @@ impl Machine {
         for warning in warnings {
             actions.push(Action::Log(LogLevel::Warning, warning.to_string()));
         }
-        if self.global.standby_cluster != global.standby_cluster {
+        let section = config.value.get("postgresql");
+        if self.global.standby_cluster != global.standby_cluster
+            || self.postgresql_section.as_ref() != section
+        {
+            self.postgresql_section = section.cloned();
             self.memory.follow.configured = None;
         }
         if self.global.failsafe_mode != global.failsafe_mode
