@@ -79,7 +79,7 @@ async fn short_outage_is_bridged_by_default() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// For longer than `ttl` it is the one primary, and accepts writes; every member says that failsafe mode is active.
+/// Checks that `primary` stays the only primary for longer than `ttl`, and that every member reports failsafe mode as active.
 async fn stays(cluster: &TestCluster, writer: &Writer, primary: usize) -> Result<()> {
     let until = Instant::now() + cluster.timing.ttl + 2 * cluster.timing.loop_wait;
     while Instant::now() < until {

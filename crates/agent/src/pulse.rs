@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::clock;
 use crate::published::StatusSnapshot;
 
-/// Time between two looks while there is nobody to send messages to.
+/// Time between checks while there is no leader to send messages to.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time for the other members to respond. A sealed member has ended its stream by then.

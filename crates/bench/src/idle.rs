@@ -1,4 +1,4 @@
-//! What agents cost that have nothing to do.
+//! Measures the resources that idle agents use.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,10 +10,9 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use primacy_testkit::store::Store;
 use primacy_testkit::{Pid, TestCluster, sql};
 
-/// A server whose WAL did not move for so long has nothing to write before its next checkpoint, and its members have
-/// published where it ended.
+/// Time without new WAL after which a server is idle, and the members have published their final positions.
 const REST: Duration = Duration::from_secs(25);
-/// It is never at rest for so long.
+/// Maximum time to wait for an idle server.
 const REST_LIMIT: Duration = Duration::from_secs(180);
 
 /// One agent's cost, the mean over the members, and the store's load by all of them.
@@ -47,7 +46,7 @@ pub(crate) fn evict(executable: &Path) -> Result<()> {
     )?)
 }
 
-/// Watches a cluster without clients for so long.
+/// Measures a cluster without clients for `period`.
 pub(crate) async fn watch(cluster: &TestCluster, period: Duration) -> Result<Idle> {
     let pids: Vec<Pid> = cluster
         .agents
@@ -74,7 +73,7 @@ pub(crate) async fn watch(cluster: &TestCluster, period: Duration) -> Result<Idl
     })
 }
 
-/// The requests per minute that reach the store, over so long a time.
+/// Returns the requests per minute that reach the store during `period`.
 pub(crate) async fn store_load(store: &Store, period: Duration) -> Result<f64> {
     let before = store_requests(store).await?;
     tokio::time::sleep(period).await;
@@ -89,7 +88,7 @@ pub(crate) async fn store_load(store: &Store, period: Duration) -> Result<f64> {
     Ok(requests / period.as_secs_f64() * 60.0)
 }
 
-/// What the members did to become whole, and what their servers write a while after that, is not idleness.
+/// Waits until the WAL of the cluster's creation has ended, so that it does not count as idle work.
 pub(crate) async fn wait_rest(cluster: &TestCluster) -> Result<()> {
     let port = cluster.agents[cluster.leader().await?].postgres_port;
     let (mut position, mut since) = (String::new(), Instant::now());

@@ -22,7 +22,7 @@ use serde_json::json;
 
 use report::{Better, Report};
 
-/// What is measured of REST: health checks are asked for most often, by load balancers; the other two by monitoring.
+/// The measured requests: the health check of load balancers, and two that monitoring uses.
 const ENDPOINTS: [(&str, &str); 3] = [
     ("OPTIONS", "/primary"),
     ("GET", "/patroni"),

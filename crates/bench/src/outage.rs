@@ -1,4 +1,4 @@
-//! How long nobody can write.
+//! Measures write outages.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use primacy_testkit::{Implementation, Target, TestCluster, Writer};
 
 use crate::{median, milliseconds};
 
-/// What is done to the primary.
+/// A fault of the primary.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Fault {
     Switchover,
@@ -32,8 +32,8 @@ impl fmt::Display for Fault {
     }
 }
 
-/// The median over so many faults of the longest time between two acknowledged commits of a client that follows the
-/// primary, in milliseconds. Nothing acknowledged may be missing afterwards.
+/// Returns the median outage in milliseconds: the longest time between two acknowledged commits of a client that follows the primary.
+/// Fails if an acknowledged commit is lost.
 pub(crate) async fn median_of(
     cluster: &mut TestCluster,
     implementation: Implementation,

@@ -8,10 +8,10 @@ use tokio::net::TcpStream;
 
 use crate::milliseconds;
 
-/// As many clients ask at the same time.
+/// The number of concurrent clients.
 const CONNECTIONS: usize = 16;
 
-/// What came of it.
+/// The rate and the latency of the responses.
 #[derive(Debug)]
 pub(crate) struct Load {
     pub(crate) per_second: f64,
@@ -19,8 +19,7 @@ pub(crate) struct Load {
     pub(crate) p99_ms: f64,
 }
 
-/// Has [`CONNECTIONS`] clients ask one after the other's answer for so long. A client keeps its connection where the
-/// server does, and connects again where it does not, as HTTP clients do.
+/// Sends requests from [`CONNECTIONS`] clients for `period`. A client reconnects only if the server closes its connection.
 pub(crate) async fn load(port: u16, method: &str, path: &str, period: Duration) -> Result<Load> {
     let end = Instant::now() + period;
     let request = format!("{method} {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n\r\n");
@@ -78,7 +77,7 @@ async fn read_answer(stream: &mut TcpStream) -> Result<bool> {
                 }
                 return Ok(true);
             }
-            // It ends with the connection.
+            // The response ends with the connection.
             stream.read_to_end(&mut answer).await?;
             return Ok(false);
         }

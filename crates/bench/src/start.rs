@@ -8,7 +8,7 @@ use primacy_testkit::{TestCluster, http};
 use crate::{median, milliseconds};
 
 /// Between two questions.
-const PAUSE: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Nothing takes longer.
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -26,7 +26,7 @@ pub(crate) async fn first_answer(cluster: &mut TestCluster, member: usize) -> Re
             .is_err()
         {
             ensure!(begin.elapsed() < LIMIT, "the agent does not answer");
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         times.push(milliseconds(begin.elapsed()));
         cluster.wait_healthy().await?;

@@ -48,7 +48,6 @@ pub enum ConfigError {
     /// The file holds no mapping.
     #[error("invalid config file {}: it must hold a mapping of keys to values", .0.display())]
     NotAMapping(PathBuf),
-    /// Not YAML.
     #[error("{0}")]
     Yaml(YamlError),
     /// An error, and what may have caused it.

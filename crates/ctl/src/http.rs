@@ -20,7 +20,7 @@ pub(crate) struct MemberApi {
     client: HttpClient,
 }
 
-/// What a member answered.
+/// The response of a member.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,

@@ -28,7 +28,7 @@ pub struct MemoryStore {
     fault: Mutex<Fault>,
 }
 
-/// What goes wrong between one client and the store. Watches are not affected.
+/// A fault between one client and the store. Watches are not affected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fault {
     #[default]

@@ -177,7 +177,7 @@ pub struct Write {
     pub condition: Condition,
 }
 
-/// What a write does.
+/// The effect of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Sets the key's value and lease.
@@ -190,7 +190,7 @@ pub enum Change {
     Delete,
 }
 
-/// What must hold for a write.
+/// The precondition of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
     Always,

@@ -32,7 +32,7 @@ pub struct MemberData {
     pub api_url: Option<String>,
     /// As `conn_url`, through the member's proxy.
     pub proxy_url: Option<String>,
-    /// What the server is doing.
+    /// The state of the server.
     pub state: Option<State>,
     /// The server's role according to its agent.
     pub role: Option<Role>,

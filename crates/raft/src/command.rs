@@ -26,7 +26,7 @@ pub(crate) struct Command {
     pub(crate) level: u32,
 }
 
-/// What an entry does.
+/// The effect of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Action {
     /// Begins a leader epoch. `group` becomes the group's name if it has none yet.

@@ -10,7 +10,7 @@ use crate::postgres::Phase;
 use crate::world::{Instant, NodeId, World};
 
 /// Time between checks of the condition that a job waits for.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Default timeout of a start (`pg_ctl_timeout`).
 const START_LIMIT: Duration = Duration::from_secs(60);
 
@@ -226,7 +226,9 @@ impl World {
                     pending_restart: None,
                 },
             ),
-            _ => self.later(run, POLL, move |world| world.poll_start(run, until)),
+            _ => self.later(run, POLL_INTERVAL, move |world| {
+                world.poll_start(run, until)
+            }),
         }
     }
 
@@ -234,7 +236,9 @@ impl World {
     fn recover_when_read(&mut self, run: Run) {
         let node = run.node();
         if self.servers[node].slow_start > 0 {
-            return self.later(run, POLL, move |world| world.recover_when_read(run));
+            return self.later(run, POLL_INTERVAL, move |world| {
+                world.recover_when_read(run)
+            });
         }
         let report = if self.recover_single_user(node) {
             JobReport::Done
@@ -255,7 +259,7 @@ impl World {
             if self.is_cancelled(run) {
                 self.stop_server(node, false);
             }
-            return self.later(run, POLL, move |world| {
+            return self.later(run, POLL_INTERVAL, move |world| {
                 world.restart_when_stopped(run, standby, timeout)
             });
         }
@@ -269,7 +273,9 @@ impl World {
     fn wipe_when_stopped(&mut self, run: Run, source: Option<NodeId>) {
         let node = run.node();
         if self.servers[node].running.is_some() {
-            return self.later(run, POLL, move |world| world.wipe_when_stopped(run, source));
+            return self.later(run, POLL_INTERVAL, move |world| {
+                world.wipe_when_stopped(run, source)
+            });
         }
         invariants::last_copy::wiped(self, node, source);
         self.wipe(node);
@@ -297,7 +303,7 @@ impl World {
     fn rewind_when_stopped(&mut self, run: Run, source: Option<NodeId>) {
         let node = run.node();
         if self.servers[node].running.is_some() {
-            return self.later(run, POLL, move |world| {
+            return self.later(run, POLL_INTERVAL, move |world| {
                 world.rewind_when_stopped(run, source)
             });
         }
@@ -421,6 +427,8 @@ impl World {
             self.kill_server(node, "stop took too long");
         }
         let told = told || position.is_some();
-        self.later(run, POLL, move |world| world.poll_stop(run, until, told));
+        self.later(run, POLL_INTERVAL, move |world| {
+            world.poll_stop(run, until, told)
+        });
     }
 }

@@ -106,7 +106,7 @@ pub struct Outcome {
 const HEALING: Duration = Duration::from_secs(900);
 
 /// Time between checks for a leader after the faults.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs the plan to its end, or to the first violation.
 pub fn run(plan: Plan, trace: bool) -> Outcome {
@@ -187,7 +187,7 @@ impl World {
             if self.now >= latest {
                 return invariants::liveness::late(self, end);
             }
-            self.run_until((self.now + LOOK).min(latest));
+            self.run_until((self.now + POLL_INTERVAL).min(latest));
         }
         self.report.longest_return = self.now - end;
     }

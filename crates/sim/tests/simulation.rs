@@ -1,4 +1,4 @@
-//! What is simulated at every change: the same seeds each time, and every case that failed once.
+//! The simulations of every test run: fixed seeds, new seeds, and every case that failed once.
 
 use std::ops::RangeInclusive;
 use std::path::Path;

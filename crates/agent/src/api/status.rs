@@ -26,7 +26,6 @@ pub(crate) struct Status<'a> {
     pub(crate) accepts_writes: bool,
     /// The answer to the status query.
     pub(crate) wal: Option<&'a WalStatus>,
-    /// What the probes found.
     pub(crate) probes: Probes,
     pub(crate) standby: Option<Standby>,
     pub(crate) timeline: Option<Timeline>,

@@ -218,7 +218,7 @@ impl Shell {
 
     fn perform_step(&mut self, mut step: LocalStep, deadline: Instant) {
         if let LocalStep::SetSynchronousStandbyNames(value @ None) = &mut step {
-            // The user's own value, if there is one, is what an unmanaged configuration says.
+            // The configuration without managed settings contains the user's own value, if there is one.
             let role = self.machine.memory().role;
             let unmanaged =
                 self.configuration

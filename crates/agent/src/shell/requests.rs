@@ -9,7 +9,7 @@ use super::{OBSERVATION_TIMEOUT, Shell};
 use crate::clock;
 use crate::request::{NotScheduled, Request, RestartAnswer};
 
-/// Who waits for an answer.
+/// The channel for the response to a request.
 pub(super) enum Reply {
     Restart(oneshot::Sender<RestartAnswer>),
     Reinitialize(oneshot::Sender<Result<(), String>>),

@@ -46,7 +46,7 @@ async fn member_keys_do_not_extend_the_leader_lease() {
         let cluster = store.read(soon()).await.unwrap();
         assert!(cluster.member("pg1").is_some(), "leads: {leads}");
         assert_eq!(cluster.leader, None, "leads: {leads}");
-        // A renewal of what has lapsed does not bring it back by itself.
+        // A renewal alone does not restore an expired key.
         assert_eq!(
             leases.renew(false, TTL, soon()).await,
             RenewalResult::Lapsed
@@ -74,7 +74,7 @@ async fn lease_adopt_needs_an_existing_key() {
     leases.release(None, soon()).await.unwrap();
     assert_eq!(leases.renew(true, TTL, soon()).await, RenewalResult::Lapsed);
     assert_eq!(store.read(soon()).await.unwrap().leader, None);
-    // Who led by promises has it again.
+    // A leader that relied on failsafe promises creates the key again.
     assert_eq!(
         leases.renew(false, TTL, soon()).await,
         RenewalResult::Renewed
@@ -145,7 +145,7 @@ async fn a_member_with_nothing_to_write_sends_one_request_per_loop() {
                     .unwrap()
             );
         }
-        // As the machine has it done, with nothing new to tell.
+        // A pass of the machine that has nothing new to publish.
         let pass = async || {
             let before = store.requests.load(Ordering::Relaxed);
             if leads {
@@ -271,7 +271,7 @@ async fn a_leader_tells_its_position_in_one_request() {
         .unwrap();
     assert_eq!(tell(5).await, 1);
     assert_eq!(told().await, (5, 5));
-    // Somebody else leads.
+    // Another member leads.
     other.release_leader(&"pg1".into(), soon()).await.unwrap();
     tell(6).await;
     assert_eq!(told().await, (5, 6));

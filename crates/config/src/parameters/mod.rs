@@ -18,7 +18,7 @@ use crate::{Effective, GucMap, SynchronousMode, Warning};
 /// Runtime state that affects the parameters.
 #[derive(Clone, Debug, Default)]
 pub struct Managed<'a> {
-    /// The value of `synchronous_standby_names` that is in force, in synchronous mode.
+    /// The value of `synchronous_standby_names` that is in effect, in synchronous mode.
     pub synchronous_standby_names: Option<&'a str>,
     /// `hot_standby_feedback` must be on, for logical slots.
     pub force_hot_standby_feedback: bool,

@@ -20,7 +20,7 @@ pub(super) enum Kind {
     Failover,
 }
 
-/// What the operator decided.
+/// The operator's choices.
 struct Plan {
     kind: Kind,
     leader: Option<Member>,

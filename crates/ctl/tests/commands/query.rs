@@ -5,7 +5,7 @@ use serde_json::json;
 
 use crate::world::World;
 
-/// What needs no server; tests/e2e/commands.rs asks one.
+/// Covers the cases without a server. tests/e2e/commands.rs covers the others.
 #[tokio::test]
 async fn query() {
     let world = World::demo().await;

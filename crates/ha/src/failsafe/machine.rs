@@ -22,7 +22,7 @@ const PROMISE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum duration of a promise, regardless of the leader's `ttl`.
 const PROMISE_MAX: Duration = Duration::from_secs(3600);
 
-/// What the leader remembers of asking.
+/// The leader's record of its requests for promises.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PromiseRequests {
     /// The answers are awaited.
@@ -67,7 +67,7 @@ impl Machine {
     pub(crate) fn saw_failsafe_map(&mut self, cluster: &Cluster, now: Moment) {
         let asking = &mut self.asking;
         let arrived = asking.last_written.as_ref().is_none_or(|(map, sent)| {
-            // No write is under way for as long as a lease.
+            // A write is applied within `ttl`, or never.
             *map == cluster.failsafe || now.since(*sent) >= self.global.ttl
         });
         if arrived || !cluster.is_led_by(&self.local.name) {
@@ -130,7 +130,7 @@ impl Machine {
         actions: &mut Vec<Action>,
     ) {
         let asking = &mut self.asking;
-        // Of two writes that were not seen either may be the last to arrive.
+        // Two writes with unknown outcomes may be applied in either order.
         let entries = map.iter().map(|(name, url)| (name.clone(), url.clone()));
         asking.written.extend(entries);
         asking.emptied |= map.is_empty();

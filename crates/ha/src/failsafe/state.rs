@@ -10,9 +10,9 @@ use crate::time::Moment;
 /// Failsafe mode, both sides of it.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Failsafe {
-    /// As the leader: what the members answered last, since the lock cannot be renewed.
+    /// On a leader that cannot renew its lease: the result of the last request for promises.
     pub verdict: Option<FailsafeVerdict>,
-    /// As another member: the promise not to take over.
+    /// On other members: the promise not to take over.
     pub promise: Option<FailsafePromise>,
     /// Members' WAL positions, from their answers.
     pub positions: BTreeMap<MemberName, Lsn>,
@@ -62,11 +62,11 @@ pub struct FailsafeLeader {
 /// This member's answer to a leader that asks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FailsafeAnswer {
-    /// It promises, and tells its WAL position if it knows it.
+    /// The member promises, and reports its WAL position if it is known.
     Accepted(Option<Lsn>),
     /// Failsafe mode is off.
     Off,
-    /// It leads itself, or may.
+    /// The member is the leader, or may be.
     RunningAsLeader,
     /// It knows another leader.
     OtherLeader(MemberName),
@@ -75,10 +75,10 @@ pub enum FailsafeAnswer {
 /// A member's answer to this leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FailsafeReply {
-    /// It promised, and told its WAL position.
+    /// The member promised, and reported its WAL position.
     Accepted(Option<Lsn>),
-    /// It said something else.
+    /// The member refused, for this reason.
     Refused(String),
-    /// It did not answer in time.
+    /// The member did not respond in time.
     Silent(String),
 }

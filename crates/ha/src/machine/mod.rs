@@ -193,7 +193,7 @@ impl Machine {
         due.chain(self.failsafe_due()).min()
     }
 
-    /// The cluster-wide configuration in force.
+    /// Returns the cluster-wide configuration that is in effect.
     pub fn global(&self) -> &GlobalConfig {
         &self.global
     }

@@ -38,8 +38,7 @@ pub(crate) fn decide(
         && let Some(lsn) = job.shutdown_lsn
         && switchover::failover_is_possible(s, cluster, Some(lsn), why)?
     {
-        // The shutdown checkpoint is written and a candidate has it: nothing can be lost any more, however
-        // long the postmaster goes on archiving.
+        // A candidate has the shutdown checkpoint, so no commit can be lost, even if the postmaster is still archiving.
         why.record(
             Rule::DemotionEarlyRelease,
             format!("a candidate has the shutdown checkpoint {lsn}"),

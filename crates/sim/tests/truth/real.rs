@@ -21,10 +21,10 @@ server_test!(real, crash, { check(scripts::crash()).await });
 server_test!(real, switchover, { check(scripts::switchover()).await });
 server_test!(real, apart, { check(scripts::apart()).await });
 
-/// Between two looks; what stays the same over so many has settled.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Time between two observations. A state has settled if several of them are equal.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SETTLED: usize = 4;
-/// When a trace is recorded, nobody knows what is to be seen: longer than a standby keeps silent.
+/// The number of equal observations while a trace is recorded. They must outlast the silence of a standby.
 const SETTLED_UNKNOWN: usize = 20;
 
 /// Performs the script, and sees the same as when it was recorded.
@@ -171,7 +171,7 @@ impl Servers {
         None
     }
 
-    /// Looks until nothing changes any more, and, where it is known, until what should be seen is.
+    /// Waits until the state has settled, and equals `expected` if that is given.
     async fn settled(&mut self, found: Option<String>, expected: Option<&Look>) -> Look {
         let deadline = Instant::now() + LONG / 2;
         let needed = if expected.is_some() {
@@ -182,7 +182,7 @@ impl Servers {
         let mut last = self.look(found.clone()).await;
         let mut same = 1;
         loop {
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
             let seen = self.look(found.clone()).await;
             same = if seen == last { same + 1 } else { 1 };
             last = seen;
@@ -213,7 +213,7 @@ impl Servers {
         Look::new(answers.collect(), &facts, found)
     }
 
-    /// What a server tells, and which of its clients wait for standbys.
+    /// Returns the state of a server, and the clients that wait for standbys.
     async fn facts(&self, name: &str, node: &Node) -> (Facts, Vec<String>) {
         let observation = node.observe().await;
         let mut facts = Facts {
@@ -249,12 +249,12 @@ impl Servers {
     }
 }
 
-/// A kept connection: many looks are taken.
+/// A connection that all observations share.
 #[derive(Default)]
 struct Session(tokio::sync::Mutex<Option<tokio_postgres::Client>>);
 
 impl Session {
-    /// What is visible, and who waits for standbys: kind and name. Nothing from a server that does not answer.
+    /// Returns the kind and name of visible and of waiting commits, or nothing if the server does not respond.
     async fn rows(&self, node: &Node) -> Vec<(String, String)> {
         let sql = "SELECT 'visible', name FROM commits UNION ALL \
                    SELECT 'waiting', application_name FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
@@ -344,7 +344,7 @@ async fn history(node: &Node, timeline: Timeline) -> Vec<(u32, Lsn)> {
         .collect()
 }
 
-/// Tells the server to stop and does not wait for it.
+/// Requests a stop, and does not wait for it.
 fn stop(node: &Node, mode: &str) {
     let settings = node.server.settings();
     let status = Command::new(settings.binary("pg_ctl"))
@@ -390,7 +390,7 @@ fn processes(postmaster: i32) -> Vec<Pid> {
 
 fn signal(processes: &[Pid], signal: Signal) {
     for process in processes {
-        // One that ended meanwhile needs none.
+        // The process may have exited meanwhile.
         let _ = kill(*process, signal);
     }
 }

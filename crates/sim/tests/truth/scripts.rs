@@ -1,4 +1,4 @@
-//! What is done. Each script finds `n1`, a primary, and its standbys `n2` and `n3`.
+//! The scripts. Each starts with the primary `n1` and its standbys `n2` and `n3`.
 
 use crate::trace::Step;
 
@@ -13,7 +13,7 @@ pub(crate) fn all() -> [Script; 4] {
     [waiting(), crash(), switchover(), apart()]
 }
 
-/// Whom commits wait for, and what `sync_state` says of it.
+/// Tests which standbys commits wait for, and their `sync_state`.
 pub(crate) fn waiting() -> Script {
     let mut steps = Vec::new();
     let mut number = 0;
@@ -21,7 +21,7 @@ pub(crate) fn waiting() -> Script {
         number += 1;
         Step::Commit("n1".into(), format!("c{number:02}"), level.into())
     };
-    // Everybody is there.
+    // All standbys stream.
     for listed in [
         "n2",
         "2 (n2,n3)",
@@ -40,7 +40,7 @@ pub(crate) fn waiting() -> Script {
     steps.extend([names("n1", "ANY 1 (n2,n3)"), commit("on")]);
     steps.extend([names("n1", "ANY 2 (n2,n3)"), commit("on"), commit("on")]);
     steps.push(start("n2", "n1"));
-    // It is connected and says nothing.
+    // A standby is connected but silent.
     steps.extend([
         freeze("n3"),
         names("n1", "FIRST 1 (n3,n2)"),
@@ -58,7 +58,7 @@ pub(crate) fn waiting() -> Script {
     }
 }
 
-/// What crashes leave, and what a failover loses.
+/// Tests the state after crashes, and the commits that a failover loses.
 pub(crate) fn crash() -> Script {
     let steps = vec![
         // A commit that waits is exposed by a crash, without ever having been acknowledged.

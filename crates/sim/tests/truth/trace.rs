@@ -1,7 +1,5 @@
-//! What is done, and what is seen after it.
-//!
-//! Positions and times are other ones on every server, so a look has only what they mean: who has which transaction, whose
-//! histories are the same, who has the shutdown checkpoint of whom.
+//! The steps of a script, and the state after each. Positions and times differ between runs, so a state contains only relations: which
+//! server has which transaction, history, and shutdown checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,24 +32,24 @@ pub(crate) enum Step {
     Rewind(String, String),
 }
 
-/// What is seen once nothing moves any more.
+/// The settled state of all servers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Look {
     /// `acknowledged`, `waits`, `unanswered`; real ones have a moment of `under way`, which is never recorded.
     pub(crate) commits: BTreeMap<String, String>,
-    /// Those that are not frozen.
+    /// The servers that are not frozen.
     pub(crate) servers: BTreeMap<String, Seen>,
     /// The answer to a comparison or a rewind.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) found: Option<String>,
 }
 
-/// What is seen of one server.
+/// The state of one server.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Seen {
     /// `primary`, `standby`, `rejects connections`, or what the control file says of a stopped one.
     pub(crate) state: String,
-    /// Of its WAL, while it answers; as the control file has it otherwise.
+    /// The timeline of the WAL, or that of the control file if the server does not respond.
     pub(crate) timeline: u32,
     /// The timelines before.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -67,7 +65,7 @@ pub(crate) struct Seen {
     pub(crate) standbys: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) streams_from: Option<String>,
-    /// Of stopped servers, those whose shutdown checkpoint it has received.
+    /// The stopped servers whose shutdown checkpoint this one has received.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) has_shutdown_of: Vec<String>,
     /// The control file has a minimum recovery position.
@@ -75,7 +73,7 @@ pub(crate) struct Seen {
     pub(crate) recovery_position: bool,
 }
 
-/// What both kinds of server tell of one.
+/// The raw observation of a real or a modelled server.
 pub(crate) struct Facts {
     pub(crate) observation: Observation,
     /// While it answers.
@@ -163,7 +161,7 @@ impl Seen {
             (process, readiness, _) => format!("{process:?}, {readiness:?}"),
         };
         if seen.process != Process::Absent {
-            // What the control file says moves meanwhile.
+            // The control file is still changing.
             return Seen {
                 state,
                 ..Seen::default()

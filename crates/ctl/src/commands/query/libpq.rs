@@ -8,7 +8,7 @@ use primacy_config::Secret;
 use primacy_model::ConnUrl;
 use primacy_net::SessionTls;
 
-/// What a session needs besides its address.
+/// The connection parameters other than the address.
 pub(crate) struct Login {
     pub(crate) user: String,
     pub(crate) database: String,
