@@ -5,15 +5,15 @@ use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{StoreKind, TestCluster, sql, wait_until};
 use serde_json::json;
 
-async fn delay_replay(cluster: &TestCluster, delay: &str, standbys: [usize; 2]) -> Result<()> {
-    let setting = format!("postgresql.recovery_conf.recovery_min_apply_delay={delay}");
+async fn delay_replay(cluster: &TestCluster, standbys: [usize; 2]) -> Result<()> {
+    let setting = "postgresql.recovery_conf.recovery_min_apply_delay=1h";
     cluster
-        .control_ok(&["edit-config", SCOPE, "--force", "-s", &setting])
+        .control_ok(&["edit-config", SCOPE, "--force", "-s", setting])
         .await?;
     wait_until("the delay", cluster.timing.recovery(), async || {
         for standby in standbys {
             let port = cluster.agents[standby].postgres_port;
-            ensure!(sql::text(port, "SHOW recovery_min_apply_delay").await? == delay);
+            ensure!(sql::text(port, "SHOW recovery_min_apply_delay").await? == "1h");
         }
         Ok(())
     })
@@ -29,7 +29,7 @@ async fn race_votes_wait_for_the_replay_after_a_power_loss() -> Result<()> {
     let port = cluster.agents[old].postgres_port;
 
     // Replay stops at this commit, so both standbys report the same position after a restart.
-    delay_replay(&cluster, "1h", standbys).await?;
+    delay_replay(&cluster, standbys).await?;
     sql::execute(port, "CREATE TABLE orders (id int)").await?;
     wait_until("both standbys to confirm", timeout, async || {
         let query = "SELECT count(*)::text FROM pg_stat_replication WHERE flush_lsn = pg_current_wal_flush_lsn() AND sync_state = 'quorum'";
@@ -53,7 +53,12 @@ async fn race_votes_wait_for_the_replay_after_a_power_loss() -> Result<()> {
     })
     .await?;
 
-    delay_replay(&cluster, "0", standbys).await?;
+    // Without a leader, the agents do not change recovery settings.
+    for standby in standbys {
+        let port = cluster.agents[standby].postgres_port;
+        sql::execute(port, "ALTER SYSTEM SET recovery_min_apply_delay = 0").await?;
+        sql::execute(port, "SELECT pg_reload_conf()").await?;
+    }
     ensure!(cluster.wait_new_leader(old).await? == complete);
     let port = cluster.agents[complete].postgres_port;
     ensure!(sql::text(port, "SELECT count(*)::text FROM orders").await? == "1");
