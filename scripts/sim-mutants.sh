@@ -3,7 +3,7 @@
 #
 #     scripts/sim-mutants.sh [NAME...]
 #
-# The first line of a patch says which invariants must find the mutant, and from which seed on if not from 1. It is found when a seed violates one of them with it,
+# The first line of a patch says which invariants must find the mutant, and optionally the first seed and a theme. It is found when a seed violates one of them with it,
 # and nothing without it. One that no seed finds within so many cluster-hours (PRIMACY_MUTANT_HOURS, 2000), that does not
 # compile, or whose patch does not apply, fails the run. Prints a table that says how soon each was found.
 set -euo pipefail
@@ -28,10 +28,10 @@ build() {
         cp "$CARGO_TARGET_DIR/sim/primacy-sim" "$work/$1"
 }
 
-# The first seed from $1 on, within $2 cluster-hours, that fails with the mutant, and the violated invariant's number; nothing if none does.
+# The first seed from $1 on, within $2 cluster-hours of theme $3, that fails with the mutant, and the violated invariant's number; nothing if none does.
 first_failure() {
     local code=0
-    "$work/mutant" run --seed "$1" --hours "$2" > "$work/output" 2>&1 || code=$?
+    "$work/mutant" run --seed "$1" --hours "$2" ${3:+--theme "$3"} > "$work/output" 2>&1 || code=$?
     if [[ $code -gt 1 ]]; then
         tail -5 "$work/output" >&2
     fi
@@ -41,31 +41,30 @@ first_failure() {
 
 # The table's row for the mutant that the sources have.
 row() {
-    # A seed is two hours of faults and a quarter of an hour to heal.
-    local expected rule before=0 seed invariant failure left
+    local expected rule seed=0 theme='' spent=0 invariant failure
     IFS=: read -r expected rule <<< "$(sed -n '1s/^# //p' "$mutants/$1.patch")"
-    [[ $expected != *' from '* ]] || before=$((${expected##* } - 1))
-    seed=$before
+    [[ ! $expected =~ from\ ([0-9]+) ]] || seed=$((BASH_REMATCH[1] - 1))
+    [[ ! $expected =~ with\ (.+) ]] || theme=${BASH_REMATCH[1]}
     build mutant || { echo "$1 does not compile" >&2; return 1; }
     while true; do
-        left=$((hours - (seed - before) * 9 / 4))
         failure=
-        [[ $left -le 0 ]] || failure=$(first_failure $((seed + 1)) $left)
+        ((spent >= hours)) || failure=$(first_failure $((seed + 1)) $((hours - spent)) "$theme")
         if [[ -z $failure ]]; then
             echo "$1 was not found in $hours cluster-hours" >&2
             return 1
         fi
         read -r seed invariant <<< "$failure"
-        # What fails without the mutant as well says nothing about it.
+        spent=$((spent + $(sed -n 's/^\([0-9]*\)\.[0-9] cluster-hours,.*/\1/p' "$work/output")))
+        # A seed that also fails without the mutant proves nothing.
         if [[ $expected == *$invariant* ]] && "$work/original" replay "$seed" > /dev/null 2>&1; then
             break
         fi
     done
-    echo "| \`$1\` |$rule | $seed | $(((seed - before) * 9 / 4)) | $invariant |"
+    echo "| \`$1\` |$rule | $seed | $spent | $invariant |"
 }
 
 build original
-echo '| mutant | what is wrong with it | seeds | cluster-hours | found by |'
+echo '| mutant | what is wrong with it | seed | cluster-hours | found by |'
 echo '|---|---|---|---|---|'
 if [[ $# == 0 ]]; then
     mapfile -t names < <(cd "$mutants" && printf '%s\n' *.patch)

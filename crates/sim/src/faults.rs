@@ -52,6 +52,9 @@ pub struct Plan {
     /// The tags of a member, if one has any.
     #[serde(default)]
     pub tags: Option<(usize, Value)>,
+    /// The name of the theme, if the seed has one.
+    #[serde(default)]
+    pub theme: Option<String>,
     /// Sorted by start time.
     pub faults: Vec<Fault>,
 }
@@ -262,6 +265,7 @@ impl Plan {
             local_commits: (seed >= TAKEOVERS && apart.random_bool(0.08))
                 .then(|| apart.random_range(0..nodes)),
             tags,
+            theme: None,
             faults,
         };
         if seed >= LATER {

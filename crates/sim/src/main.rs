@@ -16,6 +16,9 @@ use primacy_sim::{Plan, Report, Violation, minimise, run};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// The number of seeds among which every theme occurs. The rarest has about one seed in 75.
+const THEME_SEARCH: usize = 2000;
+
 /// Run the high-availability machine in a simulated world
 #[derive(Debug, Parser)]
 struct Options {
@@ -42,6 +45,9 @@ enum Command {
         /// Stop after this many failed seeds
         #[arg(long, default_value_t = 1)]
         failures: usize,
+        /// Run only the seeds with this theme (see themes.rs)
+        #[arg(long)]
+        theme: Option<String>,
     },
     /// Run one seed, or one case from a file, and print what happens
     Replay {
@@ -68,13 +74,23 @@ fn main() -> Result<ExitCode> {
     match Options::parse().command {
         Command::Run {
             seed,
-            hours,
+            hours: total,
             length,
             jobs,
             failures,
+            theme,
         } => {
             let seed = seed.unwrap_or_else(|| rand::random::<u32>().into());
-            Ok(run_many(seed, hours, length, jobs, failures))
+            let draw = |seed| {
+                Some(Plan::draw(seed, hours(length)))
+                    .filter(|plan| theme.is_none() || plan.theme == theme)
+            };
+            (seed..)
+                .take(THEME_SEARCH)
+                .find_map(draw)
+                .context("these seeds have no such theme")?;
+            println!("seeds from {seed} on, {length} hours of faults each");
+            Ok(run_many(seed, total, draw, jobs, failures))
         }
         Command::Replay {
             what,
@@ -131,11 +147,16 @@ fn hours(hours: f64) -> Duration {
 }
 
 /// Runs consecutive seeds in parallel, starting at `first`.
-fn run_many(first: u64, total: f64, length: f64, jobs: Option<usize>, failures: usize) -> ExitCode {
+fn run_many(
+    first: u64,
+    total: f64,
+    draw: impl Fn(u64) -> Option<Plan> + Sync,
+    jobs: Option<usize>,
+    failures: usize,
+) -> ExitCode {
     let jobs = jobs
         .or_else(|| std::thread::available_parallelism().ok().map(usize::from))
         .unwrap_or(1);
-    println!("seeds from {first} on, {length} hours of faults each");
     let begin = Instant::now();
     let next = AtomicU64::new(first);
     let sum = Mutex::new((Report::default(), Vec::new()));
@@ -144,7 +165,8 @@ fn run_many(first: u64, total: f64, length: f64, jobs: Option<usize>, failures: 
             scope.spawn(|| {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    let outcome = run(Plan::draw(seed, hours(length)), false);
+                    let Some(plan) = draw(seed) else { continue };
+                    let outcome = run(plan, false);
                     let mut sum = sum.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
                     sum.0.add(&outcome.report);
                     if let Some(violation) = outcome.violation {

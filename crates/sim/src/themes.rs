@@ -31,36 +31,44 @@ struct Storm<'a> {
 
 /// The settings that a theme needs, and its storm.
 struct Theme {
+    name: &'static str,
     prepare: fn(&mut Plan, &mut ChaCha8Rng),
     storm: fn(&mut Storm<'_>),
 }
 
 const THEMES: &[Theme] = &[
     Theme {
+        name: "agent-away-when-a-pause-ends",
         prepare: |_, _| {},
         storm: agent_away_when_a_pause_ends,
     },
     Theme {
+        name: "former-primary-of-a-pause",
         prepare: |_, _| {},
         storm: former_primary_of_a_pause,
     },
     Theme {
+        name: "frozen-as-soon-as-it-leads",
         prepare: patient,
         storm: frozen_as_soon_as_it_leads,
     },
     Theme {
+        name: "late-writes-of-sync",
         prepare: synchronous,
         storm: late_writes_of_sync,
     },
     Theme {
+        name: "standbys-come-and-go",
         prepare: quorum_of_many,
         storm: standbys_come_and_go,
     },
     Theme {
+        name: "promises-that-end",
         prepare: |plan, _| set(plan, "failsafe_mode", json!(true)),
         storm: promises_that_end,
     },
     Theme {
+        name: "nobody-left-but-a-diverged-one",
         prepare: |plan, _| set(plan, "synchronous_mode", json!(false)),
         storm: nobody_left_but_a_diverged_one,
     },
@@ -69,18 +77,22 @@ const THEMES: &[Theme] = &[
 /// Additional themes for the seeds from [`LATER`] on.
 const LATER_THEMES: &[Theme] = &[
     Theme {
+        name: "slow-recovery",
         prepare: |_, _| {},
         storm: slow_recovery,
     },
     Theme {
+        name: "weak-network",
         prepare: synchronous,
         storm: weak_network,
     },
     Theme {
+        name: "no-space-for-wal",
         prepare: |_, _| {},
         storm: no_space_for_wal,
     },
     Theme {
+        name: "commits-that-are-not-waited-for",
         prepare: |plan, rng| {
             synchronous(plan, rng);
             plan.impatient_clients = true;
@@ -88,18 +100,22 @@ const LATER_THEMES: &[Theme] = &[
         storm: commits_that_are_not_waited_for,
     },
     Theme {
+        name: "rewinds-that-break-off",
         prepare: |_, _| {},
         storm: rewinds_that_break_off,
     },
     Theme {
+        name: "promises-that-hold",
         prepare: |plan, _| set(plan, "failsafe_mode", json!(true)),
         storm: promises_that_hold,
     },
     Theme {
+        name: "promotions-that-outlive-their-agent",
         prepare: |_, _| {},
         storm: promotions_that_outlive_their_agent,
     },
     Theme {
+        name: "return-during-a-bridge",
         prepare: |plan, _| {
             asynchronous_pair(plan);
             plan.dynamic.shift_remove("failsafe_mode");
@@ -111,6 +127,7 @@ const LATER_THEMES: &[Theme] = &[
 /// Half of the themes from [`TAKEOVERS`] on.
 const TAKEOVER_THEMES: &[Theme] = &[
     Theme {
+        name: "slow-takeover",
         prepare: |plan, rng| {
             patient(plan, rng);
             set(plan, "synchronous_mode", json!("quorum"));
@@ -120,6 +137,7 @@ const TAKEOVER_THEMES: &[Theme] = &[
         storm: slow_takeover,
     },
     Theme {
+        name: "successor-leaves",
         prepare: |plan, rng| {
             patient(plan, rng);
             set(plan, "synchronous_mode", json!(true));
@@ -128,14 +146,17 @@ const TAKEOVER_THEMES: &[Theme] = &[
         storm: successor_leaves,
     },
     Theme {
+        name: "one-host-lost",
         prepare: synchronous,
         storm: one_host_lost,
     },
     Theme {
+        name: "disturbed-takeover",
         prepare: synchronous,
         storm: disturbed_takeover,
     },
     Theme {
+        name: "disturbed-takeover",
         prepare: |plan, rng| {
             synchronous(plan, rng);
             quorum_of_many(plan, rng);
@@ -147,6 +168,7 @@ const TAKEOVER_THEMES: &[Theme] = &[
 /// A fifth of the themes from [`RESTARTS`] on.
 const RESTART_THEMES: &[Theme] = &[
     Theme {
+        name: "voter-restarts-before-replay",
         prepare: |plan, _| {
             plan.nodes = 3;
             set(plan, "synchronous_mode", json!("quorum"));
@@ -155,6 +177,7 @@ const RESTART_THEMES: &[Theme] = &[
         storm: voter_restarts_before_replay,
     },
     Theme {
+        name: "agent-dies-after-a-late-renewal",
         prepare: |plan, rng| {
             patient(plan, rng);
             asynchronous_pair(plan);
@@ -162,6 +185,7 @@ const RESTART_THEMES: &[Theme] = &[
         storm: agent_dies_after_a_late_renewal,
     },
     Theme {
+        name: "promise-is-forgotten",
         prepare: |plan, _| {
             asynchronous_pair(plan);
             set(plan, "failsafe_mode", json!(true));
@@ -186,6 +210,7 @@ pub(crate) fn direct(plan: &mut Plan) {
         false => THEMES.iter().chain(later).collect(),
     };
     let theme = themes[rng.random_range(0..themes.len())];
+    plan.theme = Some(theme.name.into());
     (theme.prepare)(plan, &mut rng);
     plan.faults.retain(|_| rng.random_bool(KEPT));
     let ttl = plan.dynamic.get("ttl").and_then(Value::as_f64);
