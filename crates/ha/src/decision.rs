@@ -6,7 +6,7 @@ use primacy_model::{ConnUrl, Lsn, MemberName, SyncState, SystemIdentifier, Timel
 
 use crate::rules::Rule;
 use crate::seal::{SealRequest, TakeOver};
-use crate::slots::{LogicalSlot, LogicalSlotChange, SlotChange};
+use crate::slots::change::{LogicalSlot, LogicalSlotChange, SlotChange};
 use crate::time::Moment;
 
 /// The next step and its reasons.

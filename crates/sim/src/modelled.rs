@@ -53,6 +53,7 @@ impl ModelledServers {
             watches_standbys: false,
             local_commits: None,
             tags: None,
+            theme: None,
             faults: Vec::new(),
         };
         let mut world = World::new(plan, false);

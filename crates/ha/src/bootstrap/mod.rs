@@ -14,7 +14,7 @@ use crate::race::new_store;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
-use crate::standby_cluster;
+use crate::standby_cluster::remote;
 
 /// Handles an empty data directory on a member that is neither paused nor the leader.
 pub(crate) fn empty_data_directory(
@@ -56,7 +56,7 @@ pub(crate) fn empty_data_directory(
             basebackup_only: false,
         });
     }
-    if standby_cluster::has_method_without_source(s) && cluster.initialize != Initialize::Running {
+    if remote::has_method_without_source(s) && cluster.initialize != Initialize::Running {
         why.record(
             Rule::BootstrapWithoutSource,
             "a replica method needs no source",
@@ -168,7 +168,7 @@ pub(crate) fn first_job(global: &GlobalConfig) -> Job {
         return Job::Bootstrap;
     }
     Job::BootstrapStandbyLeader {
-        upstream: standby_cluster::remote(global, true),
+        upstream: remote::upstream(global, true),
     }
 }
 

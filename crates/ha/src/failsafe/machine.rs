@@ -22,30 +22,6 @@ const PROMISE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum duration of a promise, regardless of the leader's `ttl`.
 const PROMISE_MAX: Duration = Duration::from_secs(3600);
 
-/// The leader's record of its requests for promises.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct PromiseRequests {
-    /// The answers are awaited.
-    is_pending: bool,
-    /// When the last request was sent, and for how long the leader may rely on its promises.
-    last: Option<(Moment, Duration)>,
-    /// The last renewal found no lock. The next one shows whether another member holds it.
-    lapsed: bool,
-    /// The members in writes of `/failsafe` whose outcome is unknown.
-    written: BTreeMap<MemberName, String>,
-    /// The last of them, and when it was sent.
-    last_written: Option<(BTreeMap<MemberName, String>, Moment)>,
-    /// One of those writes empties the key.
-    emptied: bool,
-    /// One of those writes marks the key as that of a bridge.
-    marked: bool,
-    /// `/failsafe` as it was last seen.
-    seen: BTreeMap<MemberName, String>,
-    /// The key was there.
-    has_seen: bool,
-    support: bridge::Support,
-}
-
 impl Machine {
     /// The last value of `/failsafe` that was seen; `None` without the key.
     pub fn failsafe_map(&self) -> Option<&BTreeMap<MemberName, String>> {

@@ -21,7 +21,8 @@
 //! that half second within `ttl`.
 
 pub(crate) mod bridge;
-pub(crate) mod machine;
+mod machine;
+pub(crate) mod requests;
 pub(crate) mod state;
 #[cfg(test)]
 mod tests;

@@ -4,7 +4,7 @@ mod raise_parameters;
 pub(crate) mod state;
 #[cfg(test)]
 mod tests;
-mod upstream;
+pub(crate) mod upstream;
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::{operation, rewind, slots};
 pub(crate) use upstream::upstream;
 
 /// Time between checks whether the WAL receiver has exited.
-const RECEIVER_LOOK: Duration = Duration::from_millis(200);
+const RECEIVER_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time between two attempts to connect to the upstream at once. PostgreSQL tries by itself as well.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(2);
@@ -139,7 +139,7 @@ fn set_apart(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<
             "WAL still arrives from the former upstream",
         );
         why.summary("waiting for the WAL receiver to end before the comparison");
-        return Some(Step::WaitUntil(s.now + RECEIVER_LOOK));
+        return Some(Step::WaitUntil(s.now + RECEIVER_INTERVAL));
     }
     None
 }

@@ -4,15 +4,15 @@ use primacy_model::{Cluster, Member};
 
 use crate::decision::Upstream;
 use crate::situation::Situation;
-use crate::standby_cluster;
+use crate::standby_cluster::remote;
 
 /// Returns the upstream that this member should follow.
 pub(crate) fn upstream(s: &Situation<'_>, cluster: &Cluster) -> Upstream {
     if s.local.tags.nostream() {
         return Upstream::Nobody;
     }
-    if standby_cluster::follows_remote(s, cluster) {
-        return standby_cluster::remote(s.global, cluster.is_led_by(s.me()));
+    if remote::follows_remote(s, cluster) {
+        return remote::upstream(s.global, cluster.is_led_by(s.me()));
     }
     if s.has_diverged() {
         // PostgreSQL would stream from a timeline that only has the same number.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use primacy_model::{MemberData, MemberName, Role, Status};
 use serde_json::{Map, Value};
 
-use super::JournalEntry;
+use super::journal_entry::JournalEntry;
 use crate::decision::{BackgroundStep, Exit, Job, LocalStep, LogLevel, StoreStep};
 use crate::failsafe::state::{FailsafeAnswer, FailsafeLeader};
 use crate::seal::{SealReport, SealRequest};

@@ -1,120 +1,16 @@
 //! Records steps, reasons for waiting, results, and events in the journal.
-//!
-//! The journal is bounded, and an hour of "not the healthiest" once a second must not evict older entries. Entries that differ only in
-//! their values are of one *kind*, and each kind is rate-limited. The next entry of a kind reports how many were omitted.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use jiff::Timestamp;
-use primacy_model::{JournalKind, JournalPeer, JournalReason, JournalRecord, Lsn, MemberName};
+use primacy_model::{JournalKind, JournalPeer, Lsn, MemberName};
 
-use super::{Action, Machine};
+use super::rate_limiter::MAX_PER_WINDOW;
+use super::{Action, JournalEntry, Machine};
 use crate::decision::{BackgroundStep, Decision, LocalStep, LogLevel, Reason, Step, StoreStep};
 use crate::lease::state::Lease;
 use crate::race::failover_limitation;
 use crate::time::Moment;
-
-/// Window of the rate limit. Six entries an hour suffice to show that a state persists.
-const WINDOW: Duration = Duration::from_secs(600);
-/// Maximum steps, results, or events of one kind per window. A flapping cluster stays within it; a retry every second does not.
-const MAX_PER_WINDOW: u32 = 5;
-/// Maximum number of tracked kinds. No single situation produces as many.
-const KINDS_MAX: usize = 256;
-
-/// One entry of the journal.
-#[derive(Clone, Debug, PartialEq)]
-pub struct JournalEntry {
-    pub at: Timestamp,
-    pub kind: JournalKind,
-    /// A one-sentence summary of the pass or event.
-    pub outcome: String,
-    /// A description of the step, or empty if the entry has no step.
-    pub step: String,
-    /// The rules that led to the decision.
-    pub reasons: Vec<Reason>,
-    /// The leader, as far as this member knows.
-    pub leader: Option<MemberName>,
-    /// The reports of the members that were asked.
-    pub peers: BTreeMap<MemberName, Option<JournalPeer>>,
-    /// The number of similar entries omitted before this one.
-    pub repeated: u32,
-}
-
-impl JournalEntry {
-    /// Converts the entry to the form that is stored and served.
-    pub fn record(self, member: MemberName) -> JournalRecord {
-        let reasons = self.reasons.into_iter();
-        JournalRecord {
-            at: self.at,
-            member,
-            kind: self.kind,
-            text: self.outcome,
-            step: self.step,
-            reasons: reasons
-                .map(|reason| JournalReason {
-                    rule: reason.rule.id().to_owned(),
-                    text: reason.text,
-                })
-                .collect(),
-            leader: self.leader,
-            peers: self.peers,
-            repeated: self.repeated,
-        }
-    }
-}
-
-/// Counts of the recent entries of each kind.
-#[derive(Debug, Default)]
-pub(crate) struct RateLimiter {
-    kinds: BTreeMap<String, Told>,
-    /// The kind of the last pass without a step.
-    rest: String,
-    /// The last step requested the leader lock.
-    requested_lock: bool,
-}
-
-#[derive(Debug)]
-struct Told {
-    since: Moment,
-    times: u32,
-    withheld: u32,
-    rest: bool,
-}
-
-impl RateLimiter {
-    /// Returns `None` if the entry must be omitted, or else the number of entries omitted before it.
-    fn admit(&mut self, kind: String, most: u32, rest: bool, now: Moment) -> Option<u32> {
-        if self.kinds.len() >= KINDS_MAX {
-            let oldest = self.kinds.iter().min_by_key(|(_, told)| told.since);
-            if let Some(oldest) = oldest.map(|(kind, _)| kind.clone()) {
-                self.kinds.remove(&oldest);
-            }
-        }
-        let told = self.kinds.entry(kind).or_insert(Told {
-            since: now,
-            times: 0,
-            withheld: 0,
-            rest,
-        });
-        if now.since(told.since) >= WINDOW {
-            told.since = now;
-            told.times = 0;
-        }
-        if told.times >= most {
-            told.withheld += 1;
-            return None;
-        }
-        told.times += 1;
-        Some(std::mem::take(&mut told.withheld))
-    }
-
-    /// Resets the limits for reasons to wait, after the leader or the store's reachability has changed.
-    pub(crate) fn begin_episode(&mut self) {
-        self.rest.clear();
-        self.kinds.retain(|_, told| !told.rest);
-    }
-}
 
 impl Machine {
     /// Logs and records a decision.
@@ -330,36 +226,5 @@ mod tests {
         ] {
             assert_eq!(without_values(text), expected);
         }
-    }
-
-    #[test]
-    fn a_kind_has_its_ration_and_the_rest_is_counted() {
-        let mut rations = RateLimiter::default();
-        let at = |seconds| Moment(Duration::from_secs(seconds));
-        let mut told = Vec::new();
-        for second in 0..3600 {
-            if let Some(withheld) = rations.admit("not the healthiest".into(), 1, true, at(second))
-            {
-                told.push((second, withheld));
-            }
-        }
-        assert_eq!(told.len(), 6);
-        assert_eq!(told[..2], [(0, 0), (600, 599)]);
-        // After a leader change, the reasons are recorded again.
-        rations.begin_episode();
-        assert_eq!(
-            rations.admit("not the healthiest".into(), 1, true, at(3600)),
-            Some(0)
-        );
-    }
-
-    #[test]
-    fn remembered_kinds_are_bounded() {
-        let mut rations = RateLimiter::default();
-        for number in 0..10 * KINDS_MAX {
-            let now = Moment(Duration::from_secs(number as u64));
-            rations.admit(format!("kind {number}"), 1, false, now);
-        }
-        assert!(rations.kinds.len() <= KINDS_MAX);
     }
 }

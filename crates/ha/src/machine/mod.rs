@@ -14,10 +14,12 @@ mod action;
 mod callbacks;
 mod event;
 mod journal;
+mod journal_entry;
 pub(crate) mod observation;
 mod outcome;
 mod pass;
 mod publication;
+mod rate_limiter;
 mod state;
 mod state_changes;
 #[cfg(test)]
@@ -31,7 +33,7 @@ use primacy_model::{Cluster, JournalKind, Observation, Process, State, Tags, Ver
 
 use self::state::{Callbacks, Heartbeat, LogState, Passes, Publication, StoreRead};
 use crate::decision::{Job, LogLevel, Step};
-use crate::failsafe::machine::PromiseRequests;
+use crate::failsafe::requests::PromiseRequests;
 use crate::lease::state::{FenceState, Lease};
 use crate::member;
 use crate::operation::state::Shutdown;
@@ -44,7 +46,7 @@ pub use event::{
     Event, JobProgress, JobReport, OperatorRequest, PrimarySlots, RenewalResult, StepOutcome,
     StoreKey,
 };
-pub use journal::JournalEntry;
+pub use journal_entry::JournalEntry;
 
 /// Maximum age of the cluster view when the members have responded, for which they have two seconds. An older view is read again.
 pub(crate) const RACE_VIEW_LIMIT: Duration = Duration::from_secs(4);

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use primacy_model::{MemberData, Status};
+use primacy_model::{FailoverRequest, MemberData, MemberName, Role, State, Status, Timeline};
 
 use super::action::{CallbackEvent, FenceOrder};
-use super::{journal, state_changes};
+use super::rate_limiter::RateLimiter;
 use crate::decision::LogLevel;
 use crate::race::state::Peers;
 use crate::seal::SealAnswers;
@@ -93,9 +93,9 @@ pub(crate) struct LogState {
     /// The other log lines of the last pass.
     pub(crate) lines: Vec<(LogLevel, String)>,
     /// The rate limit of the journal.
-    pub(crate) limiter: journal::RateLimiter,
+    pub(crate) limiter: RateLimiter,
     /// The state that the journal has last recorded.
-    pub(crate) recorded: state_changes::LastRecorded,
+    pub(crate) recorded: LastRecorded,
     /// The last warnings about the names of slots.
     pub(crate) slot_problems: Vec<String>,
     /// The last logged failure of a step, and its time.
@@ -111,4 +111,19 @@ pub(crate) struct Callbacks {
     pub(crate) made_standby_cluster: bool,
     /// The callback for a server that was started but is not ready.
     pub(crate) when_ready: Option<CallbackEvent>,
+}
+
+/// The state that was last recorded.
+#[derive(Debug, Default)]
+pub(crate) struct LastRecorded {
+    /// `None` until the cluster was read.
+    pub(super) leader: Option<Option<MemberName>>,
+    pub(super) store_away: bool,
+    pub(super) server: Option<(Role, State, Option<Timeline>)>,
+    pub(super) process: Option<i32>,
+
+    /// The upstream, if the server is streaming.
+    pub(super) streams: Option<String>,
+    pub(super) paused: bool,
+    pub(super) request: Option<FailoverRequest>,
 }

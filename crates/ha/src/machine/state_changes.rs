@@ -1,26 +1,11 @@
 //! Records changes of the leader, the server's state, the store's reachability, and operator requests in the journal.
 
 use jiff::Timestamp;
-use primacy_model::{FailoverRequest, JournalKind, MemberName, Process, Role, State, Timeline};
+use primacy_model::{FailoverRequest, JournalKind, Process};
 
 use super::{Action, JobReport, Machine, OperatorRequest, StepOutcome};
 use crate::decision::Step;
 use crate::time::Moment;
-
-/// The state that was last recorded.
-#[derive(Debug, Default)]
-pub(crate) struct LastRecorded {
-    /// `None` until the cluster was read.
-    leader: Option<Option<MemberName>>,
-    store_away: bool,
-    server: Option<(Role, State, Option<Timeline>)>,
-    process: Option<i32>,
-
-    /// The upstream, if the server is streaming.
-    streams: Option<String>,
-    paused: bool,
-    request: Option<FailoverRequest>,
-}
 
 impl Machine {
     /// Records all changes since the last call.

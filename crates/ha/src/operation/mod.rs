@@ -13,13 +13,14 @@ use primacy_model::{Cluster, DataDirectory};
 
 use self::state::PendingOperation;
 use crate::decision::{Job, Step, Upstream};
+use crate::follow::upstream::upstream;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
-use crate::{bootstrap, follow, rewind};
+use crate::{bootstrap, rewind};
 
 /// The default of `primary_start_timeout`.
-const RESTART_PATIENCE: Duration = Duration::from_secs(300);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) fn decide(
     s: &Situation<'_>,
@@ -47,7 +48,7 @@ pub(crate) fn decide(
             let apart = may_not_fit && !s.global.pause || rewind::is_to_be_promoted(s, cluster);
             let upstream = || match apart {
                 true => Upstream::Nobody,
-                false => follow::upstream(s, cluster),
+                false => upstream(s, cluster),
             };
             Step::StartJob(Job::Restart {
                 upstream: (!primary).then(upstream),
@@ -98,7 +99,7 @@ pub(crate) fn replaces_data(s: &Situation<'_>, operation: &PendingOperation) -> 
 /// Returns the default timeout of a planned restart. `primary_start_timeout: 0` applies only after a crash.
 pub(crate) fn time_limit(s: &Situation<'_>) -> Duration {
     match s.global.primary_start_timeout {
-        Duration::ZERO => RESTART_PATIENCE,
+        Duration::ZERO => RESTART_TIMEOUT,
         timeout => timeout,
     }
 }

@@ -2,7 +2,7 @@
 
 mod comparison;
 mod former_leader;
-mod members;
+pub(crate) mod members;
 pub(crate) mod new_store;
 pub(crate) mod position;
 mod request;
@@ -32,7 +32,7 @@ use crate::time::Moment;
 use crate::{failsafe, follow, slots, watchdog};
 
 pub(crate) use former_leader::recheck_unconfirmed_lock;
-pub(crate) use members::{everybody, failover_limitation};
+pub(crate) use members::failover_limitation;
 
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<Step> {
     if let Some(step) = drop_schedule(s, cluster, why) {

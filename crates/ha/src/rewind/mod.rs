@@ -9,11 +9,12 @@ use std::time::Duration;
 use primacy_model::{Cluster, ControlState, Member, Role};
 
 use self::state::RewindState;
+use crate::bootstrap;
 use crate::decision::{Job, Source, Step};
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
-use crate::{bootstrap, standby_cluster};
+use crate::standby_cluster::remote;
 
 /// Delay after a comparison that was not possible.
 const RETRY: Duration = Duration::from_millis(500);
@@ -32,7 +33,7 @@ enum Primary<'a> {
 impl<'a> Primary<'a> {
     fn of(s: &Situation<'_>, cluster: &'a Cluster) -> Option<Self> {
         if s.global.standby_cluster.is_some() {
-            return standby_cluster::source(s.global).map(Primary::Remote);
+            return remote::source(s.global).map(Primary::Remote);
         }
         let leader = cluster.leader_member()?;
         (leader.name != *s.me()).then_some(Primary::Leader(leader))

@@ -10,7 +10,7 @@ use crate::leader::demotion::demote_within;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
-use crate::switchover;
+use crate::switchover::candidates::anybody_can_take_over;
 
 /// Time between checks for a candidate while the leader's server hangs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -53,7 +53,7 @@ pub(crate) fn decide(
         return Ok(None);
     }
     why.record(Rule::HangNoResponse, compared(">="));
-    if !switchover::anybody_can_take_over(s, cluster, None, why)? {
+    if !anybody_can_take_over(s, cluster, None, why)? {
         why.summary(format!(
             "PostgreSQL hangs ({probe}), and no member can take over: {} keeps the leader lock",
             s.me()

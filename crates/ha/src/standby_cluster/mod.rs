@@ -5,7 +5,7 @@
 //! restarts as the standby leader. If the section is removed, the standby leader is promoted. Neither moves the leader key.
 
 pub(crate) mod machine;
-mod remote;
+pub(crate) mod remote;
 #[cfg(test)]
 mod tests;
 
@@ -17,8 +17,6 @@ use crate::leader::demotion::demote;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
-
-pub(crate) use remote::{follows_remote, has_method_without_source, remote, source};
 
 /// Decides the next step of a standby cluster's leader while PostgreSQL runs.
 pub(crate) fn lead(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {

@@ -18,7 +18,7 @@ pub(crate) fn follows_remote(s: &Situation<'_>, cluster: &Cluster) -> bool {
 }
 
 /// Returns the remote primary as an upstream. A slot serves one consumer, so only the leader uses it.
-pub(crate) fn remote(global: &GlobalConfig, leads: bool) -> Upstream {
+pub(crate) fn upstream(global: &GlobalConfig, leads: bool) -> Upstream {
     let Some(section) = &global.standby_cluster else {
         return Upstream::Nobody;
     };

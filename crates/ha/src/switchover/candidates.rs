@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use primacy_model::{Cluster, FailoverRequest, Lsn, MemberName};
 
 use crate::decision::Reason;
-use crate::race::{everybody, failover_limitation};
+use crate::race::members::{everybody, failover_limitation};
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;

@@ -1,6 +1,6 @@
 //! Rules for a switchover or failover that an operator requests.
 
-mod candidates;
+pub(crate) mod candidates;
 #[cfg(test)]
 mod tests;
 

@@ -18,7 +18,7 @@ use crate::situation::Situation;
 use crate::time::Moment;
 
 /// Time between checks while the activation waits for a lease renewal.
-const RENEWAL_LOOK: Duration = Duration::from_millis(500);
+const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the device's timeout, or `None` if it would be zero or shorter than `loop_wait`.
 pub(crate) fn timeout(config: &Watchdog, global: &GlobalConfig) -> Option<Duration> {
@@ -56,7 +56,7 @@ pub(crate) fn before_leading(s: &Situation<'_>, why: &mut Reasons) -> Option<Ste
         );
         return match s.is_primary() {
             true => None,
-            false => Some(Step::WaitUntil(s.now + RENEWAL_LOOK)),
+            false => Some(Step::WaitUntil(s.now + RENEWAL_POLL_INTERVAL)),
         };
     };
     if config.mode != WatchdogMode::Required {
