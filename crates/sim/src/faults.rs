@@ -285,6 +285,9 @@ pub(crate) const TAKEOVERS: u64 = 10_000_000;
 /// The first seed with the themes that restart a server or an agent at a harmful moment.
 pub(crate) const RESTARTS: u64 = 20_000_000;
 
+/// The first seed with switchovers whose leader is lost.
+pub(crate) const SWITCHOVERS: u64 = 30_000_000;
+
 /// Adds the faults that only seeds from [`LATER`] on have.
 fn add_later(plan: &mut Plan) {
     let mut rng = ChaCha8Rng::seed_from_u64(plan.seed ^ 0x1a7e_2fa0_1750_0b0e);

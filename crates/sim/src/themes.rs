@@ -9,7 +9,9 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
-use crate::faults::{Fault, LATER, Plan, RESTARTS, TAKEOVERS, What, Whom, whole_millis};
+use crate::faults::{
+    Fault, LATER, Plan, RESTARTS, SWITCHOVERS, TAKEOVERS, What, Whom, whole_millis,
+};
 use crate::invariants::short_outage::SETTLING;
 
 /// The last seed that never has a theme. Every test run uses the seeds up to this one, so their faults must not change.
@@ -194,6 +196,12 @@ const RESTART_THEMES: &[Theme] = &[
     },
 ];
 
+const SWITCHOVER_THEME: Theme = Theme {
+    name: "switchover-without-leader",
+    prepare: synchronous,
+    storm: switchover_without_leader,
+};
+
 /// Gives every second plan a theme.
 pub(crate) fn direct(plan: &mut Plan) {
     let mut rng = ChaCha8Rng::seed_from_u64(plan.seed ^ 0x7e3e_5707_12a9_c0de);
@@ -205,6 +213,7 @@ pub(crate) fn direct(plan: &mut Plan) {
         false => LATER_THEMES,
     };
     let themes: Vec<&Theme> = match plan.seed >= TAKEOVERS && rng.random_bool(0.5) {
+        _ if plan.seed >= SWITCHOVERS && rng.random_bool(0.05) => vec![&SWITCHOVER_THEME],
         _ if plan.seed >= RESTARTS && rng.random_bool(0.2) => RESTART_THEMES.iter().collect(),
         true => TAKEOVER_THEMES.iter().collect(),
         false => THEMES.iter().chain(later).collect(),
@@ -793,4 +802,18 @@ fn promise_is_forgotten(storm: &mut Storm<'_>) {
             storm.add(at, 1.0, whom, what);
         }
     }
+}
+
+/// The leader is lost before it can refuse a switchover to a standby that lacks commits.
+fn switchover_without_leader(storm: &mut Storm<'_>) {
+    let (behind, lost) = (storm.other(), storm.between(5.0, 15.0));
+    storm.add(0.0, lost + 0.1, behind, What::CutFromMembers);
+    storm.add(lost, storm.ttl + 20.0, Whom::Leader, What::KillNode);
+    let candidate = Some(storm.rng.random_range(0..storm.nodes));
+    storm.add(
+        lost + 0.1,
+        0.0,
+        Whom::Leader,
+        What::Switchover { candidate },
+    );
 }

@@ -31,8 +31,8 @@ fn a_seed_is_one_run_to_the_letter() {
     }
 }
 
-///  Themes begin after 120, and further faults at 990,000 and 10,000,000.
-const ALWAYS: [RangeInclusive<u64>; 11] = [
+/// Themes begin after 120, and further faults at the thresholds in `faults.rs`.
+const ALWAYS: [RangeInclusive<u64>; 12] = [
     1..=38,
     48..=48,
     53..=53,
@@ -44,6 +44,7 @@ const ALWAYS: [RangeInclusive<u64>; 11] = [
     334..=334,
     990_000..=990_034,
     10_000_025..=10_000_034,
+    20_000_056..=20_000_056,
 ];
 
 #[test]

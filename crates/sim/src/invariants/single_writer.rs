@@ -31,7 +31,9 @@ pub(crate) fn acknowledged(world: &mut World, node: NodeId, branch: Branch, wait
     }
     let newest = world.clients.newest.unwrap_or(branch);
     let is_known = |position| world.history.contains(newest, u64::MAX, branch, position);
-    if branch < newest && is_deposed(world, node) && waited.is_none_or(is_known) {
+    // A leader that was deposed during a promotion may complete it after its successor's.
+    let is_replaced = branch < newest || !world.store.is_led_by(node);
+    if is_replaced && is_deposed(world, node) && waited.is_none_or(is_known) {
         return;
     }
     match world.clients.newest {
