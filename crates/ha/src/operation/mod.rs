@@ -13,7 +13,7 @@ use primacy_model::{Cluster, DataDirectory};
 
 use self::state::PendingOperation;
 use crate::decision::{Job, Step, Upstream};
-use crate::follow::upstream::upstream;
+use crate::follow::upstream::upstream as regular_upstream;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
@@ -48,7 +48,7 @@ pub(crate) fn decide(
             let apart = may_not_fit && !s.global.pause || rewind::is_to_be_promoted(s, cluster);
             let upstream = || match apart {
                 true => Upstream::Nobody,
-                false => upstream(s, cluster),
+                false => regular_upstream(s, cluster),
             };
             Step::StartJob(Job::Restart {
                 upstream: (!primary).then(upstream),

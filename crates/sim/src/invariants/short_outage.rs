@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use primacy_config::SynchronousMode;
+use primacy_model::ScheduledAt;
 
 use super::liveness;
 use crate::faults::What;
@@ -39,9 +40,10 @@ pub(crate) fn fault_begins(world: &mut World, node: NodeId, what: &What, lasts: 
     let lost_at = world.now();
     world.hurry_clients();
     world.after(limit, move |world| {
-        // A request that is due closes the fast path. It stays in the store if the leader's wall clock is behind.
-        let is_open = world.store.read().failover.is_none();
-        if is_open && world.is_single_fault && world.clients.confirmed_at < lost_at + IN_FLIGHT {
+        if !has_due_request(world)
+            && world.is_single_fault
+            && world.clients.confirmed_at < lost_at + IN_FLIGHT
+        {
             let text = format!(
                 "no commit {limit:?} after the loss of {}; {}",
                 World::name(node),
@@ -50,6 +52,19 @@ pub(crate) fn fault_begins(world: &mut World, node: NodeId, what: &What, lasts: 
             world.violate("I5 liveness", text);
         }
     });
+}
+
+/// Returns whether a request in `/failover` is due by any member's wall clock. The failover then waits for the lease.
+/// Such a request stays in the store if the leader's clock is behind.
+fn has_due_request(world: &World) -> bool {
+    let Some(request) = world.store.read().failover else {
+        return false;
+    };
+    let Some(ScheduledAt::At { timestamp, .. }) = request.scheduled_at else {
+        return true;
+    };
+    let remaining = timestamp.duration_since(world.wall()).as_secs();
+    world.nodes.iter().any(|node| node.wall_offset >= remaining)
 }
 
 /// Returns whether the settings permit a short outage. In strict mode, commits may have to wait for a rewind.
