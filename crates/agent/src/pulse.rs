@@ -2,13 +2,14 @@
 //!
 //! Every member except the leader exchanges a message with the leader's agent four times per `primary_silence_timeout`. The
 //! agent may be down while its PostgreSQL works. So PostgreSQL is asked as well once the agent has not responded for half of
-//! the timeout.
+//! the timeout. The message also shows the leader that its sender is alive (`silent_standbys.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use primacy_config::SynchronousMode;
 use primacy_ha::{Contact, Event, Pulse, SealReport, SealRequest};
 use primacy_model::{Lsn, Member, MemberName, Timeline, Version};
@@ -78,10 +79,10 @@ pub(crate) async fn watch(
         let deadline = began + interval;
         let is_silent = contact.lock().silence(sent) >= timeout / 2;
         let responds = match is_silent {
-            false => agent_responds(&peers, leader, deadline).await,
+            false => agent_responds(&peers, &status.name, leader, deadline).await,
             true => {
                 let (agent, server) = tokio::join!(
-                    agent_responds(&peers, leader, deadline),
+                    agent_responds(&peers, &status.name, leader, deadline),
                     server_responds(leader, deadline)
                 );
                 agent || server
@@ -114,8 +115,14 @@ fn leader(status: &StatusSnapshot) -> Option<&Member> {
     is_needed.then_some(leader)
 }
 
-async fn agent_responds(peers: &HttpClient, leader: &Member, deadline: Instant) -> bool {
-    let Some(url) = address(leader.data.api_url.as_deref(), "pulse") else {
+async fn agent_responds(
+    peers: &HttpClient,
+    me: &MemberName,
+    leader: &Member,
+    deadline: Instant,
+) -> bool {
+    let me = utf8_percent_encode(me.as_str(), NON_ALPHANUMERIC);
+    let Some(url) = address(leader.data.api_url.as_deref(), &format!("pulse?from={me}")) else {
         return false;
     };
     let response = peers.request(Method::GET, &url, HeaderMap::new(), Bytes::new(), deadline);

@@ -9,7 +9,7 @@ use primacy_model::{Cluster, Member, StandbyConnection, State};
 use primacy_net::{Bytes, HeaderMap, HttpClient, HttpError, Method};
 use primacy_postgres::{Error, Server};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::clock;
 use crate::published::StatusSnapshot;
@@ -20,31 +20,63 @@ const LISTED_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum time for a query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The agent's record of its standbys. The REST API adds their pulses.
+#[derive(Clone, Default)]
+pub(crate) struct SharedStandbys(watch::Sender<StandbyWatch>);
+
+impl SharedStandbys {
+    /// Records a pulse, if its sender is a member.
+    pub(crate) fn record_pulse(&self, sender: &str, status: &StatusSnapshot) {
+        let view = status.view.as_deref();
+        if let Some(member) = view.and_then(|view| view.member(sender)) {
+            self.0
+                .send_modify(|it| it.record_pulse(&member.name, &status.global, clock::now()));
+        }
+    }
+
+    /// Waits until an observation is due. Each pulse sets the timer again, so that an idle agent does not wake up for it.
+    async fn wait_until_due(&self) {
+        let mut changes = self.0.subscribe();
+        loop {
+            let due = changes.borrow_and_update().next_observation();
+            let time = due.since(clock::now());
+            if time.is_zero() {
+                return;
+            }
+            let _ = timeout(time, changes.changed()).await;
+        }
+    }
+}
+
 /// Runs beside the HA loop, and does nothing unless this member is a primary with synchronous standbys.
 pub(crate) async fn watch(
     server: Server,
     peers: HttpClient,
+    shared: SharedStandbys,
     published: watch::Receiver<Arc<StatusSnapshot>>,
     events: mpsc::UnboundedSender<Event>,
 ) {
-    let mut standbys = StandbyWatch::default();
+    let standbys = &shared.0;
     loop {
-        sleep(standbys.interval()).await;
+        shared.wait_until_due().await;
         let status = Arc::clone(&published.borrow());
         let timeout = status.global.standby_silence_timeout;
         let Some(cluster) = status
             .view(Instant::now())
             .filter(|cluster| !timeout.is_zero() && has_synchronous_standbys(&status, cluster))
         else {
-            standbys = StandbyWatch::default();
+            standbys.send_modify(|it| it.reset(clock::now()));
             continue;
         };
         let deadline = Instant::now() + QUERY_TIMEOUT;
         let Ok(connections) = server.standby_connections(deadline).await else {
+            standbys.send_modify(|it| it.record_failure(clock::now()));
             continue;
         };
-        let mut has_ended = standbys.record(connections, clock::now());
-        for standby in standbys.silent(cluster, timeout, clock::now()) {
+        let (mut has_ended, now) = (false, clock::now());
+        standbys.send_modify(|it| has_ended = it.record(connections, now));
+        let silent = standbys.borrow().silent(cluster, timeout, now);
+        for standby in silent {
             if let Some(time) = standby.last_chance {
                 let deadline = Instant::now() + time;
                 if responds(&peers, &standby.member, deadline).await {

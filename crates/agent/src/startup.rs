@@ -30,6 +30,7 @@ use crate::problems::{self, Monitor};
 use crate::published::StatusSnapshot;
 use crate::pulse::SharedContact;
 use crate::shell::{Parts, Shell, Signals};
+use crate::silent_standbys::SharedStandbys;
 use crate::supervisor::SystemdNotifier;
 use crate::watchdog::{self, WatchdogThread};
 use crate::{citus, clock, settings, stores};
@@ -145,7 +146,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     });
     let worker = group.filter(|group| *group != CitusGroup::COORDINATOR);
     let coordinator_group = worker.map(|_| scope.in_group(CitusGroup::COORDINATOR));
-    let contact = SharedContact::default();
+    let (contact, standbys) = (SharedContact::default(), SharedStandbys::default());
     let (checks, check_queue) = mpsc::channel(1);
     let monitor = Monitor {
         server: server.clone(),
@@ -164,7 +165,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         logging.queue(),
     )
     .with_journal(Arc::clone(&journal))
-    .with_contact(contact.clone())
+    .with_pulses(contact.clone(), standbys.clone())
     .with_checks(checks)
     .with_citus(citus);
     let api = ApiServer::start(api, &config.restapi).await?;
@@ -208,6 +209,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         version,
         peers,
         contact,
+        standbys,
         journal,
         logging,
         published,

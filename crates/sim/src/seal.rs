@@ -58,6 +58,8 @@ impl World {
         let delay = self.delay_between(task.node, leader) + self.delay_between(leader, task.node);
         if delay >= interval {
             self.pulse_late_at = self.now();
+        } else {
+            self.receive_pulse(leader, task.node);
         }
         let responds = delay < interval && self.responds(task.node, leader);
         // The model records a response only with the next pulse. That must stay below half of the timeout on a fast clock too.

@@ -56,6 +56,7 @@ use crate::problems::CheckRequest;
 use crate::published::StatusSnapshot;
 use crate::pulse::SharedContact;
 use crate::request::Request;
+use crate::silent_standbys::SharedStandbys;
 
 pub use self::server::{ApiError, ApiServer};
 
@@ -73,6 +74,7 @@ pub struct Api {
     log: LogQueue,
     journal: Arc<Journal>,
     contact: SharedContact,
+    standbys: SharedStandbys,
     checks: Option<mpsc::Sender<CheckRequest>>,
     /// Set only in the coordinator group of a Citus cluster.
     citus: Option<CitusHandle>,
@@ -112,6 +114,7 @@ impl Api {
             log,
             journal: Arc::default(),
             contact: SharedContact::default(),
+            standbys: SharedStandbys::default(),
             checks: None,
             citus: None,
             status_cache: ResponseCache::default(),
@@ -127,9 +130,10 @@ impl Api {
         self
     }
 
-    /// Sets the record of the leader's responses that `GET /pulse` shows.
-    pub(crate) fn with_contact(mut self, contact: SharedContact) -> Self {
+    /// Sets the record that `GET /pulse` shows, and the one that it updates.
+    pub(crate) fn with_pulses(mut self, contact: SharedContact, standbys: SharedStandbys) -> Self {
         self.contact = contact;
+        self.standbys = standbys;
         self
     }
 
@@ -221,7 +225,7 @@ impl Api {
             }
             Route::Reload => self.reload().await,
             Route::PostFailsafe => self.post_failsafe(headers, body).await,
-            Route::Pulse => Ok(Answer::json(200, self.contact.document(&self.published()))),
+            Route::Pulse => Ok(self.pulse(query)),
             Route::Seal => self.seal(body::required(headers, body).await?).await,
             // Has no effect, as in Patroni outside its own tests.
             Route::Sigterm => Ok(Answer::text(202, "shutdown scheduled")),
@@ -232,6 +236,14 @@ impl Api {
                 method.to_owned(),
             ))),
         }
+    }
+
+    fn pulse(&self, query: &Query) -> Answer {
+        let published = self.published();
+        if let Some(sender) = query.get("from") {
+            self.standbys.record_pulse(sender, &published);
+        }
+        Answer::json(200, self.contact.document(&published))
     }
 
     /// Access control, before the body is read.

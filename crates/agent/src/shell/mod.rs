@@ -39,6 +39,7 @@ use crate::problems::warn_of_lost_standby;
 use crate::published::StatusSnapshot;
 use crate::pulse::SharedContact;
 use crate::request::Request;
+use crate::silent_standbys::SharedStandbys;
 use crate::store_keys::StoreKeys;
 use crate::supervisor::SystemdNotifier;
 use crate::watchdog::WatchdogThread;
@@ -143,6 +144,7 @@ pub(crate) struct Parts {
     pub(crate) version: u32,
     pub(crate) peers: HttpClient,
     pub(crate) contact: SharedContact,
+    pub(crate) standbys: SharedStandbys,
     pub(crate) journal: Arc<Journal>,
     pub(crate) logging: Logging,
     pub(crate) published: watch::Sender<Arc<StatusSnapshot>>,
@@ -181,6 +183,7 @@ impl Shell {
         tokio::spawn(silent_standbys::watch(
             parts.server.clone(),
             parts.peers.clone(),
+            parts.standbys,
             parts.published.subscribe(),
             events.clone(),
         ));

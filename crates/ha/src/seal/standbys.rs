@@ -3,30 +3,49 @@
 //! PostgreSQL notices a lost host after `wal_sender_timeout`, a minute by default. So the agent of the primary ends a connection on
 //! which nothing happens. That is always safe: the rules replace or remove a standby without a connection, and a live one connects
 //! again.
+//!
+//! An idle connection does not show when its standby was lost. The pulses of the standby's agent do: if they stop, the silence counts
+//! from the last one. Missing pulses alone end no connection, because the agent may only be restarting.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use primacy_model::{Cluster, Member, StandbyConnection};
+use primacy_config::GlobalConfig;
+use primacy_model::{Cluster, Member, MemberName, StandbyConnection};
 
+use super::Contact;
 use crate::time::Moment;
 
 /// Time between two observations while standbys confirm WAL, or fail to.
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// Time between two observations while nothing is written. Each costs a query.
+/// Time between two observations while nothing is written and no pulse is missing. Each costs a query.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum time for a confirmation if another standby has more WAL and can take the place of this one.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The same if the standby's pulses are missing too. The replacement is then complete within a second.
+const LOST_HOST_TIMEOUT: Duration = Duration::from_millis(750);
+
 /// Maximum time for the agent of a standby to respond. A standby whose agent responds may only have a slow disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The connections of a primary to its standbys, each with the time of its last change.
+/// What a primary knows about its standbys.
 #[derive(Clone, Debug, Default)]
 pub struct StandbyWatch {
+    /// Each connection, with the time of its last change.
     connections: Vec<(StandbyConnection, Moment)>,
+    pulses: BTreeMap<MemberName, LastPulse>,
+    observed_at: Moment,
     is_busy: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct LastPulse {
+    received_at: Moment,
+    /// When the next pulse is late by a whole interval.
+    overdue_at: Moment,
 }
 
 /// A standby whose connection should be ended.
@@ -36,31 +55,69 @@ pub struct SilentStandby {
     pub member: Member,
     /// The last observation of its connection.
     pub connection: StandbyConnection,
-    /// Time of the last change of the connection.
+    /// The beginning of its silence.
     pub since: Moment,
     /// If no other standby can take its place: the connection stays if its agent responds within this time.
     pub last_chance: Option<Duration>,
 }
 
 impl StandbyWatch {
-    /// Returns the time until the next observation.
-    pub fn interval(&self) -> Duration {
+    /// Returns when to observe the connections. A pulse can postpone that.
+    pub fn next_observation(&self) -> Moment {
+        let earliest = self.observed_at + INTERVAL;
         if self.is_busy {
-            INTERVAL
-        } else {
-            IDLE_INTERVAL
+            return earliest;
         }
+        let overdue = self.pulses.values().map(|pulse| pulse.overdue_at);
+        let first = overdue.fold(self.observed_at + IDLE_INTERVAL, Moment::min);
+        first.max(earliest)
+    }
+
+    /// Records a pulse from the agent of a member.
+    pub fn record_pulse(&mut self, sender: &MemberName, global: &GlobalConfig, now: Moment) {
+        let pulse = LastPulse {
+            received_at: now,
+            overdue_at: now + 2 * Contact::interval(global.primary_silence_timeout),
+        };
+        self.pulses.insert(sender.clone(), pulse);
+    }
+
+    /// Forgets everything, because this member is not a primary with synchronous standbys.
+    pub fn reset(&mut self, now: Moment) {
+        *self = StandbyWatch {
+            observed_at: now,
+            ..StandbyWatch::default()
+        };
+    }
+
+    /// Records that an observation has failed.
+    pub fn record_failure(&mut self, now: Moment) {
+        self.observed_at = now;
     }
 
     /// Records an observation. Returns whether a connection has ended.
     pub fn record(&mut self, connections: Vec<StandbyConnection>, now: Moment) -> bool {
         let before = std::mem::take(&mut self.connections);
+        let previous = |new: &StandbyConnection| before.iter().find(|(old, _)| old.pid == new.pid);
         let has_ended = before
             .iter()
             .any(|(old, _)| connections.iter().all(|new| new.pid != old.pid));
+        // A server that has responded after its agent stopped is on a live host.
+        self.pulses.retain(|name, pulse| {
+            let is_unchanged = |new: &StandbyConnection| {
+                previous(new).is_some_and(|(old, _)| {
+                    old.flushed == new.flushed && old.last_message == new.last_message
+                })
+            };
+            connections.iter().any(|new| {
+                name.matches_application_name(&new.application_name)
+                    && (self.observed_at < pulse.overdue_at || is_unchanged(new))
+            })
+        });
+        self.observed_at = now;
         self.is_busy = false;
         for new in connections {
-            let old = before.iter().find(|(old, _)| old.pid == new.pid);
+            let old = previous(&new);
             self.is_busy |=
                 new.holds_up_commits || old.is_none_or(|(old, _)| old.flushed != new.flushed);
             let since = old
@@ -81,27 +138,156 @@ impl StandbyWatch {
                     .matches_application_name(&connection.application_name)
             })
         };
+        let pulses_ended_at = |member: &Member| {
+            let pulse = self.pulses.get(&member.name)?;
+            (now >= pulse.overdue_at).then_some(pulse.received_at)
+        };
         let waiting = self
             .connections
             .iter()
             .filter(|(it, _)| it.holds_up_commits);
-        let silent = waiting.filter_map(|(connection, since)| {
-            let mut others = self.connections.iter();
-            let has_replacement = others
-                .any(|(other, _)| other.flushed > connection.flushed && member_of(other).is_some());
-            let limit = match has_replacement {
-                true => timeout.min(REPLACEMENT_TIMEOUT),
-                false => timeout.saturating_sub(RESPONSE_TIMEOUT),
+        let silent = waiting.filter_map(|(connection, changed_at)| {
+            let member = member_of(connection).filter(|_| now.since(*changed_at) >= INTERVAL)?;
+            let has_replacement = self.connections.iter().any(|(other, _)| {
+                other.flushed > connection.flushed
+                    && member_of(other).is_some_and(|other| pulses_ended_at(other).is_none())
+            });
+            let last_pulse = pulses_ended_at(member);
+            let limit = match (has_replacement, last_pulse) {
+                (true, Some(_)) => timeout.min(LOST_HOST_TIMEOUT),
+                (true, None) => timeout.min(REPLACEMENT_TIMEOUT),
+                (false, _) => timeout.saturating_sub(RESPONSE_TIMEOUT),
             };
-            let member =
-                member_of(connection).filter(|_| now.since(*since) >= limit.max(INTERVAL))?;
-            Some(SilentStandby {
+            let since = last_pulse.map_or(*changed_at, |at| at.min(*changed_at));
+            (now.since(since) >= limit).then(|| SilentStandby {
                 member: member.clone(),
                 connection: connection.clone(),
-                since: *since,
+                since,
                 last_chance: (!has_replacement).then_some(RESPONSE_TIMEOUT),
             })
         });
         silent.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use primacy_model::Lsn;
+
+    use super::*;
+    use crate::tests::world::World;
+
+    const NEVER: u64 = u64::MAX;
+
+    /// What happens to pg2, the synchronous standby, in milliseconds.
+    struct Case {
+        /// Clients write from then on.
+        writes_from: u64,
+        pulses_until: u64,
+        confirms_until: u64,
+        /// pg3 streams, and its agent sends pulses until then.
+        spare_until: Option<u64>,
+    }
+
+    /// Returns when the connection to pg2 is ended if its agent does not respond, and the number of observations until then.
+    fn run(case: &Case) -> (Option<u64>, usize) {
+        let world = World::of("pg1");
+        let (mut watch, mut observations) = (StandbyWatch::default(), 0);
+        for millis in (0..30_000).step_by(10) {
+            let now = Moment(Duration::from_millis(millis));
+            for (name, until) in [("pg2", Some(case.pulses_until)), ("pg3", case.spare_until)] {
+                if millis % 250 == 0 && until.is_some_and(|until| millis <= until) {
+                    watch.record_pulse(&name.into(), &world.global, now);
+                }
+            }
+            if now < watch.next_observation() {
+                continue;
+            }
+            let written = |until: u64| millis.min(until).saturating_sub(case.writes_from);
+            let connection = |pid, until| StandbyConnection {
+                pid,
+                application_name: format!("pg{pid}"),
+                holds_up_commits: pid == 2 && written(until) < written(NEVER),
+                flushed: Lsn(written(until)),
+                last_message: String::new(),
+            };
+            let mut connections = vec![connection(2, case.confirms_until)];
+            connections.extend(case.spare_until.map(|until| connection(3, until)));
+            watch.record(connections, now);
+            observations += 1;
+            let timeout = world.global.standby_silence_timeout;
+            if let Some(silent) = watch.silent(&world.cluster, timeout, now).pop() {
+                let end = now + silent.last_chance.unwrap_or_default();
+                return (Some(end.0.as_millis() as u64), observations);
+            }
+        }
+        (None, observations)
+    }
+
+    #[test]
+    fn a_lost_host_is_replaced_within_a_second_and_removed_within_three() {
+        for lost_at in (10_000..12_000).step_by(70) {
+            // The primary is busy, or idle until the loss.
+            for writes_from in [0, lost_at] {
+                for (spare_until, expected) in [(Some(NEVER), 500..=1000), (None, 2250..=2750)] {
+                    let (end, _) = run(&Case {
+                        writes_from,
+                        pulses_until: lost_at,
+                        confirms_until: lost_at,
+                        spare_until,
+                    });
+                    let waited = end.unwrap() - lost_at;
+                    assert!(expected.contains(&waited), "{waited} ms from {lost_at}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_standby_that_confirms_stays_although_its_agent_is_down() {
+        for writes_from in [0, 20_000] {
+            let (end, _) = run(&Case {
+                writes_from,
+                pulses_until: 10_000,
+                confirms_until: NEVER,
+                spare_until: Some(NEVER),
+            });
+            assert_eq!(end, None);
+        }
+    }
+
+    #[test]
+    fn a_stall_counts_from_its_beginning_if_the_pulses_go_on_or_ended_long_before() {
+        for pulses_until in [NEVER, 5_000] {
+            let (end, _) = run(&Case {
+                writes_from: 0,
+                pulses_until,
+                confirms_until: 10_000,
+                spare_until: Some(NEVER),
+            });
+            assert!((11_000..=11_250).contains(&end.unwrap()), "{end:?}");
+        }
+    }
+
+    #[test]
+    fn a_standby_whose_pulses_are_missing_replaces_no_other() {
+        let (end, _) = run(&Case {
+            writes_from: 0,
+            pulses_until: 10_000,
+            confirms_until: 10_000,
+            spare_until: Some(10_010),
+        });
+        assert_eq!(end, Some(12_500));
+    }
+
+    #[test]
+    fn an_idle_primary_observes_every_other_second() {
+        let idle = Case {
+            writes_from: NEVER,
+            pulses_until: NEVER,
+            confirms_until: NEVER,
+            spare_until: Some(NEVER),
+        };
+        assert_eq!(run(&idle), (None, 15));
     }
 }

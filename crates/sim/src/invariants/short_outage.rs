@@ -12,9 +12,6 @@ use crate::world::{NodeId, World};
 /// Maximum time without an acknowledged commit.
 const OUTAGE_MAX: Duration = Duration::from_secs(4);
 
-/// Additional time for a lost standby: a primary that was idle observes its standbys every other second.
-const IDLE_DELAY: Duration = Duration::from_secs(2);
-
 /// Time for confirmations that were on their way when the host was lost.
 const IN_FLIGHT: Duration = Duration::from_millis(500);
 
@@ -30,22 +27,18 @@ pub(crate) fn is_settled(world: &World) -> bool {
 
 pub(crate) fn fault_begins(world: &mut World, node: NodeId, what: &What, lasts: Duration) {
     let is_lost = matches!(what, What::KillNode | What::Isolate | What::SuspendNode);
-    let limit = match world.store.is_led_by(node) {
-        true => OUTAGE_MAX,
-        false => OUTAGE_MAX + IDLE_DELAY,
-    };
-    if !is_lost || lasts <= limit || !world.is_single_fault || !is_promised(world) {
+    if !is_lost || lasts <= OUTAGE_MAX || !world.is_single_fault || !is_promised(world) {
         return;
     }
     let lost_at = world.now();
     world.hurry_clients();
-    world.after(limit, move |world| {
+    world.after(OUTAGE_MAX, move |world| {
         if !has_due_request(world)
             && world.is_single_fault
             && world.clients.confirmed_at < lost_at + IN_FLIGHT
         {
             let text = format!(
-                "no commit {limit:?} after the loss of {}; {}",
+                "no commit {OUTAGE_MAX:?} after the loss of {}; {}",
                 World::name(node),
                 liveness::summary(world)
             );

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use primacy_ha::{Contact, FenceOrder, Local, Machine, Moment};
+use primacy_ha::{Contact, FenceOrder, Local, Machine, Moment, StandbyWatch};
 use primacy_leases::Leases;
 use primacy_model::{PostmasterIdentity, Status, Tags, TakeoverMethod, Version};
 use rand::Rng;
@@ -119,6 +119,7 @@ pub(crate) struct Agent {
     failsafe_questions: BTreeMap<u64, Answered>,
     seal_questions: BTreeMap<u64, SealAnswered>,
     pub(crate) contact: Contact,
+    pub(crate) standbys: StandbyWatch,
 }
 
 impl Agent {

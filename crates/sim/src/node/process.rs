@@ -55,6 +55,7 @@ impl World {
             failsafe_questions: BTreeMap::new(),
             seal_questions: BTreeMap::new(),
             contact: Contact::default(),
+            standbys: StandbyWatch::default(),
         });
         self.trace(
             |_| format!("{} agent starts", Self::name(node)),
@@ -63,7 +64,9 @@ impl World {
         self.for_agent(task, move |world| world.step(task, Event::Tick));
         self.agent_after(task, Duration::ZERO, move |world| world.send_pulse(task));
         if self.plan.watches_standbys {
-            self.watch_standbys(task, StandbyWatch::default());
+            self.agent_after(task, Duration::ZERO, move |world| {
+                world.watch_standbys(task)
+            });
         }
     }
 
