@@ -2,15 +2,17 @@
 //! to write there all the time.
 
 use std::fmt::Write;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use primacy_testkit::settings::SCOPE;
-use primacy_testkit::{Implementation, Signal, StoreKind, Target, TestCluster, Writer, processes};
+use primacy_testkit::{
+    Implementation, Signal, StoreKind, Target, TestCluster, Writer, processes, sql,
+};
 use serde_json::json;
 use tokio::sync::Mutex;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::{Options, median};
 
@@ -34,6 +36,8 @@ enum Fault {
     /// In turns, the primary's host is isolated, loses its power, and is frozen.
     HostLost,
     StandbyLost,
+    /// The first commit after some seconds begins when the synchronous standby is lost.
+    IdleStandbyLost,
     /// Each packet to and from the store takes 500 ms.
     StoreSlow,
     StoreDown,
@@ -49,9 +53,10 @@ enum Variant {
     Embedded,
     /// The store runs on hosts of its own.
     StoreApart,
-
     /// Each request to the store takes 500 ms longer.
     DistantStore,
+    /// No standby can take the place of the synchronous one.
+    TwoMembers,
 }
 
 type Case = (&'static str, Fault, &'static [Variant]);
@@ -64,14 +69,17 @@ const CASES: &[Case] = &[
     ("host lost with a member of etcd, quorum mode", Fault::HostLost, &[Variant::Quorum]),
     ("host lost, embedded store", Fault::HostLost, &[Variant::Embedded]),
     ("host lost, store slower by 500 ms", Fault::HostLost, &[Variant::DistantStore]),
-    ("synchronous standby lost", Fault::StandbyLost, &[]),
+    ("synchronous standby lost, etcd elsewhere", Fault::StandbyLost, &[Variant::StoreApart]),
+    ("only standby lost, etcd elsewhere", Fault::StandbyLost, &[Variant::StoreApart, Variant::TwoMembers]),
+    ("only standby of an idle primary lost, etcd elsewhere", Fault::IdleStandbyLost, &[Variant::StoreApart, Variant::TwoMembers]),
+    ("synchronous standby lost with a member of etcd", Fault::StandbyLost, &[]),
     ("PostgreSQL killed", Fault::PostgresKilled, &[]),
     ("switchover", Fault::Switchover, &[]),
     ("agent killed and restarted", Fault::AgentRestarted, &[]),
     ("network interrupted for 0.7 s", Fault::Interruption, &[]),
     ("store delayed by 500 ms per packet", Fault::StoreSlow, &[]),
     ("store down for 40 s", Fault::StoreDown, &[]),
-    ];
+];
 
 /// Returns a table.
 pub(crate) async fn measure(options: &Options) -> Result<String> {
@@ -134,43 +142,79 @@ async fn outages(
         return Ok(outages);
     }
     let mut cluster = start(case, implementation, options).await?;
-    // Every client writes rows of its own.
-    let mut numbers = 1..;
     for run in 0..runs {
         if is_primacy && (fault == Fault::HostLost || run == 0) {
             // The standbys replace a leader only after it has led for `ttl`.
             sleep(TTL).await;
         }
         // Outages of many seconds are waits, which other clusters do not prolong.
-        let waits = is_long || !is_primacy && matches!(fault, Fault::HostLost | Fault::StandbyLost);
+        let waits = is_long
+            || !is_primacy
+                && matches!(
+                    fault,
+                    Fault::HostLost | Fault::StandbyLost | Fault::IdleStandbyLost
+                );
         let _turn = Some(TURN.lock().await).filter(|_| !waits);
-        let leader = cluster.leader().await?;
-        let members = cluster.agents.iter().zip(&mut numbers);
-        let writers: Vec<Writer> = members
-            .map(|(agent, number)| {
-                Writer::with_retry(number, Target::Server(agent.postgres_port), RETRY_DELAY)
-            })
-            .collect();
-        writers[leader]
-            .wait_progress(cluster.timing.failover())
-            .await?;
-        inflict(&mut cluster, fault, run, implementation, &writers).await?;
-        cluster.network()?.heal()?;
-        cluster.start_all()?;
-        let primary = cluster.wait_healthy().await?;
-        writers[primary]
-            .wait_progress(cluster.timing.failover())
-            .await?;
-        let ledger = TestCluster::collect(writers).await?;
-        ledger
-            .verify_durable(cluster.agents[primary].postgres_port)
-            .await?;
-        let outage = ledger.longest_outage().as_secs_f64();
+        let outage = match fault {
+            Fault::IdleStandbyLost => first_commit(&cluster, run).await?,
+            _ => longest_outage(&mut cluster, fault, run, implementation).await?,
+        };
+        let outage = outage.as_secs_f64();
         eprintln!("{implementation:?}, {name}: {outage:.2} s");
         outages.push(outage);
     }
     cluster.pass();
     Ok(outages)
+}
+
+/// Returns the longest time without a commit of clients that write before, during, and after the fault.
+async fn longest_outage(
+    cluster: &mut TestCluster,
+    fault: Fault,
+    run: usize,
+    implementation: Implementation,
+) -> Result<Duration> {
+    let leader = cluster.leader().await?;
+    // Every client writes rows of its own.
+    let numbers = i32::try_from(run * cluster.agents.len() + 1)?..;
+    let members = cluster.agents.iter().zip(numbers);
+    let writers: Vec<Writer> = members
+        .map(|(agent, number)| {
+            Writer::with_retry(number, Target::Server(agent.postgres_port), RETRY_DELAY)
+        })
+        .collect();
+    writers[leader]
+        .wait_progress(cluster.timing.failover())
+        .await?;
+    inflict(cluster, fault, run, implementation, &writers).await?;
+    cluster.network()?.heal()?;
+    cluster.start_all()?;
+    let primary = cluster.wait_healthy().await?;
+    writers[primary]
+        .wait_progress(cluster.timing.failover())
+        .await?;
+    let ledger = TestCluster::collect(writers).await?;
+    ledger
+        .verify_durable(cluster.agents[primary].postgres_port)
+        .await?;
+    Ok(ledger.longest_outage())
+}
+
+/// Cuts off the synchronous standby of an idle primary, and returns how long the next commit takes.
+async fn first_commit(cluster: &TestCluster, run: usize) -> Result<Duration> {
+    let leader = &cluster.agents[cluster.leader().await?];
+    let client = sql::connect(leader.postgres_port, "idle").await?;
+    // Each run begins at another point between two observations of the agent.
+    sleep(Duration::from_millis(1000 + 100 * (run as u64 % 20))).await;
+    let standby = cluster.synchronous_standby().await?;
+    cluster.network()?.cut_off(standby, None)?;
+    let began = Instant::now();
+    let commit = format!("CREATE TABLE idle_{run} ()");
+    timeout(cluster.timing.recovery(), client.batch_execute(&commit)).await??;
+    let outage = began.elapsed();
+    cluster.network()?.heal()?;
+    cluster.wait_healthy().await?;
+    Ok(outage)
 }
 
 async fn start(
@@ -185,8 +229,13 @@ async fn start(
     let mut builder = TestCluster::builder(store, &options.executable)
         .on_network()
         .dynamic("ttl", json!(TTL.as_secs()));
+    let members: &[usize] = match variants.contains(&Variant::TwoMembers) {
+        true => &[0, 1],
+        false => &[0, 1, 2],
+    };
+    builder = builder.members(members.len());
     if implementation == Implementation::Patroni {
-        builder = builder.patroni(&[0, 1, 2]);
+        builder = builder.patroni(members);
     }
     if variants.contains(&Variant::Quorum) {
         builder = builder.dynamic("synchronous_mode", json!("quorum"));
@@ -236,9 +285,7 @@ async fn inflict(
             writers[new].wait_progress(timeout).await?;
             send(Signal::SIGCONT);
         }
-        Fault::StandbyLost => {
-            // The agent observes an idle primary less often.
-            sleep(Duration::from_secs(2)).await;
+        Fault::StandbyLost | Fault::IdleStandbyLost => {
             let standby = cluster.synchronous_standby().await?;
             cluster.network()?.cut_off(standby, None)?;
             writers[leader].wait_progress(timeout).await?;
