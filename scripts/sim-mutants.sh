@@ -73,7 +73,7 @@ fi
 failed=0
 for name; do
     if ! git apply "$mutants/$name.patch"; then
-        echo "$name does not apply to the sources any more" >&2
+        echo "$name no longer applies to the sources" >&2
         failed=1
         continue
     fi

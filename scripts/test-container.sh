@@ -17,7 +17,7 @@ directory=${3:-/var/tmp/primacy-test-container}
 mkdir -p "$directory"/{store,target}
 exec 9> "$directory/lock"
 if ! flock --nonblock 9; then
-    echo "somebody else works in $directory" >&2
+    echo "another run uses $directory" >&2
     exit 1
 fi
 # Podman records its runtime directory, so the path must be the same in every run.
@@ -173,7 +173,7 @@ collected() {
 }
 wait_for 10 "orphans to be collected" collected
 
-say "$first is stopped in good order, and $second leads"
+say "$first is stopped cleanly, and $second leads"
 pod stop --time 120 "$first" > /dev/null
 code=$(pod inspect --format '{{.State.ExitCode}}' "$first")
 [[ $code == 0 ]] || fail "$first ended with $code"

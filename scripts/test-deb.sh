@@ -171,7 +171,7 @@ before="$(main pg1) $(main pg2) $(postmaster pg1) $(postmaster pg2)"
 inside dpkg -i /primacy.deb
 [[ "$(main pg1) $(main pg2) $(postmaster pg1) $(postmaster pg2)" == "$before" ]] || fail "something was restarted"
 
-say "$first reloads, and tells systemd what it does"
+say "$first reloads, and reports its status to systemd"
 inside systemctl reload "$(unit "$first")"
 status=$(inside systemctl show --property StatusText --value "$(unit "$first")")
 [[ $status == "no action. I am ($first), the leader with the lock" ]] || fail "systemctl status says: $status"
@@ -197,7 +197,7 @@ wait_for 120 "another leader" moved
 wait_for 120 "the cluster to be whole" healthy
 
 second=$(leader)
-say "$second is stopped: the server stops in good order, and $first leads"
+say "$second is stopped: the server stops cleanly, and $first leads"
 server=$(postmaster "$second")
 inside systemctl stop "$(unit "$second")"
 [[ ! -e $root/var/lib/postgresql/15/$second/postmaster.pid ]] || fail "the server outlived an orderly stop"

@@ -52,7 +52,7 @@ NAMES = {
     "primacy-raft without_faults": "primacy-raft tests::conformance::clients_keep_the_contract",
     "primacy-raft lost_answers": "primacy-raft tests::conformance::lost_answers_are_unknown",
     "primacy-raft leader_loss": "primacy-raft tests::conformance::the_leader_may_die",
-    "primacy-raft frozen_member": "primacy-raft tests::conformance::a_frozen_member_stops_nobody",
+    "primacy-raft frozen_member": "primacy-raft tests::conformance::a_frozen_member_blocks_no_client",
     "primacy-raft quorum_loss": "primacy-raft tests::conformance::without_quorum_nothing_is_claimed",
     "primacy-raft hanging_leader": "primacy-raft tests::conformance::leases_survive_a_hanging_leader",
     "primacy::e2e store_faults::one_server_lost::raft": "primacy::e2e store_faults::one_agent_lost::raft",

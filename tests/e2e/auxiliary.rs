@@ -405,7 +405,7 @@ async fn aws() -> Result<()> {
             .env("AWS_METADATA_SERVICE_NUM_ATTEMPTS", "5");
         command
     };
-    let told = async |command: std::process::Command| -> Result<(Output, Value)> {
+    let reported = async |command: std::process::Command| -> Result<(Output, Value)> {
         let output = client::output(command, within).await?;
         ensure!(output.status.code() == Some(0), "{output:?}");
         Ok((output, ask("GET", "/tags", None).await?.json()?))
@@ -423,10 +423,10 @@ async fn aws() -> Result<()> {
             .args(["-c", AWS_PATRONI, &address])
             .args(&words)
             .env("AWS_ENDPOINT_URL_EC2", format!("http://127.0.0.1:{ec2}"));
-        let (_, by_patroni) = told(patronis).await?;
+        let (_, by_patroni) = reported(patronis).await?;
         let mut command = of(&ours, "");
         command.args(&words);
-        let (output, by_us) = told(command).await?;
+        let (output, by_us) = reported(command).await?;
         ensure!(by_us == by_patroni, "{by_us} {by_patroni} {output:?}");
         let name = format!("spilo_{}", words[2]);
         let tags = json!({"Name": name, "Role": words[1], "Instance": instance});
@@ -440,7 +440,7 @@ async fn aws() -> Result<()> {
 
     // Failed requests are retried.
     ask("PUT", "/mode", Some(&json!("late-credentials"))).await?;
-    let (output, tags) = told(of(&ours, "on_stop replica demo")).await?;
+    let (output, tags) = reported(of(&ours, "on_stop replica demo")).await?;
     let text = String::from_utf8_lossy(&output.stderr);
     ensure!(
         tags[&volume]["Role"] == json!("replica") && text.contains(" WARNING: Cannot tag: "),
@@ -459,13 +459,13 @@ async fn aws() -> Result<()> {
         .env("AWS_ACCESS_KEY_ID", credential("AccessKeyId"))
         .env("AWS_SECRET_ACCESS_KEY", credential("SecretAccessKey"))
         .env("AWS_SESSION_TOKEN", credential("Token"));
-    let (output, tags) = told(command).await?;
+    let (output, tags) = reported(command).await?;
     ensure!(
         tags[&volume]["Role"] == json!("primary"),
         "{tags} {output:?}"
     );
     let refused = Client::start(&scratch, "refused", of(&ours, "on_start primary demo"))?;
-    wait_until("a refusal to be told", within, async || {
+    wait_until("a refusal to be logged", within, async || {
         ensure!(refused.log().contains(": AuthFailure: "), refused.log());
         Ok(())
     })

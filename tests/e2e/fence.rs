@@ -172,7 +172,7 @@ async fn the_fence_itself_is_killed() -> Result<()> {
 /// An excessive safety margin and a failure to lock memory are logged but harmless. An agent that restarts with fencing off stops the
 /// previous agent's fence, which would otherwise kill the server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_configuration_wants_of_the_fence() -> Result<()> {
+async fn fence_settings_are_read() -> Result<()> {
     // The margin is reduced to leave `retry_timeout` plus `loop_wait`, which must also suffice for an agent restart.
     let mut cluster = crate::cluster(StoreKind::Embedded)
         .dynamic("ttl", json!(16))
@@ -215,7 +215,7 @@ async fn what_the_configuration_wants_of_the_fence() -> Result<()> {
     let log = cluster.agents[leader].log();
     ensure!(
         log.contains("Adjusting fencing.safety_margin from 100 to"),
-        "the margin was not told"
+        "the margin was not logged"
     );
     let status = std::fs::read_to_string(format!("/proc/{fence}/status"))?;
     let locked = status.lines().find_map(|line| line.strip_prefix("VmLck:"));

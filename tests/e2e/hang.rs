@@ -46,7 +46,7 @@ async fn stopped_postmaster_is_handed_over() -> Result<()> {
 
     let stopped = signal_postmaster(&cluster, leader, Signal::SIGSTOP)?;
     wait_until(
-        "the primary's hang to be told",
+        "the primary's hang to be reported",
         DETECTION_TIMEOUT,
         async || {
             let listed = cluster.control_ok(&["list", "-f", "json", SCOPE]).await?;

@@ -22,7 +22,7 @@ async fn a_failover_is_explained() -> Result<()> {
     let new_name = cluster.agents[new].name.clone();
     writer.wait_progress(cluster.timing.failover()).await?;
 
-    let told = cluster.control_ok(&["why", "--limit", "500"]).await?;
+    let reported = cluster.control_ok(&["why", "--limit", "500"]).await?;
     for expected in [
         format!("no member leads; the last leader was {old_name}"),
         format!("{new_name} since "),
@@ -32,7 +32,10 @@ async fn a_failover_is_explained() -> Result<()> {
         // The journal also explains the delay before the failover.
         "WAL streams no longer from ".into(),
     ] {
-        ensure!(told.contains(&expected), "no {expected:?} in\n{told}");
+        ensure!(
+            reported.contains(&expected),
+            "no {expected:?} in\n{reported}"
+        );
     }
     let rows = cluster
         .control_ok(&["why", &new_name, "-f", "json", "--limit", "500"])

@@ -90,8 +90,8 @@ async fn agent_returns_to_an_unfinished_promotion() -> Result<()> {
 
     cluster.agents[old].kill_node().await?;
     let marker = cluster.agents[new].data_dir().join("primacy.promoting");
-    let patience = cluster.timing.failover();
-    wait_until("the promotion to begin", patience, async || {
+    let timeout = cluster.timing.failover();
+    wait_until("the promotion to begin", timeout, async || {
         ensure!(marker.exists(), "no {}", marker.display());
         Ok(())
     })
@@ -99,7 +99,7 @@ async fn agent_returns_to_an_unfinished_promotion() -> Result<()> {
     let postmaster = cluster.agents[new].postmaster_pid();
     cluster.agents[new].sigkill().await?;
     cluster.start_agent(old)?;
-    wait_until("the old primary to lead again", patience, async || {
+    wait_until("the old primary to lead again", timeout, async || {
         let status = cluster.agents[old].check("/primary").await?;
         ensure!(status == 200, "{status}");
         Ok(())
@@ -111,7 +111,7 @@ async fn agent_returns_to_an_unfinished_promotion() -> Result<()> {
     );
 
     cluster.start_agent(new)?;
-    wait_until("the promotion to be given up", patience, async || {
+    wait_until("the promotion to be given up", timeout, async || {
         let now = cluster.agents[new].postmaster_pid();
         ensure!(now != postmaster, "{now:?} is still being promoted");
         Ok(())
@@ -122,7 +122,7 @@ async fn agent_returns_to_an_unfinished_promotion() -> Result<()> {
         cluster.wait_healthy().await? == old,
         "whose promotion was given up leads"
     );
-    writer.wait_progress(patience).await?;
+    writer.wait_progress(timeout).await?;
     let ledger = TestCluster::collect([writer]).await?;
     cluster.finish(ledger).await
 }

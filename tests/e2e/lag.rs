@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::mixed_tags::{set_tags, wait_synchronous, wait_upstream};
 use crate::synchrony::configure;
-use crate::tags::{wait_journal_entry, wait_nobody_leads};
+use crate::tags::{wait_journal_entry, wait_without_leader};
 
 /// Writes more WAL than either lag limit allows.
 const MUCH: &str = "set synchronous_commit = local; \
@@ -18,7 +18,7 @@ const BACKOFF: u64 = 4;
 
 /// This test loses acknowledged commits on purpose, so it has no ledger.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_behind_is_passed_over() -> Result<()> {
+async fn a_lagging_member_is_skipped() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded)
         .dynamic("maximum_lag_on_syncnode", json!(65536))
         .dynamic("check_timeline", json!(true))
@@ -60,7 +60,7 @@ async fn who_is_behind_is_passed_over() -> Result<()> {
     let written = sql::text(port, "select pg_current_wal_flush_lsn()::text").await?;
     let written: Lsn = written.parse()?;
     wait_until(
-        "the lag to be told",
+        "the lag to be reported",
         cluster.timing.recovery(),
         async || {
             let document = cluster.agents[ahead].get("/cluster").await?;
@@ -68,8 +68,8 @@ async fn who_is_behind_is_passed_over() -> Result<()> {
             let lagging = members.filter(|row| {
                 let received = row["receive_lsn"].as_str().and_then(|lsn| lsn.parse().ok());
                 let lag = row["receive_lag"].as_u64().unwrap_or_default();
-                let told = |received: Lsn| received.0 + lag >= written.0;
-                lag > 1_048_576 && received.is_some_and(told)
+                let reported = |received: Lsn| received.0 + lag >= written.0;
+                lag > 1_048_576 && received.is_some_and(reported)
             });
             ensure!(lagging.count() == 2, "{written}: {document}");
             Ok(())
@@ -83,7 +83,7 @@ async fn who_is_behind_is_passed_over() -> Result<()> {
         let reason = format!("< primary_race_backoff {BACKOFF} s");
         wait_journal_entry(&cluster, standby, &reason).await?;
     }
-    wait_nobody_leads(&cluster).await?;
+    wait_without_leader(&cluster).await?;
     let more = json!({"maximum_lag_on_failover": 100_000_000});
     configure(&cluster, ahead, more).await?;
     let second = cluster.wait_new_leader(old).await?;
@@ -105,7 +105,7 @@ async fn who_is_behind_is_passed_over() -> Result<()> {
     set_tags(&cluster, second, json!({"nofailover": true})).await?;
     cluster.agents[third].kill_node().await?;
     wait_journal_entry(&cluster, late, "check_timeline: my timeline ").await?;
-    wait_nobody_leads(&cluster).await?;
+    wait_without_leader(&cluster).await?;
     set_tags(&cluster, second, json!({})).await?;
     ensure!(cluster.wait_new_leader(third).await? == second);
     set_tags(&cluster, late, json!({})).await?;

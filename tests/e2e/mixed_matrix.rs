@@ -235,11 +235,11 @@ async fn sites() -> Result<()> {
         for command in ["list", "topology", "history", "show-config"] {
             same_answer(&second, &[command, SCOPE]).await?;
         }
-        let told = check_patroni::of_standby_cluster(&second, old).await?;
-        let before = checks.get_or_insert_with(|| told.clone());
+        let reported = check_patroni::of_standby_cluster(&second, old).await?;
+        let before = checks.get_or_insert_with(|| reported.clone());
         ensure!(
-            told == *before,
-            "with the roles exchanged, the checks say\n{told:#?}\nnot\n{before:#?}"
+            reported == *before,
+            "with the roles exchanged, the checks say\n{reported:#?}\nnot\n{before:#?}"
         );
         second.agents[old].kill_node().await?;
         let new = second.others(old)[0];

@@ -230,8 +230,8 @@ async fn priority(cluster: &mut TestCluster, cast: Cast) -> Result<bool> {
     );
     let refusals = |cluster: &TestCluster| {
         let log = cluster.agents[mate].log();
-        let told = |line: &&str| line.contains(" INFO: ") && line.contains(&reason);
-        log.lines().filter(told).count()
+        let reported = |line: &&str| line.contains(" INFO: ") && line.contains(&reason);
+        log.lines().filter(reported).count()
     };
     let before = refusals(cluster);
     set_tags(cluster, preferred, json!({"failover_priority": 5})).await?;
@@ -280,9 +280,9 @@ pub(crate) async fn set_tags(cluster: &TestCluster, member: usize, tags: Value) 
     agent.sighup()?;
     let what = format!("the tags of {} to be published", agent.name);
     wait_until(&what, cluster.timing.recovery(), async || {
-        let told = row(cluster, member, member).await?;
-        let published = told.get("tags").cloned().unwrap_or(json!({}));
-        ensure!(published == tags, "{told}");
+        let reported = row(cluster, member, member).await?;
+        let published = reported.get("tags").cloned().unwrap_or(json!({}));
+        ensure!(published == tags, "{reported}");
         Ok(())
     })
     .await

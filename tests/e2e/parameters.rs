@@ -37,13 +37,13 @@ async fn wait_for(
     wait_until(&what, cluster.timing.recovery(), async || {
         let found = sql::text(agent.postgres_port, &show).await?;
         let status = agent.get("/patroni").await?;
-        let told = status.get("pending_restart_reason").cloned();
+        let reported = status.get("pending_restart_reason").cloned();
         ensure!(
             found == value.to_string()
-                && told == reason
+                && reported == reason
                 && status.get("pending_restart").and_then(Value::as_bool)
                     == waits_for.map(|_| true),
-            "{found}, {told:?}"
+            "{found}, {reported:?}"
         );
         Ok(())
     })

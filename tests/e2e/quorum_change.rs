@@ -217,7 +217,7 @@ async fn round(
 
 /// `synchronous_node_count` grows while one standby lacks earlier commits. Until it catches up, `/sync` must not let it take over alone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_grown_count_waits_for_who_is_behind() -> Result<()> {
+async fn a_higher_count_waits_for_lagging_standbys() -> Result<()> {
     if !account::may_act_as_root()? {
         return Ok(());
     }

@@ -19,9 +19,9 @@ fn edit(cluster: &TestCluster, from: &str, to: &str) -> Result<()> {
 async fn wait_for_pending(agent: &Agent, within: Duration, reasons: Value) -> Result<()> {
     wait_until("what waits for a restart", within, async || {
         let status = agent.get("/patroni").await?;
-        let told = status.get("pending_restart_reason");
+        let reported = status.get("pending_restart_reason");
         ensure!(
-            told == Some(&reasons).filter(|reasons| !reasons.is_null()),
+            reported == Some(&reasons).filter(|reasons| !reasons.is_null()),
             "{status}"
         );
         Ok(())
@@ -86,7 +86,7 @@ async fn a_configuration_changes() -> Result<()> {
     edit(&cluster, "  data_dir: ", "  data_dir: /nonexistent")?;
     agent.sighup()?;
     wait_until(
-        "to be told what waits for a new agent",
+        "the warning about settings that wait for a new agent",
         within,
         async || {
             let log = agent.log();
@@ -170,7 +170,7 @@ async fn a_configuration_changes() -> Result<()> {
         .await?;
         ensure!(
             cluster.agents[0].postmaster_pid() == postmaster,
-            "PostgreSQL was started anew"
+            "PostgreSQL was restarted"
         );
     }
     let agent = &cluster.agents[0];
@@ -196,7 +196,7 @@ async fn a_configuration_changes() -> Result<()> {
     ensure!(answer.status == 200, "{answer:?}");
     wait_for_pending(agent, within, Value::Null).await?;
     ensure!(sql::text(new_port, "SHOW shared_buffers").await? == "24MB");
-    wait_until("the others to be told", within, async || {
+    wait_until("the others to see the change", within, async || {
         ensure!(published_port(agent).await? == json!(new_port));
         Ok(())
     })
@@ -238,7 +238,7 @@ async fn a_configuration_changes() -> Result<()> {
     ensure!(answer.status == 200, "{answer:?}");
     wait_for_pending(agent, within, Value::Null).await?;
     let new_port = last_port;
-    wait_until("the others to be told", within, async || {
+    wait_until("the others to see the change", within, async || {
         ensure!(published_port(agent).await? == json!(new_port));
         Ok(())
     })

@@ -448,10 +448,10 @@ fn headers(response: &Response) -> BTreeSet<String> {
 fn shape(value: &Value) -> Value {
     match value {
         Value::Object(map) => {
-            let told = map
+            let reported = map
                 .iter()
                 .filter(|(key, _)| !OWN_KEYS.contains(&key.as_str()));
-            let shapes = told.map(|(key, value)| match key.as_str() {
+            let shapes = reported.map(|(key, value)| match key.as_str() {
                 "role" | "state" | "sync_state" | "replication_state" => json!([key, value]),
                 _ => json!([key, shape(value)]),
             });

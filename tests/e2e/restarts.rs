@@ -117,7 +117,7 @@ async fn a_value_that_postgresql_cannot_start_with_stops_no_member() -> Result<(
 
 /// A primary that dies is replaced at once with `primary_start_timeout: 0`, and started again otherwise.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn primary_start_timeout_decides_who_goes_on() -> Result<()> {
+async fn primary_start_timeout_decides_between_restart_and_failover() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded)
         .dynamic("primary_start_timeout", json!(0))
         .start()
@@ -195,10 +195,10 @@ async fn set_max_connections(cluster: &TestCluster, value: u32) -> Result<()> {
 /// Waits until the member reports this reason for a pending restart.
 async fn wait_pending(cluster: &TestCluster, member: usize, reason: &Value) -> Result<()> {
     let within = cluster.timing.failover();
-    wait_until("a pending restart to be told", within, async || {
+    wait_until("a pending restart to be reported", within, async || {
         let status = cluster.agents[member].get("/patroni").await?;
-        let told = &status["pending_restart_reason"];
-        ensure!(told == reason, "{told}");
+        let reported = &status["pending_restart_reason"];
+        ensure!(reported == reason, "{reported}");
         ensure!(
             status["pending_restart"].is_null() == reason.is_null(),
             "{status}"
@@ -390,7 +390,7 @@ async fn find_entry(
     let name = &cluster.agents[member].name;
     match entries.iter().rposition(like) {
         Some(index) => Ok(entries.into_iter().nth(index).expect("it was found")),
-        None => bail!("not told by {name}: {entries:#?}"),
+        None => bail!("not reported by {name}: {entries:#?}"),
     }
 }
 

@@ -290,7 +290,7 @@ async fn consumers_go_on_after_a_failover() -> Result<()> {
 
 /// A permanent slot that has lost its WAL is reported and recreated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_slot_is_made_anew() -> Result<()> {
+async fn a_lost_slot_is_created_again() -> Result<()> {
     let limited = json!({"parameters": {"max_slot_wal_keep_size": "1MB"}});
     let cluster = crate::cluster(StoreKind::Embedded)
         .members(1)

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn systemd_is_told() -> Result<()> {
+async fn systemd_is_notified() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded)
         .members(1)
         .dynamic("synchronous_mode", false.into())

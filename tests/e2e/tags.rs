@@ -12,7 +12,7 @@ use crate::synchrony::configure;
 
 /// Runs without a writer, because priorities decide a race only if WAL positions are equal.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_leads_and_who_is_synchronous() -> Result<()> {
+async fn leader_and_synchronous_standbys() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded)
         .members(4)
         .start()
@@ -70,7 +70,7 @@ async fn who_leads_and_who_is_synchronous() -> Result<()> {
     for member in [first, rest] {
         wait_journal_entry(&cluster, member, "I am not in /sync").await?;
     }
-    wait_nobody_leads(&cluster).await?;
+    wait_without_leader(&cluster).await?;
     set_tags(&cluster, preferred, json!({"sync_priority": 2})).await?;
     let new = cluster.wait_new_leader(leader).await?;
     ensure!(new == preferred, "{} leads", cluster.agents[new].name);
@@ -98,7 +98,7 @@ async fn who_leads_and_who_is_synchronous() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_streams_from_whom() -> Result<()> {
+async fn tags_choose_the_upstream() -> Result<()> {
     let logged = json!({"parameters": {"log_replication_commands": "on"}});
     let mut cluster = crate::cluster(StoreKind::Embedded)
         .members(4)
@@ -172,21 +172,21 @@ pub(crate) async fn wait_journal_entry(
     text: &str,
 ) -> Result<()> {
     let agent = &cluster.agents[member];
-    let what = format!("{} to tell {text:?}", agent.name);
+    let what = format!("{} to record {text:?}", agent.name);
     let within = cluster.timing.recovery();
     wait_until(&what, within, async || {
         let journal = agent.get("/journal?limit=5000").await?;
         let entries = journal.as_array().into_iter().flatten();
         let last: Vec<&Value> = entries.clone().rev().take(5).collect();
-        let mut told = entries.map(Value::to_string);
-        ensure!(told.any(|entry| entry.contains(text)), "{last:?}");
+        let mut reported = entries.map(Value::to_string);
+        ensure!(reported.any(|entry| entry.contains(text)), "{last:?}");
         Ok(())
     })
     .await
 }
 
 /// Waits until all running members are replicas and report the cluster as unlocked.
-pub(crate) async fn wait_nobody_leads(cluster: &TestCluster) -> Result<()> {
+pub(crate) async fn wait_without_leader(cluster: &TestCluster) -> Result<()> {
     let what = "nobody to lead, and all to know";
     wait_until(what, cluster.timing.failover(), async || {
         let running = cluster.agents.iter().filter(|agent| agent.pid().is_some());

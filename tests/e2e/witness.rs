@@ -39,7 +39,7 @@ async fn any_one_of_three_is_lost() -> Result<()> {
 
     // Lose the replica after the witness has returned.
     let scratch = cluster.scratch().path().to_owned();
-    let told = cluster.witness()?.log().len();
+    let reported = cluster.witness()?.log().len();
     cluster.start_all()?;
     wait_until(
         "the witness to take part again",
@@ -47,14 +47,16 @@ async fn any_one_of_three_is_lost() -> Result<()> {
         async || {
             let witness = cluster.witness.as_ref().context("none")?;
             let log = witness.log();
-            let since_its_start = log.get(told..).unwrap_or_default();
+            let since_its_start = log.get(reported..).unwrap_or_default();
             // Right after its start, the witness is a follower without a leader.
-            let mut told = since_its_start.lines().rev();
-            let last = told.find(|line| line.contains("a witness: "));
+            let mut reported = since_its_start.lines().rev();
+            let last = reported.find(|line| line.contains("a witness: "));
             let takes_part = ["a witness: follower; ", "a witness: leader; "];
             ensure!(
-                last.is_some_and(|last| takes_part.iter().any(|told| last.contains(told))
-                    && !last.contains("no member leads")),
+                last.is_some_and(
+                    |last| takes_part.iter().any(|reported| last.contains(reported))
+                        && !last.contains("no member leads")
+                ),
                 "{log}"
             );
             Ok(())

@@ -436,7 +436,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_its_own_inverse_and_what_is_wrong_with_one_is_said() {
+    fn a_notification_reads_back_and_an_invalid_one_is_explained() {
         let sent = CitusNotification {
             event: CitusEvent::BeforeDemote,
             group: CitusGroup(2),
@@ -444,12 +444,12 @@ mod tests {
             timeout: Duration::from_secs(30),
             cooldown: Duration::from_secs(10),
         };
-        let told = body(&sent);
+        let sent_body = body(&sent);
         assert_eq!(
-            told,
+            sent_body,
             json!({"type": "before_demote", "group": 2, "leader": "w2a", "timeout": 30, "cooldown": 10})
         );
-        assert_eq!(news(told.as_object().unwrap()), Ok(sent));
+        assert_eq!(news(sent_body.as_object().unwrap()), Ok(sent));
         for (field, value, problem) in [
             ("type", Value::Null, "type must be a text"),
             ("type", json!("before"), "type must be before_demote"),
@@ -463,7 +463,7 @@ mod tests {
                 "cooldown must be a number of seconds",
             ),
         ] {
-            let mut wrong = told.clone();
+            let mut wrong = sent_body.clone();
             wrong[field] = value;
             let error = news(wrong.as_object().unwrap()).unwrap_err();
             assert!(error.starts_with(problem), "{error}");

@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_begins_with_what_was_cached_else_with_what_a_new_cluster_has() {
+    fn an_agent_starts_with_the_cached_configuration_or_that_of_the_bootstrap() {
         let place = tempfile::tempdir().unwrap();
         let data_dir = place.path().join("data");
         std::fs::create_dir(&data_dir).unwrap();

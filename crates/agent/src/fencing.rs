@@ -110,7 +110,7 @@ pub(crate) struct FenceRegistration(Option<mpsc::UnboundedSender<FenceCommand>>)
 
 impl FenceRegistration {
     #[cfg(test)]
-    pub(crate) fn nobody() -> Self {
+    pub(crate) fn without_fence() -> Self {
         FenceRegistration(None)
     }
 
@@ -389,7 +389,7 @@ mod tests {
             fencing.set(FenceOrder::Until(at(100)), &global);
             let Ok(FenceCommand::SetDeadline(FenceOrder::Until(deadline))) = queue.try_recv()
             else {
-                panic!("the deadline is told");
+                panic!("the fence gets no deadline");
             };
             assert_eq!(deadline, at(until), "{margin}");
         }
@@ -412,7 +412,7 @@ mod tests {
             assert_eq!(registration.register(SERVER).await, may_begin, "{mode:?}");
         }
         assert!(
-            FenceRegistration::nobody().register(SERVER).await,
+            FenceRegistration::without_fence().register(SERVER).await,
             "there is no fence"
         );
     }

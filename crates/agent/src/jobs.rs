@@ -573,7 +573,7 @@ mod tests {
             bootstrap_pg_hba: Vec::new(),
             post_bootstrap: None,
             coordinator: None,
-            fence: FenceRegistration::nobody(),
+            fence: FenceRegistration::without_fence(),
         };
         run(Job::Promote, context).await
     }

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_told_as_people_read_them() {
+    fn values_are_shown_in_readable_units() {
         let row = |vartype: &str, unit: Option<&str>| SettingRow {
             name: "x".into(),
             setting: None,

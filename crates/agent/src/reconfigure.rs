@@ -8,7 +8,7 @@ use crate::api::ApiServer;
 use crate::errors::chain;
 use crate::logging::LogHandle;
 
-pub(crate) enum Order {
+pub(crate) enum Command {
     Settings {
         log: Box<Log>,
         restapi: Box<RestApi>,
@@ -18,15 +18,15 @@ pub(crate) enum Order {
     Stop(oneshot::Sender<()>),
 }
 
-/// Executes commands until [`Order::Stop`].
-pub(crate) async fn obey(
-    mut orders: mpsc::UnboundedReceiver<Order>,
+/// Executes commands until [`Command::Stop`].
+pub(crate) async fn run(
+    mut commands: mpsc::UnboundedReceiver<Command>,
     mut api: ApiServer,
     logging: LogHandle,
 ) {
-    while let Some(order) = orders.recv().await {
-        match order {
-            Order::Settings {
+    while let Some(command) = commands.recv().await {
+        match command {
+            Command::Settings {
                 log,
                 restapi,
                 peers,
@@ -40,7 +40,7 @@ pub(crate) async fn obey(
                     tracing::error!("the REST API keeps its old settings: {}", chain(&error));
                 }
             }
-            Order::Stop(done) => {
+            Command::Stop(done) => {
                 api.stop().await;
                 let _ = done.send(());
                 return;

@@ -138,8 +138,8 @@ pub(crate) fn server(
             // Since PostgreSQL 12, standby.signal replaces this parameter.
             given.remove("standby_mode");
         }
-        let (settings, told) = recovery_parameters(&given, version);
-        warnings.extend(told);
+        let (settings, recovery_warnings) = recovery_parameters(&given, version);
+        warnings.extend(recovery_warnings);
         settings
     });
     settings.custom_conf = section.custom_conf.clone();

@@ -164,7 +164,7 @@ fn connect(address: &OsStr) -> std::io::Result<UnixDatagram> {
 mod tests {
     use super::*;
 
-    fn told(listener: &UnixDatagram) -> Vec<String> {
+    fn received(listener: &UnixDatagram) -> Vec<String> {
         listener.set_nonblocking(true).unwrap();
         let mut messages = Vec::new();
         let mut buffer = [0; 4096];
@@ -177,7 +177,7 @@ mod tests {
     const ASKED: &str = "EXTEND_TIMEOUT_USEC=60000000";
 
     #[tokio::test(start_paused = true)]
-    async fn systemd_is_told() {
+    async fn systemd_is_notified() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("notify");
         let listener = UnixDatagram::bind(&path).unwrap();
@@ -186,28 +186,28 @@ mod tests {
         supervisor.ready();
         supervisor.status("no action");
         supervisor.status("no action");
-        assert_eq!(told(&listener), ["READY=1", "STATUS=no action"]);
+        assert_eq!(received(&listener), ["READY=1", "STATUS=no action"]);
 
         assert_eq!(supervisor.due(), Some(Instant::now()));
         supervisor.tick(true);
-        assert_eq!(told(&listener), ["WATCHDOG=1"]);
+        assert_eq!(received(&listener), ["WATCHDOG=1"]);
         supervisor
             .keep_alive_during(tokio::time::sleep(Duration::from_secs(35)))
             .await;
-        assert_eq!(told(&listener), ["WATCHDOG=1"; 3]);
+        assert_eq!(received(&listener), ["WATCHDOG=1"; 3]);
         supervisor.tick(true);
-        told(&listener);
+        received(&listener);
         let third = Duration::from_secs(10);
         assert_eq!(supervisor.due(), Some(Instant::now() + third));
         supervisor.tick(false);
         assert!(
-            told(&listener).is_empty(),
-            "a loop that does not get on pings nobody"
+            received(&listener).is_empty(),
+            "a stuck loop sends no keep-alive"
         );
 
         supervisor.reloading();
         supervisor.reloaded();
-        let reload = told(&listener);
+        let reload = received(&listener);
         assert!(
             reload[0].starts_with("RELOADING=1\nMONOTONIC_USEC="),
             "{reload:?}"
@@ -216,9 +216,9 @@ mod tests {
 
         supervisor.stopping();
         supervisor.stopping();
-        assert_eq!(told(&listener), ["STOPPING=1", ASKED]);
+        assert_eq!(received(&listener), ["STOPPING=1", ASKED]);
         supervisor.tick(true);
-        assert_eq!(told(&listener), ["WATCHDOG=1", ASKED]);
+        assert_eq!(received(&listener), ["WATCHDOG=1", ASKED]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -228,12 +228,8 @@ mod tests {
         let listener = UnixDatagram::bind_addr(&address).unwrap();
         let mut supervisor = SystemdNotifier::at(Some(format!("@{name}").into()), None);
         supervisor.ready();
-        assert_eq!(told(&listener), ["READY=1"]);
-        assert_eq!(
-            supervisor.due(),
-            None,
-            "nothing wakes up for nobody's watchdog"
-        );
+        assert_eq!(received(&listener), ["READY=1"]);
+        assert_eq!(supervisor.due(), None, "no timer runs without a watchdog");
     }
 
     #[tokio::test(start_paused = true)]

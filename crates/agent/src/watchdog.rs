@@ -234,14 +234,14 @@ mod tests {
         let mut ping = |left: Duration| {
             let before = std::fs::read_to_string(&path).unwrap();
             owner.ping(timeout, clock::now() + left);
-            let told = std::fs::read_to_string(&path).unwrap();
-            told.strip_prefix(&before).unwrap().to_owned()
+            let written = std::fs::read_to_string(&path).unwrap();
+            written.strip_prefix(&before).unwrap().to_owned()
         };
         assert_eq!(ping(Duration::from_secs(400)), "1");
         let late = ping(Duration::from_secs(200));
         let seconds = late
             .strip_prefix("Ctimeout=")
-            .and_then(|told| told.strip_suffix("\n1")?.parse::<u64>().ok());
+            .and_then(|written| written.strip_suffix("\n1")?.parse::<u64>().ok());
         assert!(
             seconds.is_some_and(|seconds| (1..=200).contains(&seconds)),
             "{late}"

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_fails_is_tried_for_five_minutes_and_ever_more_rarely() {
+    async fn failures_are_retried_for_five_minutes_with_backoff() {
         let began = Instant::now();
         let mut attempts = Vec::new();
         let mut log = Log::on_stderr();

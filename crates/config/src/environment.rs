@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn warnings_do_not_tell_values() {
+    fn warnings_contain_no_values() {
         let bad = read(&[("PATRONI_LOG_STATIC_FIELDS", "}s3cret"), ("PATRONI_X", "y")]);
         assert_eq!(bad.warnings.len(), 1);
         assert!(!bad.warnings[0].0.contains("s3cret"));

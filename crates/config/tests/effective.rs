@@ -440,7 +440,7 @@ fn a_client_needs_little() {
 }
 
 #[test]
-fn contradicting_tags_are_told() {
+fn contradicting_tags_cause_a_warning() {
     let tags = json!({"tags": {"nofailover": true, "failover_priority": 2, "nosync": false}});
     let effective = build(&local(tags), json!({}));
     assert!(effective.local.tags.nofailover());
@@ -463,11 +463,11 @@ fn contradicting_tags_are_told() {
 }
 
 #[test]
-fn an_unknown_watchdog_mode_is_told() {
+fn an_unknown_watchdog_mode_causes_a_warning() {
     let effective = build(&local(json!({"watchdog": {"mode": "perhaps"}})), json!({}));
-    let told: Vec<_> = effective.warnings.iter().map(ToString::to_string).collect();
+    let reported: Vec<_> = effective.warnings.iter().map(ToString::to_string).collect();
     assert_eq!(
-        told,
+        reported,
         ["watchdog.mode perhaps is unknown, watchdog is off; set it to off, automatic or required"]
     );
     for mode in ["off", "Automatic", "required"] {
@@ -588,31 +588,34 @@ fn values_of_the_command_line_that_the_dynamic_configuration_may_have() {
             let dynamic = json!({"postgresql": {"parameters": {name: value}}});
             let effective = build(&local(json!({})), dynamic);
             let parameters = effective.local.postgresql.parameters;
-            let told = effective
+            let reported = effective
                 .warnings
                 .iter()
                 .any(|warning| warning.to_string().contains("failed validation"));
-            (parameters.get(name).cloned().unwrap_or(Value::Null), told)
+            (
+                parameters.get(name).cloned().unwrap_or(Value::Null),
+                reported,
+            )
         };
         for (given, taken) in &map(accepted) {
             assert_eq!(of(&json!(given)), (taken.clone(), false), "{name}: {given}");
         }
         for given in refused.as_array().unwrap() {
-            let told = if name.starts_with("wal_keep_") {
+            let reported = if name.starts_with("wal_keep_") {
                 // The default depends on the version, and is not among these parameters.
                 of(given).1
             } else {
                 assert_eq!(of(given).0, default, "{name}: {given}");
                 of(given).1
             };
-            assert!(told, "{name}: {given}");
+            assert!(reported, "{name}: {given}");
         }
     }
 }
 
 /// Settings that need an agent restart keep their running values.
 #[test]
-fn what_needs_a_new_agent_waits_for_it() {
+fn some_settings_wait_for_a_restart_of_the_agent() {
     let secured = |changes: Value| {
         let mut tree = map(local(json!({
             "raft": null,
@@ -668,12 +671,13 @@ fn what_needs_a_new_agent_waits_for_it() {
         // The bootstrap settings depend on `citus`.
         changed.local.bootstrap.clone_from(&running.local.bootstrap);
         assert_eq!(changed.local, running.local, "{changes}");
-        let told: Vec<String> = changed.warnings.iter().map(ToString::to_string).collect();
-        let told_of = |key: &str| {
-            told.iter()
+        let reported: Vec<String> = changed.warnings.iter().map(ToString::to_string).collect();
+        let warns_of = |key: &str| {
+            reported
+                .iter()
                 .any(|text| text.starts_with(&format!("{key} was changed")))
         };
-        assert!(told_of(key), "{changes}: {told:?}");
+        assert!(warns_of(key), "{changes}: {reported:?}");
     }
 
     // The etcd credentials and the remaining settings change without a restart.

@@ -277,7 +277,7 @@ fn every_cluster_wide_setting() {
 }
 
 #[test]
-fn what_is_not_understood_takes_its_default_and_is_told() {
+fn an_invalid_value_takes_its_default_with_a_warning() {
     let (global, warnings) = read(json!({
         "maximum_lag_on_failover": "1MB",
         "synchronous_mode": "maybe",
@@ -429,8 +429,8 @@ fn standby_clusters() {
         );
         assert_eq!(read, expected, "{dynamic}");
         assert_eq!(warnings.len(), 1, "{dynamic}");
-        let told = warnings[0].to_string();
-        assert!(told.starts_with(warning), "{told}");
+        let reported = warnings[0].to_string();
+        assert!(reported.starts_with(warning), "{reported}");
     }
     assert_eq!(
         quietly(json!({"standby_cluster": {}})).standby_cluster,
@@ -504,8 +504,11 @@ fn ignored_slots() {
         let (names, warnings) = ignored(&value);
         assert_eq!(names, "phys log pgo", "{value}");
         assert_eq!(warnings.len(), 1, "{value}: {warnings:?}");
-        let told = warnings[0].to_string();
-        assert!(told.contains("no slot is dropped meanwhile"), "{told}");
+        let reported = warnings[0].to_string();
+        assert!(
+            reported.contains("no slot is dropped meanwhile"),
+            "{reported}"
+        );
     }
 }
 

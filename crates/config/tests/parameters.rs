@@ -82,7 +82,7 @@ fn the_command_line_keeps_its_order() {
 }
 
 #[test]
-fn wal_to_keep_is_said_in_the_versions_unit() {
+fn wal_to_keep_uses_the_unit_of_the_version() {
     for (given, version, name, value) in [
         (json!({}), 120_000, "wal_keep_segments", "8"),
         (

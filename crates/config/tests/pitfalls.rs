@@ -4,7 +4,7 @@ use primacy_config::{Effective, TimingLimits, scalar};
 use serde_json::{Value, json};
 
 /// The warnings of a small configuration with these changes, each cut before its reason.
-fn told(local: Value, dynamic: Value) -> Vec<String> {
+fn reported(local: Value, dynamic: Value) -> Vec<String> {
     let mut tree = json!({
         "scope": "demo",
         "name": "pg1",
@@ -43,13 +43,13 @@ fn a_fence_leaves_time_to_renew_the_lock() {
             Some("from 6 to 5"),
         ),
     ] {
-        let told = told(json!({"fencing": {"safety_margin": margin}}), dynamic);
+        let reported = reported(json!({"fencing": {"safety_margin": margin}}), dynamic);
         match expected {
-            None => assert_eq!(told, Vec::<String>::new()),
+            None => assert_eq!(reported, Vec::<String>::new()),
             Some(adjusted) => {
-                assert_eq!(told.len(), 1, "{told:?}");
-                assert!(told[0].starts_with(rule), "{told:?}");
-                assert!(told[0].contains(adjusted), "{told:?}");
+                assert_eq!(reported.len(), 1, "{reported:?}");
+                assert!(reported[0].starts_with(rule), "{reported:?}");
+                assert!(reported[0].contains(adjusted), "{reported:?}");
             }
         }
     }
@@ -59,7 +59,7 @@ fn a_fence_leaves_time_to_renew_the_lock() {
 fn invisible_characters_are_named_without_the_value() {
     let local =
         json!({"postgresql": {"pgpass\u{a0}": "/x", "callbacks": {"on_start": "/hook\u{200b}"}}});
-    let warnings = told(local, json!({"ttl\u{a0}": 30}));
+    let warnings = reported(local, json!({"ttl\u{a0}": 30}));
     for expected in [
         "the key postgresql.pgpass begins or ends with the invisible character U+00A0 (no-break space)",
         "postgresql.callbacks.on_start begins or ends with the invisible character U+200B (zero-width space)",
@@ -199,7 +199,7 @@ fn settings_of_a_member_that_do_nothing() {
             "tags.nofailover is the string 'no', which counts as true",
         ),
     ] {
-        let warnings = told(local.clone(), json!({}));
+        let warnings = reported(local.clone(), json!({}));
         assert_eq!(warnings.len(), 1, "{local}: {warnings:?}");
         assert!(warnings[0].starts_with(expected), "{local}: {warnings:?}");
     }
@@ -269,14 +269,14 @@ fn settings_of_the_cluster_that_do_nothing() {
             "postgresql.remove_data_directory_on_diverged_timelines is the string 'off', which counts as true",
         ),
     ] {
-        let warnings = told(json!({}), dynamic.clone());
+        let warnings = reported(json!({}), dynamic.clone());
         assert_eq!(warnings.len(), 1, "{dynamic}: {warnings:?}");
         assert!(warnings[0].starts_with(expected), "{dynamic}: {warnings:?}");
     }
 }
 
 #[test]
-fn what_has_its_effect_is_not_told() {
+fn effective_settings_cause_no_warning() {
     let local = json!({
         "bootstrap": {
             "method": "wal_g", "wal_g": {"command": "x"}, "pg_hba": ["a"],
@@ -296,5 +296,5 @@ fn what_has_its_effect_is_not_told() {
         "slots": {"b": {"type": "physical", "cluster_type": "standby"}},
         "postgresql": {"create_replica_methods": ["x"], "use_slots": true, "parameters": {"max_connections": 200}, "pg_hba": ["a"]},
     });
-    assert_eq!(told(local, dynamic), Vec::<String>::new());
+    assert_eq!(reported(local, dynamic), Vec::<String>::new());
 }

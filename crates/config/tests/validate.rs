@@ -333,7 +333,7 @@ fn every_key_with_a_value_of_every_kind() {
                     _ if of_an_element => "1",
                     _ => shown,
                 };
-                expected.push(format!("{path} {shown} {}", told(code)));
+                expected.push(format!("{path} {shown} {}", reported(code)));
             }
         }
         let mut lines = validate(&tree, Options::default());
@@ -352,7 +352,7 @@ fn put(tree: &mut Value, path: &str, value: Value) {
 }
 
 /// Returns the message for a letter in the golden table.
-fn told(code: char) -> &'static str {
+fn reported(code: char) -> &'static str {
     match code {
         's' => "is not a string",
         'b' => "is not a boolean",

@@ -33,7 +33,7 @@ mod tests {
     const BEFORE: &str = "loop_wait: 10\nmaximum_lag_on_failover: 1048576\npostgresql:\n  parameters:\n    max_connections: 50\n  use_pg_rewind: true\nretry_timeout: 10\nttl: 30\n";
 
     #[test]
-    fn diff_is_what_people_know() {
+    fn diff_has_the_usual_format() {
         let after = BEFORE.replace(" 50", " 60");
         assert_eq!(
             unified(BEFORE, &after),

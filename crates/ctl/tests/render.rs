@@ -569,7 +569,7 @@ fn footer() {
 }
 
 #[test]
-fn hosts_show_ports_when_they_tell_something() {
+fn hosts_show_ports_only_if_needed() {
     let hosts = |addresses: &[&str]| {
         let names = ["a", "b", "c"];
         let members: Vec<(&str, Value)> = names

@@ -197,7 +197,7 @@ impl ClusterStore {
     /// If `holds` confirms the key as of the renewal's store revision, the key is not read. `known_sync` is the version of `/sync` that
     /// this member read last.
     ///
-    /// `Lapsed` means that leadership is lost: the lease is gone, or another member holds the key. After an error the outcome is unknown.
+    /// `Expired` means that leadership is lost: the lease is gone, or another member holds the key. After an error the outcome is unknown.
     /// The caller must measure the lease from before the call.
     pub async fn renew_leader(
         &self,
@@ -215,7 +215,7 @@ impl ClusterStore {
                 let recreate = Some(known_sync);
                 self.move_leader(name, lease, recreate, deadline).await
             }
-            Renewal::Lapsed => Ok(Renewal::Lapsed),
+            Renewal::Expired => Ok(Renewal::Expired),
         }
     }
 
@@ -229,7 +229,7 @@ impl ClusterStore {
     ) -> Result<Renewal, StoreError> {
         match self.store.renew_lease(lease, deadline).await? {
             Renewal::Renewed { .. } => self.move_leader(name, lease, None, deadline).await,
-            Renewal::Lapsed => Ok(Renewal::Lapsed),
+            Renewal::Expired => Ok(Renewal::Expired),
         }
     }
 
@@ -259,7 +259,7 @@ impl ClusterStore {
             Some(entry) => Some(Condition::Version(entry.version)),
         };
         let Some(condition) = condition else {
-            return Ok(Renewal::Lapsed);
+            return Ok(Renewal::Expired);
         };
         let moved = self.put("leader", name.as_bytes(), Some(lease), condition, deadline);
         renewal(moved.await)
@@ -282,7 +282,7 @@ impl ClusterStore {
     /// Publishes a member.
     ///
     /// # Errors
-    /// [`StoreError::is_lease_lapsed`]: grant another lease and publish again.
+    /// [`StoreError::is_lease_expired`]: grant another lease and publish again.
     pub async fn put_member(
         &self,
         name: &MemberName,
@@ -538,8 +538,8 @@ pub(crate) fn subject(base: &str, event: &WatchEvent) -> Subject {
 fn renewal(written: Result<Outcome, StoreError>) -> Result<Renewal, StoreError> {
     match written {
         Ok(Outcome::Done(_)) => Ok(Renewal::Renewed { revision: None }),
-        Ok(Outcome::ConditionFailed) => Ok(Renewal::Lapsed),
-        Err(error) if error.is_lease_lapsed() => Ok(Renewal::Lapsed),
+        Ok(Outcome::ConditionFailed) => Ok(Renewal::Expired),
+        Err(error) if error.is_lease_expired() => Ok(Renewal::Expired),
         Err(error) => Err(error),
     }
 }

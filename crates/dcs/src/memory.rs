@@ -199,7 +199,7 @@ impl Shared {
                 return Err(StoreError::Refused {
                     store: KIND,
                     reason: format!("there is no lease {}", lease.0),
-                    lease_lapsed: true,
+                    lease_expired: true,
                 });
             }
         }
@@ -335,7 +335,7 @@ impl Store for MemoryStore {
                     lease.expires = Instant::now() + lease.ttl;
                     Ok(Renewal::Renewed { revision })
                 }
-                None => Ok(Renewal::Lapsed),
+                None => Ok(Renewal::Expired),
             }
         })
         .await

@@ -565,7 +565,7 @@ mod tests {
         let (name, lease) = (name.into(), publish(store, name).await);
         let adopted = store.adopt_leader(&name, &lease, soon()).await.unwrap();
         let acquired = store.acquire_leader(&name, &lease, soon()).await.unwrap();
-        adopted != Renewal::Lapsed || acquired != Outcome::ConditionFailed
+        adopted != Renewal::Expired || acquired != Outcome::ConditionFailed
     }
 
     /// Moves a cluster while the write with this number is lost. Returns whether there was one.

@@ -364,7 +364,7 @@ mod tests {
                 assert_eq!(
                     mirror.revision(),
                     Some(Version(10)),
-                    "{key}: not told of all"
+                    "{key}: changes are missing"
                 );
                 mirror.take(WatchEvent::Reached(Version(11)));
                 assert_eq!(mirror.revision(), followed.then_some(Version(11)), "{key}");
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leads_leads_by_one_lease() {
+    fn a_leader_needs_one_lease() {
         let leads = |mirror: &Mirror, name: &str, lease: &str| {
             mirror.is_led_by(&name.into(), &Session(lease.into()))
         };

@@ -61,7 +61,7 @@ pub trait Store: Send + Sync + 'static {
         Err(StoreError::Refused {
             store: self.kind(),
             reason: "it cannot change several keys together".into(),
-            lease_lapsed: false,
+            lease_expired: false,
         })
     }
 
@@ -235,7 +235,7 @@ pub enum Renewal {
         revision: Option<Version>,
     },
     /// The lease and all its keys are gone.
-    Lapsed,
+    Expired,
 }
 
 /// A change that a watch saw.
@@ -280,7 +280,7 @@ pub enum StoreError {
         /// The store's error message.
         reason: String,
         /// The lease named in a put is gone: grant another one.
-        lease_lapsed: bool,
+        lease_expired: bool,
     },
 }
 
@@ -291,11 +291,11 @@ impl StoreError {
     }
 
     /// Whether a put was refused because its lease is gone.
-    pub fn is_lease_lapsed(&self) -> bool {
+    pub fn is_lease_expired(&self) -> bool {
         matches!(
             self,
             StoreError::Refused {
-                lease_lapsed: true,
+                lease_expired: true,
                 ..
             }
         )

@@ -223,7 +223,7 @@ mod tests {
                 soon(),
             )
             .await;
-        assert_eq!(renewal.unwrap(), crate::Renewal::Lapsed);
+        assert_eq!(renewal.unwrap(), crate::Renewal::Expired);
         assert!(store.read(soon()).await.unwrap().is_unlocked());
     }
 

@@ -186,7 +186,7 @@ async fn the_leader_key_is_taken_kept_and_given_up() {
             .renew_leader(&me, &lease, None, |_| false, soon())
             .await
             .unwrap(),
-        Renewal::Lapsed
+        Renewal::Expired
     );
     assert_eq!(version().await, before, "to renew changes no key");
     assert_eq!(
@@ -194,14 +194,14 @@ async fn the_leader_key_is_taken_kept_and_given_up() {
             .renew_leader(&other, &lease, None, |_| false, soon())
             .await
             .unwrap(),
-        Renewal::Lapsed
+        Renewal::Expired
     );
 
     // A renewal recreates a deleted key, but an adoption does not. A key without our lease is moved to it.
     let gone = cluster.release_leader(&me, soon()).await.unwrap();
     assert!(done(gone) && !done(cluster.release_leader(&me, soon()).await.unwrap()));
     let adopted = cluster.adopt_leader(&me, &lease, soon()).await.unwrap();
-    assert_eq!(adopted, Renewal::Lapsed);
+    assert_eq!(adopted, Renewal::Expired);
     assert_eq!(text(&store, "leader").await, None);
     for stray in [None, Some("me")] {
         if let Some(name) = stray {
@@ -212,13 +212,13 @@ async fn the_leader_key_is_taken_kept_and_given_up() {
                 .renew_leader(&me, &lease, None, |_| false, soon())
                 .await
                 .unwrap(),
-            Renewal::Lapsed
+            Renewal::Expired
         );
         assert_eq!(version().await.session.as_ref(), Some(&lease));
     }
     set(&store, "leader", "me").await;
     let adopted = cluster.adopt_leader(&me, &lease, soon()).await.unwrap();
-    assert_ne!(adopted, Renewal::Lapsed);
+    assert_ne!(adopted, Renewal::Expired);
     assert_eq!(version().await.session.as_ref(), Some(&lease));
     // Another member has the key: leadership is lost, although the lease is valid.
     set(&store, "leader", "other").await;
@@ -227,7 +227,7 @@ async fn the_leader_key_is_taken_kept_and_given_up() {
             .renew_leader(&me, &lease, None, |_| false, soon())
             .await
             .unwrap(),
-        Renewal::Lapsed
+        Renewal::Expired
     );
     assert_eq!(text(&store, "leader").await.as_deref(), Some("other"));
     assert!(!done(cluster.release_leader(&me, soon()).await.unwrap()));
@@ -240,14 +240,14 @@ async fn the_leader_key_is_taken_kept_and_given_up() {
             .renew_leader(&me, &lease, None, |_| false, soon())
             .await
             .unwrap(),
-        Renewal::Lapsed
+        Renewal::Expired
     );
     assert_eq!(text(&store, "leader").await, None);
     let error = cluster
         .acquire_leader(&me, &lease, soon())
         .await
         .unwrap_err();
-    assert!(error.is_lease_lapsed());
+    assert!(error.is_lease_expired());
     assert!(
         cluster
             .renew_leader(&me, &Session("none".into()), None, |_| false, soon())
@@ -415,7 +415,7 @@ async fn writes_expect_what_they_say() {
 }
 
 #[tokio::test]
-async fn events_are_told_apart() {
+async fn kinds_of_events_are_distinguished() {
     let (_, cluster) = demo();
     for (key, subject) in [
         ("/service/demo/leader", Subject::Leader),

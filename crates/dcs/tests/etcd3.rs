@@ -183,7 +183,7 @@ fn soon() -> Instant {
 
 /// A refused connection is a definite failure, reported by the deadline.
 #[tokio::test]
-async fn nobody_there() {
+async fn no_endpoint_responds() {
     let store = client(vec!["http://127.0.0.1:1".into()], false);
     let begin = Instant::now();
     let deadline = begin + Duration::from_secs(2);
@@ -424,7 +424,7 @@ async fn a_mirror_is_what_a_read_shows() {
 
 /// The watch must report `Resync` if changes were compacted while it was disconnected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_tells_of_what_it_has_missed() {
+async fn a_watch_reports_missed_changes() {
     let etcd = Etcd::start_with_relay().await;
     let (cut_off, writer) = (&etcd.clients[0], &etcd.clients[1]);
     let mut watch = cut_off.watch("/w/");

@@ -251,7 +251,7 @@ async fn certificates_and_passwords() {
         matches!(
             nobody,
             StoreError::Refused {
-                lease_lapsed: false,
+                lease_expired: false,
                 ..
             }
         ),

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_are_told() {
+    fn only_changes_are_printed() {
         let old = three().remove(0);
         assert!(changes(&old, &old).is_empty());
         let new = MemberStatus {

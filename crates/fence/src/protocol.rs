@@ -46,14 +46,14 @@ pub enum Status {
 
 impl Message {
     pub(crate) fn encode(self) -> [u8; MESSAGE_LEN] {
-        let nobody = Target {
+        let no_target = Target {
             pid: 0,
             start_ticks: 0,
         };
         let (kind, deadline, target) = match self {
             Message::Arm { deadline, target } => (1u16, deadline, target),
-            Message::Disarm => (2, Duration::ZERO, nobody),
-            Message::Quit => (3, Duration::ZERO, nobody),
+            Message::Disarm => (2, Duration::ZERO, no_target),
+            Message::Quit => (3, Duration::ZERO, no_target),
             Message::ArmAtMost { deadline, target } => (4, deadline, target),
         };
         let nanoseconds = u64::try_from(deadline.as_nanos()).unwrap_or(u64::MAX);

@@ -263,7 +263,7 @@ rules! {
         remedy: "None. Of standbys with the same WAL position, the one with the highest `failover_priority` acts first.",
     }
     SealTakeover = "seal.takeover" {
-        condition: "The new leader replaces the leader key and `/sync` in one transaction, if nobody has changed them or `/config`.",
+        condition: "The new leader replaces the leader key and `/sync` in one transaction, if no member has changed them or `/config`.",
         reason: "The old leader can only continue without the standbys after it has changed `/sync`. The first write wins.",
         remedy: "None. The old leader returns as a replica.",
     }
@@ -315,7 +315,7 @@ rules! {
     }
     SwitchoverInvalid = "switchover.invalid" {
         condition: "The leader removes a switchover or failover request that cannot be carried out.",
-        reason: "The request would otherwise take effect later, when nobody expects it.",
+        reason: "The request would otherwise take effect later and unexpectedly.",
         remedy: "Correct the cause that the reason states, and repeat the request.",
     }
     SwitchoverStaleSchedule = "switchover.stale-schedule" {
@@ -446,7 +446,7 @@ rules! {
 
     DemotionOffline = "demotion.offline" {
         condition: "A primary that was demoted because it lost the store starts again read-only, without an upstream.",
-        reason: "Nobody knows who leads, and the data can still be read.",
+        reason: "The leader is unknown, and the data can still be read.",
         remedy: "Restore the connection to the store.",
     }
     DemotionEarlyRelease = "demotion.early-release" {
@@ -520,7 +520,7 @@ rules! {
     }
     DivergenceStartFirst = "divergence.start-first" {
         condition: "If a stopped member cannot be compared with the leader, it starts without an upstream and is compared while it runs.",
-        reason: "The control file does not tell where the WAL ends.",
+        reason: "The control file does not show where the WAL ends.",
         remedy: "None.",
     }
     DivergenceCrashRecovery = "divergence.crash-recovery" {
@@ -647,7 +647,7 @@ rules! {
     DataRepairKeys = "data.repair-keys" {
         condition: "Missing or damaged `/initialize` and `/config` keys are written again from what this member knows.",
         reason: "Members cannot join, and the configuration cannot be changed, without these keys.",
-        remedy: "If nobody deleted the keys on purpose, check the store.",
+        remedy: "Unless an operator deleted the keys, check the store.",
     }
 
     BootstrapNew = "bootstrap.new" {

@@ -56,7 +56,7 @@ impl<K: Keys> Leases<K> {
             return Ok(RenewalResult::Renewed);
         }
         *held = None;
-        Ok(RenewalResult::Lapsed)
+        Ok(RenewalResult::Expired)
     }
 
     /// Writes the final WAL position to `/status`, and deletes the leader key.

@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wal_that_goes_on_where_the_cluster_left_its_timeline() {
+    fn wal_that_continues_after_the_end_of_its_timeline() {
         let cluster = Cluster {
             history: History::from_json(r#"[[1,100,"r","t","a"],[2,200,"r","t","b"]]"#),
             ..Cluster::default()

@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_positions_and_schedules_are_told() {
+    fn unknown_positions_and_schedules_are_shown() {
         let mut cluster = demo();
         cluster.members = vec![member(
             "pg2",
@@ -413,7 +413,7 @@ mod tests {
 
     /// Times are printed in Python's format, whatever their format in the key.
     #[test]
-    fn schedules_are_told_in_one_form() {
+    fn schedules_are_shown_in_one_format() {
         let cases = [
             ("2040-01-01 10:00+01", "2040-01-01T10:00:00+01:00"),
             ("2040-01-01T10:00:00.5Z", "2040-01-01T10:00:00.500000+00:00"),
@@ -426,14 +426,14 @@ mod tests {
             let mut cluster = demo();
             let key = json!({"leader": "pg0", "scheduled_at": at}).to_string();
             cluster.failover = FailoverRequest::parse(&key, V);
-            let told = &cluster_document(&cluster, "demo")["scheduled_switchover"];
-            assert_eq!(*told, json!({"at": expected, "from": "pg0"}));
+            let shown = &cluster_document(&cluster, "demo")["scheduled_switchover"];
+            assert_eq!(*shown, json!({"at": expected, "from": "pg0"}));
         }
     }
 
     /// The document has exactly the fields that the member key has, in a fixed order.
     #[test]
-    fn members_are_told_as_their_keys_have_them() {
+    fn members_are_shown_as_their_keys_have_them() {
         let mut cluster = demo();
         cluster.leader = None;
         cluster.members = vec![

@@ -163,8 +163,8 @@ mod tests {
             (13, "stop_failed", "stop failed"),
             (14, "crashed", "crashed"),
         ];
-        let told = |state: &State| (state.number(), state.metric_name(), state.as_str());
-        let all: Vec<_> = State::ALL.iter().map(told).collect();
+        let describe = |state: &State| (state.number(), state.metric_name(), state.as_str());
+        let all: Vec<_> = State::ALL.iter().map(describe).collect();
         assert_eq!(all, expected);
     }
 

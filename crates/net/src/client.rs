@@ -152,7 +152,7 @@ impl HttpClient {
     /// Sends a request and reads the whole answer, of whatever status.
     ///
     /// # Errors
-    /// [`HttpError::was_sent`] tells whether the server may have acted on the request.
+    /// [`HttpError::was_sent`] returns whether the server may have acted on the request.
     pub async fn request(
         &self,
         method: Method,

@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_too_long_comes_by_tcp_and_what_was_not_asked_for_is_not_heard() {
+    async fn long_responses_use_tcp_and_unrequested_ones_are_ignored() {
         let long = name_server(|question| Some(answer(question, &[], RCODE::NoError, true)));
         assert_eq!(lookup(vec![long.await]).await.unwrap().len(), 2);
         let forged = name_server(|question| {
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_name_is_told() {
+    async fn an_invalid_name_is_reported() {
         let label = "x".repeat(64);
         let deadline = Instant::now() + Duration::from_secs(30);
         let error = SrvResolver::new(Vec::new())

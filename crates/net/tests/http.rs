@@ -128,7 +128,7 @@ async fn requests_and_answers() {
 }
 
 #[tokio::test]
-async fn what_is_no_request_is_told_without_credentials() {
+async fn an_invalid_request_is_reported_without_credentials() {
     let client = HttpClient::new(ClientOptions::default());
     for url in [
         "",

@@ -150,7 +150,7 @@ mod tests {
         // Deep enough that a relative path from the working directory to the root does not work from here.
         let data_dir = place.path().join("d/".repeat(depth)).join("data");
         std::fs::create_dir_all(&data_dir).unwrap();
-        let calls = place.path().join("told");
+        let calls = place.path().join("calls");
         let script = |path: &Path| {
             let text = format!("#!/bin/sh\necho \"$PWD $1\" >> {}\n", calls.display());
             std::fs::write(path, text).unwrap();

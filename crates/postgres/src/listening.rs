@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_server_is_found_where_it_says() {
+    fn a_running_server_is_found_at_its_own_address() {
         let tcp = |host: &str| LocalAddress::Tcp(host.into());
         let unix = |directory: &str| LocalAddress::Unix(PathBuf::from(directory));
         let two = || settings("10.0.0.1,127.0.0.1", 1, tcp("localhost"));

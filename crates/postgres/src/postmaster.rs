@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn who_made_a_shared_memory_segment() {
+    fn the_creator_of_a_shared_memory_segment() {
         let table = "       key      shmid perms                  size  cpid  lpid nattch\n    \
                      6160408          7   600                    56 24870 24873      6\n  \
                      -12345678          8   600                    56   311   311      1\n";

@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frozen_agent_calls_nobody_hung() {
+    fn a_frozen_agent_reports_no_hang() {
         let mut tally = Tally::default();
         let hour = 3600 * SECOND;
         let silent = round(
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn wal_hangs_only_while_somebody_waits_for_it_and_nothing_moves() {
+    fn wal_hangs_only_while_a_commit_waits_without_progress() {
         let mut tally = Tally::default();
         let wal = |flushed, awaited| {
             round(

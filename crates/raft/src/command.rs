@@ -132,7 +132,8 @@ pub(crate) enum Answer {
         lease: String,
     },
     Renewed,
-    Lapsed,
+    #[serde(rename = "Lapsed")]
+    Expired,
     /// A put names a lease that is gone.
     NoSuchLease,
     /// Refused permanently.

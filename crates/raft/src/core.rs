@@ -49,7 +49,7 @@ pub(crate) struct Core {
     /// The member stopped participating, usually because of its disk, and has not rejoined.
     pub(crate) has_failed: AtomicBool,
     /// Why the member does not participate.
-    pub(crate) trouble: Mutex<Option<String>>,
+    pub(crate) obstacle: Mutex<Option<String>>,
     /// The name of the new group that this member must create alone; see [`crate::recovery`].
     pub(crate) successor: Mutex<Option<String>>,
     /// Notified when `successor` is set.
@@ -129,7 +129,7 @@ impl Core {
             _ if from.is_none() => unavailable("only members take part in the consensus"),
             request => match incarnation.raft.get() {
                 Some(raft) => self.take_part(raft, request).await,
-                None => unavailable(self.trouble().unwrap_or_else(|| "still joining".into())),
+                None => unavailable(self.obstacle().unwrap_or_else(|| "still joining".into())),
             },
         }
     }
@@ -295,7 +295,7 @@ impl Core {
                 .ask_first(&others, &Request::Call(call), deadline)
                 .await;
         }
-        if let Some(reason) = self.trouble() {
+        if let Some(reason) = self.obstacle() {
             return Reply::Unavailable { reason };
         }
         if let Some(reason) = self.foreign(call.group.as_deref()) {
@@ -415,20 +415,20 @@ impl Core {
     }
 
     /// Returns why this member does not participate, or `None` if it does.
-    pub(crate) fn trouble(&self) -> Option<String> {
+    pub(crate) fn obstacle(&self) -> Option<String> {
         if let Some(metrics) = self.metrics()
             && let Err(fatal) = metrics.running_state
         {
             return Some(format!("the raft core of {} stopped: {fatal}", self.addr));
         }
-        self.trouble
+        self.obstacle
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
     }
 
-    pub(crate) fn set_trouble(&self, trouble: Option<String>) {
-        *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) = trouble;
+    pub(crate) fn set_obstacle(&self, obstacle: Option<String>) {
+        *self.obstacle.lock().unwrap_or_else(PoisonError::into_inner) = obstacle;
     }
 
     pub(crate) fn lock_successor(&self) -> MutexGuard<'_, Option<String>> {

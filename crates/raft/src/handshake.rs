@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! client                                    server
-//! Hello { nonce, who, whom, members }  ->
+//! Hello { nonce, sender, recipient, … }  ->
 //!                                      <-   Challenge { nonce }
 //! Proof { client's MAC }               ->   verifies the MAC
 //! verifies the MAC                     <-   Welcome { server's MAC } | Refused
@@ -72,8 +72,10 @@ pub(crate) enum HandshakeError {
 #[derive(Serialize, Deserialize)]
 struct Hello {
     nonce: String,
-    who: Option<String>,
-    whom: String,
+    #[serde(rename = "who")]
+    sender: Option<String>,
+    #[serde(rename = "whom")]
+    recipient: String,
     members: Vec<String>,
     has_password: bool,
     #[serde(default)]
@@ -188,8 +190,8 @@ impl Identity {
         let (members, is_at_work) = self.members();
         let hello = serde_json::to_vec(&Hello {
             nonce: nonce(),
-            who: self.addr.clone(),
-            whom: canonical(addr),
+            sender: self.addr.clone(),
+            recipient: canonical(addr),
             members,
             is_at_work,
             has_password: self.has_password,
@@ -278,7 +280,7 @@ impl Identity {
             receiver,
             sender,
             level: hello.level,
-            member: hello.who,
+            member: hello.sender,
         })
     }
 
@@ -302,30 +304,30 @@ impl Identity {
             };
             return Some((here.to_owned(), there.to_owned()));
         }
-        let who = hello.who.as_ref()?;
+        let sender = hello.sender.as_ref()?;
         let (own_members, is_at_work) = self.members();
         let members = own_members.join(", ");
         // The membership of an established group may change and differ from the configuration. Release 0.1.0 does not support that.
         if hello.level > 0 && (is_at_work || hello.is_at_work) {
-            return self.wrong_address(who, hello);
+            return self.wrong_address(sender, hello);
         }
         if hello.members != own_members {
             let theirs = hello.members.join(", ");
             return same(format!(
-                "the members must be configured alike: {who} has {theirs}; {} has {members}",
+                "the members must be configured alike: {sender} has {theirs}; {} has {members}",
                 self.addr.as_deref().unwrap_or_default()
             ));
         }
-        if !own_members.contains(who) {
-            return same(format!("{who} is not one of the members {members}"));
+        if !own_members.contains(sender) {
+            return same(format!("{sender} is not one of the members {members}"));
         }
-        self.wrong_address(who, hello)
+        self.wrong_address(sender, hello)
     }
 
-    fn wrong_address(&self, who: &str, hello: &Hello) -> Option<(String, String)> {
+    fn wrong_address(&self, sender: &str, hello: &Hello) -> Option<(String, String)> {
         let addr = self.addr.as_deref().unwrap_or_default();
-        let reason = format!("{who} wants {}, but this is {addr}", hello.whom);
-        (addr != hello.whom).then(|| (reason.clone(), reason))
+        let reason = format!("{sender} wants {}, but this is {addr}", hello.recipient);
+        (addr != hello.recipient).then(|| (reason.clone(), reason))
     }
 
     fn session_keys(&self, hello: &[u8], challenge: &[u8]) -> [Key; 2] {

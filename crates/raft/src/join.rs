@@ -335,10 +335,10 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
             }
             JoinDecision::Wait(reason) => {
                 core.set_outside(None);
-                if core.trouble().as_ref() != Some(&reason) {
+                if core.obstacle().as_ref() != Some(&reason) {
                     tracing::info!("raft: {}: {reason}", core.addr);
                 }
-                core.set_trouble(Some(reason));
+                core.set_obstacle(Some(reason));
                 sleep(PROBE_INTERVAL).await;
             }
         }
@@ -346,7 +346,7 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
     if !core.contacts().is_empty() {
         disk.give_up_leadership().map_err(disk_error)?;
     }
-    core.set_trouble(None);
+    core.set_obstacle(None);
     core.set_outside(None);
     Ok(may_create)
 }
@@ -354,7 +354,7 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
 /// Forwards this host's requests to the members of `group`, and waits before the next attempt to join.
 async fn stay_outside(core: &Core, reason: String, group: Vec<String>) {
     core.problems.report("own", format!("raft: {reason}"));
-    core.set_trouble(Some(reason));
+    core.set_obstacle(Some(reason));
     core.set_outside(Some(group));
     sleep(EXCHANGE_INTERVAL).await;
     // This host receives no log entries, so its watchers must read the store again.
@@ -499,7 +499,7 @@ pub(crate) async fn recover(core: Arc<Core>, raft: Raft) {
             raft.runtime_config().elect(true);
             tracing::info!("raft: {} has caught up and votes", core.addr);
         }
-        Err(error) => core.set_trouble(Some(error.to_string())),
+        Err(error) => core.set_obstacle(Some(error.to_string())),
     }
 }
 

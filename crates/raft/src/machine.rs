@@ -237,7 +237,7 @@ impl State {
                     lease.deadline = self.now.saturating_add(lease.ttl);
                     Answer::Renewed
                 }
-                None => Answer::Lapsed,
+                None => Answer::Expired,
             },
             Op::RevokeLease { lease } => {
                 self.end_lease(&lease, events);

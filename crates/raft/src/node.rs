@@ -71,7 +71,7 @@ pub struct NodeStatus {
     /// `joining`, `recovering`, `learner`, `follower`, `candidate`, `leader`, `stopped`.
     pub state: &'static str,
     /// Why the member does not participate.
-    pub trouble: Option<String>,
+    pub obstacle: Option<String>,
 }
 
 impl RaftNode {
@@ -116,7 +116,7 @@ impl RaftNode {
             epoch: Mutex::new(None),
             recovering: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
-            trouble: Mutex::new(None),
+            obstacle: Mutex::new(None),
             successor: Mutex::default(),
             succession: Notify::new(),
             behind: Mutex::default(),
@@ -165,7 +165,7 @@ impl RaftNode {
                 .and_then(|metrics| metrics.last_applied)
                 .map_or(0, |log| log.index),
             state,
-            trouble: core.trouble(),
+            obstacle: core.obstacle(),
         }
     }
 
@@ -232,7 +232,7 @@ async fn run(core: Arc<Core>, config: RaftConfig) {
             *core.lock_epoch() = None;
             let reason = format!("raft: {} cannot take part: {failure}", core.addr);
             core.problems.report("own", reason);
-            core.set_trouble(Some(failure.to_string()));
+            core.set_obstacle(Some(failure.to_string()));
             end_incarnation(&core).await;
             reopen(&core, &config).await;
         }
@@ -249,7 +249,7 @@ async fn take_part(core: &Arc<Core>, timings: RaftTimings) -> RaftError {
         Ok(raft) => raft,
         Err(error) => return error,
     };
-    core.set_trouble(None);
+    core.set_obstacle(None);
     core.has_failed.store(false, Ordering::Relaxed);
     core.problems
         .resolve("own", || format!("raft: {} takes part again", core.addr));
@@ -318,9 +318,9 @@ async fn reopen(core: &Core, config: &RaftConfig) {
             Ok(Err(error)) => {
                 let reason = format!("raft: {} cannot open its file: {error}", core.addr);
                 core.problems.report("file", reason);
-                core.set_trouble(Some(error.to_string()));
+                core.set_obstacle(Some(error.to_string()));
             }
-            Err(error) => core.set_trouble(Some(error.to_string())),
+            Err(error) => core.set_obstacle(Some(error.to_string())),
         }
     }
 }

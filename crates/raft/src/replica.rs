@@ -79,7 +79,7 @@ impl Replica {
         self.lock().applied
     }
 
-    /// Tells every watcher to read the store again.
+    /// Makes every watcher read the store again.
     pub(crate) fn announce_replacement(&self) {
         let _ = self.notices.send(Notice::Replaced);
     }

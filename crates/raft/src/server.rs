@@ -202,7 +202,7 @@ async fn serve_watch(
                     Some(WatchEvent::Resync) => Reply::Resync,
                     None => return,
                 },
-                _ = alive.tick() => match core.trouble() {
+                _ = alive.tick() => match core.obstacle() {
                     Some(reason) => unavailable(reason),
                     None => Reply::Alive,
                 },

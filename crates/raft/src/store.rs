@@ -106,7 +106,7 @@ impl<R: Route> RaftStore<R> {
                     return Err(StoreError::Refused {
                         store: KIND,
                         reason,
-                        lease_lapsed: false,
+                        lease_expired: false,
                     });
                 }
                 Ok(Err(AskError::Denied(reason))) => refused = reason,
@@ -144,12 +144,12 @@ impl<R: Route> RaftStore<R> {
             Settled::Answer(Answer::NoSuchLease) => Err(StoreError::Refused {
                 store: KIND,
                 reason: "the key's lease has expired or was revoked".into(),
-                lease_lapsed: true,
+                lease_expired: true,
             }),
             Settled::Answer(Answer::Refused { reason }) => Err(StoreError::Refused {
                 store: KIND,
                 reason,
-                lease_lapsed: false,
+                lease_expired: false,
             }),
             Settled::Answer(answer) => Ok(answer),
             Settled::Items(_) => Err(unexpected_answer()),
@@ -279,7 +279,7 @@ impl<R: Route> Store for RaftStore<R> {
             .await?
         {
             Answer::Renewed => Ok(Renewal::Renewed { revision: None }),
-            Answer::Lapsed => Ok(Renewal::Lapsed),
+            Answer::Expired => Ok(Renewal::Expired),
             _ => Err(unexpected_answer()),
         }
     }

@@ -68,14 +68,14 @@ pub struct Fault {
     #[serde(with = "millis", rename = "for_ms")]
     pub lasts: Duration,
     /// The affected node.
-    pub whom: Whom,
+    pub target: Target,
     pub what: What,
 }
 
 /// A node, chosen when the fault begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Whom {
+pub enum Target {
     /// The leader, or any node if none leads.
     Leader,
     /// An index into the nodes that do not lead.
@@ -243,7 +243,7 @@ impl Plan {
             let cut = Fault {
                 at: late.at + late.lasts,
                 lasts: whole_millis(apart.random_range(10.0..90.0)),
-                whom: late.whom,
+                target: late.target,
                 what: What::CutFromStore,
             };
             let what = What::AnswersOfStoreLate;
@@ -333,10 +333,10 @@ pub(crate) fn whole_millis(seconds: f64) -> Duration {
 }
 
 fn draw_fault(rng: &mut ChaCha8Rng, at: Duration, nodes: usize) -> Fault {
-    let whom = match rng.random_range(0..10) {
-        0..6 => Whom::Leader,
-        6..9 => Whom::Other(rng.random_range(0..nodes)),
-        _ => Whom::Node(rng.random_range(0..nodes)),
+    let target = match rng.random_range(0..10) {
+        0..6 => Target::Leader,
+        6..9 => Target::Other(rng.random_range(0..nodes)),
+        _ => Target::Node(rng.random_range(0..nodes)),
     };
     // Log-uniform between half a second and three minutes.
     let lasts = whole_millis(0.5 * 360f64.powf(rng.random::<f64>()));
@@ -383,7 +383,7 @@ fn draw_fault(rng: &mut ChaCha8Rng, at: Duration, nodes: usize) -> Fault {
     Fault {
         at,
         lasts,
-        whom,
+        target,
         what,
     }
 }
@@ -400,23 +400,29 @@ fn begin(world: &mut World, index: usize) {
     let fault = world.plan.faults[index].clone();
     let leader = world.store.leader.as_ref().map(|leader| leader.value);
     let count = world.nodes.len();
-    let node = match fault.whom {
-        Whom::Leader => leader.unwrap_or(index % count),
-        Whom::LastLeader => world.last_hit,
-        Whom::Other(number) => {
+    let node = match fault.target {
+        Target::Leader => leader.unwrap_or(index % count),
+        Target::LastLeader => world.last_hit,
+        Target::Other(number) => {
             let others: Vec<NodeId> = (0..count).filter(|node| Some(*node) != leader).collect();
             others[number % others.len()]
         }
-        Whom::Node(number) => number % count,
+        Target::Node(number) => number % count,
     };
-    if fault.whom == Whom::Leader {
+    if fault.target == Target::Leader {
         world.last_hit = node;
     }
     let what = resolve(fault.what, node, count);
     *world.report.faults.entry(kind(&what)).or_default() += 1;
-    let told = what.clone();
+    let traced = what.clone();
     world.trace(
-        move |_| format!("FAULT {} {told:?} for {:?}", World::name(node), fault.lasts),
+        move |_| {
+            format!(
+                "FAULT {} {traced:?} for {:?}",
+                World::name(node),
+                fault.lasts
+            )
+        },
         [40, index as u64, node as u64],
     );
     world.is_single_fault = short_outage::is_settled(world);

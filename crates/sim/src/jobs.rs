@@ -404,7 +404,7 @@ impl World {
         });
     }
 
-    fn poll_stop(&mut self, run: Run, until: Option<Instant>, told: bool) {
+    fn poll_stop(&mut self, run: Run, until: Option<Instant>, is_reported: bool) {
         let node = run.node();
         let position = self.shutdown_position(node);
         if self.servers[node].running.is_none() {
@@ -416,7 +416,7 @@ impl World {
             );
         }
         if let Some(position) = position
-            && !told
+            && !is_reported
         {
             self.step(
                 run.task,
@@ -426,9 +426,9 @@ impl World {
         if until.is_some_and(|until| self.now() >= until) {
             self.kill_server(node, "stop took too long");
         }
-        let told = told || position.is_some();
+        let is_reported = is_reported || position.is_some();
         self.later(run, POLL_INTERVAL, move |world| {
-            world.poll_stop(run, until, told)
+            world.poll_stop(run, until, is_reported)
         });
     }
 }

@@ -23,7 +23,7 @@ mod synchronous;
 mod themes;
 mod world;
 
-pub use faults::{Fault, Plan, What, Whom};
+pub use faults::{Fault, Plan, Target, What};
 pub use invariants::Violation;
 pub use minimise::minimise;
 pub use modelled::{ClientAnswer, ModelledServers};

@@ -4,7 +4,7 @@ use crate::faults::Plan;
 use crate::world::{Outcome, run};
 
 /// Returns the smallest failing plan found and its outcome, or `None` if `plan` does not fail.
-pub fn minimise(plan: &Plan, mut told: impl FnMut(&Plan)) -> Option<(Plan, Outcome)> {
+pub fn minimise(plan: &Plan, mut on_progress: impl FnMut(&Plan)) -> Option<(Plan, Outcome)> {
     let mut best = plan.clone();
     let mut outcome = run(best.clone(), false);
     let wanted = outcome.violation.as_ref()?.invariant;
@@ -31,7 +31,7 @@ pub fn minimise(plan: &Plan, mut told: impl FnMut(&Plan)) -> Option<(Plan, Outco
                 Some(found) => {
                     best = smaller;
                     outcome = found;
-                    told(&best);
+                    on_progress(&best);
                 }
                 None => start += chunk,
             }
@@ -46,7 +46,7 @@ pub fn minimise(plan: &Plan, mut told: impl FnMut(&Plan)) -> Option<(Plan, Outco
             Some(found) => {
                 best = shorter;
                 outcome = found;
-                told(&best);
+                on_progress(&best);
             }
             None => return Some((best, outcome)),
         }

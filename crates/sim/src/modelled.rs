@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_of_wal_is_read_from_until_somebody_writes() {
+    fn a_full_wal_disk_permits_reads_until_a_client_writes() {
         let mut servers = ModelledServers::new(1, 1);
         servers.init(0);
         servers.start(0, None);

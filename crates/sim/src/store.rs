@@ -311,9 +311,9 @@ impl World {
             lease: Some(lease),
         });
         let name = leader.map(|(node, _)| World::name(node));
-        let told = name.clone();
+        let leader_name = name.clone();
         self.trace(
-            move |_| format!("store: leader is {told:?}"),
+            move |_| format!("store: leader is {leader_name:?}"),
             [10, leader.map_or(99, |(node, _)| node as u64), 0],
         );
         self.notify(StoreKey::Leader(name));
@@ -426,7 +426,7 @@ impl World {
             return false;
         }
         let (name, version) = (World::name(node), self.store.version());
-        let told = StoreKey::Member(name.clone(), Some(Box::new(data.clone())));
+        let change = StoreKey::Member(name.clone(), Some(Box::new(data.clone())));
         self.store.members.insert(
             name,
             Keyed {
@@ -435,7 +435,7 @@ impl World {
                 lease: Some(lease),
             },
         );
-        self.notify(told);
+        self.notify(change);
         true
     }
 

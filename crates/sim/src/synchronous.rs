@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn commits_wait_for_whom_the_setting_names() {
+    fn commits_wait_for_the_standbys_in_the_setting() {
         let both = [("n2", 20), ("n3", 30)];
         assert_eq!(released("", &both), None);
         assert_eq!(released("n2", &both), Some(20));

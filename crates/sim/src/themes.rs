@@ -10,7 +10,7 @@ use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
 use crate::faults::{
-    Fault, LATER, Plan, RESTARTS, SWITCHOVERS, TAKEOVERS, What, Whom, whole_millis,
+    Fault, LATER, Plan, RESTARTS, SWITCHOVERS, TAKEOVERS, Target, What, whole_millis,
 };
 use crate::invariants::short_outage::SETTLING;
 
@@ -70,9 +70,9 @@ const THEMES: &[Theme] = &[
         storm: promises_that_end,
     },
     Theme {
-        name: "nobody-left-but-a-diverged-one",
+        name: "only-a-diverged-member-is-left",
         prepare: |plan, _| set(plan, "synchronous_mode", json!(false)),
-        storm: nobody_left_but_a_diverged_one,
+        storm: only_a_diverged_member_is_left,
     },
 ];
 
@@ -289,18 +289,18 @@ impl Storm<'_> {
         choices[self.rng.random_range(0..choices.len())].clone()
     }
 
-    fn other(&mut self) -> Whom {
-        Whom::Other(self.rng.random_range(0..self.nodes))
+    fn other(&mut self) -> Target {
+        Target::Other(self.rng.random_range(0..self.nodes))
     }
 
     /// Adds a fault that starts `after` seconds into the storm.
-    fn add(&mut self, after: f64, lasts: f64, whom: Whom, what: What) {
+    fn add(&mut self, after: f64, lasts: f64, target: Target, what: What) {
         let at = whole_millis(self.begin + after);
         let lasts = whole_millis(lasts);
         self.faults.push(Fault {
             at,
             lasts,
-            whom,
+            target,
             what,
         });
     }
@@ -312,8 +312,8 @@ fn agent_away_when_a_pause_ends(storm: &mut Storm<'_>) {
     let pause = storm.between(10.0, 40.0);
     let away = pause - storm.between(0.0, 10.0);
     let back = pause + storm.between(0.0, storm.ttl);
-    storm.add(0.0, pause, Whom::Leader, What::Pause);
-    storm.add(away, back - away, Whom::Leader, What::KillAgent);
+    storm.add(0.0, pause, Target::Leader, What::Pause);
+    storm.add(away, back - away, Target::Leader, What::KillAgent);
     let slow = storm.one_of(&[
         What::AnswersOfStoreLate,
         What::RequestsToStoreLate,
@@ -322,7 +322,7 @@ fn agent_away_when_a_pause_ends(storm: &mut Storm<'_>) {
         What::CutFromStore,
     ]);
     let (before, lasts) = (storm.between(0.0, 5.0), storm.between(5.0, 60.0));
-    storm.add(back - before, lasts, Whom::LastLeader, slow);
+    storm.add(back - before, lasts, Target::LastLeader, slow);
     let blow = storm.one_of(&[
         What::FreezeAgent,
         What::FreezeAgent,
@@ -331,7 +331,7 @@ fn agent_away_when_a_pause_ends(storm: &mut Storm<'_>) {
         What::CutFromStore,
     ]);
     let (soon, lasts) = (storm.between(0.0, 10.0), storm.between(90.0, 200.0));
-    storm.add(back + soon, lasts, Whom::LastLeader, blow);
+    storm.add(back + soon, lasts, Target::LastLeader, blow);
 }
 
 /// The leader's writes arrive long after their timeout, while standbys come and go.
@@ -343,12 +343,12 @@ fn late_writes_of_sync(storm: &mut Storm<'_>) {
         What::StoreSlow,
         What::AnswersOfStoreLate,
     ]);
-    storm.add(0.0, lasts, Whom::Leader, late);
+    storm.add(0.0, lasts, Target::Leader, late);
     let mut at = 0.0;
     while at < lasts {
         at += storm.between(0.2, 6.0);
         let short = storm.between(0.2, 8.0);
-        let whom = storm.other();
+        let target = storm.other();
         let what = storm.one_of(&[
             What::CutFromMembers,
             What::KillPostmaster,
@@ -356,7 +356,7 @@ fn late_writes_of_sync(storm: &mut Storm<'_>) {
             What::TerminateAgent,
             What::KillNode,
         ]);
-        storm.add(at, short, whom, what);
+        storm.add(at, short, target, what);
         if storm.rng.random_bool(0.2) {
             let what = storm.one_of(&[
                 What::KillAgent,
@@ -367,7 +367,7 @@ fn late_writes_of_sync(storm: &mut Storm<'_>) {
                 What::RequestsToStoreLate,
             ]);
             let (soon, short) = (storm.between(0.0, 2.0), storm.between(0.2, 8.0));
-            storm.add(at + soon, short, Whom::Leader, what);
+            storm.add(at + soon, short, Target::Leader, what);
         }
     }
 }
@@ -378,14 +378,14 @@ fn former_primary_of_a_pause(storm: &mut Storm<'_>) {
     let away = pause - storm.between(0.0, 8.0);
     let lost = pause + storm.ttl + storm.between(0.0, 15.0);
     let back = lost + storm.between(-10.0, storm.ttl);
-    storm.add(0.0, pause, Whom::Leader, What::Pause);
-    storm.add(away, back - away, Whom::Leader, What::KillAgent);
+    storm.add(0.0, pause, Target::Leader, What::Pause);
+    storm.add(away, back - away, Target::Leader, What::KillAgent);
     let lasts = storm.between(60.0, 180.0);
-    storm.add(lost, lasts, Whom::Leader, What::KillNode);
+    storm.add(lost, lasts, Target::Leader, What::KillNode);
     if storm.rng.random_bool(0.7) {
         let (soon, lasts) = (storm.between(-5.0, 5.0), storm.between(30.0, 180.0));
-        let whom = storm.other();
-        storm.add(lost + soon, lasts, whom, What::KillNode);
+        let target = storm.other();
+        storm.add(lost + soon, lasts, target, What::KillNode);
     }
 }
 
@@ -393,7 +393,7 @@ fn former_primary_of_a_pause(storm: &mut Storm<'_>) {
 fn frozen_as_soon_as_it_leads(storm: &mut Storm<'_>) {
     let frozen = storm.between(8.0, 35.0);
     for node in 0..storm.nodes {
-        storm.add(0.0, frozen, Whom::Node(node), What::AnswersOfStoreLate);
+        storm.add(0.0, frozen, Target::Node(node), What::AnswersOfStoreLate);
     }
     let (change, lasts) = (storm.between(0.0, 4.0), storm.between(1.0, 60.0));
     let what = storm.one_of(&[
@@ -401,10 +401,10 @@ fn frozen_as_soon_as_it_leads(storm: &mut Storm<'_>) {
         What::TerminateAgent,
         What::KillNode,
     ]);
-    storm.add(change, lasts, Whom::Leader, what);
+    storm.add(change, lasts, Target::Leader, what);
     let lasts = storm.ttl * 1.5 + storm.between(5.0, 20.0);
     let what = storm.one_of(&[What::FreezeAgent, What::KillAgent]);
-    storm.add(frozen, lasts, Whom::Leader, what);
+    storm.add(frozen, lasts, Target::Leader, what);
 }
 
 /// In quorum mode, several standbys are lost and return while the names and `/sync` still follow the change before.
@@ -414,7 +414,7 @@ fn standbys_come_and_go(storm: &mut Storm<'_>) {
     while at < lasts {
         at += storm.between(0.1, 6.0);
         let short = storm.between(0.5, 20.0);
-        let whom = storm.other();
+        let target = storm.other();
         let count = storm.rng.random_range(1..=3);
         let what = storm.one_of(&[
             What::CutFromMembers,
@@ -425,11 +425,11 @@ fn standbys_come_and_go(storm: &mut Storm<'_>) {
             What::SlowDisk,
             What::Configure("synchronous_node_count".into(), json!(count)),
         ]);
-        storm.add(at, short, whom, what);
+        storm.add(at, short, target, what);
     }
     if storm.rng.random_bool(0.3) {
         let short = storm.between(1.0, 20.0);
-        storm.add(lasts, short, Whom::Leader, What::KillNode);
+        storm.add(lasts, short, Target::Leader, What::KillNode);
     }
 }
 
@@ -437,7 +437,7 @@ fn standbys_come_and_go(storm: &mut Storm<'_>) {
 fn promises_that_end(storm: &mut Storm<'_>) {
     let silent = storm.ttl * storm.between(0.7, 3.0);
     let lasts = storm.ttl * 1.5 + storm.between(5.0, 20.0);
-    storm.add(0.0, silent + lasts, Whom::Leader, What::CutFromStore);
+    storm.add(0.0, silent + lasts, Target::Leader, What::CutFromStore);
     if storm.rng.random_bool(0.4) {
         return mode_is_switched_off(storm, silent, lasts);
     }
@@ -447,11 +447,11 @@ fn promises_that_end(storm: &mut Storm<'_>) {
         What::CutFromMembers,
         What::SuspendNode,
     ]);
-    storm.add(silent, lasts, Whom::LastLeader, what);
+    storm.add(silent, lasts, Target::LastLeader, what);
     for _ in 0..storm.rng.random_range(0..=2) {
         let (soon, short) = (storm.between(-3.0, 5.0), storm.between(0.2, 4.0));
-        let whom = storm.other();
-        storm.add(silent + soon, short, whom, What::KillAgent);
+        let target = storm.other();
+        storm.add(silent + soon, short, target, What::KillAgent);
     }
 }
 
@@ -459,37 +459,37 @@ fn promises_that_end(storm: &mut Storm<'_>) {
 fn mode_is_switched_off(storm: &mut Storm<'_>, after: f64, lasts: f64) {
     let switched = |on: bool| What::Configure("failsafe_mode".into(), json!(on));
     if storm.rng.random_bool(0.5) {
-        storm.add(0.0, after + lasts, Whom::LastLeader, What::SilenceApi);
+        storm.add(0.0, after + lasts, Target::LastLeader, What::SilenceApi);
     } else {
         let (soon, short) = (storm.between(0.0, 3.0), storm.between(0.2, 4.0));
-        let whom = storm.other();
-        storm.add(after + soon, short, whom, What::KillAgent);
+        let target = storm.other();
+        storm.add(after + soon, short, target, What::KillAgent);
     }
-    storm.add(after, 1.0, Whom::Leader, switched(false));
-    storm.add(after + lasts, 1.0, Whom::Leader, switched(true));
+    storm.add(after, 1.0, Target::Leader, switched(false));
+    storm.add(after + lasts, 1.0, Target::Leader, switched(true));
 }
 
 /// A former primary returns with diverged WAL, and the new leader fails before the rewind.
-fn nobody_left_but_a_diverged_one(storm: &mut Storm<'_>) {
+fn only_a_diverged_member_is_left(storm: &mut Storm<'_>) {
     let apart = storm.between(0.0, 20.0);
     let cut = storm.ttl + storm.between(2.0, 10.0);
-    storm.add(0.0, apart + cut, Whom::Leader, What::CutFromMembers);
-    storm.add(apart, cut, Whom::LastLeader, What::Isolate);
+    storm.add(0.0, apart + cut, Target::Leader, What::CutFromMembers);
+    storm.add(apart, cut, Target::LastLeader, What::Isolate);
     let back = apart + cut;
     let (lost, lasts) = (storm.between(-1.0, 20.0), storm.between(40.0, 120.0));
     let what = storm.one_of(&[What::KillNode, What::Isolate]);
-    storm.add(back + lost, lasts, Whom::Leader, what);
+    storm.add(back + lost, lasts, Target::Leader, what);
     if storm.rng.random_bool(0.7) {
         let (soon, lasts) = (storm.between(-5.0, 5.0), storm.between(30.0, 120.0));
-        let whom = storm.other();
-        storm.add(back + lost + soon, lasts, whom, What::KillNode);
+        let target = storm.other();
+        storm.add(back + lost + soon, lasts, target, What::KillNode);
     }
 }
 
 /// A primary or its successor starts very slowly, sometimes exceeding `primary_start_timeout`.
 fn slow_recovery(storm: &mut Storm<'_>) {
     let slow = 10.0 * 40f64.powf(storm.between(0.0, 1.0));
-    storm.add(0.0, slow, Whom::Leader, What::SlowStart);
+    storm.add(0.0, slow, Target::Leader, What::SlowStart);
     let blow = storm.one_of(&[
         What::KillPostmaster,
         What::CrashBackend,
@@ -499,12 +499,12 @@ fn slow_recovery(storm: &mut Storm<'_>) {
         What::KillAgent,
     ]);
     let (soon, lasts) = (storm.between(0.0, 5.0), storm.between(0.5, 20.0));
-    storm.add(soon, lasts, Whom::LastLeader, blow);
+    storm.add(soon, lasts, Target::LastLeader, blow);
     if storm.rng.random_bool(0.5) {
         // Also slow down a possible successor.
         let (soon, lasts) = (storm.between(0.0, 10.0), storm.between(10.0, 120.0));
-        let whom = storm.other();
-        storm.add(soon, lasts, whom, What::SlowStart);
+        let target = storm.other();
+        storm.add(soon, lasts, target, What::SlowStart);
     }
     let next = storm.one_of(&[
         What::CutFromStore,
@@ -514,9 +514,9 @@ fn slow_recovery(storm: &mut Storm<'_>) {
         What::StoreWithoutMajority,
         What::Switchover { candidate: None },
     ]);
-    let whom = storm.one_of(&[Whom::Leader, Whom::LastLeader]);
+    let target = storm.one_of(&[Target::Leader, Target::LastLeader]);
     let (later, lasts) = (storm.between(2.0, slow), storm.between(1.0, 60.0));
-    storm.add(later, lasts, whom, next);
+    storm.add(later, lasts, target, next);
 }
 
 /// The leader changes while links are slow and lossy.
@@ -531,8 +531,8 @@ fn weak_network(storm: &mut Storm<'_>) {
             What::LossyLink(to),
         ]);
         let other = storm.other();
-        let whom = storm.one_of(&[Whom::Leader, other]);
-        storm.add(0.0, lasts, whom, what);
+        let target = storm.one_of(&[Target::Leader, other]);
+        storm.add(0.0, lasts, target, what);
     }
     let mut at = 0.0;
     while at < lasts {
@@ -549,19 +549,19 @@ fn weak_network(storm: &mut Storm<'_>) {
         ]);
         let short = storm.between(0.2, 40.0);
         let other = storm.other();
-        let whom = storm.one_of(&[Whom::Leader, Whom::Leader, other]);
-        storm.add(at, short, whom, what);
+        let target = storm.one_of(&[Target::Leader, Target::Leader, other]);
+        storm.add(at, short, target, what);
     }
 }
 
 /// The WAL disk of the leader, and possibly of other members, is temporarily full.
 fn no_space_for_wal(storm: &mut Storm<'_>) {
     let full = storm.between(1.0, 120.0);
-    storm.add(0.0, full, Whom::Leader, What::FillWal);
+    storm.add(0.0, full, Target::Leader, What::FillWal);
     for _ in 0..storm.rng.random_range(0..=2) {
         let (soon, lasts) = (storm.between(0.0, 20.0), storm.between(1.0, 120.0));
-        let whom = storm.other();
-        storm.add(soon, lasts, whom, What::FillWal);
+        let target = storm.other();
+        storm.add(soon, lasts, target, What::FillWal);
     }
     if storm.rng.random_bool(0.5) {
         let what = storm.one_of(&[
@@ -572,7 +572,7 @@ fn no_space_for_wal(storm: &mut Storm<'_>) {
             What::Pause,
         ]);
         let (soon, lasts) = (storm.between(0.0, full), storm.between(1.0, 40.0));
-        storm.add(soon, lasts, Whom::Leader, what);
+        storm.add(soon, lasts, Target::Leader, what);
     }
 }
 
@@ -588,7 +588,7 @@ fn commits_that_are_not_waited_for(storm: &mut Storm<'_>) {
                 What::KillPostmaster,
                 What::SlowNetwork,
             ]);
-            storm.add(soon, away, Whom::Other(node), what);
+            storm.add(soon, away, Target::Other(node), what);
         }
     }
     let (after, away) = (storm.between(0.0, lasts), storm.between(1.0, 60.0));
@@ -599,27 +599,27 @@ fn commits_that_are_not_waited_for(storm: &mut Storm<'_>) {
         What::Isolate,
         What::Switchover { candidate: None },
     ]);
-    storm.add(after, away, Whom::Leader, what);
+    storm.add(after, away, Target::Leader, what);
 }
 
 /// A former primary loses its agent, its host, its source, or its disk space during a rewind.
 fn rewinds_that_break_off(storm: &mut Storm<'_>) {
     let away = storm.ttl * storm.between(1.2, 2.0) + 5.0;
     let what = storm.one_of(&[What::Isolate, What::Isolate, What::KillNode]);
-    storm.add(0.0, away, Whom::Leader, what);
+    storm.add(0.0, away, Target::Leader, what);
     for _ in 0..storm.rng.random_range(1..=3) {
         let (after, lasts) = (storm.between(0.0, 25.0), storm.between(0.5, 40.0));
-        let (whom, what) = storm.one_of(&[
-            (Whom::LastLeader, What::KillAgent),
-            (Whom::LastLeader, What::KillAgent),
-            (Whom::LastLeader, What::KillNode),
-            (Whom::LastLeader, What::FillWal),
-            (Whom::LastLeader, What::CutFromMembers),
-            (Whom::Leader, What::CrashBackend),
-            (Whom::Leader, What::KillPostmaster),
-            (Whom::Leader, What::KillNode),
+        let (target, what) = storm.one_of(&[
+            (Target::LastLeader, What::KillAgent),
+            (Target::LastLeader, What::KillAgent),
+            (Target::LastLeader, What::KillNode),
+            (Target::LastLeader, What::FillWal),
+            (Target::LastLeader, What::CutFromMembers),
+            (Target::Leader, What::CrashBackend),
+            (Target::Leader, What::KillPostmaster),
+            (Target::Leader, What::KillNode),
         ]);
-        storm.add(away + after, lasts, whom, what);
+        storm.add(away + after, lasts, target, what);
     }
 }
 
@@ -632,7 +632,7 @@ fn promises_that_hold(storm: &mut Storm<'_>) {
         What::CutAnswersOfStore,
         What::StoreWithoutMajority,
     ]);
-    storm.add(0.0, lasts, Whom::Leader, what);
+    storm.add(0.0, lasts, Target::Leader, what);
     // The store may be hard to reach when it is back.
     if storm.rng.random_bool(0.5) {
         let (soon, late) = (storm.between(0.0, lasts), storm.between(1.0, 20.0));
@@ -642,7 +642,7 @@ fn promises_that_hold(storm: &mut Storm<'_>) {
             What::StoreSlow,
             What::SlowNetwork,
         ]);
-        storm.add(soon, late, Whom::LastLeader, what);
+        storm.add(soon, late, Target::LastLeader, what);
     }
 }
 
@@ -651,7 +651,7 @@ fn promotions_that_outlive_their_agent(storm: &mut Storm<'_>) {
     let slow = storm.between(30.0, 300.0);
     for node in 0..storm.nodes {
         if storm.rng.random_bool(0.7) {
-            storm.add(0.0, slow, Whom::Other(node), What::SlowStart);
+            storm.add(0.0, slow, Target::Other(node), What::SlowStart);
         }
     }
     let what = storm.one_of(&[
@@ -661,11 +661,11 @@ fn promotions_that_outlive_their_agent(storm: &mut Storm<'_>) {
         What::Switchover { candidate: None },
     ]);
     let lasts = storm.ttl + storm.between(5.0, 60.0);
-    storm.add(1.0, lasts, Whom::Leader, what);
+    storm.add(1.0, lasts, Target::Leader, what);
     let asked = storm.ttl + storm.between(1.0, 15.0);
     if storm.rng.random_bool(0.6) {
         let (soon, lasts) = (storm.between(-5.0, 10.0), storm.between(5.0, 60.0));
-        storm.add(asked + soon, lasts, Whom::Leader, What::Pause);
+        storm.add(asked + soon, lasts, Target::Leader, What::Pause);
     }
     let blow = storm.one_of(&[
         What::KillAgent,
@@ -680,13 +680,13 @@ fn promotions_that_outlive_their_agent(storm: &mut Storm<'_>) {
         storm.between(0.0, 30.0),
         storm.ttl * storm.between(0.1, 3.0),
     );
-    storm.add(asked + soon, lasts, Whom::Leader, blow);
+    storm.add(asked + soon, lasts, Target::Leader, blow);
 }
 
 /// A cluster that has recovered from earlier faults loses one host or one link.
 fn one_host_lost(storm: &mut Storm<'_>) {
     let (other, peer) = (storm.other(), storm.rng.random_range(0..storm.nodes));
-    let whom = storm.one_of(&[Whom::Leader, other]);
+    let target = storm.one_of(&[Target::Leader, other]);
     let what = storm.one_of(&[
         What::KillNode,
         What::Isolate,
@@ -694,35 +694,35 @@ fn one_host_lost(storm: &mut Storm<'_>) {
         What::CutFromOne(peer),
     ]);
     let lasts = storm.between(10.0, 40.0);
-    storm.add(SETTLING.as_secs_f64(), lasts, whom, what);
+    storm.add(SETTLING.as_secs_f64(), lasts, target, what);
 }
 
 /// The leader is silent for a few seconds. Some standbys are behind, and something happens in the middle of their takeover.
 fn disturbed_takeover(storm: &mut Storm<'_>) {
     const SILENT_AT: f64 = 8.0;
     for _ in 0..storm.rng.random_range(0..4) {
-        let (whom, at) = (storm.other(), storm.between(4.0, SILENT_AT + 1.0));
+        let (target, at) = (storm.other(), storm.between(4.0, SILENT_AT + 1.0));
         let what = storm.one_of(&[
             What::SlowDisk,
             What::RequestsToStoreLate,
             What::AnswersOfStoreLate,
         ]);
-        storm.add(at, 15.0, whom, what);
+        storm.add(at, 15.0, target, what);
     }
     let silence = storm.one_of(&[What::CutFromMembers, What::Isolate, What::SuspendNode]);
     let lasts = storm.between(1.0, 6.0);
-    storm.add(SILENT_AT, lasts, Whom::Leader, silence);
+    storm.add(SILENT_AT, lasts, Target::Leader, silence);
     if storm.rng.random_bool(0.5) {
         let lasts = storm.between(1.0, storm.ttl);
         storm.add(
             SILENT_AT + 0.01,
             lasts,
-            Whom::LastLeader,
+            Target::LastLeader,
             What::CutFromStore,
         );
     }
     for _ in 0..storm.rng.random_range(0..3) {
-        let (whom, at) = (storm.other(), SILENT_AT + storm.between(0.5, 3.0));
+        let (target, at) = (storm.other(), SILENT_AT + storm.between(0.5, 3.0));
         let what = storm.one_of(&[
             What::KillAgent,
             What::KillAgent,
@@ -735,71 +735,71 @@ fn disturbed_takeover(storm: &mut Storm<'_>) {
             What::Pause,
         ]);
         let lasts = storm.between(0.1, 3.0);
-        storm.add(at, lasts, whom, what);
+        storm.add(at, lasts, target, what);
     }
 }
 
 /// The leader loses only its standbys. The writes of both sides take so long that they overlap.
 fn slow_takeover(storm: &mut Storm<'_>) {
     let lasts = storm.between(2.0, 8.0);
-    storm.add(0.0, lasts, Whom::Leader, What::CutFromMembers);
+    storm.add(0.0, lasts, Target::Leader, What::CutFromMembers);
     for node in 0..storm.nodes {
         let late = storm.between(0.9, 1.3);
         let lasts = storm.between(0.3, 3.0);
-        storm.add(late, lasts, Whom::Node(node), What::RequestsToStoreLate);
+        storm.add(late, lasts, Target::Node(node), What::RequestsToStoreLate);
     }
-    storm.add(1.0, 15.0, Whom::LastLeader, What::RequestsToStoreLate);
+    storm.add(1.0, 15.0, Target::LastLeader, What::RequestsToStoreLate);
 }
 
 /// The new leader has released the key when the deposed one returns with a valid lease.
 fn successor_leaves(storm: &mut Storm<'_>) {
     let lasts = storm.between(10.0, 20.0);
     let silence = storm.one_of(&[What::Isolate, What::SuspendNode]);
-    storm.add(0.0, lasts, Whom::Leader, silence);
-    storm.add(6.0, 0.0, Whom::Leader, What::TerminateAgent);
+    storm.add(0.0, lasts, Target::Leader, silence);
+    storm.add(6.0, 0.0, Target::Leader, What::TerminateAgent);
     let gone = storm.between(7.0, 10.0);
-    storm.add(gone, storm.ttl, Whom::LastLeader, What::KillNode);
+    storm.add(gone, storm.ttl, Target::LastLeader, What::KillNode);
 }
 
 /// A member that has left `/failsafe` returns to the store while the isolated leader bridges the outage.
 fn return_during_a_bridge(storm: &mut Storm<'_>) {
     let isolated_at = 2.0 * storm.ttl;
     let away = isolated_at + storm.between(0.0, 60.0);
-    storm.add(0.0, away, Whom::Other(0), What::KillNode);
+    storm.add(0.0, away, Target::Other(0), What::KillNode);
     let lasts = storm.between(30.0, 240.0);
-    storm.add(isolated_at, lasts, Whom::Leader, What::Isolate);
+    storm.add(isolated_at, lasts, Target::Leader, What::Isolate);
 }
 
 /// The only standby with the last commits restarts when the leader is lost, and reports less WAL than the other one.
 fn voter_restarts_before_replay(storm: &mut Storm<'_>) {
     let lost = storm.between(10.0, 20.0);
     let lasts = storm.ttl * storm.between(0.3, 2.0);
-    storm.add(0.0, lost + lasts, Whom::Other(0), What::StallReplay);
-    storm.add(5.0, lost - 4.9, Whom::Other(1), What::CutFromMembers);
+    storm.add(0.0, lost + lasts, Target::Other(0), What::StallReplay);
+    storm.add(5.0, lost - 4.9, Target::Other(1), What::CutFromMembers);
     let restart = storm.one_of(&[What::KillPostmaster, What::CrashBackend, What::KillNode]);
-    storm.add(lost, 0.5, Whom::Other(0), restart);
-    storm.add(lost, lasts + 20.0, Whom::Leader, What::KillNode);
+    storm.add(lost, 0.5, Target::Other(0), restart);
+    storm.add(lost, lasts + 20.0, Target::Leader, What::KillNode);
 }
 
 /// The response to the leader's last renewal is late, and then only the fence can stop its server.
 fn agent_dies_after_a_late_renewal(storm: &mut Storm<'_>) {
     let dies = storm.between(15.0, 30.0);
-    storm.add(0.0, dies, Whom::Leader, What::AnswersOfStoreLate);
-    storm.add(dies, storm.ttl + 20.0, Whom::LastLeader, What::KillAgent);
+    storm.add(0.0, dies, Target::Leader, What::AnswersOfStoreLate);
+    storm.add(dies, storm.ttl + 20.0, Target::LastLeader, What::KillAgent);
 }
 
 /// The standby's agent restarts while a frozen leader relies on its promise. Failsafe mode may have been switched off meanwhile.
 fn promise_is_forgotten(storm: &mut Storm<'_>) {
     let (frozen, lasts) = (storm.ttl * storm.between(1.1, 2.0), 2.0 * storm.ttl);
-    storm.add(0.0, frozen + lasts, Whom::Leader, What::CutFromStore);
-    storm.add(frozen, lasts, Whom::LastLeader, What::FreezeAgent);
+    storm.add(0.0, frozen + lasts, Target::Leader, What::CutFromStore);
+    storm.add(frozen, lasts, Target::LastLeader, What::FreezeAgent);
     // The leader key has expired, so `Other` would not exclude the leader.
-    let whom = Whom::Node(storm.one_of(&[0, 1]));
-    storm.add(frozen, 1.0, whom, What::KillAgent);
+    let target = Target::Node(storm.one_of(&[0, 1]));
+    storm.add(frozen, 1.0, target, What::KillAgent);
     if storm.rng.random_bool(0.5) {
         for (at, on) in [(frozen, false), (frozen + lasts, true)] {
             let what = What::Configure("failsafe_mode".into(), json!(on));
-            storm.add(at, 1.0, whom, what);
+            storm.add(at, 1.0, target, what);
         }
     }
 }
@@ -808,12 +808,12 @@ fn promise_is_forgotten(storm: &mut Storm<'_>) {
 fn switchover_without_leader(storm: &mut Storm<'_>) {
     let (behind, lost) = (storm.other(), storm.between(5.0, 15.0));
     storm.add(0.0, lost + 0.1, behind, What::CutFromMembers);
-    storm.add(lost, storm.ttl + 20.0, Whom::Leader, What::KillNode);
+    storm.add(lost, storm.ttl + 20.0, Target::Leader, What::KillNode);
     let candidate = Some(storm.rng.random_range(0..storm.nodes));
     storm.add(
         lost + 0.1,
         0.0,
-        Whom::Leader,
+        Target::Leader,
         What::Switchover { candidate },
     );
 }

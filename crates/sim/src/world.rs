@@ -183,7 +183,7 @@ impl World {
     fn await_primary(&mut self, end: Instant) {
         self.run_until(end);
         let latest = end + invariants::liveness::allowed(self);
-        while self.violation.is_none() && !invariants::liveness::somebody_leads(self) {
+        while self.violation.is_none() && !invariants::liveness::has_leader(self) {
             if self.now >= latest {
                 return invariants::liveness::late(self, end);
             }

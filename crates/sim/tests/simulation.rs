@@ -69,7 +69,7 @@ fn cases_that_failed_once() {
     assert!(cases > 0);
 }
 
-/// For a minute, or for as long as `PRIMACY_SIM_SECONDS` says. The first seed is drawn; the failing one is told.
+/// For a minute, or for as long as `PRIMACY_SIM_SECONDS` says. The first seed is drawn; the failing one is printed.
 #[test]
 fn seeds_that_were_never_run() {
     let seconds = std::env::var("PRIMACY_SIM_SECONDS").ok();

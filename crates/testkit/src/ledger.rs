@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_primary_that_goes_on_is_found() {
+    fn an_old_primary_that_keeps_writing_is_found() {
         assert!(
             ledger(&[(1, 1), (2, 2), (1, 1)])
                 .verify_single_writer()

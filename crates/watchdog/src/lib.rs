@@ -195,11 +195,11 @@ impl Watchdog {
 
     fn close(&self, mut device: Box<dyn Device>) -> Result<bool, WatchdogError> {
         let can_be_closed = device.can_be_closed();
-        let told = match can_be_closed {
+        let result = match can_be_closed {
             true => device.close(),
             false => device.ping(),
         };
-        told.map_err(|source| WatchdogError::Write {
+        result.map_err(|source| WatchdogError::Write {
             path: self.path.clone(),
             source,
         })?;

@@ -11,7 +11,7 @@ struct Hardware {
     timeout: u32,
     /// Its timeouts are multiples of this, in seconds.
     step: u32,
-    told: Arc<Mutex<Vec<String>>>,
+    calls: Arc<Mutex<Vec<String>>>,
 }
 
 impl Hardware {
@@ -21,17 +21,17 @@ impl Hardware {
             closable: true,
             timeout: 60,
             step: 1,
-            told: Arc::default(),
+            calls: Arc::default(),
         }
     }
 
-    fn tell(&self, what: impl Into<String>) -> io::Result<()> {
-        self.told.lock().unwrap().push(what.into());
+    fn record(&self, what: impl Into<String>) -> io::Result<()> {
+        self.calls.lock().unwrap().push(what.into());
         Ok(())
     }
 
-    fn told(&self) -> Vec<String> {
-        self.told.lock().unwrap().clone()
+    fn calls(&self) -> Vec<String> {
+        self.calls.lock().unwrap().clone()
     }
 
     fn activate(&self, wanted: u64) -> (Watchdog, Result<Activated, WatchdogError>) {
@@ -52,16 +52,16 @@ impl Device for Hardware {
     }
     fn set_timeout(&mut self, seconds: u32) -> io::Result<()> {
         self.timeout = seconds.next_multiple_of(self.step);
-        self.tell(format!("timeout {seconds}"))
+        self.record(format!("timeout {seconds}"))
     }
     fn timeout(&mut self) -> io::Result<u32> {
         Ok(self.timeout)
     }
     fn ping(&mut self) -> io::Result<()> {
-        self.tell("ping")
+        self.record("ping")
     }
     fn close(&mut self) -> io::Result<()> {
-        self.tell("close")
+        self.record("close")
     }
 }
 
@@ -78,7 +78,7 @@ fn device_is_set_pinged_and_closed() {
     assert!(watchdog.disable().unwrap(), "once is enough");
     watchdog.ping(Duration::from_secs(25)).unwrap();
     assert_eq!(
-        hardware.told(),
+        hardware.calls(),
         ["timeout 25", "ping", "timeout 20", "ping", "close"]
     );
 }
@@ -111,7 +111,7 @@ fn device_that_rounds_up_gets_a_shorter_timeout() {
     watchdog.ping(Duration::from_secs(25)).unwrap();
     watchdog.ping(Duration::from_secs(21)).unwrap();
     assert_eq!(
-        coarse.told(),
+        coarse.calls(),
         [
             "timeout 25",
             "timeout 24",
@@ -145,7 +145,7 @@ fn timeout_shorter_than_a_loop_disables_the_device() {
         activated,
         Err(WatchdogError::TooShort { actual: 5, .. })
     ));
-    assert_eq!(hasty.told(), ["close"]);
+    assert_eq!(hasty.calls(), ["close"]);
     let fatal = Hardware {
         closable: false,
         ..hasty
@@ -163,7 +163,7 @@ fn device_without_magic_close_is_pinged_once_more() {
     let (mut watchdog, activated) = endless.activate(25);
     activated.unwrap();
     assert!(!watchdog.disable().unwrap());
-    assert_eq!(endless.told(), ["timeout 25", "ping"]);
+    assert_eq!(endless.calls(), ["timeout 25", "ping"]);
 }
 
 #[test]

@@ -50,9 +50,9 @@ async fn lost_cluster(barman: &Barman) -> Result<()> {
     let leader = cluster.leader().await?;
     let replica = 1 - leader;
     let made_by = |method: &str| {
-        let told = format!("replica has been created using {method}");
+        let reported = format!("replica has been created using {method}");
         let log = cluster.agents[replica].log();
-        ensure!(log.contains(&told), "no {told:?} in the log: {log}");
+        ensure!(log.contains(&reported), "no {reported:?} in the log: {log}");
         Ok(())
     };
     // There was no backup yet.

@@ -231,9 +231,9 @@ impl<'a> Check<'a> {
         checks: &[(&str, i32, i32)],
     ) -> Result<Vec<(CheckResult, CheckResult)>> {
         let standby = 1 - leader;
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for (check, of_leader, of_standby) in checks {
-            told.push(tokio::try_join!(
+            reported.push(tokio::try_join!(
                 self.wait(leader, check, *of_leader),
                 self.wait(standby, check, *of_standby),
             )?);
@@ -250,7 +250,7 @@ impl<'a> Check<'a> {
                 self.wait(standby, &check, expected),
             )?;
         }
-        Ok(told)
+        Ok(reported)
     }
 }
 

@@ -35,10 +35,10 @@ async fn lost_cluster(repository: &Scratch) -> Result<String> {
 
     let replica = 1 - leader;
     let made_by = |method: &str| {
-        let told = format!("replica has been created using {method}");
+        let reported = format!("replica has been created using {method}");
         ensure!(
-            cluster.agents[replica].log().contains(&told),
-            "no {told:?} in the log"
+            cluster.agents[replica].log().contains(&reported),
+            "no {reported:?} in the log"
         );
         Ok(())
     };

@@ -371,7 +371,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_time_is_told_or_not(text in "\\PC{0,40}|2026-11-20 23:13:29[0-9.+:-]{0,12}") {
+        fn no_time_causes_a_panic(text in "\\PC{0,40}|2026-11-20 23:13:29[0-9.+:-]{0,12}") {
             let _ = isoformat(&text);
         }
     }

@@ -127,9 +127,9 @@ mod tests {
         for number in 1000..1100 {
             file.append(&line(number, "text")).unwrap();
         }
-        let told = numbers(&file);
-        assert!(told.len() > 10 && told.len() <= 20, "{told:?}");
-        assert_eq!(told, (1100 - told.len() as i64..1100).collect::<Vec<_>>());
+        let kept = numbers(&file);
+        assert!(kept.len() > 10 && kept.len() <= 20, "{kept:?}");
+        assert_eq!(kept, (1100 - kept.len() as i64..1100).collect::<Vec<_>>());
         let mut total = 0;
         for path in [path, file.before()] {
             let metadata = std::fs::metadata(path).unwrap();

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_rotated_goes_on_growing() {
+    fn a_file_that_cannot_be_rotated_keeps_growing() {
         let directory = tempfile::tempdir().unwrap();
         // Not even root can rename a file over a directory.
         fs::create_dir(directory.path().join("patroni.log.1")).unwrap();
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_directory_is_told() {
+    fn a_missing_directory_is_reported() {
         let error = RotatedFile::open("/nonexistent/directory", &section(1, 1, None)).unwrap_err();
         assert!(
             error

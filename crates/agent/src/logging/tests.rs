@@ -21,8 +21,8 @@ fn records_reach_the_file_and_a_reload_changes_the_level() {
     let directory = tempfile::tempdir().unwrap();
     let (layer, logging) = Logging::new(&section(&directory, "INFO"), 0o022).unwrap();
     with_default(tracing_subscriber::registry().with(layer), || {
-        debug!("not told");
-        info!("told");
+        debug!("not logged");
+        info!("logged");
         warn!(member = "pg1", lsn = %"0/1", "with fields");
         crate::critical!(
             "Can't start; there is already a node named '{}' running",
@@ -33,7 +33,7 @@ fn records_reach_the_file_and_a_reload_changes_the_level() {
             .handle()
             .reconfigure(&section(&directory, "debug"))
             .unwrap();
-        debug!("told now");
+        debug!("logged now");
         logging
             .handle()
             .reconfigure(&section(&directory, "CRITICAL"))
@@ -45,10 +45,10 @@ fn records_reach_the_file_and_a_reload_changes_the_level() {
     assert!(logging.flush(TEST_TIMEOUT));
     assert_eq!(
         std::fs::read_to_string(directory.path().join("patroni.log")).unwrap(),
-        "INFO: told\n\
+        "INFO: logged\n\
          WARNING: with fields (member=pg1, lsn=0/1)\n\
          CRITICAL: Can't start; there is already a node named 'pg1' running\n\
-         DEBUG: told now\n\
+         DEBUG: logged now\n\
          CRITICAL: but this\n"
     );
     assert_eq!(logging.queue().status(), QueueStatus::default());
@@ -60,14 +60,14 @@ fn nothing_is_logged_behind_the_end() {
     let directory = tempfile::tempdir().unwrap();
     let (layer, logging) = Logging::new(&section(&directory, "INFO"), 0o022).unwrap();
     with_default(tracing_subscriber::registry().with(layer), || {
-        info!("told");
+        info!("logged");
         assert!(logging.flush(TEST_TIMEOUT));
         drop(logging);
         crate::critical!("too late");
     });
     assert_eq!(
         std::fs::read_to_string(directory.path().join("patroni.log")).unwrap(),
-        "INFO: told\n"
+        "INFO: logged\n"
     );
 }
 
@@ -116,19 +116,19 @@ fn fields_are_keys_of_json() {
             attempts = 3,
             detail.step = "promote",
             level = "no second one",
-            "told"
+            "logged"
         );
     });
     assert!(logging.flush(TEST_TIMEOUT));
     assert_eq!(
         std::fs::read_to_string(directory.path().join("patroni.log")).unwrap(),
-        "{\"level\": \"INFO\", \"message\": \"told\", \"member\": \"pg1\", \"attempts\": 3, \"step\": \"promote\"}\n"
+        "{\"level\": \"INFO\", \"message\": \"logged\", \"member\": \"pg1\", \"attempts\": 3, \"step\": \"promote\"}\n"
     );
 }
 
 /// The process has a stricter umask than it was started with.
 #[test]
-fn whoever_could_read_patronis_log_can_read_ours() {
+fn log_files_have_patronis_permissions() {
     use std::os::unix::fs::PermissionsExt;
     let mode = |directory: &tempfile::TempDir, mode| {
         let section = Log {
@@ -174,11 +174,11 @@ fn a_full_queue_loses_records_instead_of_blocking() {
     assert!(logging.close(TEST_TIMEOUT));
     assert_eq!(logging.queue().status(), QueueStatus::default());
     let text = std::fs::read_to_string(directory.path().join("patroni.log")).unwrap();
-    let told = format!(
+    let logged = format!(
         "INFO: there is room again\nWARNING: QueueHandler has lost {} log records\n",
         status.lost
     );
-    assert!(text.ends_with(&told), "{text}");
+    assert!(text.ends_with(&logged), "{text}");
 }
 
 #[test]

@@ -139,7 +139,7 @@ mod tests {
     const IDLE: &str = "no action. I am (pg2), a secondary, and following a leader (pg1)";
 
     #[test]
-    fn lock_owner_is_told_only_when_something_happens() {
+    fn lock_owner_is_logged_only_with_an_action() {
         let info = Log::default();
         assert_eq!(sift(&info, &[OWNER, IDLE, OWNER, IDLE]), [IDLE, IDLE]);
         assert_eq!(

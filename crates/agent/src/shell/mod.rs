@@ -127,7 +127,7 @@ struct ServerAddress {
 /// The channels of a reload.
 struct Reloads {
     /// For log and API, which are reconfigured beside the loop.
-    commands: mpsc::UnboundedSender<reconfigure::Order>,
+    commands: mpsc::UnboundedSender<reconfigure::Command>,
     /// The channel for the results of reloads.
     sender: mpsc::UnboundedSender<Reread>,
     receiver: mpsc::UnboundedReceiver<Reread>,
@@ -245,9 +245,9 @@ impl Shell {
 
     /// The API is served from now on.
     pub(crate) fn serve(&mut self, api: ApiServer) {
-        let (reconfigure, orders) = mpsc::unbounded_channel();
+        let (reconfigure, commands) = mpsc::unbounded_channel();
         self.reloads.commands = reconfigure;
-        tokio::spawn(reconfigure::obey(orders, api, self.logging.handle()));
+        tokio::spawn(reconfigure::run(commands, api, self.logging.handle()));
     }
 
     /// Runs until the machine decides to exit.
@@ -298,7 +298,7 @@ impl Shell {
                 let _ = tokio::task::spawn_blocking(move || journal.flush(SHUTDOWN_TIMEOUT)).await;
                 self.watchdog.flush(Instant::now() + SHUTDOWN_TIMEOUT).await;
                 let (done, stopped) = oneshot::channel();
-                let _ = self.reloads.commands.send(reconfigure::Order::Stop(done));
+                let _ = self.reloads.commands.send(reconfigure::Command::Stop(done));
                 let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, stopped).await;
                 // A server that runs on as a primary keeps its fence.
                 if self.machine.global().pause || !self.observations.last.process.is_alive() {

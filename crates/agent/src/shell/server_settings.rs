@@ -76,7 +76,7 @@ impl Shell {
             }
         }
         let local = &self.configuration.effective().local;
-        let _ = self.reloads.commands.send(reconfigure::Order::Settings {
+        let _ = self.reloads.commands.send(reconfigure::Command::Settings {
             log: Box::new(local.log.clone()),
             restapi: Box::new(local.restapi.clone()),
             peers: self.peers.clone(),

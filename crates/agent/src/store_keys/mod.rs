@@ -143,13 +143,13 @@ impl Keys for StoreKeys {
 fn renewal(result: Result<primacy_dcs::Renewal, StoreError>) -> Result<Renewal, KeyError> {
     Ok(match result.map_err(failure)? {
         primacy_dcs::Renewal::Renewed { revision } => Renewal::Renewed(revision),
-        primacy_dcs::Renewal::Lapsed => Renewal::Lost,
+        primacy_dcs::Renewal::Expired => Renewal::Lost,
     })
 }
 
 fn failure(error: StoreError) -> KeyError {
     KeyError {
         text: chain(&error),
-        lease_expired: error.is_lease_lapsed(),
+        lease_expired: error.is_lease_expired(),
     }
 }

@@ -49,7 +49,7 @@ async fn member_keys_do_not_extend_the_leader_lease() {
         // A renewal alone does not restore an expired key.
         assert_eq!(
             leases.renew(false, TTL, soon()).await,
-            RenewalResult::Lapsed
+            RenewalResult::Expired
         );
     }
 }
@@ -72,7 +72,10 @@ async fn lease_adopt_needs_an_existing_key() {
     assert!(store.read(soon()).await.unwrap().leader.is_some());
 
     leases.release(None, soon()).await.unwrap();
-    assert_eq!(leases.renew(true, TTL, soon()).await, RenewalResult::Lapsed);
+    assert_eq!(
+        leases.renew(true, TTL, soon()).await,
+        RenewalResult::Expired
+    );
     assert_eq!(store.read(soon()).await.unwrap().leader, None);
     // A leader that relied on failsafe promises creates the key again.
     assert_eq!(
@@ -224,7 +227,7 @@ async fn a_member_with_nothing_to_write_sends_one_request_per_loop() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_tells_its_position_in_one_request() {
+async fn a_leader_publishes_its_position_in_one_request() {
     let store = Arc::new(Counting {
         store: MemoryStore::new(),
         requests: AtomicU32::new(0),
@@ -240,17 +243,17 @@ async fn a_leader_tells_its_position_in_one_request() {
             .await
             .unwrap()
     );
-    let tell = async |position: u64| {
+    let publish = async |position: u64| {
         let before = store.requests.load(Ordering::Relaxed);
         let status = Status {
             optime: primacy_model::Lsn(position),
             ..Status::default()
         };
-        let told = leases.publish(at(position), Some(status), true, TTL, soon());
-        told.await.unwrap();
+        let reported = leases.publish(at(position), Some(status), true, TTL, soon());
+        reported.await.unwrap();
         store.requests.load(Ordering::Relaxed) - before
     };
-    let told = async || {
+    let reported = async || {
         let cluster = other.read(soon()).await.unwrap();
         let member = cluster.member("pg1").unwrap();
         (
@@ -259,22 +262,22 @@ async fn a_leader_tells_its_position_in_one_request() {
         )
     };
     // The member key has no lease yet.
-    tell(1).await;
+    publish(1).await;
     for position in 2..5 {
-        assert_eq!(tell(position).await, 1);
-        assert_eq!(told().await, (position, position));
+        assert_eq!(publish(position).await, 1);
+        assert_eq!(reported().await, (position, position));
     }
     // The member's position is published already.
     leases
         .publish(at(5), None, true, TTL, soon())
         .await
         .unwrap();
-    assert_eq!(tell(5).await, 1);
-    assert_eq!(told().await, (5, 5));
+    assert_eq!(publish(5).await, 1);
+    assert_eq!(reported().await, (5, 5));
     // Another member leads.
     other.release_leader(&"pg1".into(), soon()).await.unwrap();
-    tell(6).await;
-    assert_eq!(told().await, (5, 6));
+    publish(6).await;
+    assert_eq!(reported().await, (5, 6));
 }
 
 #[tokio::test(start_paused = true)]

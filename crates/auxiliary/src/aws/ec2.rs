@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_told_in_one_line() {
+    fn a_refusal_is_reported_in_one_line() {
         let answer = "<?xml version=\"1.0\"?><Response><Errors><Error><Code>RequestLimitExceeded</Code>\
                       <Message>Request\n limit exceeded.</Message></Error></Errors></Response>";
         let reason = read_refusal(answer).unwrap_or_default();

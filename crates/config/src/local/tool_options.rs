@@ -144,8 +144,8 @@ mod tests {
                 ] {
                     let parsed = ToolOptions::parse(tool, Some(&value));
                     assert_eq!(parsed.options, [], "{value}");
-                    let told = format!("{name} option for {tool} is not allowed");
-                    assert_eq!(parsed.problems, [told]);
+                    let expected = format!("{name} option for {tool} is not allowed");
+                    assert_eq!(parsed.problems, [expected]);
                 }
             }
             let other = ToolOptions::parse(tool, Some(&json!(["no-clean"])));

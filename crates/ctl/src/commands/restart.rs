@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_start_is_told_with_its_reason_and_stops_the_others() {
+    fn a_failed_start_is_reported_with_its_reason_and_stops_the_others() {
         let name = MemberName::new("pg1");
         let outcome = |status, body: &str| {
             let body = body.to_owned();

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_told_what_is_waited_for() {
+    fn the_awaited_condition_is_reported() {
         let a = MemberName::from("a");
         let stopped = changing(Role::StandbyLeader, State::Stopped);
         assert_eq!(

@@ -77,7 +77,7 @@ async fn ask(
     let mut records = Vec::new();
     for (member, answer) in cluster.members.iter().zip(answers) {
         match answer {
-            Ok(told) => records.extend(told),
+            Ok(entries) => records.extend(entries),
             Err(error) => context.console.warn(&format!(
                 "{} is left out: {error}; --file reads its journal, {}-{}.journal, on its host",
                 member.name, target.scope, member.name

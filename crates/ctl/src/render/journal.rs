@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_night_is_told_in_sentences() {
+    fn journal_entries_are_rendered_as_sentences() {
         let merged = night();
         let leaders = merged.leaders();
         let text = merged

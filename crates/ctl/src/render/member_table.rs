@@ -175,10 +175,11 @@ fn columns(
             .map(Column::left),
     );
     // Primacy's columns appear only for a problem or with `--extended`, so that the usual table matches Patroni's.
-    let fence_tells = rows
+    let has_fence_problem = rows
         .iter()
         .any(|row| !matches!(text(row, "Fence"), "" | "armed"));
-    columns.extend((any("Fence") && (extended || fence_tells)).then_some(Column::left("Fence")));
+    columns
+        .extend((any("Fence") && (extended || has_fence_problem)).then_some(Column::left("Fence")));
     columns.extend(any("Hang").then_some(Column::left("Hang")));
     columns.extend(any("Refused logins").then_some(Column::left("Refused logins")));
     columns

@@ -146,10 +146,10 @@ async fn configuration_is_found_where_it_may_be() {
 
 /// Each variable takes precedence over those before it.
 #[tokio::test]
-async fn warnings_are_told_unless_the_level_is_higher() {
+async fn warnings_are_printed_unless_the_level_is_higher() {
     let mut world = World::demo().await;
     let warning = "TIME - WARNING - nosuch is skipped: it is not a member with the role any\n";
-    for (name, level, told) in [
+    for (name, level, printed) in [
         ("LOGLEVEL", "ERROR", ""),
         ("PATRONI_LOGLEVEL", "info", warning),
         ("PATRONI_LOG_LEVEL", "CRITICAL", ""),
@@ -157,6 +157,6 @@ async fn warnings_are_told_unless_the_level_is_higher() {
         world.variables.insert(name.into(), level.into());
         world.answer(200, "restarted successfully");
         let outcome = world.run("restart demo pg1 nosuch --force", "").await;
-        assert_eq!(outcome.errors, told, "{name}={level}");
+        assert_eq!(outcome.errors, printed, "{name}={level}");
     }
 }

@@ -142,7 +142,7 @@ async fn edit_config_prints_what_the_members_will_adjust_or_ignore() {
 }
 
 #[tokio::test]
-async fn edit_config_tells_a_number_from_its_text() {
+async fn edit_config_distinguishes_a_number_from_a_string() {
     let world = World::demo().await;
     let line = "edit-config -s ttl=\"30\" --force";
     let diff = "--- \n+++ \n@@ -5,4 +5,4 @@\n     max_connections: 50\n   use_pg_rewind: true\n retry_timeout: 10\n-ttl: 30\n+ttl: '30'\n";

@@ -113,11 +113,12 @@ async fn members_of_every_group_are_chosen() {
     }
     // The coordinator's settings count.
     world.answer(202, "reload scheduled");
-    let told = world.run("reload demo n1a --force", "").await;
+    let printed = world.run("reload demo n1a --force", "").await;
     assert!(
-        told.output
+        printed
+            .output
             .ends_with("n1a and will be processed within 10 seconds\n"),
-        "{told:?}"
+        "{printed:?}"
     );
 }
 
@@ -133,28 +134,29 @@ async fn dsn_query_and_version_look_into_every_group() {
         let expected = format!("host={host} port=5432\n");
         world.run(line, "").await.is(0, &expected, "");
     }
-    let told = world.run("query -c x -m n2a", "").await;
+    let printed = world.run("query -c x -m n2a", "").await;
     assert!(
-        told.output
+        printed
+            .output
             .ends_with("No connection to member n2a is available\n"),
-        "{told:?}"
+        "{printed:?}"
     );
     for _ in 0..4 {
         world.answer(200, r#"{"patroni": {"version": "4.1.5"}}"#);
     }
     let lines = "n0a: Patroni 4.1.5\nn0b: Patroni 4.1.5\nn1a: Patroni 4.1.5\nn1b: Patroni 4.1.5\n";
-    let told = world.run("version demo", "").await;
-    assert!(told.output.ends_with(lines), "{told:?}");
+    let printed = world.run("version demo", "").await;
+    assert!(printed.output.ends_with(lines), "{printed:?}");
 
     for _ in 0..2 {
         world.answer(200, r#"{"patroni": {"version": "4.1.5"}}"#);
     }
-    let told = world.run("version demo --group 0", "").await;
+    let printed = world.run("version demo --group 0", "").await;
     let lines = "\n\nn0a: Patroni 4.1.5\nn0b: Patroni 4.1.5\n";
-    assert!(told.output.ends_with(lines), "{told:?}");
+    assert!(printed.output.ends_with(lines), "{printed:?}");
     let unreachable = r#"{"conn_url": "postgres://127.0.0.1:1/p"}"#;
     world.put("1/members/n1c", unreachable).await;
-    for (option, told) in [
+    for (option, printed) in [
         ("--group 0", "No connection to member n1c is available"),
         ("--group 1", "Connection refused "),
         ("", "Connection refused "),
@@ -162,7 +164,7 @@ async fn dsn_query_and_version_look_into_every_group() {
         let line = format!("query -c x -m n1c {option}");
         let outcome = world.run(&line, "").await;
         assert!(
-            outcome.output.ends_with(&format!("{told}\n")),
+            outcome.output.ends_with(&format!("{printed}\n")),
             "{outcome:?}"
         );
     }
@@ -196,10 +198,10 @@ async fn switchover_shows_all_groups_and_asks_for_one() {
 async fn whole_clusters_are_demoted_by_their_coordinator() {
     let world = two_groups().await;
     world.answer(401, "no");
-    let told = world.run("demote-cluster --host h --force", "").await;
+    let printed = world.run("demote-cluster --host h --force", "").await;
     assert!(
-        told.output.contains("| n0a ") && told.output.contains("| n1a "),
-        "{told:?}"
+        printed.output.contains("| n0a ") && printed.output.contains("| n1a "),
+        "{printed:?}"
     );
     assert_eq!(
         body(&world.asked()[0]),
@@ -209,12 +211,12 @@ async fn whole_clusters_are_demoted_by_their_coordinator() {
     world
         .put("0/members/n0a", r#"{"role": "standby_leader"}"#)
         .await;
-    let told = world.run("demote-cluster --host h --force", "").await;
-    told.is(1, "", "Error: Cluster is already in the required state\n");
+    let printed = world.run("demote-cluster --host h --force", "").await;
+    printed.is(1, "", "Error: Cluster is already in the required state\n");
 }
 
 #[tokio::test]
-async fn what_groups_have_of_their_own_is_that_of_the_configured_group() {
+async fn commands_for_one_group_use_the_configured_group() {
     let world = two_groups().await;
     for group in [0, 1] {
         let history = format!(r#"[[1,{group},"r","t","x"]]"#);
@@ -261,8 +263,11 @@ async fn switchovers_are_flushed_in_the_coordinators_group() {
     world.run("flush demo switchover", "").await.is(0, none, "");
     world.put("0/failover", request).await;
     world.answer(404, "");
-    let told = "Failed: no switchover is scheduled\n";
-    world.run("flush demo switchover", "").await.is(0, told, "");
+    let printed = "Failed: no switchover is scheduled\n";
+    world
+        .run("flush demo switchover", "")
+        .await
+        .is(0, printed, "");
     // If no member responds, the command writes to the store, and changes only this group's key.
     let alone = world.run("flush demo switchover", "").await;
     for (member, asked) in [("n0a", true), ("n0b", true), ("n1a", false)] {

@@ -25,11 +25,11 @@ async fn reload() {
         &after_table("No changes to apply on member pg1\n"),
         "",
     );
-    for (typed, told) in [("", "Aborted!\n"), ("NO\n", "Error: Aborted reload\n")] {
+    for (typed, printed) in [("", "Aborted!\n"), ("NO\n", "Error: Aborted reload\n")] {
         world
             .run("reload demo", typed)
             .await
-            .is(1, &after_table(question), told);
+            .is(1, &after_table(question), printed);
     }
 }
 

@@ -39,7 +39,7 @@ async fn query() {
             "{usage}'--format': 'xml' is not one of 'pretty', 'tsv', 'json', 'yaml', 'yml'.\n"
         ),
     );
-    for (line, told) in [
+    for (line, printed) in [
         (
             "query -c x -m nope",
             "No connection to member nope is available",
@@ -53,7 +53,7 @@ async fn query() {
         world
             .run(line, "")
             .await
-            .is(0, &format!("TIME\t{told}\n"), "");
+            .is(0, &format!("TIME\t{printed}\n"), "");
     }
     world
         .member(

@@ -209,7 +209,7 @@ async fn flush() {
 }
 
 #[tokio::test]
-async fn flush_of_a_switchover_goes_on_until_a_member_decides() {
+async fn flush_of_a_switchover_continues_until_a_member_decides() {
     let world = World::demo().await;
     for name in ["pg2", "pg3", "pg4"] {
         world.member(name, json!({})).await;
@@ -219,7 +219,7 @@ async fn flush_of_a_switchover_goes_on_until_a_member_decides() {
         .await;
     let request = r#"{"leader":"pg0","scheduled_at":"2040-01-01T00:00:00+00:00"}"#;
     world.put("failover", request).await;
-    for (last, told) in [
+    for (last, printed) in [
         (404, "Failed: no switchover is scheduled\n"),
         (200, "Success: scheduled switchover deleted\n"),
     ] {
@@ -228,7 +228,7 @@ async fn flush_of_a_switchover_goes_on_until_a_member_decides() {
         world.answer(last, "whatever");
         let outcome = world.run("flush demo switchover", "").await;
         let refusals = "Failed: member=pg0, status_code=503, (busy)\nFailed: member=pg2, status_code=401, (no auth header received)\n";
-        outcome.is(0, &format!("{refusals}{told}"), &outcome.errors);
+        outcome.is(0, &format!("{refusals}{printed}"), &outcome.errors);
         assert!(
             outcome
                 .errors

@@ -117,7 +117,7 @@ async fn switchover_refused() {
     );
 
     let differs = "candidate name does not match with sync_standby";
-    for (line, status, body, told) in [
+    for (line, status, body, printed) in [
         ("switchover", 412, differs, "Switchover failed"),
         ("failover --candidate pg1", 412, differs, "Failover failed"),
         (
@@ -135,7 +135,7 @@ async fn switchover_refused() {
     ] {
         world.answer(status, body);
         let outcome = world.run(&format!("{line} --force"), "").await;
-        let end = format!("\n{told}, details: {status}, {body}\n");
+        let end = format!("\n{printed}, details: {status}, {body}\n");
         assert!(outcome.output.ends_with(&end), "{outcome:?}");
         outcome.is(0, &outcome.output, "");
     }
@@ -185,7 +185,7 @@ async fn failover_to_an_asynchronous_member_is_asked_about() {
 
 /// The operator may choose a member that withdrew because its WAL diverged, but not one with a configured `nofailover`.
 #[tokio::test]
-async fn failover_to_a_member_that_withdrew_itself_where_nobody_leads() {
+async fn failover_without_a_leader_to_a_member_that_withdrew() {
     let world = World::empty().await;
     world
         .member(

@@ -76,7 +76,7 @@ async fn pause_and_resume_go_to_another_member_when_the_leader_does_not_answer()
         let config = json!({"pause": paused}).to_string();
         world.put("config", &config).await;
         // The first answer ends the search, also a refusal.
-        for (status, told) in [
+        for (status, printed) in [
             (200, format!("Success: cluster management is {verb}d\n")),
             (
                 503,
@@ -85,7 +85,7 @@ async fn pause_and_resume_go_to_another_member_when_the_leader_does_not_answer()
         ] {
             world.answer(status, "no");
             let outcome = world.run(verb, "").await;
-            outcome.is(0, &told, &outcome.errors);
+            outcome.is(0, &printed, &outcome.errors);
             let end = "WARNING - Member pg0 is not accessible\n";
             assert!(outcome.errors.ends_with(end), "{outcome:?}");
             assert_eq!(
@@ -197,8 +197,8 @@ async fn demote_and_promote() {
     let standby = json!({"conn_url": "postgres://10.0.0.11:15432/p", "state": "running", "role": "standby_leader"});
     world.then("members/pg0", &standby.to_string());
     let demoted = world.run(line, "y\n").await;
-    let told = format!("{question}TIME cluster is successfully demoted\n+ Cluster: demo (");
-    assert!(demoted.output.starts_with(&told), "{demoted:?}");
+    let printed = format!("{question}TIME cluster is successfully demoted\n+ Cluster: demo (");
+    assert!(demoted.output.starts_with(&printed), "{demoted:?}");
 
     world.asked();
     world.member("pg0", json!({"role": "standby_leader"})).await;
@@ -233,9 +233,9 @@ async fn demotion_and_promotion_fail_when_the_leader_does_not_answer() {
         let silent = json!({"role": role, "api_url": "http://127.0.0.1:1/patroni"});
         world.member("pg0", silent).await;
         let failed = world.run(line, "").await;
-        let told = format!("Error: Failed to {verb} demo cluster: ");
+        let printed = format!("Error: Failed to {verb} demo cluster: ");
         // Here the beginning is not repeated.
-        let error = failed.errors.strip_prefix(&told).unwrap_or_default();
+        let error = failed.errors.strip_prefix(&printed).unwrap_or_default();
         assert!(
             error.starts_with("cannot connect to ") && error.lines().count() == 1,
             "{failed:?}"

@@ -24,43 +24,48 @@ async fn why() {
         ),
     );
     world.answer(200, &format!("[{}]", entry("pg1", 2, "pg0 leads", led)));
-    let told = world
+    let printed = world
         .run_as(Program::Primacy, "why pg1 --at 2040-01-01T02:00:30Z", "")
         .await;
     let mut asked = world.asked();
     asked.sort();
     let request = "GET /journal?limit=2000&until=2040-01-01T02:01:30Z";
     assert_eq!(asked, [request, request]);
-    assert_eq!(told.errors, "");
+    assert_eq!(printed.errors, "");
     for expected in [
         "pg0 by 2040-01-01",
         "pg1 lags: 2097152 > maximum_lag_on_failover 1048576 [switchover.lag]",
     ] {
-        assert!(told.output.contains(expected), "{}", told.output);
+        assert!(printed.output.contains(expected), "{}", printed.output);
     }
 
     // One member is unreachable, and one runs Patroni.
     world.answer(200, r#"{"state": "running"}"#);
-    let told = world
+    let printed = world
         .run_as(Program::Primacy, "why --since 02:00", "")
         .await;
-    assert_eq!(told.output, "No journal entries for this period.\n");
+    assert_eq!(printed.output, "No journal entries for this period.\n");
     assert!(
-        told.errors
+        printed
+            .errors
             .contains("is left out: it answers with status 200 and no journal"),
         "{}",
-        told.errors
+        printed.errors
     );
-    assert!(told.errors.contains("demo-pg1.journal"), "{}", told.errors);
+    assert!(
+        printed.errors.contains("demo-pg1.journal"),
+        "{}",
+        printed.errors
+    );
 
     // Read a file with a torn last line, without contacting any member.
     let path = world.directory.path().join("demo-pg0.journal");
     let whole = entry("pg0", 1, "the agent begins", "");
     std::fs::write(&path, format!("{whole}\n{}", &whole[..40])).unwrap();
     let line = format!("why --cluster other -f json --file {}", path.display());
-    let told = world.run_as(Program::Primacy, &line, "").await;
-    let rows: Value = serde_json::from_str(&told.output).unwrap();
-    assert_eq!(rows.as_array().map(Vec::len), Some(1), "{}", told.output);
+    let printed = world.run_as(Program::Primacy, &line, "").await;
+    let rows: Value = serde_json::from_str(&printed.output).unwrap();
+    assert_eq!(rows.as_array().map(Vec::len), Some(1), "{}", printed.output);
 
     let refused = world
         .run_as(Program::Primacy, "why --at yesterday", "")

@@ -166,7 +166,7 @@ pub async fn hanging_leader(fixture: &dyn Fixture) {
             });
             match renewal.await {
                 Ok(Renewal::Renewed { .. }) => valid_until = Some(sent + ttl),
-                Ok(Renewal::Lapsed) => valid_until = None,
+                Ok(Renewal::Expired) => valid_until = None,
                 Err(_) => {}
             }
             let read = within(SHORT_TIMEOUT, "a read", |deadline| {
@@ -228,7 +228,7 @@ pub async fn leader_loss(fixture: &dyn Fixture) {
     let kept = value(&*writer, &format!("{base}-leased")).await.is_some();
     assert!(
         kept || renewed.elapsed() >= ttl,
-        "a lease lapsed with the leader, before its time"
+        "a lease expired early when the leader was lost"
     );
     fixture.restore().await;
     until_writable(fixture, &*watcher, &format!("{prefix}~end")).await;
@@ -367,7 +367,7 @@ async fn check_outcomes(
             let there = entries.iter().any(|entry| entry.key == *key);
             match answer {
                 Ok(Outcome::Done(_)) => assert!(there, "{key} was written and is lost"),
-                Ok(Outcome::ConditionFailed) => panic!("{key} was written by nobody else"),
+                Ok(Outcome::ConditionFailed) => panic!("{key} was written by no other client"),
                 Err(StoreError::Unknown { .. }) => {}
                 Err(error) => assert!(!there, "{key} is there in spite of: {error}"),
             }

@@ -12,7 +12,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Keys vanish with their lease and not before; renewing keeps them; an expired lease stays expired.
 pub async fn leases(fixture: &dyn Fixture) {
-    lapse(fixture).await;
+    expiry(fixture).await;
     renewal(fixture).await;
     revocation(fixture).await;
     other_lease(fixture).await;
@@ -41,8 +41,8 @@ async fn renew(store: &dyn Store, lease: &Session) -> Renewal {
 }
 
 /// Without renewals the key is deleted, but not early, and the owner learns of the expiry.
-async fn lapse(fixture: &dyn Fixture) {
-    let (owner, other, key) = (fixture.client(0), fixture.client(1), scratch("lapse"));
+async fn expiry(fixture: &dyn Fixture) {
+    let (owner, other, key) = (fixture.client(0), fixture.client(1), scratch("expiry"));
     let lease = grant(fixture, &*owner).await;
     done(&*owner, put_leased(&key, "alive", &lease)).await;
     assert!(fixture.shows(&read(&*other, &key).await[0], &lease));
@@ -60,17 +60,17 @@ async fn lapse(fixture: &dyn Fixture) {
     }
     assert!(
         begin.elapsed() >= fixture.ttl(),
-        "lapsed after {:?} already",
+        "expired after {:?} already",
         begin.elapsed()
     );
-    assert_eq!(renew(&*owner, &lease).await, Renewal::Lapsed);
+    assert_eq!(renew(&*owner, &lease).await, Renewal::Expired);
     let error = owner
         .write(put_leased(&key, "again", &lease), soon())
         .await
         .unwrap_err();
     assert!(
-        error.is_lease_lapsed(),
-        "a put on a lapsed lease must say so, not: {error}"
+        error.is_lease_expired(),
+        "a put on an expired lease must report that, not: {error}"
     );
     assert_eq!(value(&*other, &key).await, None);
     owner
@@ -123,7 +123,7 @@ async fn revocation(fixture: &dyn Fixture) {
         [format!("{base}/kept")],
         "a lease takes its keys with it and no others"
     );
-    assert_eq!(renew(&*store, &lease).await, Renewal::Lapsed);
+    assert_eq!(renew(&*store, &lease).await, Renewal::Expired);
     store
         .revoke_lease(&kept, soon())
         .await

@@ -39,9 +39,9 @@ pub async fn watches(fixture: &dyn Fixture) {
         WatchEvent::Put(entry) => assert!(fixture.shows(&entry, &lease)),
         other => panic!("{other:?} instead of a put"),
     }
-    let lapse = next(&mut watch, fixture.ttl() + fixture.recovery_timeout()).await;
+    let expiry = next(&mut watch, fixture.ttl() + fixture.recovery_timeout()).await;
     let gone = WatchEvent::Delete { key: key.clone() };
-    assert_eq!(lapse, gone, "a lapse is a deletion");
+    assert_eq!(expiry, gone, "an expiry is a deletion");
 
     for number in 0..20 {
         let version = done(
@@ -68,7 +68,7 @@ pub async fn watches(fixture: &dyn Fixture) {
             match timeout(fixture.recovery_timeout(), watch.recv()).await {
                 Ok(Some(WatchEvent::Reached(revision))) => reached = Some(revision),
                 Ok(Some(_)) => {}
-                _ => panic!("the watch does not tell how far it has got"),
+                _ => panic!("the watch reports no revision"),
             }
         }
         assert_eq!(reached, Some(last));

@@ -73,7 +73,7 @@ pub async fn transactions(fixture: &dyn Fixture) {
         .write_all(&conditions, &without_lease, soon())
         .await
         .expect_err("the lease is gone");
-    assert!(refused.is_lease_lapsed(), "{refused}");
+    assert!(refused.is_lease_expired(), "{refused}");
     let values = async || {
         let entries = read(&*fixture.client(1), &key).await;
         let entries = entries.into_iter().map(|entry| {
@@ -122,8 +122,8 @@ async fn create_only(fixture: &dyn Fixture) {
     assert_eq!(entries[0].lease, None);
     done(&*store, delete(&key, Condition::Always)).await;
     done(&*store, delete(&key, Condition::Always)).await;
-    let anew = done(&*store, put(&key, "", Condition::Absent)).await;
-    assert_ne!(anew, version, "a version is never used again");
+    let recreated = done(&*store, put(&key, "", Condition::Absent)).await;
+    assert_ne!(recreated, version, "a version is never used again");
     assert_eq!(
         value(&*store, &key).await.as_deref(),
         Some(""),
@@ -184,7 +184,7 @@ async fn held_by(fixture: &dyn Fixture) {
     assert_eq!(
         nobody,
         Outcome::ConditionFailed,
-        "an absent key is held by nobody"
+        "an absent key has no holder"
     );
     done(&*store, put(&leader, "me", Condition::Absent)).await;
     done(&*store, put(&status, "1", held("me"))).await;
@@ -223,8 +223,8 @@ async fn both(fixture: &dyn Fixture) {
         .revoke_lease(&lease, soon())
         .await
         .expect("the end of the lease");
-    let lapsed = both("3").await.expect_err("the lease is gone");
-    assert!(lapsed.is_lease_lapsed(), "{lapsed}");
+    let expired = both("3").await.expect_err("the lease is gone");
+    assert!(expired.is_lease_expired(), "{expired}");
     assert_eq!(value(&*store, &member).await, None);
 }
 

@@ -151,7 +151,7 @@ impl Api {
                         return Err(StoreError::Refused {
                             store: KIND,
                             reason,
-                            lease_lapsed: false,
+                            lease_expired: false,
                         });
                     }
                     Err(Failure::MaybeDone(reason)) if repeat == Repeat::Never => {
@@ -189,7 +189,7 @@ impl Api {
             let response = self
                 .call(Method::PUT, "/txn", &body, Repeat::Never, deadline)
                 .await?;
-            let (reason, lease_lapsed) = match transaction.outcome(&response.json()) {
+            let (reason, lease_expired) = match transaction.outcome(&response.json()) {
                 Ok(outcome) => return Ok(outcome),
                 Err(Refusal::Locked(reason)) => {
                     if let Some(next) = backoff.next_round(deadline) {
@@ -204,7 +204,7 @@ impl Api {
             return Err(StoreError::Refused {
                 store: KIND,
                 reason: format!("{}: {reason}", self.address),
-                lease_lapsed,
+                lease_expired,
             });
         }
     }

@@ -308,7 +308,7 @@ impl Store for Consul {
                 created.map_err(|minimum| StoreError::Refused {
                     store: KIND,
                     reason: format!("no session can have a time to live of {minimum:?}"),
-                    lease_lapsed: false,
+                    lease_expired: false,
                 })
             }
         }
@@ -341,7 +341,7 @@ impl Store for Consul {
                     Err(StoreError::Unavailable { store, reason })
                 }
                 Err(error) => Err(error),
-                Ok(answer) if answer.status == StatusCode::NOT_FOUND => Ok(Renewal::Lapsed),
+                Ok(answer) if answer.status == StatusCode::NOT_FOUND => Ok(Renewal::Expired),
                 Ok(_) => Ok(Renewal::Renewed { revision: None }),
             };
         }

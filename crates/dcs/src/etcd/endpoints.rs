@@ -147,11 +147,11 @@ impl Endpoints {
     }
 
     /// Whether to check all endpoints now. The caller must report the result to [`Endpoints::checked`].
-    pub(crate) fn claim_check(&self, nobody_answers: bool) -> bool {
+    pub(crate) fn claim_check(&self, is_unreachable: bool) -> bool {
         let mut state = self.state();
         let due = state
             .check_due
-            .is_some_and(|due| nobody_answers || due <= Instant::now());
+            .is_some_and(|due| is_unreachable || due <= Instant::now());
         if due {
             state.check_due = None;
         }

@@ -94,7 +94,7 @@ pub(crate) enum Failure {
     /// that was restored.
     OtherStore(String),
     /// Nothing was done, and other endpoints would refuse too.
-    Refused { reason: String, lease_lapsed: bool },
+    Refused { reason: String, lease_expired: bool },
 }
 
 impl Failure {
@@ -196,11 +196,11 @@ impl<A: Api> Pool<A> {
         repeat: Repeat,
         result: Result<A::Answer, Failure>,
     ) -> ControlFlow<Result<A::Answer, StoreError>, Failure> {
-        let refused = |reason, lease_lapsed| {
+        let refused = |reason, lease_expired| {
             ControlFlow::Break(Err(StoreError::Refused {
                 store: A::KIND,
                 reason,
-                lease_lapsed,
+                lease_expired,
             }))
         };
         let failure = match result {
@@ -210,8 +210,8 @@ impl<A: Api> Pool<A> {
             }
             Err(Failure::Refused {
                 reason,
-                lease_lapsed,
-            }) => return refused(reason, lease_lapsed),
+                lease_expired,
+            }) => return refused(reason, lease_expired),
             Err(Failure::NotPermitted(reason)) => return refused(reason, false),
             // Retry authentication failures too: any change of a user or role invalidates all JWT tokens, even a new one.
             Err(failure) => failure,
@@ -258,13 +258,13 @@ impl<A: Api> Pool<A> {
 
     /// Checks in the background which endpoints respond, which members there are, and which releases they run, if it is
     /// time for that.
-    fn check_endpoints(self: &Arc<Self>, nobody_answers: bool) {
-        if !self.endpoints.claim_check(nobody_answers) {
+    fn check_endpoints(self: &Arc<Self>, is_unreachable: bool) {
+        if !self.endpoints.claim_check(is_unreachable) {
             return;
         }
         let pool = Arc::clone(self);
         tokio::spawn(async move {
-            if nobody_answers {
+            if is_unreachable {
                 // The endpoints may have moved.
                 let _ = pool.discover(Instant::now() + CHECK_TIMEOUT).await;
             }

@@ -264,7 +264,7 @@ fn read_answer(endpoint: &str, answer: &HttpAnswer) -> Result<Answer, Failure> {
                 "{endpoint} answers {status}; check username and password in the section etcd, and that a role of this user may \
                  read and write the cluster's keys"
             ),
-            lease_lapsed: false,
+            lease_expired: false,
         });
     }
     let result = match read_error(&body) {
@@ -274,7 +274,7 @@ fn read_answer(endpoint: &str, answer: &HttpAnswer) -> Result<Answer, Failure> {
             return Err(match is_definite {
                 true => Failure::Refused {
                     reason,
-                    lease_lapsed: false,
+                    lease_expired: false,
                 },
                 false => Failure::MaybeDone(reason),
             });

@@ -177,7 +177,7 @@ impl Etcd2 {
         left(self).map(seconds).ok_or_else(|| StoreError::Refused {
             store: KIND,
             reason: "the lease has expired".into(),
-            lease_lapsed: true,
+            lease_expired: true,
         })
     }
 
@@ -355,7 +355,7 @@ impl Store for Etcd2 {
             .get(lease)
             .map(|lease| (lease.ttl, lease.ends, lease.keys.clone()))
         else {
-            return Ok(Renewal::Lapsed);
+            return Ok(Renewal::Expired);
         };
         if keys.is_empty() {
             self.check_quorum(deadline).await?;
@@ -387,7 +387,7 @@ impl Store for Etcd2 {
         if is_over || (lost > 0 && kept == 0) {
             // Keys that cannot be deleted now expire by themselves.
             let _ = self.revoke_lease(lease, deadline).await;
-            return Ok(Renewal::Lapsed);
+            return Ok(Renewal::Expired);
         }
         self.leases().prolong(lease, now + ttl);
         Ok(Renewal::Renewed { revision: None })
@@ -407,7 +407,7 @@ impl Store for Etcd2 {
             return Err(StoreError::Refused {
                 store: KIND,
                 reason: format!("{prefix} is no directory"),
-                lease_lapsed: false,
+                lease_expired: false,
             });
         }
         let request = Request::delete(prefix).with("recursive", "true");

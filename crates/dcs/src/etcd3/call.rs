@@ -121,7 +121,7 @@ impl Gateway {
                 let reason = format!("{url} answers {status}; {CHECK_LOGIN}");
                 Err(Failure::Refused {
                     reason,
-                    lease_lapsed: false,
+                    lease_expired: false,
                 })
             }
             (status, _) => Err(Failure::MaybeDone(format!("{url} answers {status}"))),
@@ -151,7 +151,7 @@ impl Gateway {
             }
             meaning => Failure::Refused {
                 reason,
-                lease_lapsed: meaning == Meaning::NoLease,
+                lease_expired: meaning == Meaning::NoLease,
             },
         }
     }
@@ -214,7 +214,7 @@ impl Gateway {
                 Meaning::NotDone | Meaning::MaybeDone => Err(Failure::NotDone(reason)),
                 _ => Err(Failure::Refused {
                     reason: format!("{reason}; {CHECK_LOGIN}"),
-                    lease_lapsed: false,
+                    lease_expired: false,
                 }),
             };
         }

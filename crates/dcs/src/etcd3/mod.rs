@@ -179,7 +179,7 @@ impl Store for Etcd3 {
                 (answer, now.revision)
             };
             return Ok(match wire::number(&answer["TTL"]) {
-                0 => Renewal::Lapsed,
+                0 => Renewal::Expired,
                 _ => Renewal::Renewed {
                     revision: Some(Version(revision)),
                 },
@@ -190,7 +190,7 @@ impl Store for Etcd3 {
     async fn revoke_lease(&self, lease: &Session, deadline: Instant) -> Result<(), StoreError> {
         let (path, body) = (self.pool.api.revoke_path(), json!({"ID": lease.0}));
         match self.call(path, &body, Repeat::Freely, deadline).await {
-            Err(error) if !error.is_lease_lapsed() => Err(error),
+            Err(error) if !error.is_lease_expired() => Err(error),
             _ => Ok(()),
         }
     }

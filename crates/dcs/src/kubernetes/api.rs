@@ -358,7 +358,7 @@ pub(super) fn refused(reason: String) -> StoreError {
     StoreError::Refused {
         store: KIND,
         reason,
-        lease_lapsed: false,
+        lease_expired: false,
     }
 }
 

@@ -484,7 +484,7 @@ impl Shared {
                 return Err(StoreError::Refused {
                     store: KIND,
                     reason: "the lease has expired".into(),
-                    lease_lapsed: true,
+                    lease_expired: true,
                 });
             };
             let record = before.successor(place.slot, value, lease, ttl);
@@ -524,12 +524,12 @@ impl Shared {
     async fn renew(&self, lease: &Session, deadline: Instant) -> Result<Renewal, StoreError> {
         let begun = Instant::now();
         if !self.leases.is_alive(lease) {
-            return Ok(Renewal::Lapsed);
+            return Ok(Renewal::Expired);
         }
         for held in self.leases.held(lease) {
             if !self.renew_key(lease, held, deadline).await? {
                 self.leases.revoke(lease);
-                return Ok(Renewal::Lapsed);
+                return Ok(Renewal::Expired);
             }
         }
         self.leases.renewed(lease, begun);

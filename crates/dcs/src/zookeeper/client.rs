@@ -27,7 +27,7 @@ pub(super) enum Failure {
     MaybeDone(String),
     Refused(String),
     /// The session of the lease has ended.
-    Lapsed,
+    Expired,
 }
 
 impl Failure {
@@ -35,7 +35,7 @@ impl Failure {
     pub(super) fn of_code(code: i32, server: &HostPort, subject: &str) -> Self {
         let name = error::name(code);
         match code {
-            error::SESSION_EXPIRED => Failure::Lapsed,
+            error::SESSION_EXPIRED => Failure::Expired,
             error::NO_AUTH => Failure::Refused(format!(
                 "{server} answers {name} for {subject}: check auth_data, the client certificate, and the node's ACL"
             )),
@@ -102,7 +102,7 @@ impl Attempts {
                 });
             }
             Failure::Refused(reason) => return Err(self.refused(reason, false)),
-            Failure::Lapsed => return Err(self.refused("the session has expired".into(), true)),
+            Failure::Expired => return Err(self.refused("the session has expired".into(), true)),
         };
         tracing::debug!(%reason, "ZooKeeper did not answer");
         let next = match self.immediate.checked_sub(1) {
@@ -123,11 +123,11 @@ impl Attempts {
         Ok(())
     }
 
-    fn refused(&self, reason: String, lease_lapsed: bool) -> StoreError {
+    fn refused(&self, reason: String, lease_expired: bool) -> StoreError {
         StoreError::Refused {
             store: self.store,
             reason,
-            lease_lapsed,
+            lease_expired,
         }
     }
 }
@@ -179,7 +179,7 @@ impl Client {
         StoreError::Refused {
             store: self.section(),
             reason,
-            lease_lapsed: false,
+            lease_expired: false,
         }
     }
 
@@ -244,7 +244,7 @@ impl Client {
         opened: Result<Connection, OpenError>,
     ) -> Result<Connection, Failure> {
         opened.map_err(|error| match error {
-            OpenError::Expired => Failure::Lapsed,
+            OpenError::Expired => Failure::Expired,
             OpenError::Refused(reason) => Failure::Refused(reason),
             OpenError::Failed(reason) => {
                 self.avoid(server);
@@ -284,7 +284,7 @@ impl Client {
         result: Result<T, Failure>,
     ) -> Result<T, Failure> {
         let failure = match result {
-            Err(Failure::Lapsed) => Failure::NotDone("the session has expired".into()),
+            Err(Failure::Expired) => Failure::NotDone("the session has expired".into()),
             Err(failure @ (Failure::NotDone(_) | Failure::MaybeDone(_))) => failure,
             result => return result,
         };

@@ -93,15 +93,15 @@ impl Leases {
         deadline: Instant,
     ) -> Result<Renewal, StoreError> {
         let Some(lease) = self.lease(id) else {
-            return Ok(Renewal::Lapsed);
+            return Ok(Renewal::Expired);
         };
         let mut attempts = self.client.attempts(deadline);
         loop {
             match self.renew_once(&lease, attempts.limit()).await {
                 Ok(()) => return Ok(Renewal::Renewed { revision: None }),
-                Err(Failure::Lapsed) => {
+                Err(Failure::Expired) => {
                     self.all().remove(id);
-                    return Ok(Renewal::Lapsed);
+                    return Ok(Renewal::Expired);
                 }
                 Err(failure) => attempts.after(failure).await?,
             }
@@ -129,12 +129,12 @@ impl Leases {
         let (opened, confirmed) = tokio::join!(opening, confirm(&shared, limit));
         self.client.finish(&shared, confirmed).await?;
         match opened {
-            Err(Failure::Lapsed) => {
+            Err(Failure::Expired) => {
                 // A leader that was deposed meanwhile may report a live session as expired. The shared connection is older than that
                 // response, so if it reaches a quorum now, the response came from the current leader.
                 let confirmed = confirm(&shared, limit).await;
                 self.client.finish(&shared, confirmed).await?;
-                Err(Failure::Lapsed)
+                Err(Failure::Expired)
             }
             Err(failure @ Failure::NotDone(_)) => {
                 self.client.leave(&shared).await;
@@ -148,7 +148,7 @@ impl Leases {
         let mut attempts = self.client.attempts(deadline);
         loop {
             match self.revoke_once(id, attempts.limit()).await {
-                Ok(()) | Err(Failure::Lapsed) => {
+                Ok(()) | Err(Failure::Expired) => {
                     self.all().remove(id);
                     return Ok(());
                 }
@@ -159,7 +159,7 @@ impl Leases {
 
     async fn revoke_once(&self, id: &Session, limit: Limit) -> Result<(), Failure> {
         let mut slot = self.connection(id, limit).await?;
-        let connection = slot.take().ok_or(Failure::Lapsed)?;
+        let connection = slot.take().ok_or(Failure::Expired)?;
         let closed = connection
             .call(operation::CLOSE_SESSION, Vec::new(), limit)
             .await;
@@ -178,7 +178,7 @@ impl Leases {
         id: &Session,
         limit: Limit,
     ) -> Result<OwnedMutexGuard<Option<Connection>>, Failure> {
-        let lease = self.lease(id).ok_or(Failure::Lapsed)?;
+        let lease = self.lease(id).ok_or(Failure::Expired)?;
         let locked = Arc::clone(&lease.connection).lock_owned();
         let late = |_| Failure::NotDone("another request on the same lease is not answered".into());
         let mut slot = timeout_at(limit.response(), locked).await.map_err(late)?;

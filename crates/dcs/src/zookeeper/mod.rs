@@ -182,7 +182,7 @@ impl ZooKeeper {
         limit: Limit,
     ) -> Result<Outcome, Failure> {
         let mut slot = self.leases.connection(lease, limit).await?;
-        let connection = slot.take().ok_or(Failure::Lapsed)?;
+        let connection = slot.take().ok_or(Failure::Expired)?;
         let outcome = self.transact_on(&connection, transaction, limit).await;
         match outcome {
             Ok(_) | Err(Failure::Refused(_)) => *slot = Some(connection),

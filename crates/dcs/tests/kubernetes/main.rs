@@ -320,13 +320,13 @@ async fn leases_expire() {
     let renewal = old
         .renew_leader(&pg1, &lease, None, |_| false, soon())
         .await;
-    assert_eq!(renewal.unwrap(), Renewal::Lapsed);
+    assert_eq!(renewal.unwrap(), Renewal::Expired);
 
     let next = followers[0].grant_lease(TTL, soon()).await.unwrap();
     done(followers[0].claim_initialize(&next, soon()).await);
     assert_eq!(
         old.renew_lease(&claim, soon()).await.unwrap(),
-        Renewal::Lapsed
+        Renewal::Expired
     );
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use primacy_model::{CitusGroup, Cluster, Member, Role, State};
 
-use super::topology::{Change, NodeAddress, NodeRole, Registered, Row, Wanted, transition};
+use super::topology::{Change, DesiredGroup, NodeAddress, NodeRole, Registered, Row, transition};
 use super::{CitusEvent, CitusNotification};
 use crate::Moment;
 
@@ -36,15 +36,15 @@ pub struct CitusCoordinator {
 #[derive(Clone, Debug)]
 struct Task {
     group: CitusGroup,
-    wanted: Wanted,
+    wanted: DesiredGroup,
     event: CitusEvent,
     cooldown: Duration,
-    told: Option<Told>,
+    reply: Option<PendingReply>,
 }
 
 /// The request of a group's leader that caused a task.
 #[derive(Clone, Copy, Debug)]
-struct Told {
+struct PendingReply {
     /// Identifies the request to answer.
     id: u64,
     /// Maximum time that the transaction may stay open.
@@ -119,7 +119,7 @@ impl CitusCoordinator {
             wanted,
             event: news.event,
             cooldown: news.cooldown,
-            told: Some(Told {
+            reply: Some(PendingReply {
                 id,
                 timeout: news.timeout,
             }),
@@ -137,14 +137,14 @@ impl CitusCoordinator {
             let settled =
                 *group == CitusGroup::COORDINATOR || cluster.leader_member().is_some_and(leads);
             // A notification from the group's leader is more recent than the member keys.
-            let told = self
+            let is_notified = self
                 .tasks
                 .iter()
-                .any(|task| task.group == *group && task.told.is_some());
+                .any(|task| task.group == *group && task.reply.is_some());
             let open = self.open.as_ref();
             let waits = open.is_some_and(|open| open.group == *group && now < open.until);
             if settled
-                && !told
+                && !is_notified
                 && !waits
                 && let Some(wanted) = wanted(cluster, false)
             {
@@ -153,7 +153,7 @@ impl CitusCoordinator {
                     wanted,
                     event: CitusEvent::AfterPromote,
                     cooldown: COOLDOWN,
-                    told: None,
+                    reply: None,
                 });
             }
         }
@@ -166,7 +166,7 @@ impl CitusCoordinator {
             .iter_mut()
             .find(|other| other.group == task.group)
         {
-            Some(other) => mem::replace(other, task).told.map(|told| told.id),
+            Some(other) => mem::replace(other, task).reply.map(|reply| reply.id),
             None => {
                 self.tasks.push(task);
                 None
@@ -209,9 +209,9 @@ impl CitusCoordinator {
             let ends = task.event == CitusEvent::AfterPromote;
             let is_open = self.open.is_some();
             if changes.is_empty() && !(is_open && ends) {
-                if let Some(told) = task.told {
+                if let Some(reply) = task.reply {
                     return Some(Work {
-                        answers: Some(told.id),
+                        answers: Some(reply.id),
                         ..Work::of(task.group, Vec::new())
                     });
                 }
@@ -226,10 +226,10 @@ impl CitusCoordinator {
                 work.statements
                     .extend((begins || is_open).then_some(Statement::Commit));
             } else {
-                work.leaves_open = Some(task.told.map_or(COOLDOWN, |told| told.timeout));
+                work.leaves_open = Some(task.reply.map_or(COOLDOWN, |reply| reply.timeout));
             }
             work.cooldown = task.cooldown;
-            work.answers = task.told.map(|told| told.id);
+            work.answers = task.reply.map(|reply| reply.id);
             return Some(work);
         }
     }
@@ -291,7 +291,7 @@ impl CitusCoordinator {
         let tasks = mem::take(self).tasks;
         tasks
             .into_iter()
-            .filter_map(|task| Some(task.told?.id))
+            .filter_map(|task| Some(task.reply?.id))
             .collect()
     }
 
@@ -332,7 +332,7 @@ impl Registered {
 }
 
 /// Returns the desired nodes of a group: its leader, and as secondaries the running members without `noloadbalance`.
-fn wanted(group: &Cluster, paused: bool) -> Option<Wanted> {
+fn wanted(group: &Cluster, paused: bool) -> Option<DesiredGroup> {
     let address = |member: &Member| NodeAddress::of_url(member.data.conn_url.as_deref()?);
     let leader = group.leader_member()?;
     let primary = address(leader)?;
@@ -345,7 +345,7 @@ fn wanted(group: &Cluster, paused: bool) -> Option<Wanted> {
         .filter_map(address)
         .filter(|address| *address != primary)
         .collect();
-    Some(Wanted {
+    Some(DesiredGroup {
         primary,
         paused,
         secondaries,

@@ -13,7 +13,7 @@ use primacy_model::{CitusGroup, MemberName, SlotKind};
 use crate::{DemotionMode, Job, StopReason};
 
 pub use coordinator::{CitusCoordinator, NodeRow, Outcome, Statement, Work};
-pub use topology::{Change, NodeAddress, NodeRole, Registered, Row, Wanted, transition};
+pub use topology::{Change, DesiredGroup, NodeAddress, NodeRole, Registered, Row, transition};
 
 /// An event that a worker group's leader reports to the coordinator group's leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -61,7 +61,7 @@ pub struct Registered {
 
 /// The desired rows of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct DesiredGroup {
     /// The leader.
     pub primary: NodeAddress,
     /// The primary is about to stop, so clients must wait.
@@ -91,7 +91,7 @@ pub enum Change {
 
 /// Returns the changes from `registered` to `wanted` that are possible in one transaction. A later call finds the rest. `in_step` is true
 /// if the transaction has not changed a primary's row yet.
-pub fn transition(registered: &Registered, wanted: &Wanted, in_step: bool) -> Vec<Change> {
+pub fn transition(registered: &Registered, wanted: &DesiredGroup, in_step: bool) -> Vec<Change> {
     let mut changes = Vec::new();
     let mut added: BTreeSet<&NodeAddress> = wanted
         .secondaries
@@ -236,8 +236,8 @@ mod tests {
         }
     }
 
-    fn wanted(primary: &str, secondaries: &[&str]) -> Wanted {
-        Wanted {
+    fn wanted(primary: &str, secondaries: &[&str]) -> DesiredGroup {
+        DesiredGroup {
             primary: at(primary.trim_end_matches('!')),
             paused: primary.ends_with('!'),
             secondaries: secondaries.iter().map(|host| at(host)).collect(),
@@ -376,7 +376,7 @@ mod tests {
         }
     }
 
-    fn any_wanted() -> impl Strategy<Value = Wanted> {
+    fn any_wanted() -> impl Strategy<Value = DesiredGroup> {
         let hosts = prop::sample::select(vec!["a", "b", "c", "d", "e"]);
         let secondaries = prop::collection::vec(hosts.clone(), 0..4);
         (hosts, any::<bool>(), secondaries).prop_map(|(primary, paused, secondaries)| {

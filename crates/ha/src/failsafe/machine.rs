@@ -215,8 +215,8 @@ impl Machine {
     fn slot_positions(&self, now: Moment) -> Option<BTreeMap<String, Lsn>> {
         let (wal, cluster) = (self.server.wal.as_ref()?, self.last_healthy.as_ref()?);
         let mut seen = self.memory.slots.seen.clone();
-        let told = slots::published(&self.local, wal, cluster, &self.global, &mut seen, now);
-        Some(told.slots)
+        let published = slots::published(&self.local, wal, cluster, &self.global, &mut seen, now);
+        Some(published.slots)
     }
 
     pub(crate) fn members_answered(
@@ -279,13 +279,13 @@ impl Machine {
             self.memory.failsafe.promise = None;
         }
         self.asking.last = None;
-        self.asking.lapsed = false;
+        self.asking.found_no_lock = false;
     }
 
     /// Returns whether promises keep the leadership after a renewal has found no lock. They do so once, and the next renewal creates the key.
     pub(crate) fn survives_expiry(&mut self, now: Moment) -> bool {
-        let survives = self.failsafe_holds(now) && !self.asking.lapsed;
-        self.asking.lapsed = survives;
+        let survives = self.failsafe_holds(now) && !self.asking.found_no_lock;
+        self.asking.found_no_lock = survives;
         if survives {
             self.heartbeat.next_renewal = now;
         }
@@ -294,7 +294,7 @@ impl Machine {
 
     /// Records that the state of the lock is unknown.
     pub(crate) fn forget_expiry(&mut self) {
-        self.asking.lapsed = false;
+        self.asking.found_no_lock = false;
     }
 
     /// Another member asks this one to promise not to take over.

@@ -277,7 +277,7 @@ pub(crate) fn others_may_have_promised(
         return Err(NeedsPeerReports(members));
     };
     let answer = |name: &MemberName| peers.get(name).and_then(Option::as_ref);
-    let tells = others().find_map(|(name, _)| {
+    let evidence = others().find_map(|(name, _)| {
         let peer = answer(name)?;
         let how = match peer {
             peer if !peer.in_recovery => "is a primary",
@@ -287,7 +287,7 @@ pub(crate) fn others_may_have_promised(
         Some(format!("{name} {how}"))
     });
     let silent = others().find(|(name, _)| answer(name).is_none());
-    let danger = match (tells, silent) {
+    let danger = match (evidence, silent) {
         (Some(text), _) => Some(text),
         // Every member's promise is needed: one that gave none is enough, unless all of them may have forgotten.
         (None, Some((name, _))) if young || others().all(|(name, _)| answer(name).is_none()) => {
@@ -310,7 +310,7 @@ pub(crate) fn others_may_have_promised(
 
 /// Returns whether all members in `/failsafe` report that they are no primary and have not promised. Without this check, the cluster
 /// would stay without a leader if none of them can lead.
-pub(crate) fn nobody_leads_by_promises(
+pub(crate) fn no_leader_relies_on_promises(
     s: &Situation<'_>,
     cluster: &Cluster,
     everybody: impl FnOnce() -> BTreeMap<MemberName, String>,
@@ -341,8 +341,8 @@ pub(crate) fn view_without_store(s: &Situation<'_>) -> Option<Cluster> {
             return None;
         }
         for member in &mut view.members {
-            let told = failsafe.positions.get(&member.name).copied();
-            member.data.xlog_location = member.data.xlog_location.max(told);
+            let reported = failsafe.positions.get(&member.name).copied();
+            member.data.xlog_location = member.data.xlog_location.max(reported);
         }
         return Some(view);
     }

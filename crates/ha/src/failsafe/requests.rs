@@ -16,7 +16,7 @@ pub(crate) struct PromiseRequests {
     /// When the last request was sent, and for how long the leader may rely on its promises.
     pub(super) last: Option<(Moment, Duration)>,
     /// The last renewal found no lock. The next one shows whether another member holds it.
-    pub(super) lapsed: bool,
+    pub(super) found_no_lock: bool,
     /// The members in writes of `/failsafe` whose outcome is unknown.
     pub(super) written: BTreeMap<MemberName, String>,
     /// The last of them, and when it was sent.

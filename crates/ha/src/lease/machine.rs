@@ -92,8 +92,8 @@ impl Machine {
                     self.heartbeat.next_renewal = sent + self.global.loop_wait;
                 }
             }
-            RenewalResult::Lapsed if self.survives_expiry(now) => {}
-            RenewalResult::Lapsed => {
+            RenewalResult::Expired if self.survives_expiry(now) => {}
+            RenewalResult::Expired => {
                 self.lease = Lease::None;
                 self.leave_failsafe();
                 self.passes.rerun_requested = true;
@@ -162,7 +162,7 @@ impl Machine {
     /// promoted it. If this agent froze before it got the lease or stopped the server, nothing would stop it. A server that is being
     /// bootstrapped needs no lock.
     fn is_primary_without_fence(&self) -> bool {
-        let told = matches!(
+        let is_armed = matches!(
             self.heartbeat.fence,
             Some(FenceOrder::Until(_) | FenceOrder::AtMost(_))
         );
@@ -181,7 +181,7 @@ impl Machine {
                     && matches!(self.server.process, Process::Running(_))
             }
         };
-        primary && !told && !first
+        primary && !is_armed && !first
     }
 
     /// Returns true unless the server is known to be read-only. An unresponsive server may be a primary, or complete a promotion

@@ -109,7 +109,7 @@ pub enum RenewalResult {
     /// This member holds the key for another `ttl`, counted from when the request was sent.
     Renewed,
     /// This member no longer holds the key.
-    Lapsed,
+    Expired,
     /// The outcome is unknown.
     Failed(String),
 }

@@ -59,7 +59,7 @@ impl Machine {
             .is_some_and(|view| view.member(&self.local.name).is_none());
         let due =
             now.since(self.published.at) + Duration::from_millis(200) >= self.global.loop_wait;
-        let told = self.published.member.as_ref().is_some_and(|published| {
+        let is_published = self.published.member.as_ref().is_some_and(|published| {
             let calm = |data: &MemberData| MemberData {
                 xlog_location: None,
                 receive_lsn: None,
@@ -68,7 +68,7 @@ impl Machine {
             };
             calm(published) == calm(&data)
         });
-        if missing || due || !told {
+        if missing || due || !is_published {
             self.published.member = Some(data.clone());
             self.published.at = now;
             actions.push(Action::PublishMember(Box::new(data)));

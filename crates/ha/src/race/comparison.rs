@@ -96,7 +96,7 @@ pub(super) fn compare_with_peers(
                     Rule::RacePeerAhead,
                     format!("{name} is ahead; it was the synchronous primary"),
                 );
-                votes.somebody_ahead = true;
+                votes.is_peer_ahead = true;
                 continue;
             }
             why.record_and_log(
@@ -207,7 +207,7 @@ fn replaced_upstream<'a>(s: &Situation<'a>, cluster: &Cluster) -> Option<&'a Mem
 /// The votes of quorum mode: a candidate must find enough voters that are not ahead of it.
 struct Votes {
     count: i64,
-    somebody_ahead: bool,
+    is_peer_ahead: bool,
 }
 
 impl Votes {
@@ -219,7 +219,7 @@ impl Votes {
         };
         Votes {
             count: own,
-            somebody_ahead: false,
+            is_peer_ahead: false,
         }
     }
 
@@ -247,7 +247,7 @@ impl Votes {
         }
         let led_last = s.last_healthy.and_then(Cluster::leader_name);
         let led_last = led_last.is_none_or(|leader| leader == s.me());
-        if !self.somebody_ahead && cluster.sync.has_leader(s.me()) && led_last {
+        if !self.is_peer_ahead && cluster.sync.has_leader(s.me()) && led_last {
             why.record(
                 Rule::RaceVotes,
                 "I was the primary, and no member is ahead of me",

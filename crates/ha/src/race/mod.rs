@@ -193,7 +193,7 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
         let mine = s.server.system_identifier.as_ref();
         let theirs = cluster.initialize.system_identifier();
         let same = theirs.is_none() || theirs == mine;
-        let told = |identifier: Option<&SystemIdentifier>| match identifier {
+        let show = |identifier: Option<&SystemIdentifier>| match identifier {
             Some(identifier) => identifier.to_string(),
             None => "unknown".to_owned(),
         };
@@ -202,8 +202,8 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
             Rule::RacePausedPrimary,
             format!(
                 "paused, and I am a primary: system identifier {} {relation} the cluster's, {}",
-                told(mine),
-                told(theirs)
+                show(mine),
+                show(theirs)
             ),
         );
         return Ok(same);
@@ -252,7 +252,7 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
     // when a member in `/failsafe` refuses to promise.
     if !cluster.failsafe.is_empty()
         && !cluster.failsafe.contains_key(s.me())
-        && !failsafe::nobody_leads_by_promises(s, cluster, || race_members(s, cluster))?
+        && !failsafe::no_leader_relies_on_promises(s, cluster, || race_members(s, cluster))?
     {
         return no(
             Rule::RaceFailsafe,

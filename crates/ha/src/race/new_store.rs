@@ -1,6 +1,6 @@
 //! Who may lead in a store that knows of no leader: it is new, was emptied, or the agents use another `scope`, `namespace`, or host.
 //!
-//! Such a store does not tell which member has the acknowledged commits. The last primary may still run while its agent is stopped, and
+//! Such a store does not show which member has the acknowledged commits. The last primary may still run while its agent is stopped, and
 //! a leader that lacks its commits would have them rewound. Therefore:
 //!
 //! - A running primary takes the leader lock at once.

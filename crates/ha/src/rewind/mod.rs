@@ -257,7 +257,11 @@ fn repair(
 }
 
 /// Reinitializes the member after an interrupted pg_rewind.
-pub(crate) fn copy_anew(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
+pub(crate) fn reinitialize_diverged(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> Option<Step> {
     reinitialize(s, cluster, &Primary::of(s, cluster)?, why)
 }
 

@@ -73,7 +73,7 @@ fn divergence_compare_is_not_repeated_after_a_restart_of_the_leader() {
     leader_publishes(&mut driver, "pg1", None);
     driver.pass_time(CYCLE, |_| false);
     leader_is(&mut driver, "pg1", 2);
-    assert!(driver.pass_time(CYCLE, compares), "it was promoted anew");
+    assert!(driver.pass_time(CYCLE, compares), "it was promoted again");
 
     let mut driver = replica();
     leader_publishes(&mut driver, "pg3", None);

@@ -112,7 +112,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(1);
     const TTL: Duration = Duration::from_secs(20);
 
-    /// Exchanges messages four times per second and returns when the machine was told what.
+    /// Exchanges messages four times per second and returns the events for the machine, with their times.
     fn events(
         contact: &mut Contact,
         from: u64,
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frozen_member_suspects_nobody_when_it_wakes() {
+    fn a_frozen_member_does_not_suspect_the_leader_when_it_wakes() {
         let mut contact = Contact::default();
         events(&mut contact, 0, 1_000, true);
         assert_eq!(events(&mut contact, 60_000, 60_500, false), []);

@@ -177,7 +177,7 @@ fn other_members(
 }
 
 /// Checks whether enough members see the same silence. More than half of the members except the leader must, so that a member
-/// with a bad connection deposes nobody.
+/// with a bad connection deposes no leader.
 fn confirm(
     s: &Situation<'_>,
     cluster: &Cluster,

@@ -89,7 +89,7 @@ pub(crate) fn half_rewound(
     if replaced
         && !s.global.pause
         && !s.server.process.is_alive()
-        && let Some(step) = rewind::copy_anew(s, cluster, why)
+        && let Some(step) = rewind::reinitialize_diverged(s, cluster, why)
     {
         return step;
     }

@@ -60,7 +60,7 @@ pub(super) fn possible_for(
     if candidates.is_empty() {
         why.record(
             Rule::SwitchoverCandidates,
-            nobody(s, cluster, candidate, excluded, by_hand),
+            no_candidate(s, cluster, candidate, excluded, by_hand),
         );
         return Ok(false);
     }
@@ -90,7 +90,7 @@ pub(super) fn possible_for(
 }
 
 /// Why there is no candidate to ask.
-fn nobody(
+fn no_candidate(
     s: &Situation<'_>,
     cluster: &Cluster,
     candidate: Option<&MemberName>,

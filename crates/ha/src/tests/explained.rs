@@ -197,11 +197,11 @@ fn divergence_unrepairable_states_the_cause() {
         w.memory.rewind = RewindState::Needed;
         w.memory.follow.configured = Some((Upstream::Nobody, POSTMASTER));
     });
-    let told = "neither use_pg_rewind nor remove_data_directory_on_diverged_timelines is on";
+    let reported = "neither use_pg_rewind nor remove_data_directory_on_diverged_timelines is on";
     refused(
         &diverged.with(|w| w.local.use_pg_rewind = false),
         Rule::DivergenceUnrepairable,
-        told,
+        reported,
     );
     let failed = World::of("pg2").with(|w| {
         w.memory.rewind = RewindState::Failed;

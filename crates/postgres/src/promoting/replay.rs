@@ -117,7 +117,7 @@ fn end_blocking_sessions(waits_for_queries: bool) -> String {
 /// Returns a query for these columns of the sessions for which replay waits.
 ///
 /// Those that hold a lock which replay needs are known. Otherwise replay waits for old snapshots or for pages in use, and
-/// PostgreSQL does not tell whose: the sessions with the oldest snapshot go first, since younger ones may not be in the way.
+/// PostgreSQL does not report whose: the sessions with the oldest snapshot go first, since younger ones may not be in the way.
 pub(crate) fn blocking_sessions(columns: &str, waits_for_queries: bool) -> String {
     format!(
         "WITH startup AS ( \

@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_that_is_not_ready_refuses_nobody() {
+    fn a_server_that_is_not_ready_counts_as_no_refused_login() {
         let refused = |code: &str| Error::Refused {
             address: String::new(),
             code: code.into(),

@@ -120,7 +120,7 @@ async fn lost_answers_are_unknown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frozen_member_stops_nobody() {
+async fn a_frozen_member_blocks_no_client() {
     frozen_member(&Three::outside().await).await;
 }
 

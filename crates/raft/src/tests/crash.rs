@@ -41,7 +41,7 @@ fn spawn(
     group: &TestGroup,
     number: usize,
     round: u32,
-    told: mpsc::Sender<(String, String)>,
+    reported: mpsc::Sender<(String, String)>,
 ) -> Child {
     let config = group.config(number);
     let mut words = vec![
@@ -63,7 +63,7 @@ fn spawn(
             if let Some(said) = line.strip_prefix("acknowledged ")
                 && let Some((addr, number)) = said.split_once(' ')
             {
-                let _ = told.send((addr.to_owned(), number.to_owned()));
+                let _ = reported.send((addr.to_owned(), number.to_owned()));
             }
         }
     });
@@ -75,14 +75,14 @@ async fn nothing_acknowledged_is_lost_when_all_are_killed() {
     let mut group = TestGroup::new(3);
     let mut last = std::collections::BTreeMap::new();
     for round in 0..3 {
-        let (tell, told) = mpsc::channel();
+        let (sender, reported) = mpsc::channel();
         let mut children: Vec<_> = (0..3)
-            .map(|number| spawn(&group, number, round, tell.clone()))
+            .map(|number| spawn(&group, number, round, sender.clone()))
             .collect();
-        drop(tell);
+        drop(sender);
         let mut heard = 0;
         while heard < 60 {
-            let (addr, number) = told
+            let (addr, number) = reported
                 .recv_timeout(Duration::from_secs(60))
                 .expect("they count");
             last.insert(addr, number);
@@ -95,7 +95,7 @@ async fn nothing_acknowledged_is_lost_when_all_are_killed() {
             child.wait().unwrap();
         }
         // Include the output from just before the kill.
-        for (addr, number) in told.iter() {
+        for (addr, number) in reported.iter() {
             last.insert(addr, number);
         }
         assert!(!last.is_empty(), "round {round}");

@@ -33,12 +33,12 @@ async fn a_member_waits_for_space_and_returns() {
     let mut count = 0;
     let core = group.node(0).core();
     while !core
-        .trouble()
+        .obstacle()
         .is_some_and(|it| it.contains("free some space"))
     {
         set(&*group.store(1), &format!("/k/{count}"), &value).await;
         count += 1;
-        assert!(count < 2000, "the disk is not full: {:?}", core.trouble());
+        assert!(count < 2000, "the disk is not full: {:?}", core.obstacle());
     }
     // Its agent uses the store through the other members.
     set(&*group.store(0), "/meanwhile", "1").await;

@@ -85,7 +85,7 @@ async fn files_of_release_0_1_0_are_read_completely() {
     let lease = Session("0000000000000023".into());
     assert_eq!(read.entries[2].lease.as_ref(), Some(&lease));
     let renewal = group.store(2).renew_lease(&lease, soon()).await.unwrap();
-    assert_ne!(renewal, Renewal::Lapsed);
+    assert_ne!(renewal, Renewal::Expired);
 
     // The group goes on with what this release adds, and an older one would refuse the files from then on.
     group.wait_for_level().await;

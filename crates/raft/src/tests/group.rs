@@ -20,7 +20,7 @@ async fn one_member_is_a_group() {
     assert_eq!(get(&*group.store(0), "/k").await.as_deref(), Some("1"));
     let status = group.node(0).status();
     assert_eq!(
-        (status.state, status.leader, status.trouble),
+        (status.state, status.leader, status.obstacle),
         ("leader", Some(group.addrs[0].clone()), None)
     );
 }
@@ -85,7 +85,7 @@ async fn all_members_restart_after_snapshot_and_purge() {
         );
     }
     let renewal = group.store(1).renew_lease(&lease, soon()).await.unwrap();
-    assert_ne!(renewal, Renewal::Lapsed);
+    assert_ne!(renewal, Renewal::Expired);
     set(&*group.store(2), "/k/31", "again").await;
 }
 
@@ -103,7 +103,7 @@ async fn purge(group: &TestGroup, number: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_away_for_long_catches_up_by_snapshot_and_says_resync() {
+async fn a_member_that_was_away_for_long_catches_up_by_snapshot_and_reports_resync() {
     let group = TestGroup::started(3).await;
     set(&*group.store(0), "/k", "0").await;
     let away = (group.wait_for_leader().await + 1) % 3;
@@ -179,7 +179,7 @@ async fn a_lost_leader_is_replaced_in_about_a_second() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_outlives_its_leader_and_lapses_under_the_next() {
+async fn a_lease_outlives_its_leader_and_expires_under_the_next() {
     let mut group = TestGroup::started(3).await;
     let ttl = Duration::from_secs(3);
     let old = group.wait_for_leader().await;
@@ -208,7 +208,7 @@ async fn a_lease_outlives_its_leader_and_lapses_under_the_next() {
         .renew_lease(&lease, soon())
         .await
         .unwrap();
-    assert_eq!(lapsed, Renewal::Lapsed);
+    assert_eq!(lapsed, Renewal::Expired);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -224,7 +224,8 @@ async fn a_member_that_lost_its_file_asks_everybody_before_it_votes() {
     // If the wiped member voted now, it could form a majority that lacks committed entries.
     let core = group.node(wiped).core();
     let words = eventually("a reason", || {
-        core.trouble().filter(|words| words.contains("file is new"))
+        core.obstacle()
+            .filter(|words| words.contains("file is new"))
     })
     .await;
     assert!(words.contains(&group.addrs[other]), "{words}");
@@ -281,7 +282,7 @@ async fn a_majority_that_lost_its_files_does_not_pretend() {
     for number in 0..2 {
         let core = group.node(number).core();
         eventually("the reason", || {
-            core.trouble()
+            core.obstacle()
                 .filter(|words| words.contains("lost their files"))
         })
         .await;
@@ -350,7 +351,7 @@ fn file(group: &TestGroup, number: usize) -> std::path::PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_with_an_old_file_helps_nobody_to_forget() {
+async fn a_member_with_an_old_file_causes_no_loss_of_writes() {
     let mut group = TestGroup::started(3).await;
     set(&*group.store(0), "/k", "first").await;
     let leader = group.wait_for_leader().await;
@@ -375,7 +376,7 @@ async fn a_member_with_an_old_file_helps_nobody_to_forget() {
     assert!(is_unavailable(&refused), "{refused:?}");
     let core = group.node(old).core();
     eventually("the reason", || {
-        core.trouble()
+        core.obstacle()
             .filter(|words| words.contains("older than") && words.contains(&group.addrs[leader]))
     })
     .await;
@@ -388,7 +389,7 @@ async fn a_member_with_an_old_file_helps_nobody_to_forget() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_whose_files_are_all_old_goes_on_with_the_newest() {
+async fn a_group_whose_files_are_all_old_continues_with_the_newest() {
     let mut group = TestGroup::started(3).await;
     let mut saved = Vec::new();
     for number in 0..3 {
@@ -484,7 +485,7 @@ async fn the_file_stays_small() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_whose_disk_failed_says_why_and_begins_again() {
+async fn a_member_whose_disk_failed_reports_why_and_restarts() {
     let group = TestGroup::started(1).await;
     set(&*group.store(0), "/k", "1").await;
     let mut watch = group.store(0).watch("/");
@@ -500,8 +501,8 @@ async fn a_member_whose_disk_failed_says_why_and_begins_again() {
         .write(put("/k", "2", Condition::Always), short())
         .await;
     assert!(failed.is_err());
-    eventually("the trouble", || {
-        core.trouble()
+    eventually("the obstacle", || {
+        core.obstacle()
             .filter(|words| words.contains("stopped") || words.contains(".raft"))
     })
     .await;
@@ -513,7 +514,7 @@ async fn a_member_whose_disk_failed_says_why_and_begins_again() {
     group.wait_until_whole().await;
     set(&*group.store(0), "/k", "3").await;
     assert_eq!(get(&*group.store(0), "/k").await.as_deref(), Some("3"));
-    assert_eq!(core.trouble(), None);
+    assert_eq!(core.obstacle(), None);
     // Existing watchers receive `Resync`.
     let resync =
         async { while watch.recv().await.expect("the watch goes on") != WatchEvent::Resync {} };

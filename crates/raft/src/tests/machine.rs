@@ -136,7 +136,7 @@ proptest! {
     }
 
     #[test]
-    fn the_events_tell_every_change(steps in commands()) {
+    fn the_events_contain_every_change(steps in commands()) {
         let mut seen = std::collections::BTreeMap::new();
         let mut state = State::default();
         run(&mut state, steps, |_, after, events| {
@@ -151,7 +151,7 @@ proptest! {
     }
 
     #[test]
-    fn a_lease_lapses_neither_early_nor_unnoticed(steps in commands()) {
+    fn a_lease_expires_neither_early_nor_unnoticed(steps in commands()) {
         let mut state = State::default();
         run(&mut state, steps.clone(), |before, after, events| {
             assert!(before.now <= after.now, "time went back");
@@ -214,7 +214,7 @@ fn apply(state: &mut State, index: u64, at: Millis, action: Action) -> Answer {
 }
 
 #[test]
-fn a_lease_lapses_strictly_after_its_time() {
+fn a_lease_expires_strictly_after_its_time() {
     let mut state = State::default();
     apply(&mut state, 1, 1000, serve(0, Op::GrantLease { ttl: 50 }));
     apply(&mut state, 2, 1050, Action::Tick);
@@ -258,7 +258,7 @@ fn a_repeated_request_is_applied_once() {
 }
 
 #[test]
-fn a_request_that_was_given_up_is_not_applied_any_more() {
+fn an_abandoned_request_is_not_applied() {
     let mut state = State::default();
     let later = Action::Serve {
         id: RequestId {

@@ -28,7 +28,7 @@ impl TestGroup {
         self.start(number).await;
         let core = self.node(number).core();
         eventually("a wait outside", || {
-            core.trouble().filter(|it| it.contains("not a member"))
+            core.obstacle().filter(|it| it.contains("not a member"))
         })
         .await;
         number
@@ -142,7 +142,7 @@ async fn three_become_five_and_four_and_lose_nothing() {
     group.start(removed).await;
     let core = group.node(removed).core();
     eventually("the reason", || {
-        core.trouble().filter(|it| it.contains("was removed"))
+        core.obstacle().filter(|it| it.contains("was removed"))
     })
     .await;
     assert_eq!(
@@ -169,7 +169,7 @@ async fn the_leader_is_removed_and_returns() {
     group.remove(leader).await;
     let core = group.node(leader).core();
     eventually("the reason", || {
-        core.trouble().filter(|it| it.contains("was removed"))
+        core.obstacle().filter(|it| it.contains("was removed"))
     })
     .await;
     set(&*group.store(leader), "/k", "from outside").await;

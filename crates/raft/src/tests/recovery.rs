@@ -33,7 +33,7 @@ async fn one_of_three_founds_a_new_group() {
     for number in [first, second] {
         let core = group.node(number).core();
         eventually("the reason", || {
-            core.trouble().filter(|it| it.contains("replaced by one"))
+            core.obstacle().filter(|it| it.contains("replaced by one"))
         })
         .await;
         assert_eq!(
@@ -87,7 +87,7 @@ async fn members_that_were_only_cut_off_give_way() {
     }
     let core = group.node(other).core();
     eventually("the reason", || {
-        core.trouble().filter(|it| it.contains("replaced by one"))
+        core.obstacle().filter(|it| it.contains("replaced by one"))
     })
     .await;
     assert_eq!(
@@ -187,7 +187,7 @@ async fn a_new_group_gets_a_backup() {
     assert_eq!((restored.written.len(), restored.exclusion), (0, Ok(())));
     let core = group.node(2).core();
     eventually("the reason", || {
-        core.trouble().filter(|it| it.contains("replaced by one"))
+        core.obstacle().filter(|it| it.contains("replaced by one"))
     })
     .await;
 

@@ -69,7 +69,7 @@ async fn both_ends_say_what_is_wrong_with_the_password() {
 }
 
 #[tokio::test]
-async fn members_must_agree_on_who_they_are() {
+async fn members_must_agree_on_their_addresses() {
     let group = TestGroup::new(3);
     let me = Identity::new(&group.config(0), Some(&group.addrs[0]));
     let mut fewer = group.config(1);

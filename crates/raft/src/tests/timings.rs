@@ -19,21 +19,21 @@ const TIMINGS: RaftTimings = RaftTimings {
 #[test]
 fn the_consensus_library_has_the_configured_timings() {
     let config = library_config(TIMINGS, true).unwrap();
-    let told = (
+    let reported = (
         config.heartbeat_interval,
         config.election_timeout_min,
         config.election_timeout_max,
     );
-    assert_eq!(told, (70, 200, 700), "halves of the whole silence");
+    assert_eq!(reported, (70, 200, 700), "halves of the whole silence");
 }
 
 #[tokio::test]
-async fn a_member_that_says_nothing_is_waited_for_as_long_as_configured() {
+async fn a_silent_member_is_awaited_for_the_configured_time() {
     let mut config = TestGroup::new(1).config(0);
     config.timings = TIMINGS;
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = silent.local_addr().unwrap().to_string();
     let dialled = Identity::new(&config, None).dial(&address).await;
-    let told = dialled.map(drop).unwrap_err().to_string();
-    assert!(told.contains("no answer within 90ms"), "{told}");
+    let reported = dialled.map(drop).unwrap_err().to_string();
+    assert!(reported.contains("no answer within 90ms"), "{reported}");
 }

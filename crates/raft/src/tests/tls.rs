@@ -72,7 +72,7 @@ async fn certificates_of_another_authority_are_refused() {
     group.start_with(2, settings(&foreign, false)).await;
     let core = group.node(2).core();
     eventually("no connection", || {
-        core.trouble().filter(|it| it.contains("waiting for"))
+        core.obstacle().filter(|it| it.contains("waiting for"))
     })
     .await;
     let mut config = group.config(0);

@@ -7,25 +7,25 @@ use crate::world::{NodeId, World};
 
 /// Maximum consecutive views without a leader before an agent must have recorded why it does nothing. One usually suffices, but the agent
 /// may first have to ask the other members.
-const LOOKS: u32 = 3;
+const MAX_PASSES: u32 = 3;
 
 /// Tracks whether an agent has recorded a reason since it last saw a leader.
 #[derive(Debug, Default)]
 pub(crate) struct Leaderless {
-    looks: u32,
+    passes: u32,
     seen: bool,
-    told: bool,
+    is_explained: bool,
 }
 
 impl Leaderless {
     /// Restarts the count after an interruption, because the agent discards its stale view before it decides.
     pub(crate) fn interrupted(&mut self) {
-        self.looks = 0;
+        self.passes = 0;
     }
 
     /// Records that the agent races, which needs no explanation. The rate limit may omit that step from the journal.
     pub(crate) fn races(&mut self) {
-        self.told = true;
+        self.is_explained = true;
     }
 }
 
@@ -36,11 +36,11 @@ pub(crate) fn journaled(world: &mut World, node: NodeId, entry: &JournalEntry) {
         world.violate("I7 explainable", text);
     }
     let mut reasons = entry.reasons.iter();
-    let told = reasons.any(|reason| !reason.text.is_empty());
+    let has_reason = reasons.any(|reason| !reason.text.is_empty());
     if let Some(agent) = world.nodes[node].agent.as_mut()
         && agent.leaderless.seen
     {
-        agent.leaderless.told |= told;
+        agent.leaderless.is_explained |= has_reason;
     }
 }
 
@@ -72,13 +72,13 @@ pub(crate) fn heard(world: &mut World, node: NodeId, event: &Event) {
     if promised {
         leaderless.interrupted();
     } else if replica && !busy {
-        leaderless.looks += 1;
+        leaderless.passes += 1;
     }
-    if leaderless.looks > LOOKS && !leaderless.told {
+    if leaderless.passes > MAX_PASSES && !leaderless.is_explained {
         let text = format!(
-            "{} saw no leader {} times, does not race, and has not told why: {}",
+            "{} saw no leader {} times, does not race, and has recorded no reason: {}",
             World::name(node),
-            leaderless.looks - 1,
+            leaderless.passes - 1,
             agent.machine.outcome()
         );
         world.violate("I7 explainable", text);

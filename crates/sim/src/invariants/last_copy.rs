@@ -11,7 +11,7 @@ pub(crate) fn wiped(world: &mut World, node: NodeId, source: Option<NodeId>) {
         Some(source) if configured => rewound(world, node, source),
         _ => world.violate(
             "I6 last copy",
-            format!("{} was wiped, and nobody asked for it", World::name(node)),
+            format!("{} was wiped without a request", World::name(node)),
         ),
     }
 }

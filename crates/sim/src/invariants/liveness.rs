@@ -20,7 +20,7 @@ pub(crate) fn allowed(world: &World) -> Duration {
 }
 
 /// There is a primary that holds the lock and takes writes.
-pub(crate) fn somebody_leads(world: &World) -> bool {
+pub(crate) fn has_leader(world: &World) -> bool {
     let leader = world.store.leader.as_ref().map(|leader| leader.value);
     leader.is_some_and(|leader| world.servers[leader].writable())
 }

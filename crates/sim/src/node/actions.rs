@@ -129,7 +129,7 @@ impl World {
                 if let Some(agent) = self.nodes[node].agent.as_mut() {
                     agent.fence_order = order;
                 }
-                self.tell_fence(node);
+                self.update_fence(node);
                 // The fence's response matters only if the fence is required.
                 if self.nodes[node].fence_required {
                     self.agent_after(task, FENCE_ANSWER, move |world| world.fence_answers(task));

@@ -7,7 +7,7 @@ use crate::invariants::failsafe_return;
 use crate::world::{NodeId, World};
 
 impl World {
-    pub(super) fn tell_fence(&mut self, node: NodeId) {
+    pub(super) fn update_fence(&mut self, node: NodeId) {
         let place = &mut self.nodes[node];
         place.fence.number += 1;
         let agent = place.agent.as_ref();

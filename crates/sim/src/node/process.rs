@@ -238,7 +238,7 @@ impl World {
         {
             agent.watched = Some(identity);
             if agent.fence_order != FenceOrder::Disarm {
-                self.tell_fence(task.node);
+                self.update_fence(task.node);
             }
             // The postmaster may have died since the observation.
             let alive = self.servers[task.node]
@@ -261,7 +261,7 @@ impl World {
             agent.watched = Some(identity);
             let task = agent.task;
             if agent.fence_order != FenceOrder::Disarm {
-                self.tell_fence(node);
+                self.update_fence(node);
             }
             let event = Event::JobProgress(JobProgress::Spawned(identity));
             self.agent_after(task, Duration::ZERO, move |world| world.step(task, event));

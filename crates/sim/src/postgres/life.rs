@@ -230,7 +230,7 @@ impl World {
             return self.kill_server(node, why);
         }
         server.lives += 1;
-        let anew = Running {
+        let restarted = Running {
             identity: running.identity,
             life: server.lives,
             since: running.since,
@@ -249,7 +249,7 @@ impl World {
             connection: running.connection + 1,
             shutdown: None,
         };
-        let before = std::mem::replace(running, anew);
+        let before = std::mem::replace(running, restarted);
         self.clients.unknown += before.waiting.len() as u64;
         self.trace(
             |_| format!("{} server crashes and recovers: {why}", Self::name(node)),

@@ -24,9 +24,9 @@ impl World {
             remote: None,
         });
         if self.plan.impatient_clients && self.chance(IMPATIENT) {
-            let patience = self.millis(100, 15_000);
+            let timeout = self.millis(100, 15_000);
             let terminated = self.chance(300);
-            self.server_after(node, patience, move |world| {
+            self.server_after(node, timeout, move |world| {
                 world.interrupt_commit(node, position, terminated)
             });
         }

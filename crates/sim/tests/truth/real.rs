@@ -187,7 +187,7 @@ impl Servers {
             same = if seen == last { same + 1 } else { 1 };
             last = seen;
             let settled =
-                same >= needed && !last.commits.values().any(|answer| answer == UNDER_WAY);
+                same >= needed && !last.commits.values().any(|answer| answer == IN_PROGRESS);
             let late = Instant::now() >= deadline;
             if late || settled && expected.is_none_or(|expected| *expected == last) {
                 return last;
@@ -293,7 +293,7 @@ impl Session {
     }
 }
 
-const UNDER_WAY: &str = "under way";
+const IN_PROGRESS: &str = "under way";
 
 /// Bytes of WAL beside a commit's own: of two servers that were promoted apart, the one with more commits is further,
 /// whatever checkpoints and snapshots of running transactions either has written meanwhile.
@@ -331,7 +331,7 @@ impl Client {
             });
         }
         self.answer
-            .unwrap_or(if waits { "waits" } else { UNDER_WAY })
+            .unwrap_or(if waits { "waits" } else { IN_PROGRESS })
     }
 }
 

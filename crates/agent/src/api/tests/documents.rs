@@ -112,7 +112,7 @@ fn flags_stand_where_the_original_has_them() {
         });
         p.scheduled_restart = Some(ScheduledRestart {
             schedule: "2040-01-01T00:00:00+01:00".into(),
-            postmaster_start_time: Some("not told".into()),
+            postmaster_start_time: Some("not reported".into()),
             filters: object(json!({
                 "role": "replica", "postgres_version": "15.20", "timeout": 60, "restart_pending": true,
             })),
@@ -164,7 +164,7 @@ fn flags_stand_where_the_original_has_them() {
 
 /// Without a fresh observation, the status contains no WAL position.
 #[test]
-fn nothing_old_is_told_of_postgresql() {
+fn no_stale_observation_is_reported() {
     let published = replica();
     let status = Status::new(
         &published,
@@ -194,16 +194,16 @@ fn nothing_old_is_told_of_postgresql() {
 
 /// Two records are queued at any time on a busy member.
 #[test]
-fn the_queue_of_the_log_is_told_of_from_the_third_record_on() {
+fn the_log_queue_is_reported_from_the_third_record_on() {
     let published = replica();
-    let told = |queued| {
+    let reported = |queued| {
         let queue = QueueStatus { queued, lost: 1 };
         let document = Status::new(&published, None, queue, Instant::now()).to_json();
         let keys = ["logger_queue_size", "logger_records_lost"];
         keys.map(|key| document.get(key).cloned())
     };
-    assert_eq!(told(2), [None, None]);
-    assert_eq!(told(3), [Some(json!(3)), Some(json!(1))]);
+    assert_eq!(reported(2), [None, None]);
+    assert_eq!(reported(3), [Some(json!(3)), Some(json!(1))]);
 }
 
 #[test]
@@ -292,10 +292,10 @@ fn metrics_say_what_the_status_says() {
             })
             .collect();
         assert_eq!(set.join(" "), *flags);
-        let tells_receiver = situation.observation.wal.as_ref().unwrap().server_version >= 90_600;
+        let has_receiver = situation.observation.wal.as_ref().unwrap().server_version >= 90_600;
         assert_eq!(
             text.contains("patroni_postgres_streaming"),
-            tells_receiver,
+            has_receiver,
             "{flags}"
         );
     }

@@ -20,8 +20,8 @@ pub(super) struct Reads(mpsc::Receiver<oneshot::Sender<()>>);
 
 impl Gated {
     pub(super) fn new(memory: Arc<MemoryStore>) -> (Arc<Self>, Reads) {
-        let (reads, told) = mpsc::channel(1);
-        (Arc::new(Gated { memory, reads }), Reads(told))
+        let (reads, reported) = mpsc::channel(1);
+        (Arc::new(Gated { memory, reads }), Reads(reported))
     }
 }
 

@@ -91,7 +91,7 @@ async fn members_may_change_what_strangers_may_not() {
 
 /// Invalid allowlist entries grant no access, and are logged with Patroni's texts.
 #[tokio::test]
-async fn entries_of_the_list_that_cannot_be_used_are_told_of() {
+async fn unusable_entries_of_the_list_are_logged() {
     let mut section = section();
     let entries = ["10.0.0.0/33", "nowhere.invalid", "192.0.2.1"];
     section.allowlist = entries.map(String::from).into();
@@ -99,16 +99,19 @@ async fn entries_of_the_list_that_cannot_be_used_are_told_of() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap());
     let access = {
-        let _told = tracing::subscriber::set_default(subscriber.finish());
+        let _guard = tracing::subscriber::set_default(subscriber.finish());
         Access::new(&section).await
     };
-    let told = std::fs::read_to_string(log.path()).unwrap();
+    let reported = std::fs::read_to_string(log.path()).unwrap();
     for sentence in [
         "Invalid value \"10.0.0.0/33\" in the allowlist: ",
         "Failed to resolve nowhere.invalid: ",
     ] {
-        let line = told.lines().find(|line| line.contains(sentence));
-        assert!(line.is_some_and(|line| line.contains("ERROR")), "{told}");
+        let line = reported.lines().find(|line| line.contains(sentence));
+        assert!(
+            line.is_some_and(|line| line.contains("ERROR")),
+            "{reported}"
+        );
     }
     // Member addresses are resolved only for callers that are not on the list.
     assert!(access.needs_members("10.0.0.1".parse().unwrap()));
@@ -116,7 +119,7 @@ async fn entries_of_the_list_that_cannot_be_used_are_told_of() {
 }
 
 #[tokio::test]
-async fn an_address_in_use_is_told_in_patronis_words() {
+async fn an_address_in_use_is_reported_in_patronis_words() {
     let bench = Bench::new(replica(), section()).await;
     let mut taken = section();
     taken.listen.port = bench.address.port();
@@ -150,11 +153,11 @@ async fn a_burst_of_connections_finds_a_place() {
         let listening = tokio::process::Command::new("ss")
             .args(["-Hltn", &port])
             .output();
-        let told = String::from_utf8(listening.await.unwrap().stdout).unwrap();
+        let reported = String::from_utf8(listening.await.unwrap().stdout).unwrap();
         assert_eq!(
-            told.split_whitespace().nth(2),
+            reported.split_whitespace().nth(2),
             Some(expected),
-            "{configured}: {told}"
+            "{configured}: {reported}"
         );
     }
 }
@@ -245,8 +248,8 @@ async fn operations() {
     assert_eq!(off.ask("GET", "/failsafe", None).await.0, 502);
     let emptied = replica().with(|p| p.failsafe_map = Some(json!({})));
     off.published.send_replace(Arc::new(emptied));
-    let told = off.ask("GET", "/failsafe", None).await;
-    assert_eq!(told, (200, "{}".into()));
+    let reported = off.ask("GET", "/failsafe", None).await;
+    assert_eq!(reported, (200, "{}".into()));
     let metrics = off.ask("GET", "/metrics", None).await.1;
     let member = r#"patroni_failsafe_member{scope="demo",name="pg1"} 0"#;
     assert!(metrics.contains(member), "{metrics}");
@@ -263,7 +266,7 @@ async fn operations() {
 
 /// The coordinator's leader rejects an invalid notification. Other members ignore it.
 #[tokio::test]
-async fn an_event_that_is_none_is_refused_by_who_would_act_on_it() {
+async fn an_invalid_notification_is_refused_by_the_coordinator() {
     let event = json!({"type": "after_promote", "group": 1, "leader": "w1", "timeout": 30});
     let bench = Bench::of_coordinator(primary(), section()).await;
     let bystander = Bench::of_coordinator(replica(), section()).await;
@@ -341,7 +344,7 @@ async fn configuration_is_written_and_read() {
 
 /// Another client writes between the read and the write.
 #[tokio::test]
-async fn who_comes_second_is_told_so() {
+async fn the_second_of_two_concurrent_requests_is_refused() {
     let (bench, mut reads) = Bench::gated(replica(), section()).await;
     let deadline = || Instant::now() + TEST_TIMEOUT;
     let store = &bench.store;
@@ -372,7 +375,7 @@ async fn who_comes_second_is_told_so() {
 
 /// The store is lost between reading and writing.
 #[tokio::test]
-async fn a_configuration_that_was_not_written_is_not_told_as_written() {
+async fn a_failed_write_of_the_configuration_is_reported() {
     let (bench, mut reads) = Bench::gated(replica(), section()).await;
     let change = bench.ask("PUT", "/config", Some(json!({"ttl": 30})));
     let lost = reads.then(async { bench.memory.set_fault(Fault::Unavailable) });
@@ -382,7 +385,7 @@ async fn a_configuration_that_was_not_written_is_not_told_as_written() {
 
 /// The store fails before the write. Nothing else would reveal that the schedule was lost.
 #[tokio::test]
-async fn a_switchover_that_was_not_written_is_not_told_as_scheduled() {
+async fn a_failed_write_of_a_scheduled_switchover_is_reported() {
     let (bench, mut reads) = Bench::gated(replica(), section()).await;
     let body = json!({"leader": "pg0", "candidate": "pg1", "scheduled_at": "2999-01-01 10:00Z"});
     for lost in [Fault::Unavailable, Fault::RequestLost] {
@@ -426,7 +429,7 @@ async fn a_switchover_of_which_nothing_shows_may_still_happen() {
 
 /// The loop ends before the restart does.
 #[tokio::test]
-async fn a_restart_that_nobody_answers_for_has_failed() {
+async fn a_restart_without_a_reply_has_failed() {
     let (api, mut requests) = api();
     let (answer, _) = tokio::join!(api.restart(Map::new()), async {
         drop(requests.recv().await);
@@ -446,7 +449,7 @@ fn api() -> (Api, mpsc::Receiver<Request>) {
 }
 
 #[tokio::test]
-async fn a_failover_under_way_is_not_deleted() {
+async fn a_failover_in_progress_is_not_deleted() {
     let bench = Bench::new(replica(), section()).await;
     let (store, deadline) = (&bench.store, || Instant::now() + TEST_TIMEOUT);
     let key = r#"{"leader":"pg0","member":"pg1"}"#;
@@ -641,9 +644,9 @@ async fn a_member_that_asks_has_the_server_looked_at() {
 
 /// A read by the API also updates `dcs_last_seen`, and is reported once.
 #[tokio::test]
-async fn a_read_beside_the_loop_is_told_to_it() {
+async fn a_read_by_the_api_is_passed_to_the_loop() {
     let (publish, published) = watch::channel(Arc::new(primary()));
-    let (requests, mut told) = mpsc::channel(8);
+    let (requests, mut reported) = mpsc::channel(8);
     let store = ClusterStore::new(MemoryStore::new(), "service", "demo");
     let peers = HttpClient::new(ClientOptions::default());
     let (limits, log) = (TimingLimits::PATRONI, LogQueue::default());
@@ -653,10 +656,10 @@ async fn a_read_beside_the_loop_is_told_to_it() {
     let ask = || raw(address, "GET /cluster HTTP/1.0\r\n\r\n");
     publish.send_modify(|published| Arc::make_mut(published).dcs_last_seen = 0);
     ask().await;
-    assert!(matches!(told.try_recv(), Ok(Request::StoreRead)));
+    assert!(matches!(reported.try_recv(), Ok(Request::StoreRead)));
     publish.send_modify(|published| Arc::make_mut(published).dcs_last_seen = i64::MAX);
     ask().await;
-    assert!(told.try_recv().is_err());
+    assert!(reported.try_recv().is_err());
 }
 
 #[tokio::test]
@@ -710,7 +713,7 @@ async fn without_the_store_only_what_needs_it_fails() {
 }
 
 #[tokio::test]
-async fn the_journal_is_told_by_time_and_number() {
+async fn the_journal_is_filtered_by_time_and_number() {
     let bench = Bench::new(primary(), section()).await;
     let window = "since=2026-11-21T02:00:00Z&until=2026-11-21T03:00:00%2B01:00&limit=5";
     for (query, expected) in [

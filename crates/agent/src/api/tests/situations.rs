@@ -424,9 +424,13 @@ fn hang_no_response_excludes_a_replica_from_health_checks() {
         let fresh = Some(&*published.observation);
         Status::new(published, fresh, Default::default(), Instant::now()).to_json()
     };
-    let told = document(&hangs(replica()));
-    assert_eq!(told["hang"], json!({"connection": 7}));
-    assert_eq!(told.get("xlog"), None, "no member counts on it in a race");
+    let reported = document(&hangs(replica()));
+    assert_eq!(reported["hang"], json!({"connection": 7}));
+    assert_eq!(
+        reported.get("xlog"),
+        None,
+        "no member counts on it in a race"
+    );
     assert_eq!(document(&replica()).get("hang"), None);
     let primary = document(&hangs(primary()));
     assert_eq!(primary["hang"], json!({"connection": 7}));

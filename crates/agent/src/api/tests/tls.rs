@@ -355,7 +355,7 @@ async fn keys_may_be_encrypted() {
             .output();
         assert!(made.await.unwrap().status.success(), "{cipher}");
         https.keyfile = Some(encrypted.clone());
-        for (password, told) in [
+        for (password, reported) in [
             (None, "no passphrase is set"),
             (Some("close"), "is the passphrase right?"),
         ] {
@@ -365,7 +365,7 @@ async fn keys_may_be_encrypted() {
                 .unwrap()
                 .to_string();
             assert!(
-                error.contains(told) && error.contains(&encrypted),
+                error.contains(reported) && error.contains(&encrypted),
                 "{cipher}: {error}"
             );
         }
@@ -390,8 +390,8 @@ async fn ciphers_can_be_chosen() {
         command.args(["s_client", "-brief", "-connect", &bench.address.to_string()]);
         command.args(options.split(' ')).stdin(Stdio::null());
         let output = command.output().await.unwrap();
-        let told = String::from_utf8_lossy(&output.stderr).into_owned();
-        let suite = told
+        let reported = String::from_utf8_lossy(&output.stderr).into_owned();
+        let suite = reported
             .lines()
             .find_map(|line| line.strip_prefix("Ciphersuite: "));
         suite.map(str::to_owned)

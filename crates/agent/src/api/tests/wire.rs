@@ -215,7 +215,7 @@ async fn headers_come_in_order() {
 
 /// Read requests get keep-alive, unless they come from a member.
 #[tokio::test]
-async fn connections_are_kept_for_those_who_read() {
+async fn connections_are_reserved_for_reads() {
     let bench = Bench::new(primary(), section()).await;
     let mut stream = TcpStream::connect(bench.address).await.unwrap();
     let mut answers = String::new();
@@ -247,7 +247,7 @@ async fn connections_are_kept_for_those_who_read() {
 
 /// More stalled clients than Patroni has worker threads.
 #[tokio::test]
-async fn slow_clients_hold_nobody_up() {
+async fn slow_clients_do_not_delay_others() {
     let bench = Bench::new(primary(), section()).await;
     let mut slow = Vec::new();
     for _ in 0..50 {

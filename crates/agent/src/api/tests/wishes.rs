@@ -226,7 +226,7 @@ fn requests_that_do_not_fit_the_cluster_are_refused() {
 }
 
 #[test]
-fn somebody_must_be_able_to_take_over() {
+fn a_candidate_must_be_able_to_take_over() {
     let peer = |tags: Value, watchdog_failed| PeerReport {
         is_replaying_local_wal: false,
         failsafe_active: false,
@@ -443,7 +443,7 @@ fn restart_filters_are_taken() {
 }
 
 #[test]
-fn how_a_restart_ended_is_told_in_patronis_words() {
+fn the_result_of_a_restart_is_reported_in_patronis_words() {
     let cases = [
         (RestartAnswer::Restarted, 200, "restarted successfully"),
         (

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_assignment_is_refused() {
+    fn an_invalid_assignment_is_refused() {
         let refusal = |assignment: &str| set(&mut Map::new(), assignment).unwrap_err().to_string();
         assert_eq!(refusal("ttl"), "Invalid parameter setting ttl");
         assert!(

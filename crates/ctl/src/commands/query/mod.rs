@@ -58,7 +58,10 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         let begin = Instant::now();
         let (columns, rows) = match ask(context, &remote, &target, &question, &login).await? {
             Ok(outcome) => (Some(outcome.columns), outcome.rows),
-            Err(told) => (None, vec![[timestamp(), told].map(Value::String).to_vec()]),
+            Err(message) => (
+                None,
+                vec![[timestamp(), message].map(Value::String).to_vec()],
+            ),
         };
         let text = write_result(columns.as_deref(), &rows, format, &delimiter);
         context.console.write(&text)?;
@@ -113,15 +116,15 @@ async fn ask(
     login: &Login,
 ) -> Result<Result<Outcome, String>, Failure> {
     let clusters = Clusters::read(context, remote, target).await?;
-    let nobody = || match (&question.member, &question.role) {
+    let no_member = || match (&question.member, &question.role) {
         (Some(member), _) => format!("No connection to member {member} is available"),
         (None, Some(role)) => format!("No connection to role '{role}' is available"),
         (None, None) => "No connection is available".to_owned(),
     };
     let Some(address) = address(&clusters, question)? else {
-        return Ok(Err(nobody()));
+        return Ok(Err(no_member()));
     };
-    let told = |error: QueryError, context: &mut Context| {
+    let report = |error: QueryError, context: &mut Context| {
         if let Some(detail) = &error.detail {
             context.console.warn(detail);
         }
@@ -129,7 +132,7 @@ async fn ask(
     };
     let connection = match Connection::open(&address, login).await {
         Ok(connection) => connection,
-        Err(error) => return told(error, context),
+        Err(error) => return report(error, context),
     };
     let role = question.role.as_deref().map(RoleFilter::parse);
     let in_role = match role {
@@ -141,10 +144,10 @@ async fn ask(
     match in_role {
         Ok(true) => match connection.execute(&question.sql).await {
             Ok(outcome) => Ok(Ok(outcome)),
-            Err(error) => told(error, context),
+            Err(error) => report(error, context),
         },
-        Ok(false) => Ok(Err(nobody())),
-        Err(error) => told(error, context),
+        Ok(false) => Ok(Err(no_member())),
+        Err(error) => report(error, context),
     }
 }
 

@@ -85,13 +85,13 @@ fn failsafe_accepted_leader_continues_without_the_store() {
     assert!(!driver.pass_time(10 * TTL, demotes));
     assert!(driver.machine.lease().is_held(driver.now));
     assert!(driver.machine.failsafe_until().is_some());
-    let told = driver.seen.iter().find_map(|action| match action {
+    let reported = driver.seen.iter().find_map(|action| match action {
         Action::AskFailsafe {
             members, leader, ..
         } => Some((members.clone(), leader.clone())),
         _ => None,
     });
-    let (members, leader) = told.expect("a question");
+    let (members, leader) = reported.expect("a question");
     assert_eq!(
         members.keys().map(|name| name.as_str()).collect::<Vec<_>>(),
         ["pg2", "pg3"]
@@ -360,7 +360,7 @@ fn failsafe_restored_leader_takes_its_expired_key() {
                 Action::Renew { sent, .. } => {
                     renewals += 1;
                     let result = if renewals == 1 {
-                        RenewalResult::Lapsed
+                        RenewalResult::Expired
                     } else {
                         driver.cluster.leader = Some(world::leader("pg1"));
                         RenewalResult::Renewed
@@ -416,7 +416,7 @@ fn failsafe_mode_ends_if_another_member_holds_the_key() {
             let event = match &action {
                 Action::Renew { sent, .. } => Some(Event::Renewed {
                     sent: *sent,
-                    result: RenewalResult::Lapsed,
+                    result: RenewalResult::Expired,
                 }),
                 action => driver.answer(action),
             };
@@ -665,10 +665,10 @@ fn failsafe_ask_needs_a_key_that_was_read() {
     switch(&mut driver, false);
     driver.pass_time(TTL, |_| false);
     assert!(driver.cluster.failsafe.is_empty());
-    let told = driver.machine.failsafe_map();
+    let reported = driver.machine.failsafe_map();
     assert!(
-        told.is_some_and(|map| map.is_empty()),
-        "the key stays: {told:?}"
+        reported.is_some_and(|map| map.is_empty()),
+        "the key stays: {reported:?}"
     );
     switch(&mut driver, true);
     driver.pass_time(TTL, |_| false);

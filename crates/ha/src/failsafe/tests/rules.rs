@@ -52,12 +52,12 @@ fn race_failsafe_applies_to_an_agent_that_may_have_forgotten_a_promise() {
     );
     let primary = world().peers(&[("pg1", None), ("pg3", Some(HERE))]);
     assert!(!acquires(&primary.because(Rule::RaceFailsafe)), "pg1 leads");
-    let told = promised(
+    let reported = promised(
         world().peers(&[("pg1", Some(HERE)), ("pg3", Some(HERE))]),
         "pg3",
     );
     assert!(
-        !acquires(&told.because(Rule::RaceFailsafe)),
+        !acquires(&reported.because(Rule::RaceFailsafe)),
         "pg3 has promised"
     );
     let free = world().peers(&[("pg1", Some(HERE)), ("pg3", Some(HERE))]);
@@ -97,8 +97,8 @@ fn race_failsafe_applies_to_a_member_that_was_not_asked() {
             .failover(None, Some("pg2"))
     };
     assert!(!acquires(&world().silence().because(Rule::RaceFailsafe)));
-    let told = promised(world().peers(&[("pg3", Some(HERE))]), "pg3");
-    assert!(!acquires(&told.because(Rule::RaceFailsafe)));
+    let reported = promised(world().peers(&[("pg3", Some(HERE))]), "pg3");
+    assert!(!acquires(&reported.because(Rule::RaceFailsafe)));
     let primary = world().peers(&[("pg1", None), ("pg3", Some(HERE))]);
     assert!(!acquires(&primary.because(Rule::RaceFailsafe)));
     // The old leader is dead, and pg3 has made no promise.

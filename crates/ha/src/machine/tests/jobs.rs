@@ -182,7 +182,7 @@ fn demoted_in_bootstrap(initialize: Option<Initialize>) -> Step {
 }
 
 #[test]
-fn a_standby_that_was_started_is_not_taken_for_crashed_by_a_look_from_before() {
+fn an_observation_from_before_a_start_shows_no_crash() {
     let world = World::of("pg2").stopped(ControlState::ShutDownInRecovery);
     let mut driver = Driver::starting(world);
     let actions = driver.step(Event::Tick);
@@ -201,7 +201,7 @@ fn a_standby_that_was_started_is_not_taken_for_crashed_by_a_look_from_before() {
 
 /// The stale observation was requested outside a pass.
 #[test]
-fn a_standby_that_was_started_is_not_taken_for_crashed_by_the_look_of_somebody_else() {
+fn an_observation_for_another_caller_shows_no_crash_after_a_start() {
     let world = World::of("pg2").stopped(ControlState::ShutDownInRecovery);
     let mut driver = Driver::starting(world);
     let actions = driver.step(Event::Tick);

@@ -25,20 +25,20 @@ fn journal_explains_a_missing_failover() {
     let mut driver = Driver::starting(world);
     driver.rest();
     driver.pass_time(Duration::from_secs(3600), |_| false);
-    let told: Vec<JournalEntry> = journaled(&driver)
+    let reported: Vec<JournalEntry> = journaled(&driver)
         .into_iter()
         .filter(|entry| entry.kind == JournalKind::Wait)
         .collect();
     let lag = "lag 2097152 > maximum_lag_on_failover 1048576";
     assert!(
-        told[0]
+        reported[0]
             .reasons
             .iter()
             .any(|reason| reason.rule == Rule::RaceLag && reason.text == lag),
-        "{told:#?}"
+        "{reported:#?}"
     );
-    assert!((5..10).contains(&told.len()), "{}", told.len());
-    let passes: u32 = told.iter().map(|entry| entry.repeated + 1).sum();
+    assert!((5..10).contains(&reported.len()), "{}", reported.len());
+    let passes: u32 = reported.iter().map(|entry| entry.repeated + 1).sum();
     assert!(passes > 2000, "{passes} of 3600 are accounted for");
 
     driver.seen.clear();

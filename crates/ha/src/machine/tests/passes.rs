@@ -114,13 +114,13 @@ fn lease_lost_kills_postgresql_at_once() {
     driver.step(Event::Tick);
     let actions = driver.step(Event::Renewed {
         sent,
-        result: RenewalResult::Lapsed,
+        result: RenewalResult::Expired,
     });
     assert!(actions.iter().any(kills));
 }
 
 #[test]
-fn a_store_that_stays_away_demotes_in_good_order_before_anything_is_killed() {
+fn a_long_store_outage_causes_a_clean_demotion_before_any_kill() {
     let mut driver = Driver::leading();
     driver.reachable = false;
     let stops = |action: &Action| matches!(action, Action::StartJob(Job::Stop { .. }));
@@ -152,7 +152,7 @@ fn fence_receives_every_renewal() {
     actions.retain(|action| !matches!(action, Action::Renew { .. }));
     driver.step(Event::Renewed {
         sent,
-        result: RenewalResult::Lapsed,
+        result: RenewalResult::Expired,
     });
     assert!(!driver.saw(|action| matches!(action, Action::SetFence(FenceOrder::Disarm))));
     driver.die();
@@ -286,7 +286,7 @@ fn data_system_identifier_is_kept_while_the_server_runs() {
 
 /// The server led before its agent restarted, and now hangs. It may still be a primary.
 #[test]
-fn a_server_that_says_nothing_and_is_no_standby_by_its_files_is_stopped_where_another_leads() {
+fn an_unresponsive_server_without_standby_files_is_stopped_if_another_member_leads() {
     let stopped = |standby: bool| {
         let mut world = World::of("pg1");
         world.cluster.leader = Some(world::leader("pg2"));
@@ -330,7 +330,7 @@ fn race_won_by_a_replica_that_is_promoted() {
 }
 
 #[test]
-fn an_acquisition_whose_answer_is_lost_is_looked_up_not_assumed() {
+fn an_acquisition_with_an_unknown_outcome_is_read_back() {
     let mut driver = Driver::starting(World::unlocked("pg2"));
     let mut queue = driver.step(Event::Tick);
     while !queue.is_empty() {
@@ -423,9 +423,9 @@ fn standby_cluster_demote_publishes_the_last_position() {
     let actions = driver.step(Event::StoreChanged(crate::StoreKey::Config));
     driver.finish(actions);
     driver.pass_time(Duration::from_secs(20), |_| false);
-    let told =
+    let reported =
         |action: &Action| matches!(action, Action::WriteStatus(status) if status.optime == Lsn(7));
-    assert!(driver.saw(told), "{:#?}", driver.seen);
+    assert!(driver.saw(reported), "{:#?}", driver.seen);
     assert!(!driver.saw(|action| matches!(
         action,
         Action::Write {
@@ -476,8 +476,8 @@ fn acquires(action: &Action) -> bool {
 
 /// While the members are slow to respond, another member takes the lock, writes, and releases it.
 #[test]
-fn a_race_that_somebody_else_won_and_left_meanwhile_is_begun_anew() {
-    begins_anew(|driver| {
+fn a_race_is_repeated_if_another_member_has_led_meanwhile() {
+    repeats_the_race(|driver| {
         for leader in [Some("pg3".to_owned()), None] {
             driver.step(Event::StoreChanged(crate::StoreKey::Leader(leader)));
         }
@@ -486,13 +486,13 @@ fn a_race_that_somebody_else_won_and_left_meanwhile_is_begun_anew() {
 
 /// Another member may have led unnoticed while this host was suspended.
 #[test]
-fn a_race_that_a_suspension_interrupted_is_begun_anew() {
-    begins_anew(|driver| driver.now = driver.now + TTL);
+fn a_race_that_a_suspension_interrupted_is_repeated() {
+    repeats_the_race(|driver| driver.now = driver.now + TTL);
 }
 
 /// The read was requested before the suspension. No other member is known, so the race needs no reports.
 #[test]
-fn a_race_on_a_view_from_before_a_suspension_is_begun_anew() {
+fn a_race_on_a_view_from_before_a_suspension_is_repeated() {
     let mut driver = Driver::starting(World::unlocked("pg2"));
     driver.cluster.members.retain(|member| member.name == "pg2");
     let before = Event::ClusterRead(Ok(driver.cluster.clone()));
@@ -560,7 +560,7 @@ fn race_asks_a_former_leader_whose_member_key_expired_first() {
     assert!(driver.saw(|action| matches!(action, Action::AskPeers { members, .. } if members.keys().any(|name| name.as_str() == "pg1"))));
 }
 
-fn begins_anew(meanwhile: impl FnOnce(&mut Driver)) {
+fn repeats_the_race(meanwhile: impl FnOnce(&mut Driver)) {
     let mut driver = Driver::starting(World::unlocked("pg2"));
     let mut queue = driver.step(Event::Tick);
     let members = loop {
@@ -612,23 +612,23 @@ fn operator_restart_that_waits_is_not_replaced() {
             from_leader: false,
         }))
     };
-    let told = |driver: &Driver, told: u64| {
+    let reply = |driver: &Driver, request: u64| {
         driver.seen.iter().find_map(|action| match action {
-            Action::Reply { id, answer } if *id == told => Some(answer.clone()),
+            Action::Reply { id, answer } if *id == request => Some(answer.clone()),
             _ => None,
         })
     };
     let mut driver = waiting();
     let actions = reinitialize(&mut driver, false);
-    assert_eq!(told(&driver, 2), Some(Answer::Busy("restart".into())));
+    assert_eq!(reply(&driver, 2), Some(Answer::Busy("restart".into())));
     driver.finish(actions);
     let restarts = |action: &Action| matches!(action, Action::StartJob(Job::Restart { .. }));
     assert!(driver.pass_time(TTL, restarts), "the restart stands");
     // A forced reinitialization cancels the waiting restart.
     let mut driver = waiting();
     reinitialize(&mut driver, true);
-    assert_eq!(told(&driver, 1), Some(Answer::Failed));
-    assert_eq!(told(&driver, 2), Some(Answer::Done));
+    assert_eq!(reply(&driver, 1), Some(Answer::Failed));
+    assert_eq!(reply(&driver, 2), Some(Answer::Done));
     // A pending reinitialization also blocks a restart.
     let again = driver.step(Event::Operator(OperatorRequest::Restart {
         id: 3,
@@ -637,7 +637,7 @@ fn operator_restart_that_waits_is_not_replaced() {
         pending: false,
         timeout: None,
     }));
-    assert_eq!(told(&driver, 3), Some(Answer::Busy("reinitialize".into())));
+    assert_eq!(reply(&driver, 3), Some(Answer::Busy("reinitialize".into())));
     driver.finish(again);
     // The data of an interrupted pg_rewind is never restarted, so the pending restart must not block a new copy.
     let mut driver = waiting();
@@ -645,12 +645,12 @@ fn operator_restart_that_waits_is_not_replaced() {
     let actions = driver.step(Event::PostmasterChanged);
     driver.finish(actions);
     reinitialize(&mut driver, false);
-    assert_eq!(told(&driver, 1), Some(Answer::Failed));
-    assert_eq!(told(&driver, 2), Some(Answer::Done));
+    assert_eq!(reply(&driver, 1), Some(Answer::Failed));
+    assert_eq!(reply(&driver, 2), Some(Answer::Done));
 }
 
 #[test]
-fn who_cannot_be_reinitialized_is_told_why() {
+fn a_refused_reinitialization_has_a_reason() {
     let answer = |member: &str, unlocked: bool| {
         let mut driver = Driver::starting(World::of(member));
         driver.rest();
@@ -690,7 +690,7 @@ fn who_cannot_be_reinitialized_is_told_why() {
 }
 
 #[test]
-fn a_member_is_not_reinitialized_when_there_is_nobody_left_to_copy() {
+fn a_member_is_not_reinitialized_without_a_source() {
     let mut driver = Driver::starting(World::of("pg2"));
     driver.rest();
     let actions = driver.step(Event::Operator(OperatorRequest::Reinitialize {
@@ -765,11 +765,11 @@ fn slots_change_keeps_slots_for_member_slots_ttl() {
     let retained = |driver: &mut Driver, seconds| {
         driver.seen.clear();
         driver.pass_time(Duration::from_secs(seconds), |_| false);
-        let mut told = driver.seen.iter().filter_map(|action| match action {
+        let mut reported = driver.seen.iter().filter_map(|action| match action {
             Action::WriteStatus(status) => Some(status.retain_slots.clone()),
             _ => None,
         });
-        told.next_back().expect("a status")
+        reported.next_back().expect("a status")
     };
     assert_eq!(retained(&mut driver, 1700), ["pg1", "pg2", "pg3"]);
     assert_eq!(retained(&mut driver, 200), ["pg1", "pg2"]);
@@ -856,7 +856,7 @@ fn sync_names_of_a_restarted_primary_come_from_sync() {
 
 /// A primary hangs, and its agent is restarted. The new agent adopts the leader key and then loses it.
 #[test]
-fn a_server_that_says_nothing_is_killed_with_the_lease_unless_it_is_a_standby_that_starts() {
+fn an_unresponsive_server_is_killed_at_lease_expiry_unless_it_is_a_starting_standby() {
     let loses = |standby: bool, readiness: Readiness| {
         let mut world = World::of("pg1");
         world.server.wal = None;

@@ -64,7 +64,7 @@ fn lease_lost_in_a_paused_cluster_stops_nothing() {
     let sent = driver.now;
     let actions = driver.step(Event::Renewed {
         sent,
-        result: RenewalResult::Lapsed,
+        result: RenewalResult::Expired,
     });
     driver.finish(actions);
     assert!(!driver.pass_time(2 * TTL, harms));
@@ -83,7 +83,7 @@ fn lease_lost_in_a_paused_cluster_stops_nothing() {
 
 /// In pause, a primary keeps running without the lock, but no promotion may complete without it.
 #[test]
-fn a_promotion_under_way_is_under_the_fence_in_pause_and_goes_with_the_lease() {
+fn a_running_promotion_is_fenced_in_pause_and_ends_with_the_lease() {
     let mut driver = Driver::starting(World::unlocked("pg2").silence());
     driver.promotes = false;
     driver.rest();
@@ -208,7 +208,7 @@ fn divergence_is_forgotten_after_a_pause() {
 }
 
 #[test]
-fn what_an_earlier_agent_told_the_fence_stands_until_the_store_tells_of_the_pause() {
+fn the_fence_keeps_the_previous_agents_deadline_until_the_store_shows_the_pause() {
     let disarms = |action: &Action| matches!(action, Action::SetFence(FenceOrder::Disarm));
     let mut driver = Driver::starting(World::of("pg1"));
     let paused = GlobalConfig {

@@ -62,7 +62,7 @@ fn set_pause(driver: &mut Driver, pause: bool) {
     driver.rest();
 }
 
-fn told(driver: &Driver, text: &str) -> bool {
+fn reported(driver: &Driver, text: &str) -> bool {
     driver.saw(|action| matches!(action, Action::Journal(entry) if entry.outcome.contains(text)))
 }
 
@@ -191,7 +191,7 @@ fn operator_restart_is_skipped_after_another_restart() {
     let wal = driver.server.wal.as_mut().expect("a server");
     wal.postmaster_start_time_text = "2026-11-21 03:00:00+00".into();
     assert!(!driver.pass_time(Duration::from_secs(100), RESTARTS));
-    assert!(told(&driver, "PostgreSQL was restarted meanwhile"));
+    assert!(reported(&driver, "PostgreSQL was restarted meanwhile"));
     assert!(driver.machine.memory().scheduled_restart.is_none());
 }
 
@@ -206,7 +206,7 @@ fn operator_restart_by_schedule_waits_in_a_paused_cluster() {
         driver.pass_time(Duration::from_secs(5), |_| false);
         assert_eq!(driver.saw(RESTARTS), executed, "{paused_for}");
         assert_eq!(
-            told(&driver, "its time passed 40 s ago, more than 15 s"),
+            reported(&driver, "its time passed 40 s ago, more than 15 s"),
             !executed
         );
         assert!(driver.machine.memory().scheduled_restart.is_none());
@@ -245,7 +245,7 @@ fn operator_restart_by_schedule_checks_its_conditions_when_due() {
         driver.pass_time(Duration::from_secs(70), |_| false);
         assert_eq!(driver.saw(RESTARTS), executed, "{filters}");
         assert_eq!(
-            told(&driver, "do not hold: role primary, version 150018"),
+            reported(&driver, "do not hold: role primary, version 150018"),
             !executed
         );
         assert!(driver.machine.memory().scheduled_restart.is_none());

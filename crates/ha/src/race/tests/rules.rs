@@ -485,7 +485,7 @@ fn race_peer_ahead_by_its_timeline() {
     assert!(!race(5, 5, HERE + 1));
     assert!(
         !race(5, 0, HERE + 1),
-        "who tells no timeline is judged by its position"
+        "a member that reports no timeline is judged by its position"
     );
 }
 

@@ -437,7 +437,7 @@ mod tests {
     }
 
     /// `sync 1 bc; quorum 1 bc`, with `quorum b 1 ac` where the leader changes.
-    fn told(transitions: &[Transition], leader: &str) -> String {
+    fn summary(transitions: &[Transition], leader: &str) -> String {
         let list = |names: &Names| names.iter().cloned().collect::<String>();
         let words: Vec<String> = transitions
             .iter()
@@ -590,7 +590,7 @@ mod tests {
                 wanted,
             };
             let result = transitions(state.clone(), &goal);
-            assert_eq!(told(&result, "a"), expected, "{state:?} {goal:?}");
+            assert_eq!(summary(&result, "a"), expected, "{state:?} {goal:?}");
         }
     }
 

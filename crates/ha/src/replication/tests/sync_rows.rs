@@ -199,8 +199,8 @@ fn sync_leave_before_the_agent_shuts_down() {
         "nobody could release it: {:?}",
         no_store.step()
     );
-    let nobody_leads = ending().with(|w| w.cluster.leader = None);
-    assert!(stops(&nobody_leads.step()), "{:?}", nobody_leads.step());
+    let leaderless = ending().with(|w| w.cluster.leader = None);
+    assert!(stops(&leaderless.step()), "{:?}", leaderless.step());
 }
 
 #[test]

@@ -42,7 +42,7 @@ struct Live {
     /// since.
     commits: Vec<Names>,
     /// A log of the steps, for failure messages.
-    told: Vec<String>,
+    reported: Vec<String>,
 }
 
 impl Live {
@@ -56,7 +56,7 @@ impl Live {
             world,
             streaming: Names::new(),
             commits: Vec::new(),
-            told: Vec::new(),
+            reported: Vec::new(),
         };
         live.names("");
         live.world.memory.sync.managed = None;
@@ -97,7 +97,7 @@ impl Live {
 
     /// Performs at most `steps` steps. Returns whether nothing is left to do.
     fn settle(&mut self, setting: &Setting, steps: usize) -> bool {
-        self.told.push(format!("--- {setting:?}"));
+        self.reported.push(format!("--- {setting:?}"));
         self.world.global.synchronous_mode = setting.mode;
         self.world.global.synchronous_node_count = setting.count;
         self.world.global.synchronous_mode_strict = setting.strict;
@@ -108,7 +108,7 @@ impl Live {
         self.world.memory.sync.managed = managed;
         for _ in 0..steps {
             let step = self.world.step();
-            self.told.push(format!("{step:?}"));
+            self.reported.push(format!("{step:?}"));
             match step {
                 Step::Store(StoreStep::WriteSync(sync)) => {
                     let version = self.world.cluster.sync.version;
@@ -128,7 +128,7 @@ impl Live {
                 }
                 Step::WaitUntil(_) if self.confirm() => {}
                 Step::WaitUntil(_) | Step::Wait => return true,
-                other => panic!("{other:?} after {:#?}", self.told),
+                other => panic!("{other:?} after {:#?}", self.reported),
             }
             self.check();
         }
@@ -159,7 +159,7 @@ impl Live {
                 assert!(
                     !commit.is_disjoint(&elected),
                     "{elected:?} may lack a commit of {commit:?} after {:#?}",
-                    self.told
+                    self.reported
                 );
             }
         }
@@ -212,12 +212,12 @@ fn every_switch_keeps_every_commit_electable_and_comes_to_rest() {
             for steps in 0..8 {
                 for to in &settings {
                     let mut live = Live::new();
-                    assert!(live.settle(from, 40), "no rest: {:#?}", live.told);
+                    assert!(live.settle(from, 40), "no rest: {:#?}", live.reported);
                     live.settle(over, steps);
-                    assert!(live.settle(to, 40), "no rest: {:#?}", live.told);
+                    assert!(live.settle(to, 40), "no rest: {:#?}", live.reported);
                     let sync = &live.world.cluster.sync;
                     let found = (sync.standbys.len(), sync.quorum as usize);
-                    assert_eq!(found, at_rest(to), "{:#?}", live.told);
+                    assert_eq!(found, at_rest(to), "{:#?}", live.reported);
                 }
             }
         }

@@ -358,21 +358,21 @@ fn slots_with_the_same_name_are_logged_once() {
     driver.cluster.members.push(world::member("pg-3"));
     driver.cluster.members.push(world::member("pg.3"));
     driver.cluster.members.push(world::member("cdc"));
-    let told = |actions: Vec<Action>| {
+    let reported = |actions: Vec<Action>| {
         let texts = actions.into_iter().filter_map(|action| match action {
             Action::Log(crate::LogLevel::Error, text) => Some(text),
             _ => None,
         });
         texts.collect::<Vec<_>>()
     };
-    let texts = told(driver.rest());
+    let texts = reported(driver.rest());
     assert_eq!(texts.len(), 2, "{texts:?}");
     assert!(
         texts[0].contains("share a replication slot name: pg-3, pg.3"),
         "{texts:?}"
     );
     assert!(texts[1].contains("'cdc' is conflicting"), "{texts:?}");
-    assert_eq!(told(driver.another_loop()), Vec::<String>::new());
+    assert_eq!(reported(driver.another_loop()), Vec::<String>::new());
 }
 
 /// Advancing a slot uses the view from the watch. Creating or dropping one needs a full read.

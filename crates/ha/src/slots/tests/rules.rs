@@ -248,11 +248,11 @@ fn slots_change_for_permanent_slots() {
             permanent(w, "backup", SlotKind::Physical);
             setup(w);
         });
-        let told: Vec<String> = changes(&world)
+        let reported: Vec<String> = changes(&world)
             .into_iter()
             .filter(|change| !change.contains("pg2"))
             .collect();
-        assert_eq!(told, expected, "{what}");
+        assert_eq!(reported, expected, "{what}");
     }
 }
 
@@ -275,13 +275,13 @@ fn slots_change_depends_on_cluster_type() {
             }
         });
         let step = world.step();
-        let told = format!("{step:?}");
+        let reported = format!("{step:?}");
         assert_eq!(
-            told.contains("backup"),
+            reported.contains("backup"),
             expected,
-            "{cluster_type:?}, {nostream}: {told}"
+            "{cluster_type:?}, {nostream}: {reported}"
         );
-        assert!(!told.contains("cdc"), "{told}");
+        assert!(!reported.contains("cdc"), "{reported}");
     }
 }
 
