@@ -36,7 +36,7 @@ impl Shell {
                 deadline,
                 followed_within,
             } => {
-                let leases = Arc::clone(&self.leases);
+                let leases = Arc::clone(&self.store.leases);
                 let by = clock::instant(deadline);
                 self.report(async move { leases.view(followed_within, by).await });
             }
@@ -95,7 +95,7 @@ impl Shell {
                 sent,
                 deadline,
             } => {
-                let leases = Arc::clone(&self.leases);
+                let leases = Arc::clone(&self.store.leases);
                 let ttl = self.machine.global().ttl;
                 self.report(async move {
                     let by = clock::instant(deadline);
@@ -107,11 +107,11 @@ impl Shell {
             Action::Write { step, deadline } => self.write(step, clock::instant(deadline)),
             Action::Spawn { step, deadline } => self.spawn(step, clock::instant(deadline)),
             Action::StartJob(job) => self.start_job(job),
-            Action::CancelJob => self.cancel_job.cancel(),
+            Action::CancelJob => self.postgres.cancel_job.cancel(),
             Action::KillNow => self.kill(),
-            Action::SetFence(order) => self.fencing.set(order, self.machine.global()),
-            Action::PingWatchdog { timeout, until } => self.watchdog.ping(timeout, until),
-            Action::DisableWatchdog => self.watchdog.disable(),
+            Action::SetFence(order) => self.guards.fencing.set(order, self.machine.global()),
+            Action::PingWatchdog { timeout, until } => self.guards.watchdog.ping(timeout, until),
+            Action::DisableWatchdog => self.guards.watchdog.disable(),
             Action::ForgetDivergence => self.unmark_wal(WalMarker::Diverged),
             Action::ForgetFormerPrimary => self.unmark_wal(WalMarker::FormerPrimary),
             Action::PublishMember(mut data) => {
@@ -120,8 +120,8 @@ impl Shell {
                 let leads = self.machine.lease() != Lease::None;
                 let coordinator = self.coordinator();
                 let local = &self.configuration.effective().local;
-                let status = self.status.take_if(|_| leads);
-                let _ = self.announcements.send(Announcement::Member {
+                let status = self.store.status.take_if(|_| leads);
+                let _ = self.outputs.announcements.send(Announcement::Member {
                     service: Box::new(Registration::of(local, &data, ttl)),
                     accepts_writes: data.role == Some(Role::Primary)
                         && data.state == Some(State::Running),
@@ -134,7 +134,7 @@ impl Shell {
                     coordinator,
                 });
             }
-            Action::WriteStatus(status) => self.status = Some(status),
+            Action::WriteStatus(status) => self.store.status = Some(status),
             Action::WriteFailsafe(map) => {
                 self.queue(Publication::Failsafe(map));
             }
@@ -148,14 +148,14 @@ impl Shell {
                 }
                 // The next step may already write the recovery settings.
                 let settings = self.settings(None);
-                if settings.recovery_conf != self.server.settings().recovery_conf {
-                    self.server.replace_settings(settings);
+                if settings.recovery_conf != self.postgres.server.settings().recovery_conf {
+                    self.postgres.server.replace_settings(settings);
                 }
-                self.pending.parameters = true;
-                self.pending.access_rules = true;
+                self.postgres.pending.parameters = true;
+                self.postgres.pending.access_rules = true;
             }
             // The settings ask the machine.
-            Action::ForceHotStandbyFeedback(_) => self.pending.parameters = true,
+            Action::ForceHotStandbyFeedback(_) => self.postgres.pending.parameters = true,
             Action::Callback(event, role) => self.call_back(event, role),
             Action::Reply { id, answer } => self.reply(id, answer),
             Action::Journal(entry) => {
@@ -172,7 +172,7 @@ impl Shell {
                     );
                 }
                 let name = self.configuration.effective().local.name.clone();
-                self.journal.keep(&entry.record(name));
+                self.outputs.journal.keep(&entry.record(name));
             }
             Action::Log(level, text) => match level {
                 LogLevel::Error => tracing::error!("{text}"),
@@ -196,7 +196,7 @@ impl Shell {
 
     pub(super) fn observe(&mut self, sent: Moment, deadline: Instant, slots: bool) {
         self.observations.running += 1;
-        let server = self.server.clone();
+        let server = self.postgres.server.clone();
         let watchdog = self.configuration.effective().local.watchdog.clone();
         self.report(async move {
             let (mut observation, foreign_slots, usable) = tokio::join!(
@@ -220,9 +220,11 @@ impl Shell {
         if let LocalStep::SetSynchronousStandbyNames(value @ None) = &mut step {
             // The configuration without managed settings contains the user's own value, if there is one.
             let role = self.machine.memory().role;
-            let unmanaged =
-                self.configuration
-                    .server_settings(Some(self.version), role, Managed::default());
+            let unmanaged = self.configuration.server_settings(
+                Some(self.postgres.version),
+                role,
+                Managed::default(),
+            );
             *value = unmanaged.parameters.get(SYNCHRONOUS_STANDBY_NAMES).cloned();
         }
         let context = self.step_context();
@@ -230,13 +232,13 @@ impl Shell {
     }
 
     pub(super) fn queue(&self, publication: Publication) -> JoinHandle<bool> {
-        tokio::spawn(Arc::clone(&self.leases).queue(publication))
+        tokio::spawn(Arc::clone(&self.store.leases).queue(publication))
     }
 
     fn write(&self, step: StoreStep, deadline: Instant) {
-        let abandoned = (step == StoreStep::CancelBootstrap).then(|| self.server.clone());
+        let abandoned = (step == StoreStep::CancelBootstrap).then(|| self.postgres.server.clone());
         let (ttl, dynamic) = (self.machine.global().ttl, self.configuration.dynamic());
-        let write = Arc::clone(&self.leases).queue_step(step, ttl, dynamic.clone(), deadline);
+        let write = Arc::clone(&self.store.leases).queue_step(step, ttl, dynamic.clone(), deadline);
         self.report(async move {
             if let Some(server) = abandoned
                 && let Err(error) = steps::abandon(&server, deadline).await
@@ -251,7 +253,7 @@ impl Shell {
     }
 
     fn spawn(&self, step: BackgroundStep, deadline: Instant) {
-        let server = self.server.clone();
+        let server = self.postgres.server.clone();
         self.report(async move {
             match step {
                 BackgroundStep::Checkpoint => {
@@ -273,9 +275,9 @@ impl Shell {
     fn step_context(&self) -> StepContext {
         let global = self.machine.global();
         StepContext {
-            store: self.store.clone(),
+            store: self.store.client.clone(),
 
-            server: self.server.clone(),
+            server: self.postgres.server.clone(),
             name: self.configuration.effective().local.name.clone(),
             loop_wait: global.loop_wait,
             recovery: self.recovery_context(),
@@ -286,7 +288,7 @@ impl Shell {
                 .wal
                 .as_ref()
                 .is_some_and(|wal| !wal.is_primary()),
-            watchdog: self.watchdog.clone(),
+            watchdog: self.guards.watchdog.clone(),
             watchdog_config: self.configuration.effective().local.watchdog.clone(),
         }
     }
@@ -296,7 +298,7 @@ impl Shell {
         let local = &self.configuration.effective().local;
         let global = self.machine.global();
         Some(CoordinatorClient {
-            store: self.coordinator_group.clone()?,
+            store: self.store.coordinator_group.clone()?,
             client: self.peers.clone(),
             group: local.citus.as_ref()?.group,
             name: local.name.clone(),
@@ -319,7 +321,7 @@ impl Shell {
     }
 
     fn unmark_wal(&self, marker: WalMarker) {
-        let server = self.server.clone();
+        let server = self.postgres.server.clone();
         tokio::spawn(async move {
             let deadline = Instant::now() + OBSERVATION_TIMEOUT;
             if let Err(error) = server.unmark_wal(marker, deadline).await {
@@ -329,15 +331,15 @@ impl Shell {
     }
 
     fn start_job(&mut self, job: Job) {
-        self.cancel_job = CancellationToken::new();
+        self.postgres.cancel_job = CancellationToken::new();
         let (progress, mut news) = mpsc::unbounded_channel();
         let effective = self.configuration.effective();
         let bootstrap = effective.local.bootstrap.as_ref();
         let context = JobContext {
-            server: self.server.clone(),
-            cancel: self.cancel_job.clone(),
+            server: self.postgres.server.clone(),
+            cancel: self.postgres.cancel_job.clone(),
             progress,
-            lease: self.lease.subscribe(),
+            lease: self.guards.lease.subscribe(),
             recovery: self.recovery_context(),
             retry_timeout: self.machine.global().retry_timeout,
             custom_bootstrap: settings::custom_bootstrap(effective),
@@ -346,7 +348,7 @@ impl Shell {
                 .unwrap_or_default(),
             post_bootstrap: bootstrap.and_then(|section| section.post_bootstrap.clone()),
             coordinator: self.coordinator(),
-            fence: self.fencing.registration(),
+            fence: self.guards.fencing.registration(),
             may_skip_archive: self.machine.may_skip_archive(),
             is_optional: self.machine.job().is_some_and(|it| it.is_optional),
         };
@@ -369,7 +371,7 @@ impl Shell {
 
     /// Kills PostgreSQL without waiting, and without reading from a disk.
     pub(super) fn kill(&self) {
-        if let Some(identity) = self.watched
+        if let Some(identity) = self.postgres.watched
             && let Err(error) = kill_now(identity)
         {
             tracing::error!(
@@ -386,7 +388,9 @@ impl Shell {
             CallbackEvent::OnRestart => Callback::OnRestart,
             CallbackEvent::OnRoleChange => Callback::OnRoleChange,
         };
-        self.callbacks.call(&self.server, callback, role.as_str());
+        self.outputs
+            .callbacks
+            .call(&self.postgres.server, callback, role.as_str());
     }
 }
 

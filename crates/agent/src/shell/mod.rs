@@ -55,38 +55,58 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct Shell {
     machine: Machine,
     configuration: Configuration,
-    store: ClusterStore,
-    /// In a worker group of a Citus cluster.
-    coordinator_group: Option<ClusterStore>,
-    leases: Arc<Leases<StoreKeys>>,
-    server: Server,
-    version: u32,
-    callbacks: CallbackRunner,
+    store: StoreAccess,
+    postgres: LocalServer,
+    guards: Guards,
+    outputs: Outputs,
     peers: HttpClient,
-    journal: Arc<Journal>,
-    logging: Logging,
-    published: watch::Sender<Arc<StatusSnapshot>>,
-    lease: watch::Sender<Lease>,
     events: mpsc::UnboundedSender<Event>,
-    announcements: mpsc::UnboundedSender<Announcement>,
-    /// Goes with the member key, if that follows in the same step.
-    status: Option<primacy_model::Status>,
-    cancel_job: CancellationToken,
-    watched: Option<PostmasterIdentity>,
-    dcs_last_seen: i64,
-    fencing: Fencing,
-    watchdog: WatchdogThread,
-    supervisor: SystemdNotifier,
     /// The role after the last step.
     role: Role,
     failures: Failures,
     diagnosis: Arc<Diagnosis>,
-    pending: PendingSettings,
     observations: Observations,
     replies: Replies,
-    address: ServerAddress,
     reloads: Reloads,
     exit: Option<Exit>,
+}
+
+struct StoreAccess {
+    client: ClusterStore,
+    /// In a worker group of a Citus cluster.
+    coordinator_group: Option<ClusterStore>,
+    leases: Arc<Leases<StoreKeys>>,
+    /// Written with the member key, if that follows in the same step.
+    status: Option<primacy_model::Status>,
+    /// Unix time of the last cluster view.
+    last_seen: i64,
+}
+
+struct LocalServer {
+    server: Server,
+    version: u32,
+    /// The postmaster whose end is awaited.
+    watched: Option<PostmasterIdentity>,
+    address: ServerAddress,
+    pending: PendingSettings,
+    cancel_job: CancellationToken,
+}
+
+/// The mechanisms that stop a primary whose lease has expired.
+struct Guards {
+    fencing: Fencing,
+    watchdog: WatchdogThread,
+    lease: watch::Sender<Lease>,
+}
+
+/// The receivers of the agent's state and decisions.
+struct Outputs {
+    journal: Arc<Journal>,
+    logging: Logging,
+    published: watch::Sender<Arc<StatusSnapshot>>,
+    supervisor: SystemdNotifier,
+    announcements: mpsc::UnboundedSender<Announcement>,
+    callbacks: CallbackRunner,
 }
 
 /// The changes of the configuration that have not reached the server.
@@ -200,39 +220,47 @@ impl Shell {
             role: parts.machine.memory().role,
             machine: parts.machine,
             configuration: parts.configuration,
-            store: parts.store,
-            coordinator_group: parts.coordinator_group,
-            leases,
-            server: parts.server,
-            version: parts.version,
-            callbacks: CallbackRunner::new(),
+            store: StoreAccess {
+                client: parts.store,
+                coordinator_group: parts.coordinator_group,
+                leases,
+                status: None,
+                last_seen: 0,
+            },
+            postgres: LocalServer {
+                server: parts.server,
+                version: parts.version,
+                watched: None,
+                address: ServerAddress {
+                    conn_url,
+                    awaits_restart: false,
+                },
+                pending: PendingSettings {
+                    parameters: true,
+                    access_rules: true,
+                    reload: false,
+                },
+                cancel_job: CancellationToken::new(),
+            },
+            guards: Guards {
+                fencing: parts.fencing,
+                watchdog: parts.watchdog,
+                lease: watch::Sender::new(Lease::None),
+            },
+            outputs: Outputs {
+                journal: parts.journal,
+                logging: parts.logging,
+                published: parts.published,
+                supervisor: parts.supervisor,
+                announcements,
+                callbacks: CallbackRunner::new(),
+            },
             peers: parts.peers,
-            journal: parts.journal,
-            logging: parts.logging,
-            published: parts.published,
-            lease: watch::Sender::new(Lease::None),
             events,
-            announcements,
-            status: None,
-            cancel_job: CancellationToken::new(),
-            watched: None,
-            dcs_last_seen: 0,
-            fencing: parts.fencing,
-            watchdog: parts.watchdog,
-            supervisor: parts.supervisor,
             failures: Failures::default(),
             diagnosis: Arc::default(),
-            pending: PendingSettings {
-                parameters: true,
-                access_rules: true,
-                reload: false,
-            },
             observations: Observations::default(),
             replies: Replies::default(),
-            address: ServerAddress {
-                conn_url,
-                awaits_restart: false,
-            },
             reloads: Reloads {
                 commands: mpsc::unbounded_channel().0,
                 sender: rereads,
@@ -247,7 +275,11 @@ impl Shell {
     pub(crate) fn serve(&mut self, api: ApiServer) {
         let (reconfigure, commands) = mpsc::unbounded_channel();
         self.reloads.commands = reconfigure;
-        tokio::spawn(reconfigure::run(commands, api, self.logging.handle()));
+        tokio::spawn(reconfigure::run(
+            commands,
+            api,
+            self.outputs.logging.handle(),
+        ));
     }
 
     /// Runs until the machine decides to exit.
@@ -257,17 +289,17 @@ impl Shell {
         mut requests: mpsc::Receiver<Request>,
         mut signals: Signals,
     ) -> (Exit, Logging) {
-        let mut watch = self.store.watch();
-        let mut reloads = self.server.reloads();
-        let (server, changed) = (self.server.clone(), self.events.clone());
+        let mut watch = self.store.client.watch();
+        let mut reloads = self.postgres.server.reloads();
+        let (server, changed) = (self.postgres.server.clone(), self.events.clone());
         tokio::spawn(async move {
             server
                 .probe(move || drop(changed.send(Event::PostmasterChanged)))
                 .await;
         });
-        self.supervisor.ready();
+        self.outputs.supervisor.ready();
         loop {
-            let ping = self.supervisor.due();
+            let ping = self.outputs.supervisor.due();
             let wake = self.machine.wake_at().map(clock::instant);
             let event = tokio::select! {
                 Some(event) = events.recv() => Some(event),
@@ -276,35 +308,41 @@ impl Shell {
                 Ok(()) = reloads.changed() => { self.reloaded(); None }
                 () = clock::until(wake) => Some(Event::Tick),
                 Some(tree) = self.reloads.receiver.recv() => { self.take_reread(tree); None }
-                () = clock::until(ping) => { self.supervisor.tick(self.is_on_time()); None }
+                () = clock::until(ping) => { self.outputs.supervisor.tick(self.is_on_time()); None }
                 _ = signals.terminate.recv() => Some(Event::Terminate),
                 _ = signals.interrupt.recv() => Some(Event::Terminate),
                 _ = signals.hangup.recv() => { self.reload(); None }
             };
             if let Some(event) = event {
                 if matches!(event, Event::Terminate) {
-                    warn_of_lost_standby(&self.published.borrow());
-                    self.supervisor.stopping();
+                    warn_of_lost_standby(&self.outputs.published.borrow());
+                    self.outputs.supervisor.stopping();
                 }
                 self.step(event);
             }
             if let Some(exit) = self.exit.take() {
-                self.supervisor.stopping();
+                self.outputs.supervisor.stopping();
                 let (done, flushed) = oneshot::channel();
-                let _ = self.announcements.send(Announcement::Flush(done));
-                let flushed = futures_util::future::join(self.leases.turn(), flushed);
+                let _ = self.outputs.announcements.send(Announcement::Flush(done));
+                let flushed = futures_util::future::join(self.store.leases.turn(), flushed);
                 let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, flushed).await;
-                let journal = Arc::clone(&self.journal);
+                let journal = Arc::clone(&self.outputs.journal);
                 let _ = tokio::task::spawn_blocking(move || journal.flush(SHUTDOWN_TIMEOUT)).await;
-                self.watchdog.flush(Instant::now() + SHUTDOWN_TIMEOUT).await;
+                self.guards
+                    .watchdog
+                    .flush(Instant::now() + SHUTDOWN_TIMEOUT)
+                    .await;
                 let (done, stopped) = oneshot::channel();
                 let _ = self.reloads.commands.send(reconfigure::Command::Stop(done));
                 let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, stopped).await;
                 // A server that runs on as a primary keeps its fence.
                 if self.machine.global().pause || !self.observations.last.process.is_alive() {
-                    self.fencing.quit(Instant::now() + SHUTDOWN_TIMEOUT).await;
+                    self.guards
+                        .fencing
+                        .quit(Instant::now() + SHUTDOWN_TIMEOUT)
+                        .await;
                 }
-                return (exit, self.logging);
+                return (exit, self.outputs.logging);
             }
         }
     }
@@ -321,7 +359,10 @@ impl Shell {
         match &event {
             // The parameters that waited for the restart must be found again.
             Event::JobDone(JobReport::RestartRefused(_)) => {
-                (self.pending.parameters, self.pending.reload) = (true, true)
+                (
+                    self.postgres.pending.parameters,
+                    self.postgres.pending.reload,
+                ) = (true, true)
             }
             Event::Observed { observation, .. } => {
                 self.record_observation(observation);
@@ -329,18 +370,18 @@ impl Shell {
             }
             Event::JobProgress(JobProgress::Spawned(identity)) => self.watch(*identity),
             Event::ClusterRead(Ok(_)) | Event::ClusterFollowed(_) | Event::ClusterUnchanged => {
-                self.dcs_last_seen = Timestamp::now().as_second();
+                self.store.last_seen = Timestamp::now().as_second();
             }
             _ => {}
         }
         let is_observation = matches!(event, Event::Observed { .. });
         let actions = self.machine.step(event, clock::now(), Timestamp::now());
-        self.lease.send_replace(self.machine.lease());
+        self.guards.lease.send_replace(self.machine.lease());
         self.follow_role();
         for action in actions {
             self.perform(action);
         }
-        if let Some(status) = self.status.take() {
+        if let Some(status) = self.store.status.take() {
             self.queue(Publication::Status(status));
         }
         self.publish();
@@ -348,8 +389,8 @@ impl Shell {
             // The managed settings are unknown before the first read of the store. Without `hot_standby_feedback`, for example,
             // the primary could remove rows that this standby needs.
             let behind = match self.observations.last.wal {
-                Some(_) => self.pending.parameters,
-                None => self.pending.access_rules && self.may_refuse_agent(),
+                Some(_) => self.postgres.pending.parameters,
+                None => self.postgres.pending.access_rules && self.may_refuse_agent(),
             };
             if behind && self.machine.memory().store_seen && self.machine.job().is_none() {
                 self.apply_configuration();
@@ -369,7 +410,7 @@ impl Shell {
     fn record_observation(&mut self, observation: &Observation) {
         self.observations.last = Arc::new(observation.clone());
         if let Some(wal) = &observation.wal {
-            self.version = wal.server_version;
+            self.postgres.version = wal.server_version;
         }
         if let Process::Running(identity) = observation.process {
             self.watch(identity);
@@ -378,11 +419,11 @@ impl Shell {
 
     /// Registers a postmaster with the fence, and reports its end to the machine.
     fn watch(&mut self, identity: PostmasterIdentity) {
-        if self.watched == Some(identity) {
+        if self.postgres.watched == Some(identity) {
             return;
         }
-        self.watched = Some(identity);
-        self.fencing.register(identity);
+        self.postgres.watched = Some(identity);
+        self.guards.fencing.register(identity);
         let events = self.events.clone();
         tokio::spawn(async move {
             postmaster_death(identity).await;
@@ -395,8 +436,9 @@ impl Shell {
         let memory = self.machine.memory();
         if memory.bootstrapping.is_none() {
             let role = memory.role.for_callbacks();
-            self.callbacks
-                .call(&self.server, Callback::OnReload, role.as_str());
+            self.outputs
+                .callbacks
+                .call(&self.postgres.server, Callback::OnReload, role.as_str());
         }
     }
 
@@ -405,8 +447,8 @@ impl Shell {
             WatchEvent::Put(entry) => Some(String::from_utf8_lossy(&entry.value).into_owned()),
             WatchEvent::Delete { .. } | WatchEvent::Reached(_) | WatchEvent::Resync => None,
         };
-        let subject = self.store.subject(&event);
-        self.leases.keys().watched(event);
+        let subject = self.store.client.subject(&event);
+        self.store.leases.keys().watched(event);
         let key = match subject {
             Subject::Leader => StoreKey::Leader(value),
             Subject::Config => StoreKey::Config,
@@ -415,7 +457,7 @@ impl Shell {
             Subject::Initialize => StoreKey::Initialize,
             Subject::Member(name) => {
                 if value.is_none() && name == self.configuration.effective().local.name {
-                    let leases = Arc::clone(&self.leases);
+                    let leases = Arc::clone(&self.store.leases);
                     tokio::spawn(async move { leases.forget_member().await });
                 }
                 let data = value.map(|text| Box::new(MemberData::from_json(&text)));

@@ -24,7 +24,7 @@ impl Shell {
         let operator = match request {
             Request::WakeUp => OperatorRequest::WakeUp,
             Request::StoreRead => {
-                self.dcs_last_seen = Timestamp::now().as_second();
+                self.store.last_seen = Timestamp::now().as_second();
                 self.publish();
                 return None;
             }

@@ -16,15 +16,16 @@ impl Shell {
         let before = std::mem::replace(&mut self.role, now);
         let section = &self.configuration.effective().local.postgresql;
         let changed = section.overrides(now) != section.overrides(before);
-        self.pending.parameters |= changed;
-        self.pending.access_rules |= changed;
+        self.postgres.pending.parameters |= changed;
+        self.postgres.pending.access_rules |= changed;
     }
 
     /// Replaces the server's settings, including the last value of `synchronous_standby_names`.
     pub(super) fn take_settings(&self, settings: primacy_postgres::Settings) {
         let names = settings.parameters.get(SYNCHRONOUS_STANDBY_NAMES).cloned();
-        self.server.replace_settings(settings);
-        self.server
+        self.postgres.server.replace_settings(settings);
+        self.postgres
+            .server
             .remember_synchronous_standby_names(names.as_deref());
     }
 
@@ -37,12 +38,12 @@ impl Shell {
             ..Managed::default()
         };
         self.configuration
-            .server_settings(Some(self.version), role, managed)
+            .server_settings(Some(self.postgres.version), role, managed)
     }
 
     /// SIGHUP, `POST /reload`: the local configuration is read again, on a thread that may hang.
     pub(super) fn reload(&self) {
-        self.supervisor.reloading();
+        self.outputs.supervisor.reloading();
         let read = self.configuration.reader();
         let rereads = self.reloads.sender.clone();
         tokio::task::spawn_blocking(move || rereads.send(read()));
@@ -52,7 +53,7 @@ impl Shell {
     pub(super) fn take_reread(&mut self, tree: Reread) {
         self.failures.copy = None;
         self.reconfigured(tree);
-        self.supervisor.reloaded();
+        self.outputs.supervisor.reloaded();
     }
 
     fn reconfigured(&mut self, tree: Reread) {
@@ -61,7 +62,10 @@ impl Shell {
                 tracing::info!("the local configuration changed");
                 let local = &self.configuration.effective().local;
                 self.peers = settings::peer_client(local);
-                self.store.store().authenticate_as(stores::user(&local.dcs));
+                self.store
+                    .client
+                    .store()
+                    .authenticate_as(stores::user(&local.dcs));
                 // First, since it decides where PostgreSQL is found meanwhile.
                 self.take_settings(self.settings(None));
                 self.configure_machine();
@@ -81,9 +85,9 @@ impl Shell {
             restapi: Box::new(local.restapi.clone()),
             peers: self.peers.clone(),
         });
-        self.pending.parameters = true;
-        self.pending.access_rules = true;
-        self.pending.reload = true;
+        self.postgres.pending.parameters = true;
+        self.postgres.pending.access_rules = true;
+        self.postgres.pending.reload = true;
         self.apply_configuration();
     }
 
@@ -92,14 +96,14 @@ impl Shell {
         let effective = self.configuration.effective();
         let mut local = settings::local(
             effective,
-            self.fencing.is_required(),
-            self.store.store().takeover_method(),
+            self.guards.fencing.is_required(),
+            self.store.client.store().takeover_method(),
         );
-        self.address.awaits_restart = self.server.listens_elsewhere();
-        if self.address.awaits_restart {
-            local.conn_url.clone_from(&self.address.conn_url);
+        self.postgres.address.awaits_restart = self.postgres.server.listens_elsewhere();
+        if self.postgres.address.awaits_restart {
+            local.conn_url.clone_from(&self.postgres.address.conn_url);
         } else {
-            self.address.conn_url.clone_from(&local.conn_url);
+            self.postgres.address.conn_url.clone_from(&local.conn_url);
         }
         self.step(Event::Configured(Box::new(local)));
     }
@@ -107,14 +111,15 @@ impl Shell {
     /// Publishes the address on which the server really listens. It differs from the configured one if the files were
     /// changed while no agent ran, or if an operator started the server.
     pub(super) fn follow_address(&mut self) {
-        let elsewhere = self.server.listens_elsewhere();
-        if elsewhere == self.address.awaits_restart {
+        let elsewhere = self.postgres.server.listens_elsewhere();
+        if elsewhere == self.postgres.address.awaits_restart {
             return;
         }
         if elsewhere {
             let config = &self.configuration.effective().local;
-            let found = self.server.settings();
-            self.address.conn_url = settings::found_at(config, &found.listen_addresses, found.port);
+            let found = self.postgres.server.settings();
+            self.postgres.address.conn_url =
+                settings::found_at(config, &found.listen_addresses, found.port);
         }
         self.configure_machine();
     }
@@ -136,12 +141,12 @@ impl Shell {
         if self.machine.job().is_some() || !initialized {
             return;
         }
-        self.pending.parameters = !running;
+        self.postgres.pending.parameters = !running;
         let may_refuse_agent = self.may_refuse_agent() && self.machine.memory().store_seen;
         let reads = running || may_refuse_agent;
-        self.pending.access_rules = !reads;
-        let always_reload = reads && std::mem::take(&mut self.pending.reload);
-        let server = self.server.clone();
+        self.postgres.pending.access_rules = !reads;
+        let always_reload = reads && std::mem::take(&mut self.postgres.pending.reload);
+        let server = self.postgres.server.clone();
         let events = self.events.clone();
         let configuration = self.configuration.dynamic().clone();
         let postmaster = self.observations.last.process.postmaster();

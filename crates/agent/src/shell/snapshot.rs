@@ -27,42 +27,44 @@ impl Shell {
             .and_then(|map| serde_json::to_value(map).ok());
         let (_, observed_at) = machine.server();
         let silence = memory.seal.silence.as_ref();
-        self.published.send_replace(Arc::new(StatusSnapshot {
-            scope: effective.local.scope.clone(),
-            name: effective.local.name.clone(),
-            view,
-            view_until,
-            dynamic: Arc::new(effective.dynamic.clone()),
-            global: Arc::new(global.clone()),
-            failsafe_map,
-            state: memory.state,
-            role: memory.role,
-            observation: Arc::clone(&self.observations.last),
-            observed_at: clock::instant(observed_at),
-            lease_until: match machine.lease() {
-                Lease::Held { until, .. } => Some(clock::instant(until)),
-                Lease::None => None,
-            },
-            failsafe_until: machine.failsafe_until().map(clock::instant),
-            tags: machine.effective_tags(),
-            configured_tags: effective.local.tags.published(),
-            may_have_diverged: memory.may_have_diverged().is_some(),
-            dcs_last_seen: self.dcs_last_seen,
-            pending_restart: memory.pending_restart.clone(),
-            scheduled_restart: memory.scheduled_restart.clone(),
-            job: machine.job().map(|job| job.job.name()),
-            job_progress: machine.job().and_then(|job| job.progress.clone()),
-            watchdog_failed: machine.watchdog_failed(clock::now()),
-            fence: memory.fence.published_name(),
-            sealed: memory.seal.seal.as_ref().map(|seal| seal.version),
-            leader_silent_since: silence.map(|silence| clock::instant(silence.since)),
-            seal_counts: memory.seal.counts,
-            next_pass: clock::instant(machine.next_regular_pass()),
-            postmaster_alive: self.observations.last.process.is_alive(),
-            outcome: machine.outcome().to_owned(),
-            failures: self.failures.clone(),
-            diagnosis: Arc::clone(&self.diagnosis),
-        }));
-        self.supervisor.status(self.machine.outcome());
+        self.outputs
+            .published
+            .send_replace(Arc::new(StatusSnapshot {
+                scope: effective.local.scope.clone(),
+                name: effective.local.name.clone(),
+                view,
+                view_until,
+                dynamic: Arc::new(effective.dynamic.clone()),
+                global: Arc::new(global.clone()),
+                failsafe_map,
+                state: memory.state,
+                role: memory.role,
+                observation: Arc::clone(&self.observations.last),
+                observed_at: clock::instant(observed_at),
+                lease_until: match machine.lease() {
+                    Lease::Held { until, .. } => Some(clock::instant(until)),
+                    Lease::None => None,
+                },
+                failsafe_until: machine.failsafe_until().map(clock::instant),
+                tags: machine.effective_tags(),
+                configured_tags: effective.local.tags.published(),
+                may_have_diverged: memory.may_have_diverged().is_some(),
+                dcs_last_seen: self.store.last_seen,
+                pending_restart: memory.pending_restart.clone(),
+                scheduled_restart: memory.scheduled_restart.clone(),
+                job: machine.job().map(|job| job.job.name()),
+                job_progress: machine.job().and_then(|job| job.progress.clone()),
+                watchdog_failed: machine.watchdog_failed(clock::now()),
+                fence: memory.fence.published_name(),
+                sealed: memory.seal.seal.as_ref().map(|seal| seal.version),
+                leader_silent_since: silence.map(|silence| clock::instant(silence.since)),
+                seal_counts: memory.seal.counts,
+                next_pass: clock::instant(machine.next_regular_pass()),
+                postmaster_alive: self.observations.last.process.is_alive(),
+                outcome: machine.outcome().to_owned(),
+                failures: self.failures.clone(),
+                diagnosis: Arc::clone(&self.diagnosis),
+            }));
+        self.outputs.supervisor.status(self.machine.outcome());
     }
 }
