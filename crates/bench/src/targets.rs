@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{
-    Implementation, Signal, StoreKind, Target, TestCluster, Writer, processes, sql,
+    HaProxy, Implementation, Signal, StoreKind, Target, TestCluster, Writer, processes, sql,
 };
 use serde_json::json;
 use tokio::sync::Mutex;
@@ -24,6 +24,9 @@ const STORE_FAULT: Duration = Duration::from_secs(40);
 
 /// Time until a client tries a standby again.
 const RETRY_DELAY: Duration = Duration::from_millis(15);
+
+/// `RestartSec` of the packaged service.
+const RESTART_DELAY: Duration = Duration::from_millis(500);
 
 /// Clusters that exist at the same time. They mostly wait.
 const CLUSTERS: usize = 4;
@@ -57,6 +60,8 @@ enum Variant {
     DistantStore,
     /// No standby can take the place of the synchronous one.
     TwoMembers,
+    /// The clients connect through HAProxy, with the sample configuration.
+    Proxy,
 }
 
 type Case = (&'static str, Fault, &'static [Variant]);
@@ -76,6 +81,7 @@ const CASES: &[Case] = &[
     ("PostgreSQL killed", Fault::PostgresKilled, &[]),
     ("switchover", Fault::Switchover, &[]),
     ("agent killed and restarted", Fault::AgentRestarted, &[]),
+    ("agent killed and restarted, behind HAProxy", Fault::AgentRestarted, &[Variant::Proxy]),
     ("network interrupted for 0.7 s", Fault::Interruption, &[]),
     ("store delayed by 500 ms per packet", Fault::StoreSlow, &[]),
     ("store down for 40 s", Fault::StoreDown, &[]),
@@ -142,6 +148,10 @@ async fn outages(
         return Ok(outages);
     }
     let mut cluster = start(case, implementation, options).await?;
+    let proxy = match variants.contains(&Variant::Proxy) {
+        true => Some(HaProxy::start(&cluster).await?),
+        false => None,
+    };
     for run in 0..runs {
         if is_primacy && (fault == Fault::HostLost || run == 0) {
             // The standbys replace a leader only after it has led for `ttl`.
@@ -157,7 +167,7 @@ async fn outages(
         let _turn = Some(TURN.lock().await).filter(|_| !waits);
         let outage = match fault {
             Fault::IdleStandbyLost => first_commit(&cluster, run).await?,
-            _ => longest_outage(&mut cluster, fault, run, implementation).await?,
+            _ => longest_outage(&mut cluster, proxy.as_ref(), fault, run, implementation).await?,
         };
         let outage = outage.as_secs_f64();
         eprintln!("{implementation:?}, {name}: {outage:.2} s");
@@ -170,6 +180,7 @@ async fn outages(
 /// Returns the longest time without a commit of clients that write before, during, and after the fault.
 async fn longest_outage(
     cluster: &mut TestCluster,
+    proxy: Option<&HaProxy>,
     fault: Fault,
     run: usize,
     implementation: Implementation,
@@ -180,7 +191,10 @@ async fn longest_outage(
     let members = cluster.agents.iter().zip(numbers);
     let writers: Vec<Writer> = members
         .map(|(agent, number)| {
-            Writer::with_retry(number, Target::Server(agent.postgres_port), RETRY_DELAY)
+            let target = proxy.map_or(Target::Server(agent.postgres_port), |proxy| {
+                Target::Port(proxy.primary_port)
+            });
+            Writer::with_retry(number, target, RETRY_DELAY)
         })
         .collect();
     writers[leader]
@@ -308,7 +322,10 @@ async fn inflict(
                 .control_by(implementation, &["switchover", SCOPE, "--force"])
                 .await?;
         }
-        Fault::AgentRestarted => cluster.agents[leader].sigkill().await?,
+        Fault::AgentRestarted => {
+            cluster.agents[leader].sigkill().await?;
+            sleep(RESTART_DELAY).await;
+        }
         Fault::Interruption => {
             cluster.network()?.cut_off(leader, None)?;
             sleep(Duration::from_millis(700)).await;
