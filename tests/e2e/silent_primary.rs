@@ -296,3 +296,33 @@ async fn the_candidate_is_lost_while_a_slow_store_handles_its_takeover() -> Resu
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "two minutes, `make test-all` runs it"]
+async fn a_second_candidate_continues_if_the_first_is_lost_after_its_seal() -> Result<()> {
+    if !account::may_act_as_root()? {
+        return Ok(());
+    }
+    let cluster = on_network(StoreKind::Etcd3)
+        .store_apart()
+        .dynamic("synchronous_node_count", json!(2));
+    let mut scenario = Scenario::start(cluster).await?;
+    let (cluster, old) = (&mut scenario.cluster, scenario.old);
+    // The first candidate needs a second for its lease, and is lost before it sends its transaction.
+    cluster.delay_store(Duration::from_millis(500))?;
+    cluster.agents[old].kill_node().await?;
+    let first = wait_until("a candidate", cluster.timing.failover(), async || {
+        let mut agents = cluster.agents.iter();
+        agents
+            .position(|agent| agent.log().contains("taking over from"))
+            .context("no member takes over")
+    })
+    .await?;
+    cluster.agents[first].kill_node().await?;
+
+    let new = scenario.wait_takeover().await?;
+    ensure!(new != first);
+    scenario.cluster.network()?.end_delays()?;
+    scenario.cluster.start_all()?;
+    scenario.finish(new).await
+}
