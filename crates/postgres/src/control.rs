@@ -1,4 +1,4 @@
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use indexmap::IndexMap;
 use primacy_model::{ControlData, ControlState, Lsn, SystemIdentifier, Timeline};
@@ -14,6 +14,13 @@ pub struct ControlFile {
     pub data: ControlData,
     /// Every line: label (without a leading `Current `) and value.
     pub fields: IndexMap<String, String>,
+}
+
+/// Everything on which the output of pg_controldata depends.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct ControlSource {
+    content: Vec<u8>,
+    program: PathBuf,
 }
 
 /// Reads the text that pg_controldata prints in the C locale; `None` when it has no cluster state.
@@ -69,7 +76,27 @@ fn state(text: &str) -> ControlState {
 impl Server {
     pub async fn control_file(&self, deadline: Instant) -> Result<ControlFile, Error> {
         let data_dir = self.settings().data_dir.clone();
-        self.control_file_in(&data_dir, deadline).await
+        // Each observation of a stopped server needs the result, and starting the program delays a switchover.
+        let source = async || {
+            let path = data_dir.join("global/pg_control");
+            let read = move || std::fs::read(&path).map_err(Error::file("read", &path));
+            Some(ControlSource {
+                content: self.disk("reading pg_control", deadline, read).await.ok()?,
+                program: self.settings().binary("pg_controldata"),
+            })
+        };
+        let before = source().await;
+        let known = self.memory(|memory| memory.control.clone());
+        if let Some((_, control)) = known.filter(|(known, _)| Some(known) == before.as_ref()) {
+            return Ok(control);
+        }
+        let control = self.control_file_in(&data_dir, deadline).await?;
+        // PostgreSQL may have written the file while the program ran.
+        let unchanged = source()
+            .await
+            .filter(|after| Some(after) == before.as_ref());
+        self.memory(|memory| memory.control = unchanged.map(|source| (source, control.clone())));
+        Ok(control)
     }
 
     /// Runs pg_controldata for any data directory.

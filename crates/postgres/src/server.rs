@@ -8,6 +8,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 
 use crate::connection::Connection;
+use crate::control::{ControlFile, ControlSource};
 use crate::listening::{self, ActiveListenSettings};
 use crate::postmaster::ListenAddresses;
 use crate::server_log::StartLog;
@@ -53,6 +54,8 @@ pub(crate) struct Memory {
     pub(crate) major: Option<u32>,
     /// Cache of the replay timeline: postmaster start time, WAL position, and timeline.
     pub(crate) replayed: Option<(String, Lsn, Timeline)>,
+    /// The last output of pg_controldata.
+    pub(crate) control: Option<(ControlSource, ControlFile)>,
     /// This agent has begun to create a cluster in the data directory.
     pub(crate) began_bootstrap: bool,
     /// A rewind has started and has not finished.

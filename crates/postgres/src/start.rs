@@ -217,16 +217,6 @@ impl Server {
         Instant::now() + limit
     }
 
-    /// Waits until a running server accepts connections, at most until the deadline.
-    pub async fn wait_until_ready(
-        &self,
-        identity: PostmasterIdentity,
-        deadline: Instant,
-    ) -> Result<StartedState, Error> {
-        self.wait_ready(identity, deadline, &StartRequest::default())
-            .await
-    }
-
     async fn wait_ready(
         &self,
         identity: PostmasterIdentity,

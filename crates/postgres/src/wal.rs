@@ -70,6 +70,9 @@ impl Server {
         timeline: Timeline,
         deadline: Instant,
     ) -> Option<Lsn> {
+        if !may_begin_segment(checkpoint) {
+            return Some(checkpoint);
+        }
         let (records, _) = self.waldump(checkpoint, timeline, 1, deadline).await.ok()?;
         let record = records
             .first()
@@ -133,6 +136,12 @@ impl Server {
 pub(crate) fn segment_name(lsn: Lsn, segment_size: u64) -> String {
     let (high, low) = (lsn.0 >> 32, (lsn.0 & 0xffff_ffff) / segment_size);
     format!("{high:08X}{low:08X}")
+}
+
+/// Returns whether a record may be the first of a WAL segment, as the one after a switch is. Segments are multiples of 1 MB, and their
+/// header has at most 40 bytes.
+fn may_begin_segment(record: Lsn) -> bool {
+    record.0 % (1 << 20) <= 40
 }
 
 fn is_shutdown(record: &Record) -> bool {

@@ -402,10 +402,16 @@ server_test!(watching, an_archiver_at_work_is_no_client, {
         Some(StopEvent::NoBackends)
     );
     let checkpoint = seen.recv().await;
-    assert!(
-        matches!(checkpoint, Some(StopEvent::CheckpointWritten { .. })),
-        "{checkpoint:?}"
-    );
+    let Some(StopEvent::CheckpointWritten {
+        checkpoint_lsn,
+        previous_lsn: Some(switch),
+        ..
+    }) = checkpoint
+    else {
+        panic!("{checkpoint:?}");
+    };
+    // With an archive, PostgreSQL switches to the next segment before the checkpoint.
+    assert!(switch < checkpoint_lsn, "{checkpoint:?}");
     assert!(!stop.is_finished());
     std::fs::write(released, "").unwrap();
     assert_eq!(stop.await.unwrap().unwrap().mode, Some(StopMode::Fast));
