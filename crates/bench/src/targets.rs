@@ -169,6 +169,10 @@ async fn outages(
             Fault::IdleStandbyLost => first_commit(&cluster, run).await?,
             _ => longest_outage(&mut cluster, proxy.as_ref(), fault, run, implementation).await?,
         };
+        // The next fault would hit a store that lacks a member already.
+        if let Ok(servers) = cluster.store.servers() {
+            servers.wait_healthy().await?;
+        }
         let outage = outage.as_secs_f64();
         eprintln!("{implementation:?}, {name}: {outage:.2} s");
         outages.push(outage);
@@ -327,8 +331,10 @@ async fn inflict(
             sleep(RESTART_DELAY).await;
         }
         Fault::Interruption => {
+            // Cutting takes as long as healing, so that time counts.
+            let end = sleep(Duration::from_millis(700));
             cluster.network()?.cut_off(leader, None)?;
-            sleep(Duration::from_millis(700)).await;
+            end.await;
         }
     }
     Ok(())
