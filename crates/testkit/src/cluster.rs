@@ -807,13 +807,14 @@ impl TestCluster {
 
     /// Checks the invariants of every scenario: the cluster is healthy, no acknowledged commit is lost, two servers never accepted writes
     /// at the same time, and `list` is correct.
-    pub async fn finish(mut self, ledger: Ledger) -> Result<()> {
+    pub async fn finish(mut self, mut ledger: Ledger) -> Result<()> {
         let leader = self.wait_healthy().await?;
         ensure!(!ledger.acknowledged.is_empty(), "the writers wrote nothing");
-        ledger.verify_single_writer()?;
         ledger
             .verify_durable(self.agents[leader].postgres_port)
             .await?;
+        ledger.remove_late_acknowledgements();
+        ledger.verify_single_writer()?;
         self.wait_list_true().await?;
         println!(
             "{} commits acknowledged, {} unknown, longest outage {:?}",

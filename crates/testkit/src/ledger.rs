@@ -22,6 +22,8 @@ pub struct Entry {
 #[derive(Debug, Clone, Copy)]
 pub struct Acknowledged {
     pub entry: Entry,
+    /// When the transaction was sent.
+    pub sent: Instant,
     /// When the acknowledgement arrived.
     pub at: Instant,
     /// The port that the committing server reported.
@@ -112,6 +114,22 @@ impl Ledger {
         Ok(())
     }
 
+    /// Removes the acknowledgements that arrived after a successor's first one, for transactions that were sent before it.
+    ///
+    /// A deposed primary gives them if the standby's confirmation was on its way. That is correct only if the successor has these
+    /// commits, so [`Self::verify_durable`] comes first.
+    pub(crate) fn remove_late_acknowledgements(&mut self) {
+        let mut newest: Option<Acknowledged> = None;
+        self.acknowledged.retain(|it| {
+            let is_late =
+                newest.is_some_and(|first| it.timeline < first.timeline && it.sent < first.at);
+            if newest.is_none_or(|first| it.timeline > first.timeline) {
+                newest = Some(*it);
+            }
+            !is_late
+        });
+    }
+
     /// Checks that no old primary acknowledged a commit after its successor did.
     ///
     /// Each promotion begins a timeline. So, in the order of acknowledgements, timelines never go back, and no
@@ -167,6 +185,7 @@ mod tests {
             .zip(0..)
             .map(|(&(port, timeline), seq)| Acknowledged {
                 entry: Entry { writer: 1, seq },
+                sent: start + Duration::from_millis(u64::try_from(seq).unwrap()),
                 at: start + Duration::from_millis(u64::try_from(seq).unwrap()),
                 port,
                 timeline,
@@ -201,6 +220,16 @@ mod tests {
                 .verify_single_writer()
                 .is_err()
         );
+    }
+
+    #[test]
+    fn only_a_commit_that_was_waiting_may_be_acknowledged_late() {
+        for was_waiting in [true, false] {
+            let mut ledger = ledger(&[(1, 1), (2, 2), (2, 2), (1, 1)]);
+            ledger.acknowledged[3].sent = ledger.acknowledged[usize::from(!was_waiting)].at;
+            ledger.remove_late_acknowledgements();
+            assert_eq!(ledger.verify_single_writer().is_ok(), was_waiting);
+        }
     }
 
     #[test]

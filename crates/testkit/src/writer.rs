@@ -152,6 +152,7 @@ async fn write(
     let parameters: [(&(dyn ToSql + Sync), Type); 2] =
         [(&entry.writer, Type::INT4), (&entry.seq, Type::INT8)];
     lock(shared).unknown.insert(entry);
+    let sent = Instant::now();
     let answer = tokio::time::timeout(
         RESPONSE_TIMEOUT,
         connected.query_typed_one(INSERT, &parameters),
@@ -166,6 +167,7 @@ async fn write(
             ledger.unknown.remove(&entry);
             ledger.acknowledged.push(Acknowledged {
                 entry,
+                sent,
                 at,
                 port: row.get(0),
                 timeline,
