@@ -556,9 +556,11 @@ server_test!(rewinding, a_standby_learns_why_it_does_not_stream, {
     standby.stop(StopMode::Fast).await;
     primary.sql("ALTER SYSTEM SET wal_keep_size = 0");
     primary.sql("SELECT pg_reload_conf()");
+    // The copy ended at a segment boundary, and the next file may not exist before something is written.
+    primary.sql("CREATE TABLE t ()");
     let first = primary.sql("SELECT pg_walfile_name(pg_current_wal_lsn())");
     while primary.data_dir.join("pg_wal").join(&first).exists() {
-        primary.sql("CREATE TABLE IF NOT EXISTS t (); SELECT pg_switch_wal()");
+        primary.sql("INSERT INTO t DEFAULT VALUES; SELECT pg_switch_wal()");
         primary.sql("CHECKPOINT");
     }
     standby.start(Some(&primary)).await;
