@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use primacy_config::HostPort;
 use primacy_config::local::RaftTimings;
+use primacy_config::{DcsSection, Secret};
 use primacy_dcs::{
-    Access, Consul, ConsulConfig, Etcd2, Etcd3, EtcdConfig, Kubernetes, KubernetesConfig, Servers,
-    Store, WatchEvent, ZooKeeper, ZooKeeperConfig,
+    Access, Consul, Etcd2, Etcd3, EtcdConfig, Kubernetes, Store, WatchEvent, ZooKeeper,
 };
 use primacy_model::SyncState;
 use primacy_raft::{RaftClient, RaftConfig};
@@ -36,7 +35,7 @@ impl Records {
                 bind_addr: None,
                 partner_addrs: cluster.store.hosts(),
                 data_dir: PathBuf::new(),
-                password: Some(primacy_testkit::store::PASSWORD.to_owned()),
+                password: Some(Secret::new(primacy_testkit::store::PASSWORD)),
                 timings: RaftTimings::default(),
                 tls: None,
             })?
@@ -52,17 +51,16 @@ impl Records {
                     _ => Arc::new(Etcd3::new(config)?),
                 }
             }
-            StoreKind::Consul => Arc::new(Consul::new(ConsulConfig {
-                address: format!("http://{}", cluster.store.hosts()[0]),
-                ..ConsulConfig::default()
-            })),
-            StoreKind::Zookeeper => {
+            kind @ (StoreKind::Consul | StoreKind::Zookeeper) => {
                 let hosts = cluster.store.hosts();
-                let hosts = hosts.iter().map(|it| HostPort::parse("hosts", it, 2181));
-                Arc::new(ZooKeeper::new(ZooKeeperConfig {
-                    servers: Servers::Fixed(hosts.collect::<Result<_, _>>()?),
-                    ..ZooKeeperConfig::default()
-                }))
+                match section(match kind {
+                    StoreKind::Consul => json!({"consul": {"host": hosts[0]}}),
+                    _ => json!({"zookeeper": {"hosts": hosts}}),
+                })? {
+                    DcsSection::Consul(section) => Arc::new(Consul::new(&section, "test".into())),
+                    DcsSection::Zookeeper(section) => Arc::new(ZooKeeper::new(&section)),
+                    other => anyhow::bail!("unexpected section {}", other.name()),
+                }
             }
             StoreKind::ConfigMaps | StoreKind::Endpoints => Arc::new(kubernetes(cluster)?),
         };
@@ -202,13 +200,19 @@ fn kubernetes(cluster: &TestCluster) -> Result<Kubernetes> {
     else {
         anyhow::bail!("the cluster is not on Kubernetes");
     };
-    Ok(Kubernetes::new(KubernetesConfig {
-        access: Access::Kubeconfig {
-            path: kubeconfig.into(),
-            context: None,
-        },
-        labels: [("application".to_owned(), "patroni".to_owned())].into(),
-        use_endpoints: *use_endpoints,
-        ..KubernetesConfig::default()
-    })?)
+    let access = Access::Kubeconfig {
+        path: kubeconfig.into(),
+        context: None,
+    };
+    let settings = json!({"labels": {"application": "patroni"}, "use_endpoints": use_endpoints});
+    let DcsSection::Kubernetes(section) = section(json!({"kubernetes": settings}))? else {
+        anyhow::bail!("not the section of Kubernetes");
+    };
+    Ok(Kubernetes::new(&section, &access, "service", None)?)
+}
+
+fn section(config: Value) -> Result<DcsSection> {
+    Ok(DcsSection::parse(
+        config.as_object().context("no mapping")?,
+    )?)
 }

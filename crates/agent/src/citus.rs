@@ -10,7 +10,7 @@ use primacy_ha::citus::{
     Change, CitusCoordinator, CitusEvent, CitusNotification, NodeAddress, NodeRole, NodeRow,
     Outcome, Statement, Work,
 };
-use primacy_model::{CitusGroup, Cluster, MemberName, Role};
+use primacy_model::{CitusGroup, Cluster, MemberName, Role, chain};
 use primacy_net::{Bytes, HeaderMap, HttpClient, Method};
 use primacy_postgres::{CitusSession, Server};
 use serde_json::{Map, Value, json};
@@ -19,7 +19,6 @@ use tokio::time::Instant;
 
 use crate::clock;
 use crate::clock::until;
-use crate::errors::chain;
 use crate::published::StatusSnapshot;
 
 /// Maximum time for a notification other than `before_demote`.

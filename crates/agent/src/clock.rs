@@ -23,6 +23,11 @@ pub(crate) fn instant(at: Moment) -> Instant {
     }
 }
 
+/// Returns the deadline of an operation that begins now.
+pub(crate) fn within(timeout: Duration) -> Instant {
+    Instant::now() + timeout
+}
+
 /// Waits until the moment, or forever if there is none.
 pub(crate) async fn until(moment: Option<Instant>) {
     match moment {

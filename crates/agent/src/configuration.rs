@@ -1,15 +1,15 @@
 //! The effective configuration. SIGHUP updates the local part, and the store updates the dynamic part.
 
-use std::io::{self, Write};
+use std::io::{self};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use primacy_config::parameters::Managed;
 use primacy_config::problems::ignored_bootstrap_values;
 use primacy_config::{ConfigError, Effective, Environment, TimingLimits, Warning, layers};
-use primacy_model::{PendingRestartReasons, Role};
+use primacy_model::{PendingRestartReasons, Role, json_line};
 use primacy_postgres::{Server, Settings};
-use serde::Serialize;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -157,10 +157,7 @@ impl Configuration {
         let (settings, warnings) =
             settings::server(&self.effective, version, role, &managed, self.umask);
         if version.is_some() {
-            let mut logged_warnings = self
-                .logged_warnings
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut logged_warnings = self.logged_warnings.lock();
             for warning in warnings
                 .iter()
                 .filter(|warning| !logged_warnings.contains(warning))
@@ -206,38 +203,8 @@ pub(crate) async fn cache(
     dynamic: &Map<String, Value>,
     deadline: Instant,
 ) -> Result<(), primacy_postgres::Error> {
-    server
-        .keep_file(CACHE, spaced_json(dynamic), deadline)
-        .await
-}
-
-/// Formats JSON with Python's spacing, so that operators can compare the file with Patroni's.
-fn spaced_json(value: &Map<String, Value>) -> String {
-    struct Spaced;
-    impl serde_json::ser::Formatter for Spaced {
-        fn begin_array_value<W: ?Sized + Write>(
-            &mut self,
-            to: &mut W,
-            first: bool,
-        ) -> io::Result<()> {
-            to.write_all(if first { b"" } else { b", " })
-        }
-        fn begin_object_key<W: ?Sized + Write>(
-            &mut self,
-            to: &mut W,
-            first: bool,
-        ) -> io::Result<()> {
-            to.write_all(if first { b"" } else { b", " })
-        }
-        fn begin_object_value<W: ?Sized + Write>(&mut self, to: &mut W) -> io::Result<()> {
-            to.write_all(b": ")
-        }
-    }
-    let mut bytes = Vec::new();
-    let mut serializer = serde_json::Serializer::with_formatter(&mut bytes, Spaced);
-    // Serializing JSON values to memory cannot fail.
-    let _ = value.serialize(&mut serializer);
-    String::from_utf8_lossy(&bytes).into_owned()
+    let text = json_line(&dynamic.clone().into());
+    server.keep_file(CACHE, text, deadline).await
 }
 
 /// Rewrites and reloads the access rules of a server that rejects the agent. Parameters are not written until the server responds: without
@@ -280,9 +247,8 @@ mod tests {
     fn the_cache_is_written_as_python_does() {
         let dynamic =
             json!({"ttl": 30, "a": {"b": [1, null, "x\"y"], "c": {}, "d": []}, "e": true});
-        let dynamic = dynamic.as_object().unwrap();
         assert_eq!(
-            spaced_json(dynamic),
+            json_line(&dynamic),
             r#"{"ttl": 30, "a": {"b": [1, null, "x\"y"], "c": {}, "d": []}, "e": true}"#
         );
     }

@@ -9,7 +9,7 @@ use primacy_config::GlobalConfig;
 use primacy_config::local::{Fencing as FencingSettings, FencingMode};
 use primacy_fence::{FenceClient, FenceError, Status, Target};
 use primacy_ha::{Event, FenceOrder, FenceState};
-use primacy_model::PostmasterIdentity;
+use primacy_model::{PostmasterIdentity, chain};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
@@ -210,7 +210,7 @@ impl FenceSupervisor {
             {
                 let _ = aimed.send(());
             }
-            let error_text = result.err().map(|error| crate::errors::chain(&error));
+            let error_text = result.err().map(|error| chain(&error));
             if let Some(text) = error_text.as_ref().filter(|_| error_text != last_error) {
                 tracing::error!(
                     "{text}; PostgreSQL is not fenced: if this agent is killed or frozen, an old primary may keep accepting writes"

@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
+use itertools::Itertools;
 use primacy_ha::citus::CitusEvent;
 use primacy_ha::{
     DemotionMode, Job, JobProgress, JobReport, Lease, LogicalSlot, PROMOTION_WAKE_INTERVAL, Source,
     StopMode, StopReason, Upstream, ends_promotion_blockers,
 };
-use primacy_model::{ControlData, ControlState, Lsn, PendingRestart};
+use primacy_model::{ControlData, ControlState, CustomBootstrap, Lsn, PendingRestart, chain};
 use primacy_postgres as postgres;
 use primacy_postgres::{
-    CustomBootstrap, Divergence, OperationLimit, RecoveryTarget, ReplicaRequest, RewindOutcome,
-    RewindSource, Server, Spawning, StartRequest, Started, StartedState, StopEvent, StopRequest,
-    WalMarker,
+    Divergence, OperationLimit, RecoveryTarget, ReplicaRequest, RewindOutcome, RewindSource,
+    Server, Spawning, StartRequest, Started, StartedState, StopEvent, StopRequest, WalMarker,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::citus::CoordinatorClient;
-use crate::errors::chain;
+use crate::clock::within;
 use crate::fencing::FenceRegistration;
 use crate::upstream::{RecoveryContext, conninfo, recovery_target};
 use crate::{clock, slots};
@@ -78,16 +78,9 @@ pub(crate) async fn run(job: Job, context: JobContext) -> JobReport {
 async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres::Error> {
     let server = &context.server;
     match job {
-        Job::Bootstrap => {
-            server
-                .mark_bootstrap_begun(context.until(FILE_TIMEOUT).deadline)
-                .await?;
-            bootstrap(context).await
-        }
+        Job::Bootstrap => bootstrap(context).await,
         Job::BootstrapStandbyLeader { upstream } => {
-            server
-                .mark_bootstrap_begun(context.until(FILE_TIMEOUT).deadline)
-                .await?;
+            server.mark_bootstrap_begun(within(FILE_TIMEOUT)).await?;
             let connection = match upstream {
                 Upstream::Remote(remote) => remote.connection.as_ref(),
                 Upstream::Member { .. } | Upstream::Nobody => None,
@@ -97,8 +90,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
                 ..ReplicaRequest::default()
             };
             create_replica(context, request).await?;
-            let recovery = Some(context.recovery_target(upstream));
-            Ok(started(start(context, recovery, None).await?))
+            start_standby(context, upstream).await
         }
         Job::PostBootstrap => {
             let hook = context.post_bootstrap.as_deref();
@@ -118,17 +110,14 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
                 progress: None,
             };
             if *reinitialize {
-                let deadline = Instant::now() + CHECK_TIMEOUT;
+                let deadline = within(CHECK_TIMEOUT);
                 server.check_replica_request(&request, deadline).await?;
                 let timeout = Some(context.retry_timeout);
                 stop(context, StopMode::Immediate, false, timeout, None).await?;
             }
             create_replica(context, request).await
         }
-        Job::Start { upstream } => {
-            let recovery = Some(context.recovery_target(upstream));
-            Ok(started(start(context, recovery, None).await?))
-        }
+        Job::Start { upstream } => start_standby(context, upstream).await,
         Job::StartPrimary { timeout } => Ok(started(start(context, None, Some(*timeout)).await?)),
         Job::CrashRecovery => {
             server
@@ -137,21 +126,19 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
             Ok(JobReport::Done)
         }
         Job::CheckDivergence { source } => {
-            let deadline = Instant::now() + COMPARISON_TIMEOUT;
-            let primary = conninfo(&source.connection);
-            Ok(JobReport::Compared(
-                match server.check_divergence(&primary, deadline).await {
-                    Divergence::Diverged => {
-                        let deadline = Instant::now() + COMPARISON_TIMEOUT;
-                        if let Err(error) = server.mark_wal(WalMarker::Diverged, deadline).await {
-                            tracing::warn!("{}", chain(&error));
-                        }
-                        Some(true)
-                    }
-                    Divergence::Same => Some(false),
-                    Divergence::Undecided => None,
-                },
-            ))
+            let (primary, deadline) = (conninfo(&source.connection), within(COMPARISON_TIMEOUT));
+            let has_diverged = match server.check_divergence(&primary, deadline).await {
+                Divergence::Diverged => Some(true),
+                Divergence::Same => Some(false),
+                Divergence::Undecided => None,
+            };
+            let deadline = within(COMPARISON_TIMEOUT);
+            if has_diverged == Some(true)
+                && let Err(error) = server.mark_wal(WalMarker::Diverged, deadline).await
+            {
+                tracing::warn!("{}", chain(&error));
+            }
+            Ok(JobReport::Compared(has_diverged))
         }
         Job::Rewind {
             source,
@@ -178,7 +165,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
         } => copy_logical_slots(context, source, slots, upstream).await,
         Job::Restart { upstream, timeout } => {
             if context.is_optional
-                && let Some(reason) = server.restart_refusal(Instant::now() + TRIAL_TIMEOUT).await
+                && let Some(reason) = server.restart_refusal(within(TRIAL_TIMEOUT)).await
             {
                 return Ok(JobReport::RestartRefused(reason));
             }
@@ -216,7 +203,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
                 );
             }
             // After a demotion, the agent itself starts the server as a standby.
-            let deadline = Instant::now() + context.retry_timeout;
+            let deadline = within(context.retry_timeout);
             if *reason == StopReason::Shutdown
                 && let Err(error) = server.leave_read_only(deadline).await
             {
@@ -239,42 +226,26 @@ async fn copy_logical_slots(
     upstream: &Upstream,
 ) -> Result<JobReport, postgres::Error> {
     let server = &context.server;
-    let files = slots::fetch(server, source, slots, Instant::now() + COMPARISON_TIMEOUT).await?;
+    let files = slots::fetch(server, source, slots, within(COMPARISON_TIMEOUT)).await?;
     if context.cancel.is_cancelled() {
         return Ok(JobReport::Cancelled);
     }
     stop(context, StopMode::Fast, true, None, None).await?;
-    let names: Vec<String> = files.iter().map(|file| file.name.clone()).collect();
-    match server
-        .write_slot_files(files, context.until(FILE_TIMEOUT).deadline)
-        .await
-    {
-        Ok(()) => tracing::info!(
-            "copied logical slots {} from the {source}",
-            names.join(", ")
-        ),
+    let names = files.iter().map(|file| file.name.clone()).join(", ");
+    match server.write_slot_files(files, within(FILE_TIMEOUT)).await {
+        Ok(()) => tracing::info!("copied logical slots {} from the {source}", names),
         Err(error) => tracing::error!("logical slots could not be copied: {}", chain(&error)),
     }
-    let recovery = Some(context.recovery_target(upstream));
-    Ok(started(start(context, recovery, None).await?))
+    start_standby(context, upstream).await
 }
 
 async fn bootstrap(context: &JobContext) -> Result<JobReport, postgres::Error> {
+    let (server, pg_hba) = (&context.server, &context.bootstrap_pg_hba);
+    server.mark_bootstrap_begun(within(FILE_TIMEOUT)).await?;
     let until = context.until(BOOTSTRAP_TIMEOUT);
     match &context.custom_bootstrap {
-        Some(method) => {
-            let pg_hba = &context.bootstrap_pg_hba;
-            context
-                .server
-                .custom_bootstrap(method, pg_hba, until)
-                .await?;
-        }
-        None => {
-            context
-                .server
-                .initdb(&context.bootstrap_pg_hba, until)
-                .await?;
-        }
+        Some(method) => drop(server.custom_bootstrap(method, pg_hba, until).await?),
+        None => drop(server.initdb(pg_hba, until).await?),
     }
     Ok(started(start(context, None, None).await?))
 }
@@ -317,7 +288,7 @@ async fn start(
 ) -> Result<Started, postgres::Error> {
     let left = context
         .server
-        .kill_leftovers(Instant::now() + context.retry_timeout)
+        .kill_leftovers(within(context.retry_timeout))
         .await?;
     if left > 0 {
         tracing::info!("killed {left} backends that outlived their postmaster");
@@ -343,6 +314,14 @@ async fn start(
             started = &mut start => return started,
         }
     }
+}
+
+async fn start_standby(
+    context: &JobContext,
+    upstream: &Upstream,
+) -> Result<JobReport, postgres::Error> {
+    let recovery = Some(context.recovery_target(upstream));
+    Ok(started(start(context, recovery, None).await?))
 }
 
 fn started(started: Started) -> JobReport {
@@ -402,7 +381,7 @@ async fn stop(
         }
     };
     if stopped.mode == Some(postgres::StopMode::Fast) && shutdown_lsn.is_none() {
-        let deadline = Instant::now() + context.retry_timeout;
+        let deadline = within(context.retry_timeout);
         let control = context.server.control_file(deadline).await;
         // A standby's last restartpoint is not the end of its WAL.
         let ended = |data: &ControlData| data.state == ControlState::ShutDown;
@@ -416,9 +395,9 @@ async fn stop(
 }
 
 async fn promote(context: &JobContext, job: &Job) -> Result<JobReport, postgres::Error> {
-    if let Some(hook) = context.server.settings().pre_promote.clone()
-        && let Err(error) = context
-            .server
+    let server = &context.server;
+    if let Some(hook) = server.settings().pre_promote.clone()
+        && let Err(error) = server
             .run_hook(&hook, context.until(BOOTSTRAP_TIMEOUT))
             .await
     {
@@ -431,8 +410,8 @@ async fn promote(context: &JobContext, job: &Job) -> Result<JobReport, postgres:
     if context.cancel.is_cancelled() {
         return Ok(JobReport::Cancelled);
     }
-    let by = Instant::now() + RESUME_TIMEOUT;
-    match context.server.resume_paused_replay(by).await {
+    let by = within(RESUME_TIMEOUT);
+    match server.resume_paused_replay(by).await {
         Ok(true) => tracing::warn!("replay was paused: resumed it for the promotion"),
         Ok(false) => {}
         // The promotion can still succeed.
@@ -449,18 +428,12 @@ async fn promote(context: &JobContext, job: &Job) -> Result<JobReport, postgres:
         tracing::error!("the leader lock ended before the promotion: not promoting");
         return Ok(JobReport::Cancelled);
     }
-    context
-        .server
-        .promote(Instant::now() + PROMOTION_TIMEOUT)
-        .await?;
-    tokio::spawn(finish_promotion(
-        context.server.clone(),
-        context.lease.clone(),
-    ));
+    server.promote(within(PROMOTION_TIMEOUT)).await?;
+    tokio::spawn(finish_promotion(server.clone(), context.lease.clone()));
     if !context.may_skip_archive {
         return Ok(JobReport::Done);
     }
-    let search = context.server.find_hanging_restore(context.retry_timeout);
+    let search = server.find_hanging_restore(context.retry_timeout);
     match context.cancel.run_until_cancelled(search).await {
         // `on_role_change` must not announce a primary after the lock was lost.
         _ if !context.lease.borrow().is_held(clock::now()) => Ok(JobReport::Cancelled),
@@ -504,7 +477,7 @@ async fn finish_promotion(server: Server, lease: watch::Receiver<Lease>) {
             return;
         }
         let end_blockers = ends_promotion_blockers(requested_at.elapsed());
-        let by = Instant::now() + WAKE_TIMEOUT;
+        let by = within(WAKE_TIMEOUT);
         match server.wake_startup_process(end_blockers, by).await {
             Ok(true) => {}
             Ok(false) => return,

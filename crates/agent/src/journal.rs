@@ -7,13 +7,14 @@ mod file;
 
 use std::collections::VecDeque;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use file::{JournalFile, read};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use primacy_config::local::{self, LocalConfig};
 use primacy_model::JournalRecord;
 
@@ -112,7 +113,7 @@ impl Journal {
     }
 
     fn remember(&self, at: Timestamp, line: Arc<str>) {
-        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = self.lines.lock();
         lines.bytes += line.len() as u64;
         lines.lines.push_back((at, line));
         while lines.bytes > lines.limit
@@ -140,7 +141,7 @@ impl Journal {
 
     /// Returns the matching lines, newest first. Copies only pointers, because the HA loop may be waiting for the lock.
     fn choose(&self, query: JournalQuery) -> Vec<Arc<str>> {
-        let lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let lines = self.lines.lock();
         let asked = |at: Timestamp| {
             query.since.is_none_or(|since| at >= since)
                 && query.until.is_none_or(|until| at <= until)

@@ -8,7 +8,7 @@ mod config_commands;
 mod configuration;
 mod consul_service;
 pub mod diagnosis;
-mod errors;
+
 mod failsafe;
 mod fencing;
 mod jobs;

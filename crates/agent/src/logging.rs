@@ -11,14 +11,15 @@ mod writer;
 use std::borrow::Cow;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use indexmap::IndexMap;
 use jiff::Timestamp;
+use parking_lot::RwLock;
 use primacy_config::local::Log;
 use serde_json::{Value, json};
 use tracing::field::{Field, Visit};
@@ -165,7 +166,7 @@ impl Shared {
     }
 
     fn passes(&self, target: &str, level: Level) -> bool {
-        let filter = self.filter.read().unwrap_or_else(PoisonError::into_inner);
+        let filter = self.filter.read();
         filter.passes(target, level)
     }
 }
@@ -233,16 +234,8 @@ impl LogHandle {
         let output = Shared::output(section, self.0.umask)?;
         let limit = &self.0.queue.0.limit;
         limit.store(section.max_queue_size, Ordering::Relaxed);
-        *self
-            .0
-            .filter
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = filter;
-        *self
-            .0
-            .output
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = output;
+        *self.0.filter.write() = filter;
+        *self.0.output.write() = output;
         tracing::callsite::rebuild_interest_cache();
         Ok(())
     }
@@ -322,11 +315,7 @@ const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 impl Drop for Logging {
     /// Silences background tasks and flushes, so that the reason for the exit is the last line.
     fn drop(&mut self) {
-        let mut filter = self
-            .shared
-            .filter
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut filter = self.shared.filter.write();
         *filter = Filter {
             level: Level::Silent,
             loggers: IndexMap::new(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use primacy_ha::PeerReport;
 use primacy_model::MemberName;
-use primacy_net::{Bytes, HeaderMap, HttpClient, Method};
+use primacy_net::HttpClient;
 use tokio::time::Instant;
 
 /// Maximum time for a member's whole response. Requests run in parallel, so this also bounds the total wait.
@@ -34,10 +34,7 @@ pub async fn ask_members(
 }
 
 async fn ask(client: &HttpClient, name: &str, url: &str, deadline: Instant) -> Option<PeerReport> {
-    let answer = match client
-        .request(Method::GET, url, HeaderMap::new(), Bytes::new(), deadline)
-        .await
-    {
+    let answer = match client.get(url, deadline).await {
         Ok(answer) => answer,
         Err(error) => {
             tracing::warn!("Request failed to {name}: GET {url} ({error})");

@@ -7,7 +7,7 @@ use primacy_ha::SealCounts;
 use primacy_model::{
     Cluster, MemberName, Observation, PendingRestart, Role, ScheduledRestart, State, Tags, Version,
 };
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::diagnosis::{Diagnosis, Failures};
@@ -22,9 +22,7 @@ pub struct StatusSnapshot {
     pub view: Option<Arc<Cluster>>,
     /// `ttl` after the view was read.
     pub view_until: Instant,
-    /// The last dynamic configuration that could be read, as the operator wrote it.
-    pub dynamic: Arc<Map<String, Value>>,
-    /// The parsed form of `dynamic`.
+    /// The last cluster-wide configuration that could be read.
     pub global: Arc<GlobalConfig>,
     /// The last value of `/failsafe` that was seen, if it was an object.
     pub failsafe_map: Option<Value>,
@@ -51,8 +49,6 @@ pub struct StatusSnapshot {
     pub scheduled_restart: Option<ScheduledRestart>,
     /// The name of the running job.
     pub job: Option<String>,
-    /// The progress of the job, as text for operators.
-    pub job_progress: Option<String>,
     /// The watchdog is required but unusable.
     pub watchdog_failed: bool,
     /// `armed`, `fired`, or `failed`; `None` while the fence is disarmed.
@@ -66,8 +62,6 @@ pub struct StatusSnapshot {
     /// When the next pass of the loop is due.
     pub next_pass: Instant,
     pub postmaster_alive: bool,
-    /// The summary of the last pass, as logged.
-    pub outcome: String,
     pub failures: Failures,
     pub diagnosis: Arc<Diagnosis>,
 }

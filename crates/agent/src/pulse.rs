@@ -5,10 +5,11 @@
 //! the timeout. The message also shows the leader that its sender is alive (`silent_standbys.rs`).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use primacy_config::SynchronousMode;
 use primacy_ha::{Contact, Event, Pulse, SealReport, SealRequest};
@@ -34,7 +35,7 @@ pub(crate) struct SharedContact(Arc<Mutex<Contact>>);
 
 impl SharedContact {
     fn lock(&self) -> MutexGuard<'_, Contact> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the body of `GET /pulse`.
@@ -125,7 +126,7 @@ async fn agent_responds(
     let Some(url) = address(leader.data.api_url.as_deref(), &format!("pulse?from={me}")) else {
         return false;
     };
-    let response = peers.request(Method::GET, &url, HeaderMap::new(), Bytes::new(), deadline);
+    let response = peers.get(&url, deadline);
     // The certificates may have changed since this client was made.
     matches!(response.await, Ok(_) | Err(HttpError::Tls { .. }))
 }
@@ -153,8 +154,7 @@ pub(crate) async fn ask_pulses(
         let url = address(Some(&api_url), "pulse");
         let response = match &url {
             Some(url) => {
-                let response =
-                    peers.request(Method::GET, url, HeaderMap::new(), Bytes::new(), deadline);
+                let response = peers.get(url, deadline);
                 response.await.ok()
             }
             None => None,

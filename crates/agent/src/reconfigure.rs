@@ -1,11 +1,11 @@
 //! Applies new settings to the log and the REST API, in order. This task keeps their file access and DNS lookups out of the HA loop.
 
 use primacy_config::local::{Log, RestApi};
+use primacy_model::chain;
 use primacy_net::HttpClient;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::api::ApiServer;
-use crate::errors::chain;
 use crate::logging::LogHandle;
 
 pub(crate) enum Command {

@@ -10,13 +10,10 @@ use primacy_config::local::{self, LocalConfig};
 use primacy_config::parameters::{
     Managed, ServerParameters, recovery_parameters, server_parameters,
 };
-use primacy_config::scalar::python_str;
 use primacy_config::{Effective, HostPort, SynchronousMode, Warning};
 use primacy_ha::Local;
-use primacy_model::{CitusGroup, ConnUrl, Role, TakeoverMethod};
-use primacy_net::{
-    ClientCertificate, ClientOptions, HttpClient, Passphrase, Roots, TlsClientOptions, Verify,
-};
+use primacy_model::{CitusGroup, ConnUrl, ReplicaMethod, Role, Secret, TakeoverMethod};
+use primacy_net::{ClientOptions, HttpClient, TlsClientOptions, Verify};
 use primacy_postgres as postgres;
 
 /// Returns the local settings for the HA logic.
@@ -35,7 +32,10 @@ pub(crate) fn local(
         api_url: config.restapi.api_url(),
         proxy_url: postgresql.proxy_address.as_ref().map(url),
         may_bootstrap: config.bootstrap.is_some(),
-        custom_bootstrap: custom_bootstrap(effective).is_some(),
+        custom_bootstrap: config
+            .bootstrap
+            .as_ref()
+            .is_some_and(|it| it.method.is_some()),
         replica_methods: postgresql.create_replica_methods.clone(),
         methods_without_source: methods_without_source(postgresql),
         use_pg_rewind: postgresql.use_pg_rewind,
@@ -104,11 +104,7 @@ pub(crate) fn server(
     settings.config_dir = section.config_dir.clone();
     settings.config_base_name = section.config_base_name.clone();
     settings.bin_dir = section.bin_dir.clone();
-    settings.bin_names = section
-        .bin_name
-        .iter()
-        .map(|(k, v)| (k.clone(), v.clone()))
-        .collect();
+    settings.bin_names = section.bin_name.clone().into_iter().collect();
     settings.local = address(section, section.use_unix_socket, &conf);
     settings.local_replication = address(section, section.use_unix_socket_repl, &conf);
     settings.listen_addresses = section.listen.addresses();
@@ -144,13 +140,7 @@ pub(crate) fn server(
     });
     settings.custom_conf = section.custom_conf.clone();
     settings.pg_ctl_timeout = section.pg_ctl_timeout;
-    settings.callbacks = postgres::Callbacks {
-        on_start: section.callbacks.on_start.clone(),
-        on_stop: section.callbacks.on_stop.clone(),
-        on_restart: section.callbacks.on_restart.clone(),
-        on_reload: section.callbacks.on_reload.clone(),
-        on_role_change: section.callbacks.on_role_change.clone(),
-    };
+    settings.callbacks = section.callbacks.clone();
     settings.pre_promote = section.pre_promote.clone();
     settings.before_stop = section.before_stop.clone();
     let methods = match &effective.global.standby_cluster {
@@ -162,9 +152,9 @@ pub(crate) fn server(
         .map(|name| replica_method(name, section))
         .collect();
     let initdb = config.bootstrap.as_ref().map(|section| &section.initdb);
-    settings.initdb_options = initdb.map(tool_options).unwrap_or_default();
-    settings.basebackup_options = tool_options(&section.basebackup);
-    settings.rewind_options = tool_options(&section.rewind);
+    settings.initdb_options = initdb.cloned().unwrap_or_default();
+    settings.basebackup_options = section.basebackup.clone();
+    settings.rewind_options = section.rewind.clone();
     settings.umask = umask;
     settings.citus = config.citus.as_ref().map(|citus| {
         let address = || ConnUrl::parse(&conn_url(&section.connect_address, section));
@@ -179,33 +169,13 @@ pub(crate) fn server(
     (settings, warnings)
 }
 
-fn replica_method(name: &str, section: &local::Postgresql) -> postgres::ReplicaMethod {
-    let Some(method) = section.replica_methods.get(name) else {
-        return postgres::ReplicaMethod {
-            name: name.to_owned(),
-            command: name.to_owned(),
-            ..postgres::ReplicaMethod::default()
-        };
-    };
-    postgres::ReplicaMethod {
+fn replica_method(name: &str, section: &local::Postgresql) -> ReplicaMethod {
+    let configured = section.replica_methods.get(name).cloned();
+    configured.unwrap_or_else(|| ReplicaMethod {
         name: name.to_owned(),
-        command: method.command.clone(),
-        no_params: method.no_params,
-        no_leader: method.no_leader,
-        keep_data: method.keep_data,
-        arguments: method.arguments.clone(),
-    }
-}
-
-fn tool_options(configured: &local::ToolOptions) -> postgres::ToolOptions {
-    postgres::ToolOptions {
-        arguments: configured
-            .options
-            .iter()
-            .map(local::ToolOption::argument)
-            .collect(),
-        problems: configured.problems.clone(),
-    }
+        command: name.to_owned(),
+        ..ReplicaMethod::default()
+    })
 }
 
 /// Returns the replica creation methods that need no source member.
@@ -217,55 +187,22 @@ fn methods_without_source(section: &local::Postgresql) -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns the custom bootstrap method, or `None` for initdb.
-pub(crate) fn custom_bootstrap(effective: &Effective) -> Option<postgres::CustomBootstrap> {
-    let method = effective.local.bootstrap.as_ref()?.method.as_ref()?;
-    Some(postgres::CustomBootstrap {
-        command: method.command.clone(),
-        no_params: method.no_params,
-        keep_existing_recovery_conf: method.keep_existing_recovery_conf,
-        recovery_conf: method.recovery_conf.as_ref().map(|conf| {
-            conf.iter()
-                .map(|(k, v)| (k.to_owned(), python_str(v)))
-                .collect()
-        }),
-        parameters: method.arguments.clone(),
-    })
-}
-
 /// Returns the client for other members, with the credentials of `ctl` or else `restapi`. It verifies server certificates only if a client
 /// certificate is configured, and never verifies host names.
 pub(crate) fn peer_client(config: &LocalConfig) -> HttpClient {
-    let ctl = &config.ctl;
-    let certificate = ctl.certfile.as_ref().map(|cert| ClientCertificate {
-        cert: cert.into(),
-        key: ctl.keyfile.as_ref().unwrap_or(cert).into(),
-        passphrase: ctl
-            .keyfile_password
-            .as_ref()
-            .map(|password| Passphrase::new(password.expose())),
-    });
-    let cafile = ctl.cacert.as_ref().or(config.restapi.cafile.as_ref());
+    let ctl = config.ctl.clone();
+    let verify = match ctl.certfile {
+        Some(_) => Verify::Chain,
+        None => Verify::None,
+    };
     let mut options = ClientOptions {
         connect_timeout: Duration::from_secs(2),
-        tls: TlsClientOptions {
-            roots: cafile.map_or(Roots::System, |path| Roots::File(path.into())),
-            verify: if certificate.is_some() {
-                Verify::Chain
-            } else {
-                Verify::None
-            },
-            certificate,
-        },
+        tls: TlsClientOptions::of_files(ctl.cacert, ctl.certfile, ctl.keyfile, verify)
+            .with_passphrase(ctl.keyfile_password.as_ref().map(Secret::expose)),
         ..ClientOptions::default()
     };
-    let authentication = ctl
-        .authentication
-        .as_ref()
-        .or(config.restapi.authentication.as_ref());
-    if let Some(authentication) = authentication {
-        options =
-            options.with_basic_auth(&authentication.username, authentication.password.expose());
+    if let Some(user) = ctl.authentication {
+        options = options.with_basic_auth(&user.username, user.password.expose());
     }
     HttpClient::new(options)
 }
@@ -289,10 +226,7 @@ fn address(
 fn credentials(from: &local::Credentials) -> postgres::Credentials {
     postgres::Credentials {
         username: from.username.clone(),
-        password: from
-            .password
-            .as_ref()
-            .map(|password| postgres::Secret::new(password.expose())),
+        password: from.password.clone(),
         options: from
             .settings
             .iter()

@@ -6,7 +6,7 @@ use std::time::Duration;
 use primacy_config::SynchronousMode;
 use primacy_ha::{Event, StandbyWatch};
 use primacy_model::{Cluster, Member, StandbyConnection, State};
-use primacy_net::{Bytes, HeaderMap, HttpClient, HttpError, Method};
+use primacy_net::{HttpClient, HttpError};
 use primacy_postgres::{Error, Server};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -133,7 +133,7 @@ async fn responds(peers: &HttpClient, member: &Member, deadline: Instant) -> boo
         return false;
     };
 
-    let asked = peers.request(Method::GET, url, HeaderMap::new(), Bytes::new(), deadline);
+    let asked = peers.get(url, deadline);
     // The certificates may have changed since this client was made.
     matches!(asked.await, Ok(_) | Err(HttpError::Tls { .. }))
 }

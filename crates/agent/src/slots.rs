@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use primacy_ha::{Event, LogicalSlot, LogicalSlotChange, PrimarySlots, Source};
+use primacy_model::chain;
 use primacy_postgres::{Error, Server, SlotError, SlotFile};
 use tokio::time::Instant;
 
-use crate::errors::chain;
 use crate::upstream::conninfo;
 
 /// Maximum time for one slot operation. Creation waits for open transactions, and advancing reads all WAL in between. Closing the session

@@ -12,14 +12,14 @@ use primacy_config::parameters::Managed;
 use primacy_config::{DcsSection, Environment, WatchdogMode, from_environment};
 use primacy_dcs::ClusterStore;
 use primacy_ha::{Machine, SealCounts};
-use primacy_model::{CitusGroup, Initialize, JournalRecord, Observation, Role, State};
-use primacy_net::{Bytes, HeaderMap, Method};
+use primacy_model::{CitusGroup, Initialize, JournalRecord, Observation, Role, State, chain};
 use primacy_postgres::{ObserveOptions, Server};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::api::{Api, ApiServer};
+use crate::clock::within;
 use crate::configuration::Configuration;
 use crate::consul_service::Registrar;
 use crate::diagnosis::Failures;
@@ -46,14 +46,15 @@ const REQUESTS_MAX: usize = 256;
 
 /// Runs the agent, configured from `path` and the environment, until it is stopped.
 pub(crate) async fn run(path: Option<PathBuf>) -> ExitCode {
-    match start(path).await {
-        Ok(code) => ExitCode::from(code),
-        Err(error) => {
-            // Logging may not be set up yet.
-            eprintln!("Error: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    exit_code(start(path).await)
+}
+
+pub(crate) fn exit_code(result: anyhow::Result<u8>) -> ExitCode {
+    ExitCode::from(result.unwrap_or_else(|error| {
+        // Logging may not be set up yet.
+        eprintln!("Error: {error:#}");
+        1
+    }))
 }
 
 async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
@@ -80,13 +81,9 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let unseen = configuration.server_settings(None, Role::Uninitialized, Managed::default());
     settings::check_pgpass(&unseen)?;
     let server = Server::new(unseen);
-    let major = server.check(Instant::now() + CHECK_TIMEOUT).await?;
+    let major = server.check(within(CHECK_TIMEOUT)).await?;
     let version = major * 10_000;
-    configuration.know(
-        server
-            .known_parameters(Instant::now() + CHECK_TIMEOUT)
-            .await?,
-    );
+    configuration.know(server.known_parameters(within(CHECK_TIMEOUT)).await?);
     server.replace_settings(configuration.server_settings(
         Some(version),
         Role::Uninitialized,
@@ -129,7 +126,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let look = server
         .observe(
             ObserveOptions { slots: false },
-            Instant::now() + effective.global.retry_timeout,
+            within(effective.global.retry_timeout),
         )
         .await;
     if cluster.initialize == Initialize::Absent {
@@ -171,7 +168,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let api = ApiServer::start(api, &config.restapi).await?;
 
     if config.watchdog.mode == WatchdogMode::Automatic
-        && !watchdog::usable(&config.watchdog, Instant::now() + CHECK_TIMEOUT).await
+        && !watchdog::usable(&config.watchdog, within(CHECK_TIMEOUT)).await
     {
         tracing::info!(
             "{} is not there, or not writable: if this member becomes the leader, it has no watchdog device",
@@ -227,9 +224,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let is_paused = last_status.borrow().global.pause;
     if exit.code == 0
         && !is_paused
-        && let Err(error) = stopped
-            .leave_read_only(Instant::now() + CHECK_TIMEOUT)
-            .await
+        && let Err(error) = stopped.leave_read_only(within(CHECK_TIMEOUT)).await
     {
         tracing::warn!("if PostgreSQL is started without its agent, it may accept writes: {error}");
     }
@@ -258,7 +253,7 @@ async fn refuse_other_scope(
     server: &Server,
     observation: &Observation,
 ) -> anyhow::Result<()> {
-    let deadline = Instant::now() + CHECK_TIMEOUT;
+    let deadline = within(CHECK_TIMEOUT);
     let Some(last) = server
         .last_scope(deadline)
         .await
@@ -344,7 +339,7 @@ async fn first_view(
         match result {
             Ok(cluster) => return Some(cluster),
             Err(error) => {
-                let error = crate::errors::chain(&error);
+                let error = chain(&error);
                 let reason = problems::unreachable_store(section, store.store().as_ref(), &error);
                 let reason = supervisor.keep_alive_during(reason).await;
                 tracing::warn!("waiting for the store: {reason}");
@@ -369,11 +364,8 @@ async fn answers(client: &primacy_net::HttpClient, api_url: &str) -> bool {
         return false;
     };
     let url = format!("{base}/liveness");
-    let deadline = Instant::now() + DUPLICATE_NAME_TIMEOUT;
-    client
-        .request(Method::GET, &url, HeaderMap::new(), Bytes::new(), deadline)
-        .await
-        .is_ok()
+    let deadline = within(DUPLICATE_NAME_TIMEOUT);
+    client.get(&url, deadline).await.is_ok()
 }
 
 /// The first entry of this process in the journal.
@@ -392,7 +384,6 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         name: effective.local.name.clone(),
         view: None,
         view_until: now,
-        dynamic: Arc::new(effective.dynamic.clone()),
         global: Arc::new(effective.global.clone()),
         failsafe_map: None,
         may_have_diverged: observation.diverged,
@@ -413,14 +404,12 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         pending_restart: None,
         scheduled_restart: None,
         job: None,
-        job_progress: None,
         watchdog_failed: false,
         fence: None,
         sealed: None,
         leader_silent_since: None,
         seal_counts: SealCounts::default(),
         next_pass: now,
-        outcome: String::new(),
         failures: Failures::default(),
         diagnosis: Arc::default(),
     }

@@ -5,11 +5,10 @@ use std::time::Duration;
 use primacy_config::local::Watchdog;
 use primacy_dcs::{ClusterStore, Outcome};
 use primacy_ha::{LocalStep, SlotChange, StepOutcome, Upstream, merge_history};
-use primacy_model::{MemberName, Timeline};
+use primacy_model::{MemberName, Timeline, chain};
 use primacy_postgres::{FollowChange, Server, StopMode, StopRequest};
 use tokio::time::Instant;
 
-use crate::errors::chain;
 use crate::slots;
 use crate::upstream::{RecoveryContext, recovery_target};
 use crate::watchdog::WatchdogThread;
@@ -80,21 +79,15 @@ pub(crate) async fn abandon(
 }
 
 async fn set_names(context: &StepContext, value: Option<String>, deadline: Instant) -> StepOutcome {
-    if context.in_recovery {
-        let server = &context.server;
-        return from_server(
+    let (server, value) = (&context.server, value.as_deref());
+    match context.in_recovery {
+        true => from_server(
             server
-                .prepare_synchronous_standby_names(value.as_deref(), deadline)
+                .prepare_synchronous_standby_names(value, deadline)
                 .await,
-        );
+        ),
+        false => from_server(server.set_synchronous_standby_names(value, deadline).await),
     }
-    from_server(
-        context
-            .server
-            .set_synchronous_standby_names(value.as_deref(), deadline)
-            .await
-            .map(drop),
-    )
 }
 
 async fn write_history(
@@ -194,9 +187,9 @@ async fn follow(context: &StepContext, upstream: &Upstream, deadline: Instant) -
     }
 }
 
-fn from_server(result: Result<(), primacy_postgres::Error>) -> StepOutcome {
+fn from_server<T>(result: Result<T, primacy_postgres::Error>) -> StepOutcome {
     match result {
-        Ok(()) => StepOutcome::Done,
+        Ok(_) => StepOutcome::Done,
         Err(error) => StepOutcome::Failed(chain(&error)),
     }
 }

@@ -3,10 +3,7 @@
 use std::sync::Arc;
 
 use primacy_config::{DcsSection, LocalConfig};
-use primacy_dcs::{
-    Consul, ConsulConfig, Credentials, Etcd2, Etcd3, Kubernetes, KubernetesConfig, Services, Store,
-    ZooKeeper,
-};
+use primacy_dcs::{Access, Consul, Etcd2, Etcd3, Kubernetes, Services, Store, ZooKeeper};
 use primacy_raft::RaftNode;
 
 pub(crate) struct OpenStore {
@@ -31,10 +28,7 @@ impl OpenStore {
 pub(crate) async fn open(config: &LocalConfig) -> anyhow::Result<OpenStore> {
     Ok(match &config.dcs {
         DcsSection::Consul(section) => {
-            let store = Consul::new(ConsulConfig {
-                session_name: format!("{}-{}", config.scope, config.name),
-                ..section.into()
-            });
+            let store = Consul::new(section, format!("{}-{}", config.scope, config.name));
             OpenStore {
                 services: Some(store.services()),
                 ..OpenStore::of(store)
@@ -43,13 +37,18 @@ pub(crate) async fn open(config: &LocalConfig) -> anyhow::Result<OpenStore> {
         DcsSection::Etcd(section) => OpenStore::of(Etcd2::new(section.into())?),
         DcsSection::Etcd3(section) => OpenStore::of(Etcd3::new(section.into())?),
         DcsSection::Exhibitor(section) | DcsSection::Zookeeper(section) => {
-            OpenStore::of(ZooKeeper::new(section.into()))
+            OpenStore::of(ZooKeeper::new(section))
         }
-        DcsSection::Kubernetes(section) => OpenStore::of(Kubernetes::new(KubernetesConfig {
-            member: Some(config.name.to_string()),
-            bypass_api_service: section.bypass_api_service,
-            ..KubernetesConfig::new(section, &config.namespace)
-        })?),
+        DcsSection::Kubernetes(section) => {
+            let access = Access::from_environment(section.context.clone());
+            let member = Some(config.name.to_string());
+            OpenStore::of(Kubernetes::new(
+                section,
+                &access,
+                &config.namespace,
+                member,
+            )?)
+        }
         DcsSection::Raft(section) => {
             let node = RaftNode::start(section.into()).await?;
             OpenStore {
@@ -59,13 +58,4 @@ pub(crate) async fn open(config: &LocalConfig) -> anyhow::Result<OpenStore> {
             }
         }
     })
-}
-
-/// Returns the agent's credentials for the store.
-pub(crate) fn user(section: &DcsSection) -> Option<Credentials> {
-    match section {
-        DcsSection::Consul(section) => Credentials::of_token(section),
-        DcsSection::Etcd(section) | DcsSection::Etcd3(section) => Credentials::of(section),
-        _ => None,
-    }
 }

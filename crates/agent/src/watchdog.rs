@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::bail;
 use primacy_config::{Watchdog as Config, WatchdogMode};
 use primacy_ha::{Moment, StepOutcome};
+use primacy_model::chain;
 use primacy_watchdog::{Driver, Watchdog, WatchdogError, is_usable};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::clock;
-use crate::errors::chain;
 
 /// A command for the thread. Commands run in order.
 enum WatchdogCommand {

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use anyhow::Context;
 use primacy_config::{WitnessConfig, layers};
+use primacy_model::chain;
 use primacy_raft::RaftNode;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::errors::chain;
 use crate::logging::{self, LogHandle, Logging};
-use crate::startup::{environment, must_exist, umask};
+use crate::startup::{environment, exit_code, must_exist, umask};
 use crate::supervisor::SystemdNotifier;
 
 /// Time between two updates of the reported status.
@@ -21,14 +21,7 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the witness, configured from `path` and the environment, until it is stopped.
 pub async fn run(path: Option<PathBuf>) -> ExitCode {
-    match witness(path).await {
-        Ok(code) => ExitCode::from(code),
-        Err(error) => {
-            // Logging may not be set up yet.
-            eprintln!("Error: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    exit_code(witness(path).await)
 }
 
 async fn witness(path: Option<PathBuf>) -> anyhow::Result<u8> {

@@ -1,10 +1,11 @@
 //! What many clusters cost one etcd. The clients keep their leases and keys with the agent's own code; there are no servers.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use parking_lot::Mutex;
 use primacy_agent::store_keys::StoreKeys;
 use primacy_dcs::{ClusterStore, Etcd3, EtcdConfig};
 use primacy_ha::{Event, RenewalResult};
@@ -153,14 +154,14 @@ impl Client {
             leases
                 .publish(data.clone(), Some(status), true, TTL, by())
                 .await?;
-            let mut writes = self.writes.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut writes = self.writes.lock();
             writes.push(milliseconds(sent.elapsed()));
         }
     }
 }
 
 fn taken(writes: &Writes) -> Vec<f64> {
-    std::mem::take(&mut *writes.lock().unwrap_or_else(PoisonError::into_inner))
+    std::mem::take(&mut *writes.lock())
 }
 
 /// What an etcd server reports of its own process.

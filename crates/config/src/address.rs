@@ -1,5 +1,7 @@
 use std::fmt;
 
+use itertools::Itertools;
+
 use crate::ConfigError;
 
 /// `host:port` as clients reach it. The host of an IPv6 address is held without brackets.
@@ -91,7 +93,7 @@ pub(crate) fn split_host_port(
     };
     let bare = |part: &str| part.trim().trim_matches(['[', ']']).to_owned();
     let host = if host.contains(':') {
-        host.split(',').map(bare).collect::<Vec<_>>().join(",")
+        host.split(',').map(bare).join(",")
     } else {
         host.to_owned()
     };

@@ -1,5 +1,6 @@
 //! Generates an initial configuration, optionally from a running server. Values that the operator must supply are marked.
 
+use itertools::Itertools;
 use serde_json::{Value, json};
 
 use crate::command_line::{self, ENFORCED};
@@ -374,11 +375,11 @@ fn block(key: &str, value: &Value, path: &str, indent: &str) -> String {
             let mut keys: Vec<&String> = section.keys().collect();
             keys.sort();
             let below = format!("{indent}  ");
-            let lines = keys
+            let mut lines = keys
                 .into_iter()
                 .map(|key| block(key, &section[key], &path, &below));
-            let lines: Vec<String> = lines.collect();
-            format!("{comment}{indent}{key}:\n{}", lines.join("\n"))
+            let lines = lines.join("\n");
+            format!("{comment}{indent}{key}:\n{lines}")
         }
         value => {
             let text = yaml::to_file(&json!({ key: value }));

@@ -380,6 +380,11 @@ fn ignore_slots(dynamic: &Map, warnings: &mut Vec<Warning>) -> Vec<SlotMatcher> 
     }
 }
 
+/// Returns a value as text, unless Python treats it as false.
+fn text_in(map: &Map, key: &str) -> Option<String> {
+    map.get(key).filter(|value| truthy(value)).map(python_str)
+}
+
 fn is_slot_name(name: &str) -> bool {
     (1..=63).contains(&name.len())
         && name
@@ -397,7 +402,7 @@ impl PermanentSlot {
             return Some(physical);
         }
         let spec = value.as_object()?;
-        let text = |key: &str| spec.get(key).filter(|value| truthy(value)).map(python_str);
+        let text = |key: &str| text_in(spec, key);
         let logical = match (text("database"), text("plugin")) {
             (Some(database), Some(plugin)) => Some(SlotKind::Logical { database, plugin }),
             _ => None,
@@ -421,12 +426,7 @@ impl StandbyCluster {
     /// `None` unless one of host, port and restore command is set.
     fn parse(value: &Value, warnings: &mut Vec<Warning>) -> Option<StandbyCluster> {
         let section = value.as_object()?;
-        let text = |key: &str| {
-            section
-                .get(key)
-                .filter(|value| truthy(value))
-                .map(python_str)
-        };
+        let text = |key: &str| text_in(section, key);
         ["host", "port", "restore_command"]
             .into_iter()
             .find_map(text)?;
@@ -472,12 +472,7 @@ impl Default for GlobalConfig {
 impl SlotMatcher {
     fn parse(value: &Value) -> Option<SlotMatcher> {
         let matcher = value.as_object()?;
-        let text = |key: &str| {
-            matcher
-                .get(key)
-                .filter(|value| truthy(value))
-                .map(python_str)
-        };
+        let text = |key: &str| text_in(matcher, key);
         Some(SlotMatcher {
             name: matcher
                 .get("name")

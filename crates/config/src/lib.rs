@@ -15,7 +15,7 @@ mod global;
 mod guc_map;
 mod invisible;
 mod pitfalls;
-mod secret;
+
 mod section;
 mod timing;
 mod tree;
@@ -41,7 +41,8 @@ pub use global::{
 };
 pub use guc_map::GucMap;
 pub use local::{DcsSection, LocalConfig, Watchdog, WatchdogMode};
-pub use secret::Secret;
+
+pub use primacy_model::Secret;
 pub use timing::TimingLimits;
 pub use warning::Warning;
 pub use witness::WitnessConfig;

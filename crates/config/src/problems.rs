@@ -1,5 +1,6 @@
 //! Finds the problems that the configuration alone shows. The agent, `--validate-config`, `edit-config`, and `check` all use this code.
 
+use itertools::Itertools;
 use primacy_model::{Problem, ProblemKind};
 use serde_json::Value;
 
@@ -146,11 +147,7 @@ fn of_parameters(member: &str, postgresql: &Map, has_checksums: bool) -> Vec<Pro
 fn may_permit_replication(line: &str, role: Option<&str>) -> bool {
     let line = line.split('#').next().unwrap_or_default();
     // A list continues after a comma and a space.
-    let line = line
-        .split_whitespace()
-        .collect::<Vec<_>>()
-        .join(" ")
-        .replace(", ", ",");
+    let line = line.split_whitespace().join(" ").replace(", ", ",");
     let is_role = |name: &str| {
         name == "all"
             || name.starts_with(['+', '@', '/', '"'])

@@ -95,13 +95,18 @@ impl<'a> Section<'a> {
             .ok_or_else(|| ConfigError::missing(self.key(key), hint))
     }
 
+    pub(crate) fn parsed<T>(
+        &self,
+        key: &str,
+        expected: &str,
+        parse: fn(&Value) -> Option<T>,
+    ) -> Result<Option<T>, ConfigError> {
+        let read = |value| parse(value).ok_or_else(|| self.invalid(key, value, expected));
+        self.get(key).map(read).transpose()
+    }
+
     pub(crate) fn int(&self, key: &str) -> Result<Option<i64>, ConfigError> {
-        match self.get(key) {
-            None => Ok(None),
-            Some(value) => parse_int(value)
-                .map(Some)
-                .ok_or_else(|| self.invalid(key, value, "an integer")),
-        }
+        self.parsed(key, "an integer", parse_int)
     }
 
     /// An integer of at least zero.
@@ -115,22 +120,12 @@ impl<'a> Section<'a> {
     }
 
     pub(crate) fn real(&self, key: &str) -> Result<Option<f64>, ConfigError> {
-        match self.get(key) {
-            None => Ok(None),
-            Some(value) => parse_real(value)
-                .map(Some)
-                .ok_or_else(|| self.invalid(key, value, "a number")),
-        }
+        self.parsed(key, "a number", parse_real)
     }
 
     /// `on true yes 1` and their opposites; absent is false.
     pub(crate) fn bool(&self, key: &str) -> Result<bool, ConfigError> {
-        match self.get(key) {
-            None => Ok(false),
-            Some(value) => {
-                parse_bool(value).ok_or_else(|| self.invalid(key, value, "true or false"))
-            }
-        }
+        Ok(self.parsed(key, "true or false", parse_bool)? == Some(true))
     }
 
     /// Python's truth: the text `false` is true.
@@ -165,17 +160,10 @@ impl<'a> Section<'a> {
 
     /// The lines of a file: a list, of which only the text items count.
     pub(crate) fn lines(&self, key: &str) -> Result<Option<Vec<String>>, ConfigError> {
-        match self.get(key) {
-            None => Ok(None),
-            Some(Value::Array(items)) => Ok(Some(
-                items
-                    .iter()
-                    .filter_map(Value::as_str)
-                    .map(str::to_owned)
-                    .collect(),
-            )),
-            Some(other) => Err(self.invalid(key, other, "a list with one line per item")),
-        }
+        self.parsed(key, "a list with one line per item", |value| {
+            let lines = value.as_array()?.iter().filter_map(Value::as_str);
+            Some(lines.map(str::to_owned).collect())
+        })
     }
 
     /// Reads a mapping and converts its values to strings.

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use primacy_config::local::{RaftTimings, ToolOption};
+use primacy_config::local::{RaftTimings, dcs_path};
 use primacy_config::{
     ClientConfig, DcsSection, Effective, GlobalConfig, HostPort, Map, SynchronousMode,
     TimingLimits, layers,
@@ -50,7 +50,10 @@ fn a_published_how_to_is_accepted_as_it_stands() {
     assert_eq!(effective.warnings, []);
     let Effective { local, global, .. } = effective;
 
-    assert_eq!(local.dcs_path(), "/service/pgcluster");
+    assert_eq!(
+        dcs_path(&local.namespace, &local.scope),
+        "/service/pgcluster"
+    );
     assert_eq!(local.name, "pg-node-1");
     assert_eq!(local.restapi.connect_address.to_string(), "10.0.0.11:8008");
     let DcsSection::Etcd3(etcd) = &local.dcs else {
@@ -64,12 +67,7 @@ fn a_published_how_to_is_accepted_as_it_stands() {
         }
     );
     assert_eq!(
-        bootstrap
-            .initdb
-            .options
-            .iter()
-            .map(ToolOption::argument)
-            .collect::<Vec<_>>(),
+        bootstrap.initdb.arguments,
         ["--encoding=UTF8", "--data-checksums"]
     );
     assert_eq!(bootstrap.pg_hba.len(), 2);
@@ -78,8 +76,8 @@ fn a_published_how_to_is_accepted_as_it_stands() {
     assert_eq!(postgresql.listen.addresses(), "0.0.0.0");
     assert_eq!(postgresql.listen.local_host(), "localhost");
     assert_eq!(
-        postgresql.binary("postgres"),
-        Path::new("/usr/lib/postgresql/17/bin/postgres")
+        postgresql.bin_dir.as_deref(),
+        Some(Path::new("/usr/lib/postgresql/17/bin"))
     );
     assert_eq!(
         postgresql.config_dir,

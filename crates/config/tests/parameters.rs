@@ -309,14 +309,6 @@ fn recovery_settings_are_judged_too() {
 }
 
 #[test]
-fn the_control_file_may_raise_a_parameter() {
-    let mut written = parameters(json!({}), json!({}), 150_018);
-    written.set("max_connections", "300");
-    assert_eq!(written.conf["max_connections"], "300");
-    assert!(line(&written).contains(&"--max_connections=300".to_owned()));
-}
-
-#[test]
 fn citus_needs_its_library() {
     let mut effective = effective(
         json!({"parameters": {"shared_preload_libraries": "pg_stat_statements, citus"}}),

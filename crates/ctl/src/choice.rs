@@ -1,11 +1,13 @@
 //! Selects the members that a command acts on, and asks the operator for a confirmation.
 
+use itertools::Itertools;
 use primacy_model::Member;
 
 use crate::Failure;
 use crate::clusters::Clusters;
 use crate::context::{Context, Target};
-use crate::members::RoleFilter;
+use crate::error::refuse;
+use crate::members::{RoleFilter, names};
 
 /// The operation for which members are selected.
 #[derive(Clone, Copy, Debug)]
@@ -16,6 +18,21 @@ pub(crate) struct Purpose<'a> {
     pub(crate) role: &'a str,
     /// Whether to prompt for a member if none was named, as `reinit` does.
     pub(crate) ask: bool,
+}
+
+/// Asks whether to act on these members.
+pub(crate) async fn confirm(
+    context: &mut Context,
+    action: &str,
+    members: &[Member],
+) -> Result<(), Failure> {
+    let question = format!(
+        "Are you sure you want to {action} members {}?",
+        names(members)
+    );
+    context
+        .confirm(&question, &format!("Aborted {action}"))
+        .await
 }
 
 /// Shows the members and chooses those to act on. Unknown names among known ones are dropped with a
@@ -39,10 +56,7 @@ pub(crate) async fn choose_among(
 ) -> Result<Vec<Member>, Failure> {
     let candidates = clusters.of_role(RoleFilter::parse(purpose.role));
     if candidates.is_empty() && names.is_empty() {
-        return Err(Failure::refused(format!(
-            "{} cluster doesn't have any members",
-            target.scope
-        )));
+        refuse!("{} cluster doesn't have any members", target.scope);
     }
     context.show_all(target, clusters)?;
 
@@ -62,15 +76,13 @@ pub(crate) async fn choose_among(
             } else {
                 format!("'{role}'")
             };
-            return Err(Failure::refused(format!(
-                "No {role} among provided members"
-            )));
+            refuse!("No {role} among provided members");
         }
         for name in names
             .iter()
             .filter(|name| !chosen.iter().any(|member| member.name == ***name))
         {
-            context.console.warn(&format!(
+            context.warn(format!(
                 "{name} is skipped: it is not a member with the role {}",
                 purpose.role
             ));
@@ -83,21 +95,15 @@ pub(crate) async fn choose_among(
     if context.options.is_set("force") {
         return Ok(Vec::new());
     }
-    let all: Vec<&str> = candidates
+    let all = candidates
         .iter()
         .map(|member| member.name.as_str())
-        .collect();
-    let question = format!(
-        "Which member do you want to {} [{}]?",
-        purpose.action,
-        all.join(", ")
-    );
+        .join(", ");
+    let question = format!("Which member do you want to {} [{}]?", purpose.action, all);
     let name = context.console.prompt(&question, Some("")).await?;
     let chosen = named(std::slice::from_ref(&name));
     if chosen.is_empty() {
-        return Err(Failure::refused(format!(
-            "{name} is not a member of cluster"
-        )));
+        refuse!("{name} is not a member of cluster");
     }
     Ok(chosen)
 }

@@ -1,4 +1,4 @@
-use primacy_model::{Cluster, Member, Problem};
+use primacy_model::{CitusGroup, Cluster, Member, Problem};
 
 use crate::Failure;
 use crate::context::{Context, Remote, Target, store_deadline};
@@ -21,11 +21,11 @@ impl Clusters {
         if target.group.is_some() || context.configured_group().is_none() {
             return Ok(Clusters::One(Box::new(remote.read(target).await?)));
         }
-        let mut groups = Vec::new();
-        for group in numbers(remote, target).await? {
-            groups.push((group, remote.read(&target.in_group(group)).await?));
-        }
-        Ok(Clusters::Groups(groups))
+        let cluster = remote.cluster(target);
+        let mut groups = cluster.read_groups(store_deadline()).await?;
+        groups.entry(CitusGroup::COORDINATOR).or_default();
+        let groups = groups.into_iter().map(|(group, it)| (group.0, it));
+        Ok(Clusters::Groups(groups.collect()))
     }
 
     /// Returns the cluster whose settings apply. For Citus, that is the coordinator group.
@@ -73,22 +73,6 @@ impl Clusters {
             Clusters::Groups(groups) => View::Groups(groups),
         }
     }
-}
-
-/// The coordinator's group, and all others that have a key.
-async fn numbers(remote: &Remote, target: &Target) -> Result<Vec<u32>, Failure> {
-    let prefix = format!("{}/", remote.cluster(target).base_path());
-    let keys = remote.store.read(&prefix, store_deadline()).await?;
-    let group = |key: &str| key.strip_prefix(&prefix)?.split_once('/')?.0.parse().ok();
-    let mut numbers: Vec<u32> = keys
-        .entries
-        .iter()
-        .filter_map(|entry| group(&entry.key))
-        .chain([COORDINATOR])
-        .collect();
-    numbers.sort_unstable();
-    numbers.dedup();
-    Ok(numbers)
 }
 
 /// The group of a Citus cluster's coordinator.

@@ -1,8 +1,9 @@
 use std::fs::File;
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 
+use parking_lot::Mutex;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::sync::oneshot;
 
@@ -36,7 +37,7 @@ impl ErrorStream {
 
     /// Ignores write errors, because they cannot be reported anywhere.
     pub(crate) fn write(&mut self, text: &str) {
-        let mut stream = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stream = self.0.lock();
         let _ = stream.write_all(text.as_bytes());
         let _ = stream.flush();
     }

@@ -8,12 +8,14 @@ use primacy_config::{
     layers,
 };
 use primacy_dcs::{ClusterStore, Majority, Store, StoreError};
-use primacy_model::Cluster;
+use primacy_model::{Cluster, Member};
+use primacy_net::Method;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::cli::{Options, Parsed};
-use crate::http::MemberApi;
+use crate::error::refuse;
+use crate::http::{Answer, MemberApi, REQUEST_TIMEOUT};
 use crate::render::{Format, Style, View, member_table};
 use crate::store::override_store;
 use crate::{Console, Failure, OpenStore, Program};
@@ -205,6 +207,36 @@ impl Context {
         self.console.write(&table)
     }
 
+    pub(crate) fn print(&mut self, line: impl AsRef<str>) -> Result<(), Failure> {
+        self.console.print(line.as_ref())
+    }
+
+    pub(crate) fn warn(&mut self, text: impl AsRef<str>) {
+        self.console.warn(text.as_ref());
+    }
+
+    /// Returns the value of an option, or else asks for it. With `--force`, the default applies without a question.
+    pub(crate) async fn option_or_prompt(
+        &mut self,
+        option: &str,
+        question: &str,
+        default: &str,
+    ) -> Result<String, Failure> {
+        match self.options.text(option) {
+            Some(given) => Ok(given.to_owned()),
+            None if self.options.is_set("force") => Ok(default.to_owned()),
+            None => self.console.prompt(question, Some(default)).await,
+        }
+    }
+
+    /// Like [`Context::confirmed`], and fails with `refusal` if the operator declines.
+    pub(crate) async fn confirm(&mut self, question: &str, refusal: &str) -> Result<(), Failure> {
+        match self.confirmed(question).await? {
+            true => Ok(()),
+            false => Err(Failure::refused(refusal)),
+        }
+    }
+
     /// Asks for confirmation, unless `--force` is given.
     pub(crate) async fn confirmed(&mut self, question: &str) -> Result<bool, Failure> {
         Ok(self.options.is_set("force") || self.console.confirm(question).await?)
@@ -247,6 +279,30 @@ impl Remote {
             .map_or_else(|| error.into(), |it| Failure::NoMajority(Box::new(it))))
     }
 
+    /// Sends a member a request that needs no long operation. See [`MemberApi::call`].
+    pub(crate) async fn request(
+        &self,
+        member: &Member,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Answer, String> {
+        let members = &self.members;
+        members
+            .call(member, method, path, body, REQUEST_TIMEOUT)
+            .await
+    }
+
+    pub(crate) async fn get(
+        &self,
+        member: &Member,
+        path: &str,
+        limit: Duration,
+    ) -> Result<Answer, String> {
+        let members = &self.members;
+        members.call(member, Method::GET, path, None, limit).await
+    }
+
     /// Asks which members of the store respond.
     pub(crate) async fn majority(&self) -> Option<Majority> {
         Majority::of(self.store.as_ref(), Instant::now() + STORE_MEMBERS_TIMEOUT).await
@@ -274,13 +330,12 @@ fn load(named: Option<String>, variables: &BTreeMap<String, String>) -> Result<M
         .map(PathBuf::from)
         .or_else(|| usual_path(variables));
     let readable = path.filter(|path| std::fs::File::open(path).is_ok());
-    match (&readable, named) {
-        (None, Some(named)) if Some(PathBuf::from(&named)) != usual_path(variables) => {
-            return Err(Failure::refused(format!(
-                "Provided config file {named} not existing or no read rights. Check the -c/--config-file parameter"
-            )));
-        }
-        _ => {}
+    if let (None, Some(named)) = (&readable, named)
+        && Some(PathBuf::from(&named)) != usual_path(variables)
+    {
+        refuse!(
+            "Provided config file {named} not existing or no read rights. Check the -c/--config-file parameter"
+        );
     }
     let environment = from_environment(variables.clone());
     match layers::load(readable.as_deref(), &environment) {

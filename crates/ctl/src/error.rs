@@ -1,5 +1,6 @@
 use primacy_config::ConfigError;
 use primacy_dcs::StoreError;
+use primacy_model::chain;
 
 /// The reason why a command failed. Scripts match the text that follows `Error: ` on standard error.
 #[derive(Debug, thiserror::Error)]
@@ -40,6 +41,12 @@ impl Failure {
     }
 }
 
+/// Returns [`Failure::Refused`] from the function. The arguments are those of `format!`.
+macro_rules! refuse {
+    ($($text:tt)*) => { return Err($crate::Failure::Refused(format!($($text)*))) };
+}
+pub(crate) use refuse;
+
 impl From<ConfigError> for Failure {
     fn from(error: ConfigError) -> Self {
         Failure::Refused(chain(&error))
@@ -50,19 +57,4 @@ impl From<StoreError> for Failure {
     fn from(error: StoreError) -> Self {
         Failure::Refused(chain(&error))
     }
-}
-
-/// The error and its causes on one line, without saying anything twice.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let more = error.to_string();
-        if !text.contains(&more) {
-            text.push_str(": ");
-            text.push_str(&more);
-        }
-        cause = error.source();
-    }
-    text
 }

@@ -1,16 +1,10 @@
-use std::path::PathBuf;
 use std::time::Duration;
 
 use primacy_config::ClientConfig;
-use primacy_model::Member;
-use primacy_net::{
-    Bytes, ClientCertificate, ClientOptions, HeaderMap, HttpClient, Method, Passphrase, Roots,
-    TlsClientOptions, Verify,
-};
+use primacy_model::{Member, Secret, chain};
+use primacy_net::{Bytes, ClientOptions, HeaderMap, HttpClient, Method, TlsClientOptions, Verify};
 use serde_json::Value;
 use tokio::time::Instant;
-
-use crate::error::chain;
 
 /// Maximum time for a quick request. If the store is down, a member responds only after `retry_timeout`, 10 s by default.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -90,37 +84,24 @@ fn with_path(url: &str, endpoint: &str) -> String {
     format!("{}/{endpoint}", &url[..end])
 }
 
-/// With a client certificate, the chain is verified even if the operator
-/// asked for no verification.
+/// With a client certificate, the chain is verified even if the operator asked for no verification.
 fn tls_options(config: &ClientConfig, insecure: bool) -> TlsClientOptions {
-    let ctl = &config.ctl;
-    let insecure = insecure || ctl.insecure;
-    let verify = match (insecure, &ctl.certfile) {
+    let ctl = config.ctl.clone();
+    let verify = match (insecure || ctl.insecure, &ctl.certfile) {
         (false, _) => Verify::Full,
         (true, None) => Verify::None,
         (true, Some(_)) => Verify::Chain,
     };
-    let roots = ctl
-        .cacert
-        .as_ref()
-        .map_or(Roots::System, |path| Roots::File(PathBuf::from(path)));
-    let certificate = ctl.certfile.as_ref().map(|cert| ClientCertificate {
-        cert: PathBuf::from(cert),
-        key: PathBuf::from(ctl.keyfile.as_ref().unwrap_or(cert)),
-        passphrase: ctl
-            .keyfile_password
-            .as_ref()
-            .map(|password| Passphrase::new(password.expose())),
-    });
-    TlsClientOptions {
-        roots,
-        certificate,
-        verify,
-    }
+    TlsClientOptions::of_files(ctl.cacert, ctl.certfile, ctl.keyfile, verify)
+        .with_passphrase(ctl.keyfile_password.as_ref().map(Secret::expose))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::PathBuf;
+
+    use primacy_net::Roots;
+
     use super::*;
     use serde_json::json;
 

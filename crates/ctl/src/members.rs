@@ -1,3 +1,4 @@
+use itertools::Itertools;
 use primacy_model::{Cluster, Member, MemberData, Role, Version};
 
 /// Which members a command is about.
@@ -63,11 +64,7 @@ pub(crate) fn leader_first(cluster: &Cluster) -> Vec<Member> {
 
 /// `a, b`.
 pub(crate) fn names(members: &[Member]) -> String {
-    members
-        .iter()
-        .map(|member| member.name.as_str())
-        .collect::<Vec<_>>()
-        .join(", ")
+    members.iter().map(|member| member.name.as_str()).join(", ")
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
 use std::sync::Arc;
 
 use primacy_config::{ClientConfig, DcsSection};
-use primacy_dcs::{Consul, Etcd2, Etcd3, Kubernetes, KubernetesConfig, Store, ZooKeeper};
+use primacy_dcs::{Access, Consul, Etcd2, Etcd3, Kubernetes, Store, ZooKeeper};
+use primacy_model::chain;
 use primacy_raft::RaftClient;
 use serde_json::{Map, Value, json};
 
 use crate::Failure;
-use crate::error::chain;
+use crate::error::refuse;
 
 /// A factory for the store, which tests replace.
 pub trait OpenStore: Send + Sync {
@@ -20,32 +21,24 @@ pub struct ConfiguredStore;
 
 impl OpenStore for ConfiguredStore {
     fn open(&self, config: &ClientConfig) -> Result<Arc<dyn Store>, Failure> {
-        match &config.dcs {
-            DcsSection::Consul(section) => Ok(Arc::new(Consul::new(section.into()))),
-            DcsSection::Etcd(section) => match Etcd2::new(section.into()) {
-                Ok(store) => Ok(Arc::new(store)),
-                Err(error) => Err(Failure::refused(chain(&error))),
-            },
-            DcsSection::Etcd3(section) => match Etcd3::new(section.into()) {
-                Ok(store) => Ok(Arc::new(store)),
-                Err(error) => Err(Failure::refused(chain(&error))),
-            },
-            DcsSection::Raft(section) => match RaftClient::new(&section.into()) {
-                Ok(client) => Ok(client.store()),
-                Err(error) => Err(Failure::refused(chain(&error))),
-            },
-            DcsSection::Exhibitor(section) | DcsSection::Zookeeper(section) => {
-                Ok(Arc::new(ZooKeeper::new(section.into())))
-            }
-            DcsSection::Kubernetes(section) => {
-                let settings = KubernetesConfig::new(section, &config.namespace);
-                match Kubernetes::new(settings) {
-                    Ok(store) => Ok(Arc::new(store)),
-                    Err(error) => Err(Failure::refused(chain(&error))),
-                }
-            }
-        }
+        client(config).map_err(|error| Failure::refused(chain(&*error)))
     }
+}
+
+fn client(config: &ClientConfig) -> Result<Arc<dyn Store>, Box<dyn std::error::Error>> {
+    Ok(match &config.dcs {
+        DcsSection::Consul(section) => Arc::new(Consul::new(section, "primacy".into())),
+        DcsSection::Etcd(section) => Arc::new(Etcd2::new(section.into())?),
+        DcsSection::Etcd3(section) => Arc::new(Etcd3::new(section.into())?),
+        DcsSection::Raft(section) => RaftClient::new(&section.into())?.store(),
+        DcsSection::Exhibitor(section) | DcsSection::Zookeeper(section) => {
+            Arc::new(ZooKeeper::new(section))
+        }
+        DcsSection::Kubernetes(section) => {
+            let access = Access::from_environment(section.context.clone());
+            Arc::new(Kubernetes::new(section, &access, &config.namespace, None)?)
+        }
+    })
 }
 
 /// The stores that a URL can name, and their usual ports.
@@ -96,7 +89,7 @@ pub(crate) fn override_store(
         })
     });
     let Some((_, usual_port)) = SCHEMES.iter().find(|(known, _)| *known == scheme) else {
-        return Err(Failure::refused(format!("Unknown dcs scheme: {scheme}")));
+        refuse!("Unknown dcs scheme: {scheme}");
     };
     for (section, _) in SCHEMES {
         let lost = tree.shift_remove(section);

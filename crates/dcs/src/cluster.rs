@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use primacy_config::local::dcs_path;
 use primacy_model::{
     CitusGroup, Cluster, DynamicConfig, FailoverRequest, History, Initialize, Leader, Member,
     MemberData, MemberName, Session, Status, SyncState, SystemIdentifier, TakeoverMethod, Version,
@@ -90,9 +91,7 @@ impl Subject {
 impl ClusterStore {
     /// The cluster `scope` in `namespace`; repeated slashes count as one.
     pub fn new(store: Arc<dyn Store>, namespace: &str, scope: &str) -> Self {
-        let path = format!("{namespace}/{scope}");
-        let elements = path.split('/').filter(|element| !element.is_empty());
-        let base = elements.map(|element| format!("/{element}")).collect();
+        let base = dcs_path(namespace, scope);
         ClusterStore { store, base }
     }
 
@@ -181,14 +180,9 @@ impl ClusterStore {
         lease: &Session,
         deadline: Instant,
     ) -> Result<Outcome, StoreError> {
-        self.put(
-            "leader",
-            name.as_bytes(),
-            Some(lease),
-            Condition::Absent,
-            deadline,
-        )
-        .await
+        let name = name.as_bytes();
+        self.put("leader", name, Some(lease), Condition::Absent, deadline)
+            .await
     }
 
     /// Renews the lease, and ensures that the leader key names `name` and is attached to that lease. A missing key is created. A key that
@@ -271,12 +265,8 @@ impl ClusterStore {
         name: &MemberName,
         deadline: Instant,
     ) -> Result<Outcome, StoreError> {
-        self.delete(
-            "leader",
-            Condition::Value(name.as_bytes().to_vec()),
-            deadline,
-        )
-        .await
+        let is_held = Condition::Value(name.as_bytes().to_vec());
+        self.delete("leader", is_held, deadline).await
     }
 
     /// Publishes a member.
@@ -290,24 +280,8 @@ impl ClusterStore {
         lease: &Session,
         deadline: Instant,
     ) -> Result<Outcome, StoreError> {
-        let key = format!("members/{name}");
-        self.put(
-            &key,
-            data.to_json().as_bytes(),
-            Some(lease),
-            Condition::Always,
-            deadline,
-        )
-        .await
-    }
-
-    /// Takes a member out of the cluster.
-    pub async fn delete_member(
-        &self,
-        name: &MemberName,
-        deadline: Instant,
-    ) -> Result<Outcome, StoreError> {
-        self.delete(&format!("members/{name}"), Condition::Always, deadline)
+        let (key, data) = (format!("members/{name}"), data.to_json().into_bytes());
+        self.put(&key, &data, Some(lease), Condition::Always, deadline)
             .await
     }
 
@@ -419,10 +393,10 @@ impl ClusterStore {
         lease: &Session,
         deadline: Instant,
     ) -> Result<Outcome, StoreError> {
-        let (status, data) = (status.to_json(), data.to_json());
-        let key = format!("members/{leader}");
-        let status = self.write_of("status", status.as_bytes(), None, self.is_held_by(leader));
-        let member = self.write_of(&key, data.as_bytes(), Some(lease), Condition::Always);
+        let status = Change::put(status.to_json(), None);
+        let status = Write::new(self.key("status"), status, self.is_held_by(leader));
+        let (key, data) = (self.key(&format!("members/{leader}")), data.to_json());
+        let member = Write::new(key, Change::put(data, Some(lease)), Condition::Always);
         self.store.write_both(status, member, deadline).await
     }
 
@@ -466,25 +440,8 @@ impl ClusterStore {
         condition: Condition,
         deadline: Instant,
     ) -> Result<Outcome, StoreError> {
-        let write = self.write_of(key, value, lease, condition);
+        let write = Write::new(self.key(key), Change::put(value, lease), condition);
         self.store.write(write, deadline).await
-    }
-
-    fn write_of(
-        &self,
-        key: &str,
-        value: &[u8],
-        lease: Option<&Session>,
-        condition: Condition,
-    ) -> Write {
-        Write {
-            key: self.key(key),
-            change: Change::Put {
-                value: value.to_vec(),
-                lease: lease.cloned(),
-            },
-            condition,
-        }
     }
 
     /// A deposed leader must not overwrite what its successor has written.
@@ -512,11 +469,7 @@ impl ClusterStore {
         condition: Condition,
         deadline: Instant,
     ) -> Result<Outcome, StoreError> {
-        let write = Write {
-            key: self.key(key),
-            change: Change::Delete,
-            condition,
-        };
+        let write = Write::new(self.key(key), Change::Delete, condition);
         self.store.write(write, deadline).await
     }
 }

@@ -11,6 +11,7 @@ mod etcd2;
 mod etcd3;
 #[cfg(test)]
 mod fuzz;
+mod http;
 mod kubernetes;
 mod majority;
 mod memory;
@@ -18,16 +19,15 @@ mod migration;
 mod mirror;
 mod store;
 mod takeover;
+pub mod watch;
 mod zookeeper;
 
 pub use cluster::{ClusterStore, Expected, Subject};
-pub use consul::{Consul, ConsulConfig, Service, Services};
+pub use consul::{Consul, Service, Services};
 pub use etcd::{Discovery, EtcdConfig, EtcdError};
 pub use etcd2::Etcd2;
 pub use etcd3::Etcd3;
-pub use kubernetes::{
-    Access, EndpointPort, Kubernetes, KubernetesConfig, KubernetesError, PodLabels,
-};
+pub use kubernetes::{Access, Kubernetes, KubernetesError};
 pub use majority::Majority;
 pub use memory::{Fault, MemoryStore};
 pub use migration::{Migration, Obstacle, Progress};
@@ -37,4 +37,4 @@ pub use store::{
     StoreMember, StoreMemberState, Unchanged, WatchEvent, Write,
 };
 pub use takeover::Takeover;
-pub use zookeeper::{Acl, Servers, ZooKeeper, ZooKeeperConfig};
+pub use zookeeper::ZooKeeper;

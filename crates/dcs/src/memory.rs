@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::pending;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 use primacy_model::{Session, TakeoverMethod, Version};
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::sync::mpsc;
@@ -85,7 +86,7 @@ impl MemoryStore {
 
     /// Sets the fault for this client's later calls.
     pub fn set_fault(&self, fault: Fault) {
-        *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
+        *self.fault.lock() = fault;
     }
 
     /// Carries a request out as far as the fault allows. `idempotent`: a lost answer does no harm.
@@ -97,17 +98,11 @@ impl MemoryStore {
     ) -> Result<T, StoreError> {
         // A real store always yields to other tasks.
         yield_now().await;
-        let fault = *self.fault.lock().unwrap_or_else(PoisonError::into_inner);
-        let unavailable = |reason: &str| StoreError::Unavailable {
-            store: KIND,
-            reason: reason.into(),
-        };
+        let fault = *self.fault.lock();
+        let unavailable = |reason: &str| StoreError::unavailable(KIND, reason);
         let lost = |reason: &str| match idempotent {
             true => unavailable(reason),
-            false => StoreError::Unknown {
-                store: KIND,
-                reason: reason.into(),
-            },
+            false => StoreError::unknown(KIND, reason),
         };
         let wait = match fault {
             _ if Instant::now() >= deadline => return Err(unavailable("the deadline has passed")),
@@ -132,7 +127,7 @@ impl MemoryStore {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let now = Instant::now();
         let expired = state
             .leases
@@ -173,13 +168,8 @@ impl Shared {
 
     fn write(&self, write: Write) -> Result<Outcome, StoreError> {
         let mut state = self.state();
-        let Write {
-            key,
-            change,
-            condition,
-        } = write;
-        match state.holds(&key, &condition) {
-            true => self.change(&mut state, vec![(key, change)]),
+        match state.holds(&write.key, &write.condition) {
+            true => self.change(&mut state, vec![(write.key, write.change)]),
             false => Ok(Outcome::ConditionFailed),
         }
     }
@@ -190,17 +180,12 @@ impl Shared {
         state: &mut State,
         changes: Vec<(String, Change)>,
     ) -> Result<Outcome, StoreError> {
-        let leases = changes.iter().filter_map(|(_, change)| match change {
-            Change::Put { lease, .. } => lease.as_ref(),
-            Change::Delete => None,
-        });
-        for lease in leases {
+        for lease in changes.iter().filter_map(|(_, change)| change.lease()) {
             if !state.leases.contains_key(lease) {
-                return Err(StoreError::Refused {
-                    store: KIND,
-                    reason: format!("there is no lease {}", lease.0),
-                    lease_expired: true,
-                });
+                return Err(StoreError::lease_expired(
+                    KIND,
+                    format!("there is no lease {}", lease.0),
+                ));
             }
         }
         state.revision += 1;

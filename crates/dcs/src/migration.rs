@@ -16,7 +16,8 @@ use primacy_model::{MemberName, Status, SyncState, Version};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
-use crate::{Change, ClusterStore, Condition, Entry, Outcome, StoreError, Write};
+use crate::cluster::Expected;
+use crate::{Change, ClusterStore, Entry, Outcome, StoreError, Write};
 
 const MEMBERS: &str = "members/";
 
@@ -250,10 +251,8 @@ impl ClusterStore {
         primary: &MemberName,
         deadline: Instant,
     ) -> Result<(), StoreError> {
-        let change = Change::Put {
-            value: primary.as_bytes().to_vec(),
-            lease: Some(self.grant_lease(ttl(keys), deadline).await?),
-        };
+        let lease = self.grant_lease(ttl(keys), deadline).await?;
+        let change = Change::put(primary.as_bytes(), Some(&lease));
         self.change("leader", change, find(keys, "leader"), deadline)
             .await
             .map(drop)
@@ -267,11 +266,8 @@ impl ClusterStore {
         read: Option<&Entry>,
         deadline: Instant,
     ) -> Result<Outcome, StoreError> {
-        let write = Write {
-            key: self.key(key),
-            change,
-            condition: read.map_or(Condition::Absent, |read| Condition::Version(read.version)),
-        };
+        let expected = Expected::from(read.map(|read| read.version));
+        let write = Write::new(self.key(key), change, expected.into());
         self.store().write(write, deadline).await
     }
 
@@ -427,6 +423,7 @@ fn with_pause(config: &[u8], pause: bool) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use crate::Condition;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -462,10 +459,7 @@ mod tests {
             if self.is_applied {
                 self.store.write(write, deadline).await?;
             }
-            Err(StoreError::Unknown {
-                store: self.kind(),
-                reason: "lost".into(),
-            })
+            Err(StoreError::unknown(self.kind(), "lost"))
         }
 
         async fn grant_lease(

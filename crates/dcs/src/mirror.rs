@@ -7,8 +7,8 @@
 //!    of the cluster forces a read.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use primacy_model::{Cluster, MemberName, Session, Version};
 use tokio::time::Instant;
 
@@ -166,7 +166,7 @@ impl ClusterStore {
         mirror: &Mutex<Mirror>,
         deadline: Instant,
     ) -> Result<(Cluster, Option<Version>), StoreError> {
-        let locked = || mirror.lock().unwrap_or_else(PoisonError::into_inner);
+        let locked = || mirror.lock();
         let mark = locked().mark();
         let snapshot = self.store().read(&self.key(""), deadline).await?;
         locked().adopt(mark, &snapshot);

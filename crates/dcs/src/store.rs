@@ -10,10 +10,11 @@
 //!
 //! The caller must measure a lease from before it sent the renewal, and treat an unknown outcome as neither success nor failure.
 
-use std::fmt;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use primacy_config::local::EtcdSection;
+use primacy_config::{DcsSection, Secret};
 use primacy_model::{Problem, Session, TakeoverMethod, Version};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -58,11 +59,10 @@ pub trait Store: Send + Sync + 'static {
         _changes: &[(String, Change)],
         _deadline: Instant,
     ) -> Result<Outcome, StoreError> {
-        Err(StoreError::Refused {
-            store: self.kind(),
-            reason: "it cannot change several keys together".into(),
-            lease_expired: false,
-        })
+        Err(StoreError::refused(
+            self.kind(),
+            "it cannot change several keys together",
+        ))
     }
 
     /// Returns how a silent leader is replaced. A transaction needs [`Self::write_all`].
@@ -132,18 +132,31 @@ pub enum StoreMemberState {
     Silent,
 }
 
-/// A user of the store's own authentication. `Debug` omits the password.
-#[derive(Clone, PartialEq, Eq)]
+/// A user of the store's own authentication.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credentials {
     pub username: String,
-    pub password: String,
+    pub password: Secret,
 }
 
-impl fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credentials")
-            .field("username", &self.username)
-            .finish_non_exhaustive()
+impl Credentials {
+    /// Returns the configured user. Consul's token is a password without a user name.
+    pub fn of(section: &DcsSection) -> Option<Self> {
+        match section {
+            DcsSection::Consul(section) => section.token.clone().map(|password| Credentials {
+                username: String::new(),
+                password,
+            }),
+            DcsSection::Etcd(section) | DcsSection::Etcd3(section) => Self::of_etcd(section),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn of_etcd(section: &EtcdSection) -> Option<Self> {
+        Some(Credentials {
+            username: section.username.clone()?,
+            password: section.password.clone().unwrap_or_default(),
+        })
     }
 }
 
@@ -154,6 +167,13 @@ pub struct Snapshot {
     pub entries: Vec<Entry>,
     /// The store's global revision at the time of the read, if it has revisions; see [`Renewal::Renewed`].
     pub revision: Option<Version>,
+}
+
+impl Snapshot {
+    pub fn new(mut entries: Vec<Entry>, revision: Option<Version>) -> Self {
+        entries.sort_by(|a, b| a.key.cmp(&b.key));
+        Snapshot { entries, revision }
+    }
 }
 
 /// One key.
@@ -177,6 +197,17 @@ pub struct Write {
     pub condition: Condition,
 }
 
+impl Write {
+    pub fn new(key: impl Into<String>, change: Change, condition: Condition) -> Self {
+        let key = key.into();
+        Write {
+            key,
+            change,
+            condition,
+        }
+    }
+}
+
 /// The effect of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
@@ -188,6 +219,21 @@ pub enum Change {
     },
     /// Removes the key. Removing an absent key under [`Condition::Always`] succeeds.
     Delete,
+}
+
+impl Change {
+    pub fn put(value: impl Into<Vec<u8>>, lease: Option<&Session>) -> Self {
+        let (value, lease) = (value.into(), lease.cloned());
+        Change::Put { value, lease }
+    }
+
+    /// Returns the lease to which the key is attached.
+    pub fn lease(&self) -> Option<&Session> {
+        match self {
+            Change::Put { lease, .. } => lease.as_ref(),
+            Change::Delete => None,
+        }
+    }
 }
 
 /// The precondition of a write.
@@ -265,26 +311,39 @@ pub enum StoreError {
     #[error(
         "{store} does not answer: {reason}; check the section {store}, and that the store runs and can be reached"
     )]
-    Unavailable {
-        store: &'static str,
-        /// The attempt and its result.
-        reason: String,
-    },
+    Unavailable { store: &'static str, reason: String },
     /// The request was sent and its answer was lost: it may have been applied, now or later.
     #[error("the answer of {store} was lost, the request may have been carried out: {reason}")]
     Unknown { store: &'static str, reason: String },
-    /// The store refused permanently, for example because of credentials, permissions, or a missing lease.
+    /// The store refused permanently, for example because of credentials or permissions.
     #[error("{store} refused the request: {reason}")]
-    Refused {
-        store: &'static str,
-        /// The store's error message.
-        reason: String,
-        /// The lease named in a put is gone: grant another one.
-        lease_expired: bool,
-    },
+    Refused { store: &'static str, reason: String },
+    /// Nothing was applied, because the lease named in a put is gone. Grant another one.
+    #[error("{store} refused the request: {reason}")]
+    LeaseExpired { store: &'static str, reason: String },
 }
 
 impl StoreError {
+    pub fn unavailable(store: &'static str, reason: impl Into<String>) -> Self {
+        let reason = reason.into();
+        StoreError::Unavailable { store, reason }
+    }
+
+    pub fn unknown(store: &'static str, reason: impl Into<String>) -> Self {
+        let reason = reason.into();
+        StoreError::Unknown { store, reason }
+    }
+
+    pub fn refused(store: &'static str, reason: impl Into<String>) -> Self {
+        let reason = reason.into();
+        StoreError::Refused { store, reason }
+    }
+
+    pub fn lease_expired(store: &'static str, reason: impl Into<String>) -> Self {
+        let reason = reason.into();
+        StoreError::LeaseExpired { store, reason }
+    }
+
     /// Whether the write may have been applied.
     pub fn is_unknown(&self) -> bool {
         matches!(self, StoreError::Unknown { .. })
@@ -292,12 +351,6 @@ impl StoreError {
 
     /// Whether a put was refused because its lease is gone.
     pub fn is_lease_expired(&self) -> bool {
-        matches!(
-            self,
-            StoreError::Refused {
-                lease_expired: true,
-                ..
-            }
-        )
+        matches!(self, StoreError::LeaseExpired { .. })
     }
 }

@@ -42,16 +42,13 @@ impl ClusterStore {
             key: self.key(key),
             version,
         });
-        let put = |value: &[u8], lease: Option<&Session>| Change::Put {
-            value: value.to_vec(),
-            lease: lease.cloned(),
-        };
+
         let changes = [
-            (self.key("leader"), put(name.as_bytes(), Some(lease))),
             (
-                self.key("sync"),
-                put(takeover.sync.to_json().as_bytes(), None),
+                self.key("leader"),
+                Change::put(name.as_bytes(), Some(lease)),
             ),
+            (self.key("sync"), Change::put(takeover.sync.to_json(), None)),
         ];
         self.store()
             .write_all(&conditions, &changes, deadline)
@@ -75,14 +72,9 @@ impl ClusterStore {
         {
             return Ok(Outcome::ConditionFailed);
         }
-        let write = Write {
-            key: self.key("leader"),
-            change: Change::Put {
-                value: name.as_bytes().to_vec(),
-                lease: Some(lease.clone()),
-            },
-            condition: Condition::Version(takeover.leader),
-        };
+        let change = Change::put(name.as_bytes(), Some(lease));
+        let is_unchanged = Condition::Version(takeover.leader);
+        let write = Write::new(self.key("leader"), change, is_unchanged);
         self.store().write(write, deadline).await
     }
 
@@ -128,10 +120,7 @@ impl ClusterStore {
             unchanged("leader", None),
             unchanged("sync", cluster.sync.version),
         ];
-        let change = Change::Put {
-            value: name.as_bytes().to_vec(),
-            lease: Some(lease.clone()),
-        };
+        let change = Change::put(name.as_bytes(), Some(lease));
         let changes = [(self.key("leader"), change)];
         self.store()
             .write_all(&conditions, &changes, deadline)

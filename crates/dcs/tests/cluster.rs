@@ -403,7 +403,9 @@ async fn writes_expect_what_they_say() {
         cluster.read(soon()).await.unwrap().members[0].session,
         Some(lease)
     );
-    cluster.delete_member(&"me".into(), soon()).await.unwrap();
+    let key = format!("{}/members/me", cluster.base_path());
+    let deletion = Write::new(key, Change::Delete, Condition::Always);
+    cluster.store().write(deletion, soon()).await.unwrap();
     set_at(&store, "/service/demo2/leader", "stranger").await;
     cluster.delete_cluster(soon()).await.unwrap();
     assert_eq!(cluster.read(soon()).await.unwrap(), Default::default());

@@ -5,10 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use primacy_config::{DcsSection, Secret};
 use primacy_dcs::conformance::{self, Fixture};
-use primacy_dcs::{
-    Change, Condition, Consul, ConsulConfig, Credentials, Service, Store, StoreError, Write,
-};
+use primacy_dcs::{Change, Condition, Consul, Credentials, Service, Store, StoreError, Write};
 use primacy_net::{Bytes, ClientOptions, HeaderMap, HeaderName, HttpClient, Method};
 use primacy_testkit::consul::ConsulCluster;
 use primacy_testkit::relay::{self, relay};
@@ -23,13 +22,16 @@ struct Fixed {
     cut: Option<Arc<AtomicBool>>,
 }
 
+fn open(section: Value) -> Consul {
+    let config = json!({"consul": section});
+    let Ok(DcsSection::Consul(section)) = DcsSection::parse(config.as_object().unwrap()) else {
+        panic!("{config} is invalid");
+    };
+    Consul::new(&section, "test".into())
+}
+
 fn client(address: &str, token: Option<&str>) -> Arc<Consul> {
-    Arc::new(Consul::new(ConsulConfig {
-        address: format!("http://{address}"),
-        token: token.map(str::to_owned),
-        session_name: "test".into(),
-        ..ConsulConfig::default()
-    }))
+    Arc::new(open(json!({"host": address, "token": token})))
 }
 
 impl Fixed {
@@ -140,11 +142,7 @@ fn put(key: &str) -> Write {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn default_settings() {
     let cluster = ConsulCluster::start(json!({})).await.unwrap();
-    let store = Consul::new(ConsulConfig {
-        address: format!("http://{}", cluster.host(0)),
-        datacenter: Some("dc1".into()),
-        ..ConsulConfig::default()
-    });
+    let store = open(json!({"host": cluster.host(0), "dc": "dc1"}));
     let lease = store.grant_lease(Duration::from_secs(8), soon()).await;
     let lease = lease.unwrap();
     assert!(store.renew_lease(&lease, soon()).await.is_ok());
@@ -164,11 +162,7 @@ async fn default_settings() {
         .unwrap();
     assert!(read("/service/").await.is_empty());
 
-    let elsewhere = Consul::new(ConsulConfig {
-        address: format!("http://{}", cluster.host(0)),
-        datacenter: Some("nowhere".into()),
-        ..ConsulConfig::default()
-    });
+    let elsewhere = open(json!({"host": cluster.host(0), "dc": "nowhere"}));
     let limit = Instant::now() + Duration::from_secs(1);
     let error = elsewhere.read("/", limit).await.unwrap_err().to_string();
     assert!(error.contains("No path to datacenter"), "{error}");
@@ -211,7 +205,7 @@ async fn tokens() {
     for token in [None, Some(unknown)] {
         let user = token.map(|token| Credentials {
             username: String::new(),
-            password: token.to_owned(),
+            password: Secret::new(token),
         });
         store.authenticate_as(user);
         let read = store.read("/service/demo/", soon()).await;
@@ -260,7 +254,7 @@ async fn tokens() {
     let token = token.unwrap();
     store.authenticate_as(Some(Credentials {
         username: String::new(),
-        password: token["SecretID"].as_str().unwrap().to_owned(),
+        password: Secret::new(token["SecretID"].as_str().unwrap()),
     }));
     let lease = store.grant_lease(Duration::from_secs(30), soon()).await;
     let lease = lease.unwrap();

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use primacy_config::Secret;
 use primacy_dcs::conformance::{self, Fixture};
 use primacy_dcs::{
     Change, ClusterStore, Condition, Credentials, Entry, Etcd2, EtcdConfig, Outcome, Renewal,
@@ -311,7 +312,7 @@ async fn users() {
     let user = |password: &str| {
         Some(Credentials {
             username: "demo".into(),
-            password: password.into(),
+            password: Secret::new(password),
         })
     };
     let store = client(cluster.endpoints(), false);

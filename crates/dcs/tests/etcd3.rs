@@ -382,7 +382,7 @@ async fn a_mirror_is_what_a_read_shows() {
     let etcd = Etcd::start().await;
     let cluster = |client: usize| ClusterStore::new(etcd.clients[client].clone(), "m", "demo");
     let (writer, watcher) = (cluster(0), cluster(1));
-    let mirror = Mutex::new(watcher.mirror());
+    let mirror = parking_lot::Mutex::new(watcher.mirror());
     let mut watch = watcher.watch();
     assert_eq!(watch.recv().await, Some(WatchEvent::Resync));
     watcher.read_mirrored(&mirror, soon()).await.unwrap();
@@ -401,7 +401,11 @@ async fn a_mirror_is_what_a_read_shows() {
                 let put = writer.put_member(&name, &data, &lease, soon()).await;
                 assert!(matches!(put, Ok(Outcome::Done(_))));
             }
-            2 => drop(writer.delete_member(&member("b"), soon()).await.unwrap()),
+            2 => {
+                let key = format!("{}/members/b", writer.base_path());
+                let deletion = Write::new(key, Change::Delete, Condition::Always);
+                writer.store().write(deletion, soon()).await.unwrap();
+            }
             3 => {
                 let put = writer.put_member(&member("c"), &data, &lease, soon()).await;
                 assert!(matches!(put, Ok(Outcome::Done(_))));
@@ -411,13 +415,13 @@ async fn a_mirror_is_what_a_read_shows() {
                 lease = writer.grant_lease(ttl, soon()).await.unwrap();
             }
         }
-        let other = Mutex::new(writer.mirror());
+        let other = parking_lot::Mutex::new(writer.mirror());
         let (now, revision) = writer.read_mirrored(&other, soon()).await.unwrap();
-        while mirror.lock().unwrap().revision() < revision {
+        while mirror.lock().revision() < revision {
             let event = timeout(TEST_TIMEOUT, watch.recv()).await.unwrap().unwrap();
-            mirror.lock().unwrap().take(event);
+            mirror.lock().take(event);
         }
-        let mirror = mirror.lock().unwrap();
+        let mirror = mirror.lock();
         assert_eq!((mirror.cluster(), mirror.revision()), (Some(now), revision));
     }
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use primacy_config::Secret;
 use primacy_dcs::{
     Change, Condition, Credentials, Etcd3, EtcdConfig, Store, StoreError, WatchEvent, Write,
 };
@@ -23,7 +24,7 @@ fn soon() -> Instant {
 fn credentials(username: &str, password: &str) -> Credentials {
     Credentials {
         username: username.into(),
-        password: password.into(),
+        password: Secret::new(password),
     }
 }
 
@@ -247,16 +248,7 @@ async fn certificates_and_passwords() {
         .write(put("/service/a", "5"), soon())
         .await
         .unwrap_err();
-    assert!(
-        matches!(
-            nobody,
-            StoreError::Refused {
-                lease_expired: false,
-                ..
-            }
-        ),
-        "{nobody}"
-    );
+    assert!(matches!(nobody, StoreError::Refused { .. }), "{nobody}");
     let wrong = user("agent", "wrong secret")
         .read("/service/", soon())
         .await

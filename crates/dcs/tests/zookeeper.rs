@@ -6,11 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use primacy_config::{DcsSection, Effective, HostPort, Map, TimingLimits};
+use primacy_config::{DcsSection, Effective, Map, TimingLimits};
 use primacy_dcs::conformance::{self, Fixture};
 use primacy_dcs::{
-    Change, Condition, Outcome, Servers, Store, StoreError, StoreMemberState, Write, ZooKeeper,
-    ZooKeeperConfig,
+    Change, Condition, Outcome, Store, StoreError, StoreMemberState, Write, ZooKeeper,
 };
 use primacy_testkit::relay::{self, relay_selected};
 use primacy_testkit::zookeeper::Ensemble;
@@ -28,11 +27,11 @@ struct Fixed {
 }
 
 fn client(servers: &[String]) -> Arc<ZooKeeper> {
-    let address = |server: &String| HostPort::parse_with_port("hosts", server).unwrap();
-    Arc::new(ZooKeeper::new(ZooKeeperConfig {
-        servers: Servers::Fixed(servers.iter().map(address).collect()),
-        ..ZooKeeperConfig::default()
-    }))
+    let config = json!({"zookeeper": {"hosts": servers}});
+    let Ok(DcsSection::Zookeeper(section)) = DcsSection::parse(config.as_object().unwrap()) else {
+        panic!("{config} is invalid");
+    };
+    Arc::new(ZooKeeper::new(&section))
 }
 
 impl Fixed {
@@ -178,9 +177,7 @@ fn configured(name: &str, section: &Value) -> ZooKeeper {
     });
     let effective = Effective::build(&tree, &Map::new(), TimingLimits::PATRONI).unwrap();
     match &effective.local.dcs {
-        DcsSection::Zookeeper(section) | DcsSection::Exhibitor(section) => {
-            ZooKeeper::new(section.into())
-        }
+        DcsSection::Zookeeper(section) | DcsSection::Exhibitor(section) => ZooKeeper::new(section),
         other => panic!("{other:?}"),
     }
 }

@@ -6,12 +6,12 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, ExitStatus, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 use primacy_net::{Bytes, ClientOptions, HeaderMap, HttpAnswer, HttpClient, Method};
 use serde_json::json;
 use tokio::time::Instant;
@@ -90,19 +90,18 @@ impl Cluster {
         let agent = command
             .spawn()
             .with_context(|| format!("cannot start the agent of {}", place.name))?;
-        *self.agent(member) = Some(agent);
+        *self.agents[member].lock() = Some(agent);
         Ok(())
     }
 
-    fn agent(&self, member: usize) -> std::sync::MutexGuard<'_, Option<Child>> {
-        self.agents[member]
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+    /// Adds what the demo has done to the timeline.
+    fn record(&self, text: String) {
+        self.events.add(DEMO, text);
     }
 
     /// Returns the agent's pid if it is running.
     fn agent_pid(&self, member: usize) -> Option<Pid> {
-        let mut agent = self.agent(member);
+        let mut agent = self.agents[member].lock();
         let agent = agent.as_mut()?;
         matches!(agent.try_wait(), Ok(None)).then(|| Pid::from_raw(agent.id() as i32))
     }
@@ -122,24 +121,16 @@ impl Cluster {
             signal(agent, Signal::SIGKILL);
         }
         self.kill_postmaster(member);
-        self.events.add(
-            DEMO,
-            format!(
-                "killed {}: SIGKILL to agent and postmaster",
-                self.name(member)
-            ),
-        );
+        let name = self.name(member);
+        self.record(format!("killed {name}: SIGKILL to agent and postmaster"));
     }
 
     pub(crate) fn kill_postgres(&self, member: usize) {
         self.kill_postmaster(member);
-        self.events.add(
-            DEMO,
-            format!(
-                "killed PostgreSQL of {}: SIGKILL to its postmaster",
-                self.name(member)
-            ),
-        );
+        let name = self.name(member);
+        self.record(format!(
+            "killed PostgreSQL of {name}: SIGKILL to its postmaster"
+        ));
     }
 
     fn kill_postmaster(&self, member: usize) {
@@ -151,10 +142,8 @@ impl Cluster {
     pub(crate) fn freeze(&self, member: usize) {
         if let Some(agent) = self.agent_pid(member) {
             signal(agent, Signal::SIGSTOP);
-            self.events.add(
-                DEMO,
-                format!("froze the agent of {}: SIGSTOP", self.name(member)),
-            );
+            let name = self.name(member);
+            self.record(format!("froze the agent of {name}: SIGSTOP"));
         }
     }
 
@@ -166,17 +155,13 @@ impl Cluster {
                 if let Some(agent) = self.agent_pid(member) {
                     signal(agent, Signal::SIGCONT);
                 }
-                self.events.add(
-                    DEMO,
-                    format!("let the agent of {} go on: SIGCONT", self.name(member)),
-                );
+                let name = self.name(member);
+                self.record(format!("let the agent of {name} go on: SIGCONT"));
             }
             ProcessState::Dead => {
                 self.start_agent(member)?;
-                self.events.add(
-                    DEMO,
-                    format!("started the agent of {} again", self.name(member)),
-                );
+                let name = self.name(member);
+                self.record(format!("started the agent of {name} again"));
             }
         }
         Ok(())
@@ -185,8 +170,7 @@ impl Cluster {
     /// Requests a switchover and waits for the response.
     pub(crate) async fn switch_over(&self, leader: usize) -> anyhow::Result<()> {
         let name = self.name(leader);
-        self.events
-            .add(DEMO, format!("asked for a switchover from {name}"));
+        self.record(format!("asked for a switchover from {name}"));
         let body = json!({ "leader": name }).to_string();
         let answer = self
             .send(
@@ -278,7 +262,7 @@ impl Cluster {
     }
 
     fn exit_status(&self, member: usize) -> Option<ExitStatus> {
-        self.agent(member).as_mut()?.try_wait().ok()?
+        self.agents[member].lock().as_mut()?.try_wait().ok()?
     }
 }
 

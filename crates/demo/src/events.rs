@@ -1,9 +1,10 @@
 //! Records the demo's actions and observations for the live view and the reports.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 
 /// Enough for hours of faults.
 const MAX_EVENTS: usize = 1000;
@@ -32,7 +33,7 @@ impl Events {
             member: member.to_owned(),
             text: text.into(),
         };
-        let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = self.0.lock();
         // Skip repeats: a retrying client reports the same error many times.
         let same = |last: &&Event| last.member == event.member;
         if events
@@ -50,7 +51,7 @@ impl Events {
     }
 
     pub(crate) fn since(&self, at: Timestamp) -> Vec<Event> {
-        let events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let events = self.0.lock();
         events
             .iter()
             .filter(|event| event.at >= at)
@@ -59,7 +60,7 @@ impl Events {
     }
 
     pub(crate) fn last(&self, count: usize) -> Vec<Event> {
-        let events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let events = self.0.lock();
         events
             .iter()
             .skip(events.len().saturating_sub(count))

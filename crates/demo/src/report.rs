@@ -4,12 +4,13 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
+use itertools::Itertools;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
+use primacy_model::JournalRecord;
 use primacy_net::Method;
 use serde::{Serialize, Serializer};
-use serde_json::Value;
 
 use crate::Fault;
 use crate::cluster::Cluster;
@@ -125,7 +126,7 @@ pub(crate) async fn timeline(cluster: &Cluster, since: Timestamp) -> Vec<Timelin
             .await
             .ok()
             .filter(|answer| answer.status.is_success())
-            .and_then(|answer| parse_journal(&answer.body, &place.name));
+            .and_then(|answer| parse_journal(&answer.body));
         let log = std::fs::read(place.log()).unwrap_or_default();
         let log = parse_log(&String::from_utf8_lossy(&log), &place.name);
         let entries = match journal {
@@ -147,45 +148,18 @@ pub(crate) async fn timeline(cluster: &Cluster, since: Timestamp) -> Vec<Timelin
     merge(events, since)
 }
 
-/// Parses the response to `GET /journal`, skipping malformed entries.
-fn parse_journal(body: &[u8], member: &str) -> Option<Vec<Event>> {
-    let document: Value = serde_json::from_slice(body).ok()?;
-    let event = |entry: &Value| {
-        let at = match &entry["at"] {
-            Value::String(text) => text.parse().ok()?,
-            Value::Number(seconds) => {
-                Timestamp::from_millisecond((seconds.as_f64()? * 1000.0) as i64).ok()?
-            }
-            _ => return None,
-        };
-        let text = entry["text"].as_str()?;
-        Some(Event {
-            at,
-            member: entry["member"].as_str().unwrap_or(member).to_owned(),
-            text: match reasons(entry) {
-                reasons if reasons.is_empty() => text.to_owned(),
-                reasons => format!("{text}: {reasons}"),
-            },
-        })
+/// Parses the response to `GET /journal`.
+fn parse_journal(body: &[u8]) -> Option<Vec<Event>> {
+    let records: Vec<JournalRecord> = serde_json::from_slice(body).ok()?;
+    let event = |record: JournalRecord| Event {
+        at: record.at,
+        member: record.member.to_string(),
+        text: match record.reasons.iter().join("; ") {
+            reasons if reasons.is_empty() => record.text,
+            reasons => format!("{}: {reasons}", record.text),
+        },
     };
-    Some(document.as_array()?.iter().filter_map(event).collect())
-}
-
-/// Formats an entry's reasons with their rule ids.
-fn reasons(entry: &Value) -> String {
-    let reason = |reason: &Value| {
-        Some(format!(
-            "{} [{}]",
-            reason["text"].as_str()?,
-            reason["rule"].as_str()?
-        ))
-    };
-    let reasons = entry["reasons"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(reason);
-    reasons.collect::<Vec<_>>().join("; ")
+    Some(records.into_iter().map(event).collect())
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -308,9 +282,9 @@ Traceback (most recent call last):
     fn journal_gives_reasons() {
         let body = br#"[{"at": "2026-01-01T10:00:00.5Z", "text": "not the best", "member": "pg3",
              "reasons": [{"rule": "race.lag", "text": "lag 2 > 1"}, {"rule": "r", "text": "t"}]},
-            {"at": 1767261601.25, "text": "promoting"}, {"text": "no time"}, {"at": null}]"#;
+            {"at": "2026-01-01T10:00:01.25Z", "text": "promoting", "member": "pg2"}]"#;
         assert_eq!(
-            parse_journal(body, "pg2").unwrap(),
+            parse_journal(body).unwrap(),
             [
                 event(
                     "2026-01-01T10:00:00.5Z",
@@ -320,8 +294,8 @@ Traceback (most recent call last):
                 event("2026-01-01T10:00:01.25Z", "pg2", "promoting"),
             ]
         );
-        assert_eq!(parse_journal(b"<html>", "pg2"), None);
-        assert_eq!(parse_journal(b"{}", "pg2"), None);
+        assert_eq!(parse_journal(b"<html>"), None);
+        assert_eq!(parse_journal(b"{}"), None);
     }
 
     fn report() -> Report {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use itertools::Itertools;
 use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -199,12 +200,8 @@ impl Demo {
             Ok(result) => result,
             Err(_) => {
                 let statuses = self.statuses.borrow();
-                let members: Vec<String> = statuses.iter().map(describe).collect();
-                bail!(
-                    "{failure} after {} s: {}",
-                    limit.as_secs(),
-                    members.join("; ")
-                )
+                let members = statuses.iter().map(describe).join("; ");
+                bail!("{failure} after {} s: {}", limit.as_secs(), members)
             }
         }
     }

@@ -5,11 +5,12 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -152,12 +153,8 @@ impl Writer {
     }
 
     pub(crate) fn tally(&self) -> Tally {
-        lock(&self.tally).clone()
+        self.tally.lock().clone()
     }
-}
-
-fn lock(tally: &Mutex<Tally>) -> std::sync::MutexGuard<'_, Tally> {
-    tally.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Counts the acknowledged transactions that are missing on `member`.
@@ -339,7 +336,9 @@ impl<'a> Pending<'a> {
 
     fn acknowledge(&mut self, number: i64, member: usize) {
         self.settled = true;
-        lock(self.tally).acknowledge(number, member, Instant::now());
+        self.tally
+            .lock()
+            .acknowledge(number, member, Instant::now());
     }
 
     /// An ERROR means that nothing was committed. A FATAL error may have interrupted a commit that was waiting for its standby.
@@ -354,7 +353,7 @@ impl<'a> Pending<'a> {
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
         if !self.settled {
-            lock(self.tally).unknown += 1;
+            self.tally.lock().unknown += 1;
         }
     }
 }
@@ -397,7 +396,7 @@ mod tests {
         let tally = Mutex::default();
         drop(Pending::new(&tally));
         Pending::new(&tally).acknowledge(7, 1);
-        let tally = lock(&tally);
+        let tally = tally.lock();
         assert_eq!((tally.unknown, tally.acknowledged.len()), (1, 1));
     }
 }

@@ -1,4 +1,5 @@
 use std::collections::BTreeMap;
+use std::fmt;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -57,6 +58,12 @@ pub struct JournalReason {
     pub rule: String,
     /// The values that the rule compared, and its result.
     pub text: String,
+}
+
+impl fmt::Display for JournalReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} [{}]", self.text, self.rule)
+    }
 }
 
 /// The status that another member reported.

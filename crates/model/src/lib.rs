@@ -4,7 +4,9 @@
 //! invalid value never makes a read fail. It is treated as absent wherever Patroni does so.
 
 mod cluster;
+mod commands;
 mod document;
+mod errors;
 mod failover;
 mod group;
 mod history;
@@ -15,6 +17,7 @@ mod name;
 mod probes;
 mod problem;
 mod role;
+mod secret;
 mod server;
 mod slot;
 mod status;
@@ -23,7 +26,9 @@ mod tags;
 mod time;
 
 pub use cluster::{Cluster, DynamicConfig, Initialize, Leader, Session, Version};
+pub use commands::{Callbacks, CustomBootstrap, ReplicaMethod, ToolOptions};
 pub use document::{cluster_document, json_line};
+pub use errors::chain;
 pub use failover::{FailoverRequest, ScheduledAt};
 pub use group::CitusGroup;
 pub use history::{History, HistoryEntry};
@@ -37,14 +42,16 @@ pub use name::{MemberName, SystemIdentifier, Timeline};
 pub use probes::{Probes, RefusedLogins};
 pub use problem::{Problem, ProblemKind, Severity, readable_size};
 pub use role::{Role, State};
+pub use secret::Secret;
 pub use server::{
     ControlData, ControlState, DataDirectory, Observation, PostmasterIdentity, Process, Readiness,
     ReplicationSlot, SlotKind, StandbyConnection, WalReceiver, WalSender, WalStatus,
+    parse_server_version,
 };
 pub use slot::slot_name;
 pub use status::Status;
 pub use sync::{SyncState, TakeoverMethod};
-pub use tags::Tags;
+pub use tags::{Tags, truthy};
 pub use time::parse_time;
 
 /// The version that this build publishes as its own in member keys: digits and dots, at least `4.1.4`,

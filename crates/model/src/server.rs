@@ -321,3 +321,26 @@ pub struct StandbyConnection {
     /// When it sent its last message, by its own clock: only good for comparisons.
     pub last_message: String,
 }
+
+/// Parses the version in a restart request: `15.4` is 150004, `9.6.3` is 90603.
+pub fn parse_server_version(text: &str) -> Result<u32, String> {
+    let parts: Option<Vec<u32>> = text
+        .split('.')
+        .map(|part| part.trim().parse().ok())
+        .collect();
+    let number = |major: u32, minor: u32, patch: u32| {
+        major
+            .checked_mul(10_000)?
+            .checked_add(minor.checked_mul(100)?)?
+            .checked_add(patch)
+    };
+    let number = match parts.as_deref() {
+        None => return Err(format!("Invalid PostgreSQL version: {text}")),
+        Some(&[major, minor]) if major >= 10 => number(major, 0, minor),
+        Some(&[major, minor, patch]) => number(major, minor, patch),
+        Some(_) => None,
+    };
+    number.ok_or_else(|| {
+        format!("Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: {text}")
+    })
+}

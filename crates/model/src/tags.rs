@@ -162,8 +162,8 @@ impl Tags {
     }
 }
 
-/// Python's notion of truth, which the tags were defined by: the string `"false"` is true.
-fn truthy(value: &Value) -> bool {
+/// Returns Python's truth value: false for null, `false`, zero, and empty values. The string `"false"` is true.
+pub fn truthy(value: &Value) -> bool {
     match value {
         Value::Null => false,
         Value::Bool(value) => *value,

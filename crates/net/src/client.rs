@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::error::Error;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
@@ -15,6 +15,7 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderValue, USER_AGENT};
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
@@ -104,6 +105,11 @@ pub struct HttpAnswer {
 }
 
 impl HttpAnswer {
+    /// Returns the body as JSON, or null if it is something else.
+    pub fn json(&self) -> serde_json::Value {
+        serde_json::from_slice(&self.body).unwrap_or_default()
+    }
+
     /// Returns the server's time from the header `Date`.
     pub fn date(&self) -> Option<jiff::Timestamp> {
         let text = self.headers.get(hyper::header::DATE)?.as_bytes();
@@ -179,6 +185,12 @@ impl HttpClient {
             headers: head.headers,
             body,
         })
+    }
+
+    /// Sends a `GET` request without further headers.
+    pub async fn get(&self, url: &str, deadline: Instant) -> Result<HttpAnswer, HttpError> {
+        self.request(Method::GET, url, HeaderMap::new(), Bytes::new(), deadline)
+            .await
     }
 
     /// Sends a request and returns once the response headers arrive; the deadline covers only that.
@@ -297,7 +309,7 @@ impl HttpClient {
 impl Shared {
     /// Takes a pooled connection that appears to be open.
     fn take(&self, endpoint: &str) -> Option<Sender> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         let kept = idle.get_mut(endpoint)?;
         while let Some(Idle { sender, since }) = kept.pop() {
             if sender.is_ready() && since.elapsed() < IDLE_TIMEOUT {
@@ -311,7 +323,7 @@ impl Shared {
         if sender.is_closed() {
             return;
         }
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         let kept = idle.entry(endpoint).or_default();
         kept.retain(|idle| !idle.sender.is_closed() && idle.since.elapsed() < IDLE_TIMEOUT);
         if kept.len() < MAX_IDLE {

@@ -6,7 +6,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use indexmap::IndexMap;
-use primacy_model::SystemIdentifier;
+use primacy_model::{CustomBootstrap, SystemIdentifier};
 use tokio::time::Instant;
 
 use self::verifier::verifier;
@@ -34,25 +34,8 @@ pub(crate) const QUIET: &str = "SET synchronous_commit TO local; \
     ('log_min_error_statement', 'panic'), ('pgaudit.log', 'none'), ('auto_explain.log_min_duration', '-1'), \
     ('credcheck.encrypted_password_allowed', 'on')) AS quiet (name, value) USING (name)";
 
-/// Maximum time to read the control file.
-const CONTROL_FILE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for each shutdown mode in the restart after a custom bootstrap.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A custom bootstrap method.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct CustomBootstrap {
-    /// Split into shell words and run without a shell.
-    pub command: String,
-    /// Do not pass `--scope` and `--datadir`.
-    pub no_params: bool,
-    /// Keep the recovery settings that the command left.
-    pub keep_existing_recovery_conf: bool,
-    /// Recovery settings for the start.
-    pub recovery_conf: Option<IndexMap<String, String>>,
-    /// Passed as `--key=value`.
-    pub parameters: Vec<(String, String)>,
-}
 
 /// The result of a successful bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -139,7 +122,7 @@ impl Server {
                 .arg(format!("--scope={}", settings.scope))
                 .arg(format!("--datadir={}", settings.data_dir.display()));
         }
-        for (name, value) in &method.parameters {
+        for (name, value) in &method.arguments {
             run = run.arg(format!("--{name}={value}"));
         }
         run.success(&until).await?;
@@ -181,9 +164,8 @@ impl Server {
         keep: bool,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let data_dir = self.settings().data_dir.clone();
-        self.disk("writing the signal file", deadline, move || {
-            let mode = files::data_file_mode(&data_dir);
+        self.in_data_dir("writing the signal file", deadline, move |data_dir| {
+            let mode = files::data_file_mode(data_dir);
             for (name, wanted) in [
                 ("standby.signal", recovery && standby),
                 ("recovery.signal", recovery && !standby),
@@ -311,19 +293,6 @@ impl Server {
             ..StartRequest::default()
         };
         self.start(start).await.map(Some)
-    }
-
-    pub async fn system_identifier(&self, deadline: Instant) -> Result<SystemIdentifier, Error> {
-        let control = self
-            .control_file(deadline.min(Instant::now() + CONTROL_FILE_TIMEOUT))
-            .await?;
-        control
-            .data
-            .system_identifier
-            .ok_or_else(|| Error::BadFile {
-                path: self.settings().data_dir.join("global/pg_control"),
-                problem: "it has no system identifier".into(),
-            })
     }
 }
 

@@ -1,14 +1,15 @@
 //! Runs the operator's callback commands in the background.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use primacy_model::Callbacks;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::command::Run;
-use crate::settings::Callbacks;
 use crate::{CommandError, OperationLimit, Server};
 
 /// Maximum run time of a callback. Starting another callback also ends it.
@@ -81,7 +82,7 @@ impl CallbackRunner {
             }
         };
         let lane = &self.lanes[usize::from(event == Callback::OnReload)];
-        let mut lane = lane.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lane = lane.lock();
         let before = lane.take();
         let cancel = CancellationToken::new();
         let until = OperationLimit {
@@ -147,7 +148,7 @@ mod tests {
         let expected = "begin on_reload replica batman\nbegin on_start replica batman\n\
                         begin on_role_change primary batman\n";
         assert_eq!(lines(3).await, expected);
-        let reload = runner.lanes[1].lock().unwrap().take().unwrap();
+        let reload = runner.lanes[1].lock().take().unwrap();
         assert!(!reload.task.is_finished());
         reload.cancel.cancel();
         reload.task.await.unwrap();

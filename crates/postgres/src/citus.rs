@@ -194,7 +194,7 @@ fn quoted(value: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::Secret;
+    use primacy_model::Secret;
 
     #[test]
     fn how_groups_get_in_at_each_other() {

@@ -8,6 +8,7 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use itertools::Itertools;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
@@ -302,7 +303,7 @@ impl Output {
             }
             tail.push_back(line);
         }
-        tail.into_iter().collect::<Vec<_>>().join("; ")
+        tail.into_iter().join("; ")
     }
 }
 

@@ -3,7 +3,10 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use primacy_net::{SessionError, SessionTls};
+use itertools::Itertools;
+use primacy_model::chain;
+use primacy_net::{Duplex, SessionError, SessionTls};
+use tokio::net::{TcpStream, UnixStream};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::{Client, Config, SimpleQueryMessage, SimpleQueryRow};
@@ -88,7 +91,6 @@ impl SessionOptions {
         let parameters = parameters.chain(newer.map(|(_, name, value)| (*name, *value)));
         parameters
             .map(|(name, value)| format!("-c {name}={}", value.replace(' ', "\\ ")))
-            .collect::<Vec<_>>()
             .join(" ")
     }
 
@@ -187,15 +189,8 @@ impl Connection {
         let (client, connection) = match timeout_at(deadline, tls.connect(&config)).await {
             Ok(Ok(session)) => session,
             Ok(Err(SessionError::Driver(error))) => return Err(sql_error(&address, &error)),
-            Ok(Err(SessionError::Tls(error))) => {
-                return Err(Error::Unreachable {
-                    address,
-                    problem: error.to_string(),
-                });
-            }
-            Err(_) => {
-                return Err(Error::NoAnswer { address });
-            }
+            Ok(Err(SessionError::Tls(error))) => return Err(Error::unreachable(&address, error)),
+            Err(_) => return Err(Error::NoAnswer { address }),
         };
         let superuser = connection.parameter("is_superuser") == Some("on");
         let version = connection.parameter("server_version").unwrap_or_default();
@@ -257,6 +252,14 @@ impl Connection {
     }
 }
 
+/// Opens a connection to a host, or to the Unix socket in a directory.
+pub(crate) async fn dial(host: &str, port: u16) -> std::io::Result<Box<dyn Duplex>> {
+    Ok(match host.starts_with('/') {
+        true => Box::new(UnixStream::connect(format!("{host}/.s.PGSQL.{port}")).await?),
+        false => Box::new(TcpStream::connect((host, port)).await?),
+    })
+}
+
 /// Returns the TLS settings. The target's keywords take precedence over the credentials and the environment.
 pub(crate) fn session_tls(target: &Conninfo, credentials: &Credentials) -> SessionTls {
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
@@ -289,13 +292,7 @@ fn sql_error(address: &str, error: &tokio_postgres::Error) -> Error {
             code: db.code().code().to_owned(),
             problem: db.message().to_owned(),
         },
-        None => {
-            let cause = std::error::Error::source(error).map(|cause| format!(": {cause}"));
-            Error::Unreachable {
-                address,
-                problem: format!("{error}{}", cause.unwrap_or_default()),
-            }
-        }
+        None => Error::unreachable(&address, chain(error)),
     }
 }
 

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use itertools::Itertools;
+
 use crate::settings::{Credentials, Settings};
 
 /// Keywords in the order in which they are printed.
@@ -107,11 +109,11 @@ impl Conninfo {
 
     /// Returns the hosts and ports for error messages.
     pub fn address(&self) -> String {
-        let parts = self
+        let mut parts = self
             .addresses()
             .into_iter()
             .map(|(host, port)| format!("{host}:{port}"));
-        parts.collect::<Vec<_>>().join(",")
+        parts.join(",")
     }
 
     /// Adds user and TLS keywords, without the password.
@@ -253,7 +255,7 @@ impl FromStr for Conninfo {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::Secret;
+    use primacy_model::Secret;
     use proptest::prelude::*;
 
     #[test]

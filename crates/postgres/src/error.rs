@@ -88,6 +88,11 @@ impl Error {
         }
     }
 
+    pub(crate) fn unreachable(address: &str, problem: impl ToString) -> Self {
+        let (address, problem) = (address.to_owned(), problem.to_string());
+        Error::Unreachable { address, problem }
+    }
+
     pub(crate) fn deadline(what: impl Into<String>) -> Self {
         Error::Deadline { what: what.into() }
     }

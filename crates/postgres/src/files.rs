@@ -9,6 +9,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use indexmap::IndexMap;
+use itertools::Itertools;
 use tokio::time::Instant;
 
 use crate::recovery::RecoveryTarget;
@@ -114,9 +115,8 @@ impl Server {
         text: String,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let data_dir = self.settings().data_dir.clone();
-        self.disk("keeping a file", deadline, move || {
-            write_if_changed(&data_dir.join(name), &text, data_file_mode(&data_dir)).map(drop)
+        self.in_data_dir("keeping a file", deadline, move |data_dir| {
+            write_if_changed(&data_dir.join(name), &text, data_file_mode(data_dir)).map(drop)
         })
         .await
     }
@@ -365,11 +365,11 @@ fn strip_auto_conf(data_dir: &Path, parameters: &BTreeSet<String>) -> Result<boo
     }
     let changed = write_if_changed(&path, &kept, data_file_mode(data_dir))?;
     if changed {
-        let removed: Vec<String> = removed.into_iter().collect();
+        let removed = removed.into_iter().join(", ");
         tracing::warn!(
             "{} sets {}, which Primacy manages. Removing the lines",
             path.display(),
-            removed.join(", ")
+            removed
         );
     }
     Ok(changed)

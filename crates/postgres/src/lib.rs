@@ -61,7 +61,7 @@ mod wipe;
 mod working_settings;
 
 pub use arguments::RaisedParameter;
-pub use bootstrap::{CustomBootstrap, Initialized};
+pub use bootstrap::Initialized;
 pub use callbacks::{Callback, CallbackRunner};
 pub use citus::{CitusNode, CitusSession};
 pub use command::{CommandError, OperationLimit, withhold};
@@ -82,8 +82,7 @@ pub use server::Server;
 pub use server_log::{relay_server_log, relay_server_log_by};
 pub use session::SettingRow;
 pub use settings::{
-    Callbacks, CitusDatabase, Credentials, LocalAddress, LoginRole, MAX_MAJOR, MIN_MAJOR,
-    ReplicaMethod, Secret, Settings, ToolOptions,
+    CitusDatabase, Credentials, LocalAddress, LoginRole, MAX_MAJOR, MIN_MAJOR, Settings,
 };
 pub use slot_files::{SlotFile, SlotXmin};
 pub use slots::{LogicalSlotSession, SlotError};

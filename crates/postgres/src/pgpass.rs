@@ -65,7 +65,7 @@ pub(crate) fn temporary(directory: &Path, content: &str) -> io::Result<NamedTemp
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::Secret;
+    use primacy_model::Secret;
 
     fn credentials(user: &str, password: &str) -> Credentials {
         Credentials {

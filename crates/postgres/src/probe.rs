@@ -12,16 +12,15 @@ use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use primacy_model::{Lsn, PostmasterIdentity, Probes, Process};
+use primacy_net::Duplex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::session::Stream;
 use crate::settings::{LocalAddress, Settings};
 use crate::{Error, Server, postmaster};
 
@@ -130,7 +129,7 @@ impl Server {
         let answers = self.inner.probes.lock();
         Probes {
             refused_logins: self.refused_logins(),
-            ..*answers.unwrap_or_else(PoisonError::into_inner)
+            ..*answers
         }
     }
 
@@ -162,11 +161,7 @@ impl Server {
                 }
             }
             ended = Instant::now();
-            *self
-                .inner
-                .probes
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner) = tally.probes;
+            *self.inner.probes.lock() = tally.probes;
             let names = |probes: &Probes| probes.unanswered().map(|(name, _)| name).collect();
             let (was, is): (Vec<_>, Vec<_>) = (names(&before), names(&tally.probes));
             if was != is {
@@ -263,7 +258,7 @@ impl Address {
         }
     }
 
-    async fn connect(&self) -> io::Result<Box<dyn Stream>> {
+    async fn connect(&self) -> io::Result<Box<dyn Duplex>> {
         Ok(match self {
             Address::Unix(path) => Box::new(UnixStream::connect(path).await?),
             Address::Tcp(addresses) => Box::new(TcpStream::connect(addresses.as_slice()).await?),

@@ -34,9 +34,8 @@ impl Server {
     /// Records the promotion request. The marker must survive the agent but not a reboot, so it is not synced.
     pub(crate) async fn mark_promoting(&self, deadline: Instant) -> Result<(), Error> {
         let postmaster = self.running(deadline).await?;
-        let data_dir = self.settings().data_dir.clone();
-        self.disk("marking the promotion", deadline, move || {
-            let marker = marker(&data_dir);
+        self.in_data_dir("marking the promotion", deadline, move |data_dir| {
+            let marker = marker(data_dir);
             std::fs::write(&marker, text(postmaster)).map_err(Error::file("write", &marker))
         })
         .await

@@ -22,8 +22,7 @@ impl Server {
         if !state.is_a_primarys() || self.process(deadline).await?.is_alive() {
             return Ok(());
         }
-        let data_dir = self.settings().data_dir.clone();
-        self.disk("leaving standby.signal", deadline, move || {
+        self.in_data_dir("leaving standby.signal", deadline, move |data_dir| {
             let path = data_dir.join(SIGNAL);
             // A base backup that was never started has the control file of a running primary.
             let others = ["recovery.signal", "backup_label"];
@@ -31,8 +30,8 @@ impl Server {
                 return Ok(());
             }
             // After a start as a standby, the control file no longer shows that the server was a primary.
-            WalMarker::FormerPrimary.set(&data_dir)?;
-            files::write_if_changed(&path, NOTE, files::data_file_mode(&data_dir)).map(drop)
+            WalMarker::FormerPrimary.set(data_dir)?;
+            files::write_if_changed(&path, NOTE, files::data_file_mode(data_dir)).map(drop)
         })
         .await
     }

@@ -6,12 +6,12 @@ pub(crate) mod places;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use primacy_model::ReplicaMethod;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::command::Run;
 use crate::conninfo::Conninfo;
-use crate::settings::ReplicaMethod;
 use crate::unfinished::Unfinished;
 use crate::{CommandError, Error, OperationLimit, Server, pgpass};
 

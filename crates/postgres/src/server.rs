@@ -1,8 +1,9 @@
 use std::io;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use indexmap::IndexMap;
+use parking_lot::{Mutex, RwLock};
 use primacy_model::{Lsn, PostmasterIdentity, Probes, Process, RefusedLogins, Timeline};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
@@ -97,11 +98,7 @@ impl Server {
 
     /// The settings in use.
     pub fn settings(&self) -> Arc<Settings> {
-        self.inner
-            .settings
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.inner.settings.read().clone()
     }
 
     /// Replaces the settings without writing a file. Running operations keep the old settings. New addresses apply from the next start.
@@ -129,11 +126,7 @@ impl Server {
     }
 
     fn apply_settings(&self, settings: Arc<Settings>) {
-        *self
-            .inner
-            .settings
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = settings;
+        *self.inner.settings.write() = settings;
     }
 
     /// Returns a counter that increases with every reload that the agent requests.
@@ -146,13 +139,7 @@ impl Server {
     }
 
     pub(crate) fn memory<T>(&self, use_it: impl FnOnce(&mut Memory) -> T) -> T {
-        use_it(
-            &mut self
-                .inner
-                .memory
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner),
-        )
+        use_it(&mut self.inner.memory.lock())
     }
 
     /// Does blocking work on a thread of its own; a hung disk cannot hang the caller.
@@ -177,16 +164,27 @@ impl Server {
         }
     }
 
+    /// Like [`Server::disk`], for work on the data directory.
+    pub(crate) async fn in_data_dir<T: Send + 'static>(
+        &self,
+        what: &str,
+        deadline: Instant,
+        work: impl FnOnce(&Path) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let settings = self.settings();
+        let work = move || work(&settings.data_dir);
+        self.disk(what, deadline, work).await
+    }
+
     /// Returns the process that holds the data directory. While the disk hangs, returns the last known postmaster if it is alive.
     pub async fn process(&self, deadline: Instant) -> Result<Process, Error> {
-        let data_dir = self.settings().data_dir.clone();
         let last = self.memory(|memory| memory.postmaster);
         let found = self
-            .disk("reading postmaster.pid", deadline, move || {
-                let process = postmaster::find(&data_dir, last)
+            .in_data_dir("reading postmaster.pid", deadline, move |data_dir| {
+                let process = postmaster::find(data_dir, last)
                     .map_err(Error::file("read", data_dir.join("postmaster.pid")))?;
                 let running = process.postmaster();
-                let listens = running.and_then(|running| postmaster::listens(&data_dir, running));
+                let listens = running.and_then(|running| postmaster::listens(data_dir, running));
                 Ok((process, listens))
             })
             .await;
@@ -239,17 +237,14 @@ impl Server {
 
     /// Kills orphaned backends, which could still commit. Returns their number.
     pub async fn kill_leftovers(&self, deadline: Instant) -> Result<usize, Error> {
-        let data_dir = self.settings().data_dir.clone();
         let last = self.memory(|memory| memory.postmaster);
-        self.disk(
-            "looking for leftover backends",
-            deadline,
-            move || match postmaster::find(&data_dir, last) {
-                Ok(Process::Absent) => Ok(postmaster::kill_leftovers(&data_dir)),
+        self.in_data_dir("looking for leftover backends", deadline, move |data_dir| {
+            match postmaster::find(data_dir, last) {
+                Ok(Process::Absent) => Ok(postmaster::kill_leftovers(data_dir)),
                 Ok(_) => Ok(0),
                 Err(source) => Err(Error::file("read", data_dir.join("postmaster.pid"))(source)),
-            },
-        )
+            }
+        })
         .await
     }
 

@@ -13,6 +13,7 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use itertools::Itertools;
 use rustix::fs::{OFlags, fcntl_setfl};
 use tokio::io::AsyncReadExt;
 use tokio::process::Command;
@@ -313,8 +314,8 @@ fn one_line(text: &[u8]) -> String {
         Some((_, rest)) if text.len() >= TAIL && !rest.trim().is_empty() => rest,
         _ => &text,
     };
-    let lines = whole.lines().map(str::trim).filter(|line| !line.is_empty());
-    lines.collect::<Vec<_>>().join("; ")
+    let mut lines = whole.lines().map(str::trim).filter(|line| !line.is_empty());
+    lines.join("; ")
 }
 
 #[cfg(test)]

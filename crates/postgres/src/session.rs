@@ -6,14 +6,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::SimpleQueryRow;
 
 use crate::command::Run;
-use crate::connection::{Connection, SessionOptions, user};
+use crate::connection::{Connection, SessionOptions, dial, user};
 use crate::conninfo::Conninfo;
-use crate::settings::{LocalAddress, LoginRole, Settings};
+use crate::settings::{LoginRole, Settings};
 use crate::{Error, MIN_MAJOR, OperationLimit, Server};
 
 /// Maximum time for a query. It exceeds the statement timeout of 2 s, so that a responsive server reports its error first.
@@ -47,14 +46,7 @@ pub(crate) async fn readiness(settings: &Settings, deadline: Instant) -> primacy
         postgres_protocol::message::frontend::startup_message(parameters, &mut packet)?;
         let mut answer = [0; 1024];
         let mut length = 0;
-        let mut stream: Box<dyn Stream> = match &settings.local {
-            LocalAddress::Tcp(host) => {
-                Box::new(TcpStream::connect((host.as_str(), settings.port)).await?)
-            }
-            LocalAddress::Unix(directory) => Box::new(
-                UnixStream::connect(directory.join(format!(".s.PGSQL.{}", settings.port))).await?,
-            ),
-        };
+        let mut stream = dial(&settings.local.host(), settings.port).await?;
         stream.write_all(&packet).await?;
         while length < answer.len() && !is_complete(&answer[..length]) {
             match stream.read(&mut answer[length..]).await? {
@@ -69,12 +61,6 @@ pub(crate) async fn readiness(settings: &Settings, deadline: Instant) -> primacy
         Ok(Err(_)) | Err(_) => Readiness::NoAnswer,
     }
 }
-
-pub(crate) trait Stream:
-    tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin
-{
-}
-impl<T: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin> Stream for T {}
 
 pub(crate) fn is_complete(answer: &[u8]) -> bool {
     let length = answer

@@ -1,9 +1,9 @@
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indexmap::IndexMap;
+use primacy_model::{Callbacks, ReplicaMethod, Secret, ToolOptions};
 
 /// The oldest supported major version of PostgreSQL.
 pub const MIN_MAJOR: u32 = 12;
@@ -181,67 +181,6 @@ pub struct Credentials {
     pub password: Option<Secret>,
     /// libpq's TLS and GSS keywords that were configured: `sslmode`, `sslcert`, `channel_binding`, …
     pub options: BTreeMap<String, String>,
-}
-
-/// A string that `Debug` hides.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Secret(String);
-
-impl Secret {
-    pub fn new(text: impl Into<String>) -> Self {
-        Secret(text.into())
-    }
-
-    pub fn expose(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("***")
-    }
-}
-
-/// Callback commands, split by shell words and run without a shell.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Callbacks {
-    /// After the server became ready.
-    pub on_start: Option<String>,
-    /// After it was stopped.
-    pub on_stop: Option<String>,
-    /// After the server became ready following a restart.
-    pub on_restart: Option<String>,
-    /// After a reload.
-    pub on_reload: Option<String>,
-    /// After it was promoted or demoted.
-    pub on_role_change: Option<String>,
-}
-
-/// A replica creation method.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReplicaMethod {
-    /// `basebackup` or the name of a section.
-    pub name: String,
-    /// Split into shell words. Unused for `basebackup`.
-    pub command: String,
-    /// Pass only the configured arguments.
-    pub no_params: bool,
-    /// The method needs no source server.
-    pub no_leader: bool,
-    /// Do not wipe the data directory before the copy or after a failure.
-    pub keep_data: bool,
-    /// Configured arguments, `--<name>=<value>`, in order.
-    pub arguments: Vec<(String, String)>,
-}
-
-/// Command-line options for a PostgreSQL tool.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ToolOptions {
-    /// `--<name>` or `--<name>=<value>`, in order.
-    pub arguments: Vec<String>,
-    /// Error messages for invalid configured options.
-    pub problems: Vec<String>,
 }
 
 /// The roles that the agent logs in with.

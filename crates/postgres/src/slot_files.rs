@@ -10,6 +10,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
+use itertools::Itertools;
 use primacy_model::Lsn;
 use tokio::time::Instant;
 
@@ -162,10 +163,9 @@ impl Server {
         slots: Vec<SlotFile>,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let data_dir = self.settings().data_dir.clone();
-        self.disk("writing replication slots", deadline, move || {
+        self.in_data_dir("writing replication slots", deadline, move |data_dir| {
             let directory = data_dir.join("pg_replslot");
-            let mode = files::data_file_mode(&data_dir);
+            let mode = files::data_file_mode(data_dir);
             for slot in &slots {
                 write_slot(&directory, slot, mode)
                     .map_err(Error::file("write", directory.join(&slot.name)))?;
@@ -179,8 +179,7 @@ impl Server {
 }
 
 fn list(names: &[String]) -> String {
-    let literals: Vec<String> = names.iter().map(|name| literal(name)).collect();
-    literals.join(", ")
+    names.iter().map(|name| literal(name)).join(", ")
 }
 
 fn from_hex(text: &str) -> Option<Vec<u8>> {

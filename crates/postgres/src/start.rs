@@ -6,6 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use indexmap::IndexMap;
+use itertools::Itertools;
 use primacy_model::{PostmasterIdentity, Process, Readiness};
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -148,7 +149,7 @@ impl Server {
         if older.is_empty() {
             return Err(error);
         }
-        let names: Vec<_> = older
+        let names = older
             .iter()
             .map(|older| {
                 format!(
@@ -156,10 +157,10 @@ impl Server {
                     older.name, older.control, older.configured
                 )
             })
-            .collect();
+            .join(", ");
         tracing::error!(
             "PostgreSQL cannot start with its configuration. {error}. It is started with the settings of its last start: {}",
-            names.join(", ")
+            names
         );
         match self.launch(request, &older).await {
             Ok(started) => Ok(started),

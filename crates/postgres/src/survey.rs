@@ -136,9 +136,8 @@ impl Server {
 
     /// Returns the last lines that the logging collector has written, separated by semicolons. They may contain statements.
     pub async fn collected_log(&self, deadline: Instant) -> Result<String, Error> {
-        let data_dir = self.settings().data_dir.clone();
-        self.disk("reading PostgreSQL's log", deadline, move || {
-            Ok(collected_lines(&data_dir))
+        self.in_data_dir("reading PostgreSQL's log", deadline, move |data_dir| {
+            Ok(collected_lines(data_dir))
         })
         .await
     }

@@ -27,6 +27,7 @@ mod file_settings;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use itertools::Itertools;
 use primacy_model::{Lsn, Readiness};
 use tokio::time::{Instant, sleep};
 
@@ -137,8 +138,8 @@ impl Server {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                let pids: Vec<String> = busy.into_keys().collect();
-                return Err(late(format!("the processes {}", pids.join(", "))));
+                let pids = busy.into_keys().join(", ");
+                return Err(late(format!("the processes {pids}")));
             }
             waited_for = Some(busy);
             sleep(POLL_INTERVAL).await;

@@ -11,6 +11,7 @@ use std::io;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 
+use itertools::Itertools;
 use procfs::{Current, Meminfo};
 use tokio::time::Instant;
 
@@ -183,7 +184,6 @@ fn certain_error(log: &str, memory: u64) -> Option<String> {
             .into_iter()
             .chain(causes.take(2))
             .copied()
-            .collect::<Vec<_>>()
             .join("; ")
     })
 }

@@ -96,15 +96,15 @@ impl Server {
 
     pub(crate) async fn mark_begun(&self, what: Unfinished, by: Instant) -> Result<(), Error> {
         self.memory(|memory| memory.rewinding |= what == Unfinished::Rewind);
-        let data_dir = self.settings().data_dir.clone();
-        self.disk("writing a marker", by, move || what.mark(&data_dir))
+        self.in_data_dir("writing a marker", by, move |data_dir| what.mark(data_dir))
             .await
     }
 
     pub(crate) async fn mark_finished(&self, what: Unfinished, by: Instant) -> Result<(), Error> {
         self.memory(|memory| memory.rewinding &= what != Unfinished::Rewind);
-        let data_dir = self.settings().data_dir.clone();
-        self.disk("removing a marker", by, move || what.unmark(&data_dir))
-            .await
+        self.in_data_dir("removing a marker", by, move |data_dir| {
+            what.unmark(data_dir)
+        })
+        .await
     }
 }

@@ -54,9 +54,8 @@ impl WalMarker {
 impl Server {
     /// Writes the marker durably.
     pub async fn mark_wal(&self, marker: WalMarker, deadline: Instant) -> Result<(), Error> {
-        let data_dir = self.settings().data_dir.clone();
-        self.disk("writing a marker of the WAL", deadline, move || {
-            marker.set(&data_dir)
+        self.in_data_dir("writing a marker of the WAL", deadline, move |data_dir| {
+            marker.set(data_dir)
         })
         .await
     }

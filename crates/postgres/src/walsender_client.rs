@@ -11,12 +11,11 @@ use postgres_protocol::message::frontend;
 use primacy_model::{Lsn, SystemIdentifier, Timeline};
 use primacy_net::{Duplex, SessionTls, may_take_another_way};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_postgres::fallible_iterator::FallibleIterator;
 
 use crate::Error;
-use crate::connection::{CONNECT_TIMEOUT, session_tls, user};
+use crate::connection::{CONNECT_TIMEOUT, dial, session_tls, user};
 use crate::conninfo::Conninfo;
 use crate::settings::Credentials;
 
@@ -54,10 +53,7 @@ impl WalsenderClient {
         deadline: Instant,
     ) -> Result<Self, Error> {
         let deadline = deadline.min(Instant::now() + CONNECT_TIMEOUT);
-        let mut failure = Error::Unreachable {
-            address: target.address(),
-            problem: "no host given".into(),
-        };
+        let mut failure = Error::unreachable(&target.address(), "no host given");
         let tls = session_tls(target, credentials);
         for (host, port) in target.addresses() {
             match Self::connect_to(&host, port, &tls, credentials, deadline).await {
@@ -75,10 +71,8 @@ impl WalsenderClient {
         credentials: &Credentials,
         deadline: Instant,
     ) -> Result<Self, Error> {
-        let unreachable = |problem: String| Error::Unreachable {
-            address: format!("{host}:{port}"),
-            problem,
-        };
+        let address = format!("{host}:{port}");
+        let unreachable = |problem: String| Error::unreachable(&address, problem);
         let ways = tls.ways(host).await;
         let mut ways = ways
             .map_err(|error| unreachable(error.to_string()))?
@@ -86,17 +80,10 @@ impl WalsenderClient {
             .peekable();
         let mut failure = unreachable("no answer in time".into());
         while let Some(way) = ways.next() {
-            let open = async {
-                let stream = match host.starts_with('/') {
-                    true => Box::new(UnixStream::connect(format!("{host}/.s.PGSQL.{port}")).await?)
-                        as Box<dyn Duplex>,
-                    false => Box::new(TcpStream::connect((host, port)).await?),
-                };
-                way.negotiate(host, stream).await
-            };
+            let open = async { way.negotiate(host, dial(host, port).await?).await };
             let stream = match timeout_at(deadline, open).await {
                 Ok(Ok(stream)) => stream,
-                Ok(Err::<_, std::io::Error>(error)) => {
+                Ok(Err(error)) => {
                     failure = unreachable(error.to_string());
                     continue;
                 }
@@ -105,7 +92,7 @@ impl WalsenderClient {
             let mut client = WalsenderClient {
                 stream,
                 buffer: BytesMut::new(),
-                address: format!("{host}:{port}"),
+                address: address.clone(),
             };
             let started = client
                 .bounded(deadline, async |client| client.start(credentials).await)
@@ -173,10 +160,8 @@ impl WalsenderClient {
             "START_REPLICATION {slot}PHYSICAL {from} TIMELINE {}",
             timeline.0
         );
-        let mut packet = BytesMut::new();
-        frontend::query(&sql, &mut packet).map_err(|error| self.unexpected(&error.to_string()))?;
         self.bounded(deadline, async |client| {
-            client.send(&packet).await?;
+            client.send_query(&sql).await?;
             client.first_wal().await
         })
         .await
@@ -208,7 +193,7 @@ impl WalsenderClient {
             match timeout(FIRST_WAL_TIMEOUT, read).await {
                 Ok(Ok(0)) => return Err(self.unexpected("it closed the connection")),
                 Ok(Ok(_)) => {}
-                Ok(Err(error)) => return Err(self.unexpected(&error.to_string())),
+                Ok(Err(error)) => return Err(self.unexpected(error)),
                 Err(_) => return Ok(()),
             }
         }
@@ -216,10 +201,8 @@ impl WalsenderClient {
 
     /// Runs a simple query. The connection is unusable after any error other than [`Error::Refused`].
     async fn query(&mut self, sql: &str, deadline: Instant) -> Result<Vec<Row>, Error> {
-        let mut packet = BytesMut::new();
-        frontend::query(sql, &mut packet).map_err(|error| self.unexpected(&error.to_string()))?;
         self.bounded(deadline, async |client| {
-            client.send(&packet).await?;
+            client.send_query(sql).await?;
             client.answer().await
         })
         .await
@@ -230,14 +213,8 @@ impl WalsenderClient {
         deadline: Instant,
         work: impl AsyncFnOnce(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let address = self.address.clone();
-        match timeout_at(deadline, work(self)).await {
-            Ok(result) => result,
-            Err(_) => Err(Error::Unreachable {
-                address,
-                problem: "no answer in time".into(),
-            }),
-        }
+        let result = timeout_at(deadline, work(self)).await;
+        result.map_err(|_| self.unexpected("no answer in time"))?
     }
 
     async fn start(&mut self, credentials: &Credentials) -> Result<(), Error> {
@@ -249,59 +226,46 @@ impl WalsenderClient {
         ];
         let mut packet = BytesMut::new();
         frontend::startup_message(parameters, &mut packet)
-            .map_err(|error| self.unexpected(&error.to_string()))?;
+            .map_err(|error| self.unexpected(error))?;
         self.send(&packet).await?;
         self.authenticate(&user, credentials).await?;
         self.answer().await.map(drop)
     }
 
     async fn authenticate(&mut self, user: &str, credentials: &Credentials) -> Result<(), Error> {
-        let password = || {
-            let password = credentials
-                .password
-                .as_ref()
-                .map(|password| password.expose().as_bytes());
-            password.ok_or(())
-        };
+        let password = credentials.password.as_ref();
+        let password = password.map(|password| password.expose().as_bytes());
         let mut scram: Option<ScramSha256> = None;
         loop {
             let message = self.receive().await?;
-            let needed = |_: ()| self.unexpected("it asks for a password, and none is configured");
+            let needed = || self.unexpected("it asks for a password, and none is configured");
+            let early = || self.unexpected("SASL out of turn");
             let mut packet = BytesMut::new();
             let written = match message {
                 Message::AuthenticationOk => return Ok(()),
                 Message::AuthenticationCleartextPassword => {
-                    frontend::password_message(password().map_err(needed)?, &mut packet)
+                    frontend::password_message(password.ok_or_else(needed)?, &mut packet)
                 }
                 Message::AuthenticationMd5Password(body) => {
-                    let password = password().map_err(needed)?;
+                    let password = password.ok_or_else(needed)?;
                     let hash = md5_hash(user.as_bytes(), password, body.salt());
                     frontend::password_message(hash.as_bytes(), &mut packet)
                 }
                 Message::AuthenticationSasl(_) => {
-                    let password = password().map_err(needed)?;
+                    let password = password.ok_or_else(needed)?;
                     let client =
                         scram.insert(ScramSha256::new(password, ChannelBinding::unsupported()));
                     frontend::sasl_initial_response(SCRAM_SHA_256, client.message(), &mut packet)
                 }
                 Message::AuthenticationSaslContinue(body) => {
-                    let client = scram
-                        .as_mut()
-                        .ok_or(())
-                        .map_err(|_| self.unexpected("SASL out of turn"))?;
-                    client
-                        .update(body.data())
-                        .map_err(|error| self.unexpected(&error.to_string()))?;
-                    frontend::sasl_response(client.message(), &mut packet)
+                    let client = scram.as_mut().ok_or_else(early)?;
+                    let updated = client.update(body.data());
+                    updated.and_then(|()| frontend::sasl_response(client.message(), &mut packet))
                 }
                 Message::AuthenticationSaslFinal(body) => {
-                    let client = scram
-                        .as_mut()
-                        .ok_or(())
-                        .map_err(|_| self.unexpected("SASL out of turn"))?;
-                    client
-                        .finish(body.data())
-                        .map_err(|error| self.unexpected(&error.to_string()))?;
+                    let client = scram.as_mut().ok_or_else(early)?;
+                    let finished = client.finish(body.data());
+                    finished.map_err(|error| self.unexpected(error))?;
                     continue;
                 }
                 Message::ErrorResponse(body) => return Err(self.refused(&body).0),
@@ -311,7 +275,7 @@ impl WalsenderClient {
                     );
                 }
             };
-            written.map_err(|error| self.unexpected(&error.to_string()))?;
+            written.map_err(|error| self.unexpected(error))?;
             self.send(&packet).await?;
         }
     }
@@ -340,7 +304,7 @@ impl WalsenderClient {
         let text =
             |range: Range<usize>| String::from_utf8_lossy(&body.buffer()[range]).into_owned();
         let columns = body.ranges().map(|range| Ok(range.map(text))).collect();
-        columns.map_err(|error| self.unexpected(&error.to_string()))
+        columns.map_err(|error| self.unexpected(error))
     }
 
     /// The error, and whether the server closes the connection with it.
@@ -366,9 +330,15 @@ impl WalsenderClient {
         )
     }
 
+    async fn send_query(&mut self, sql: &str) -> Result<(), Error> {
+        let mut packet = BytesMut::new();
+        frontend::query(sql, &mut packet).map_err(|error| self.unexpected(error))?;
+        self.send(&packet).await
+    }
+
     async fn send(&mut self, packet: &[u8]) -> Result<(), Error> {
         let sent = self.stream.write_all(packet).await;
-        sent.map_err(|error| self.unexpected(&error.to_string()))
+        sent.map_err(|error| self.unexpected(error))
     }
 
     async fn receive(&mut self) -> Result<Message, Error> {
@@ -376,7 +346,7 @@ impl WalsenderClient {
             match Message::parse(&mut self.buffer) {
                 Ok(Some(message)) => return Ok(message),
                 Ok(None) => {}
-                Err(error) => return Err(self.unexpected(&error.to_string())),
+                Err(error) => return Err(self.unexpected(error)),
             }
             if self.buffer.len() > MESSAGE_LIMIT {
                 return Err(self.unexpected("it sent a message that is too long"));
@@ -384,15 +354,12 @@ impl WalsenderClient {
             match self.stream.read_buf(&mut self.buffer).await {
                 Ok(0) => return Err(self.unexpected("it closed the connection")),
                 Ok(_) => {}
-                Err(error) => return Err(self.unexpected(&error.to_string())),
+                Err(error) => return Err(self.unexpected(error)),
             }
         }
     }
 
-    fn unexpected(&self, problem: &str) -> Error {
-        Error::Unreachable {
-            address: self.address.clone(),
-            problem: problem.to_owned(),
-        }
+    fn unexpected(&self, problem: impl ToString) -> Error {
+        Error::unreachable(&self.address, problem)
     }
 }

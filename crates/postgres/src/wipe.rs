@@ -24,36 +24,35 @@ impl Server {
     pub async fn wipe_data_directory(&self, deadline: Instant) -> Result<(), Error> {
         self.memory(|memory| memory.recovery = None);
         self.close_session(deadline).await;
-        let data_dir = self.settings().data_dir.clone();
         let (last, places) = self.memory(|memory| (memory.postmaster, memory.places.clone()));
-        self.disk("removing the data directory", deadline, move || {
-            refuse_while_used(&data_dir, last)?;
-            let recorded = copy_marker::recorded(&data_dir)?;
+        self.in_data_dir("removing the data directory", deadline, move |data_dir| {
+            refuse_while_used(data_dir, last)?;
+            let recorded = copy_marker::recorded(data_dir)?;
             // Write the marker first, so that the remains of an interrupted wipe are not mistaken for a cluster.
-            if let Err(error) = copy_marker::record(&data_dir, &recorded) {
+            if let Err(error) = copy_marker::record(data_dir, &recorded) {
                 tracing::warn!(
                     "if the agent ends before the data is deleted, delete the rest by hand: {error}"
                 );
             }
-            remove_control_file(&data_dir)?;
+            remove_control_file(data_dir)?;
             for place in recorded.iter().chain(&places) {
                 empty(place)?;
             }
-            if std::fs::read_dir(&data_dir).is_ok_and(|mut entries| entries.next().is_some()) {
+            if std::fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some()) {
                 tracing::info!("removing the contents of {}", data_dir.display());
             }
-            for tablespace in tablespaces(&data_dir) {
-                for part in own_parts(&data_dir, &tablespace) {
+            for tablespace in tablespaces(data_dir) {
+                for part in own_parts(data_dir, &tablespace) {
                     std::fs::remove_dir_all(&part).map_err(Error::file("remove", part))?;
                 }
             }
             if let Some(wal) = linked(&data_dir.join("pg_wal")) {
                 empty(&wal)?;
             }
-            empty(&data_dir)?;
-            Unfinished::Rewind.unmark(&data_dir)?;
-            copy_marker::forget(&data_dir)?;
-            restrict_mode(&data_dir)
+            empty(data_dir)?;
+            Unfinished::Rewind.unmark(data_dir)?;
+            copy_marker::forget(data_dir)?;
+            restrict_mode(data_dir)
         })
         .await?;
         self.memory(|memory| memory.places.clear());
@@ -66,16 +65,15 @@ impl Server {
     pub async fn move_data_directory_aside(&self, deadline: Instant) -> Result<(), Error> {
         self.memory(|memory| memory.recovery = None);
         self.close_session(deadline).await;
-        let data_dir = self.settings().data_dir.clone();
         let (last, is_ours) = self.memory(|memory| (memory.postmaster, memory.began_bootstrap));
-        self.disk("setting the data directory aside", deadline, move || {
-            refuse_while_used(&data_dir, last)?;
+        self.in_data_dir("setting the data directory aside", deadline, move |data_dir| {
+            refuse_while_used(data_dir, last)?;
             // After a restart of the agent, an operator may have restored a backup here.
             let may_empty = is_ours || !data_dir.join("global/pg_control").exists();
-            let link = linked(&data_dir);
-            let target = link.clone().unwrap_or_else(|| data_dir.clone());
-            let parts = tablespaces(&data_dir);
-            let parts = parts.iter().flat_map(|it| own_parts(&data_dir, it));
+            let link = linked(data_dir);
+            let target = link.clone().unwrap_or_else(|| data_dir.to_owned());
+            let parts = tablespaces(data_dir);
+            let parts = parts.iter().flat_map(|it| own_parts(data_dir, it));
             let others: Vec<PathBuf> = parts.chain(linked(&data_dir.join("pg_wal"))).collect();
             // The data directory first: without it, the others are of no use to a server.
             for path in [&target].into_iter().chain(&others) {
@@ -85,7 +83,7 @@ impl Server {
                         "{} contains a cluster and cannot be renamed ({error}). If an interrupted bootstrap created it, delete its \
                          files; if not, delete {}",
                         data_dir.display(),
-                        Unfinished::Bootstrap.marker(&data_dir).display()
+                        Unfinished::Bootstrap.marker(data_dir).display()
                     )),
                 })?;
             }
@@ -93,8 +91,8 @@ impl Server {
             if link.is_some() {
                 std::fs::create_dir_all(&target).map_err(Error::file("create", &target))?;
             }
-            restrict_mode(&data_dir)?;
-            Unfinished::Rewind.unmark(&data_dir)
+            restrict_mode(data_dir)?;
+            Unfinished::Rewind.unmark(data_dir)
         })
         .await
     }

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use primacy_model::PostmasterIdentity;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -22,12 +22,12 @@ static START_ERROR: Mutex<Option<String>> = Mutex::new(None);
 
 /// Returns PostgreSQL's error if it refused its configuration at the last start. It may run with older settings.
 pub fn start_error() -> Option<String> {
-    let error = START_ERROR.lock().unwrap_or_else(PoisonError::into_inner);
+    let error = START_ERROR.lock();
     error.clone()
 }
 
 pub(crate) fn set_start_error(error: Option<String>) {
-    *START_ERROR.lock().unwrap_or_else(PoisonError::into_inner) = error;
+    *START_ERROR.lock() = error;
 }
 
 #[derive(Debug, Deserialize, Serialize)]

@@ -1,11 +1,14 @@
 //! Access to the store from outside the group, for operators' commands.
 
+use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
+use primacy_dcs::watch::{self, Events};
 use primacy_dcs::{Store, StoreMember, StoreMemberState, WatchEvent};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -35,9 +38,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Maximum time for one step of a change of the group.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Events of a watch that the receiver has not taken yet.
-const WATCH_QUEUE: usize = 64;
 
 /// A client outside the group. It uses any member that responds.
 #[derive(Clone)]
@@ -102,16 +102,27 @@ impl RaftClient {
             change: change.clone(),
             forwarded: false,
         };
+        let incomplete =
+            |reason| format!("the change is not complete: {reason}. Run the command again");
+        self.insist(None, &request, deadline)
+            .await?
+            .map_err(incomplete)
+    }
+
+    /// Repeats a request to one member, or to any, until it is carried out. The outer error is a refusal, and the inner one is the
+    /// last failure before the deadline.
+    async fn insist(
+        &self,
+        only: Option<&str>,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<Result<(), String>, String> {
         loop {
-            let (which, member) = self.outside.member();
+            let (which, any) = self.outside.member();
+            let (peers, member) = (&self.outside.peers, only.unwrap_or(any));
             let attempt = deadline.min(Instant::now() + CHANGE_TIMEOUT);
-            let reply = self
-                .outside
-                .peers
-                .ask(member, Lane::Calls, &request, attempt)
-                .await;
-            let reason = match reply {
-                Ok(Reply::Answer(Answer::Noted)) => return Ok(()),
+            let reason = match peers.ask(member, Lane::Calls, request, attempt).await {
+                Ok(Reply::Answer(Answer::Noted)) => return Ok(Ok(())),
                 Ok(Reply::Answer(Answer::Refused { reason })) | Err(AskError::Denied(reason)) => {
                     return Err(reason);
                 }
@@ -123,9 +134,7 @@ impl RaftClient {
                 }
             };
             if Instant::now() + RETRY_DELAY >= deadline {
-                return Err(format!(
-                    "the change is not complete: {reason}. Run the command again"
-                ));
+                return Ok(Err(reason));
             }
             sleep(RETRY_DELAY).await;
         }
@@ -152,26 +161,8 @@ impl RaftClient {
             group: remains.group.clone(),
             lost: remains.lost.clone(),
         };
-        loop {
-            let attempt = deadline.min(Instant::now() + CHANGE_TIMEOUT);
-            let asked = self
-                .outside
-                .peers
-                .ask(&remains.survivor, Lane::Calls, &request, attempt);
-            let reason = match asked.await {
-                Ok(Reply::Answer(Answer::Noted)) => return Ok(()),
-                Ok(Reply::Answer(Answer::Refused { reason })) | Err(AskError::Denied(reason)) => {
-                    return Err(reason);
-                }
-                Ok(Reply::Unavailable { reason } | Reply::Lost { reason }) => reason,
-                Ok(_) => "the reply does not fit the request".into(),
-                Err(error) => error.to_string(),
-            };
-            if Instant::now() + RETRY_DELAY >= deadline {
-                return Err(reason);
-            }
-            sleep(RETRY_DELAY).await;
-        }
+        let survivor = Some(remains.survivor.as_str());
+        self.insist(survivor, &request, deadline).await?
     }
 
     /// Returns the name of the group.
@@ -208,10 +199,7 @@ impl Outside {
 
     /// Records or clears a member's rejection. Returns all reasons once every member has rejected this client.
     fn denied(&self, which: usize, message: Option<String>) -> Option<String> {
-        let mut rejections = self
-            .rejections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut rejections = self.rejections.lock();
         rejections[which] = message;
         rejections
             .iter()
@@ -222,10 +210,7 @@ impl Outside {
 
     /// Appends the reasons for which members have refused this client.
     fn with_rejections(&self, reason: String) -> String {
-        let rejections = self
-            .rejections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let rejections = self.rejections.lock();
         rejections
             .iter()
             .flatten()
@@ -235,23 +220,10 @@ impl Outside {
     /// Watches one member until the connection fails. Starts with `Resync`, because earlier changes may have been missed.
     async fn follow(
         &self,
-        prefix: &str,
-        events: &mpsc::Sender<WatchEvent>,
-    ) -> Result<(), AskError> {
-        let (which, member) = self.member();
-        let followed = self.follow_member(member, prefix, events).await;
-        if followed.is_err() {
-            self.try_next(which);
-        }
-        followed
-    }
-
-    async fn follow_member(
-        &self,
         member: &str,
         prefix: &str,
-        events: &mpsc::Sender<WatchEvent>,
-    ) -> Result<(), AskError> {
+        events: &Events,
+    ) -> Result<Infallible, AskError> {
         let lost = |reason: &str| AskError::Lost(format!("{member}: {reason}"));
         let Link {
             mut receiver,
@@ -278,9 +250,7 @@ impl Outside {
                 .map_err(|error| lost(&error.to_string()))?;
             if !begun {
                 begun = true;
-                if events.send(WatchEvent::Resync).await.is_err() {
-                    return Ok(());
-                }
+                events.report(WatchEvent::Resync).await;
             }
             let event = match reply {
                 Reply::Changed(change) => event(&change),
@@ -289,9 +259,7 @@ impl Outside {
                 Reply::Unavailable { reason } => return Err(AskError::NotSent(reason)),
                 _ => return Err(lost("the reply does not fit the request")),
             };
-            if events.send(event).await.is_err() {
-                return Ok(());
-            }
+            events.report(event).await;
         }
     }
 }
@@ -400,23 +368,15 @@ impl Route for RaftClient {
     }
 
     fn watch(&self, prefix: &str) -> mpsc::Receiver<WatchEvent> {
-        let (events, receiver) = mpsc::channel(WATCH_QUEUE);
-        let outside = self.outside.clone();
-        let prefix = prefix.to_owned();
-        tokio::spawn(async move {
+        let (outside, prefix) = (self.outside.clone(), prefix.to_owned());
+        watch::spawn(|events| async move {
             loop {
-                tokio::select! {
-                    () = events.closed() => return,
-                    followed = outside.follow(&prefix, &events) => if let Err(error) = followed {
-                        tracing::debug!("raft: watch of {prefix}: {error}");
-                    },
-                }
-                tokio::select! {
-                    () = events.closed() => return,
-                    () = sleep(RETRY_DELAY) => {}
-                }
+                let (which, member) = outside.member();
+                let Err(error) = outside.follow(member, &prefix, &events).await;
+                tracing::debug!("raft: watch of {prefix}: {error}");
+                outside.try_next(which);
+                sleep(RETRY_DELAY).await;
             }
-        });
-        receiver
+        })
     }
 }

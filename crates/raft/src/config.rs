@@ -1,13 +1,13 @@
 //! Configuration of a member or client.
 
-use std::fmt;
 use std::path::PathBuf;
 
+use primacy_config::Secret;
 use primacy_config::local::{RaftSection, RaftTimings, RaftTls};
 use sha2::{Digest, Sha256};
 
 /// The `raft` section of the configuration.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct RaftConfig {
     /// This member's `host:port` as every other member spells it. `None`: not a member; see
     /// [`crate::RaftClient`].
@@ -19,7 +19,7 @@ pub struct RaftConfig {
     /// The directory of the member's file.
     pub data_dir: PathBuf,
     /// The shared secret that authenticates members and clients.
-    pub password: Option<String>,
+    pub password: Option<Secret>,
     pub timings: RaftTimings,
     pub tls: Option<RaftTls>,
     /// The feature level that the member reports; see [`crate::level`].
@@ -35,7 +35,7 @@ impl From<&RaftSection> for RaftConfig {
             bind_addr: section.bind_addr.as_ref().map(ToString::to_string),
             partner_addrs: partners.map(ToString::to_string).collect(),
             data_dir: section.data_dir.clone(),
-            password: section.password.as_ref().map(|it| it.expose().to_owned()),
+            password: section.password.clone(),
             timings: section.timings,
             tls: section.tls.clone(),
             #[cfg(test)]
@@ -45,6 +45,10 @@ impl From<&RaftSection> for RaftConfig {
 }
 
 impl RaftConfig {
+    pub(crate) fn password(&self) -> &str {
+        self.password.as_ref().map_or("", Secret::expose)
+    }
+
     /// Every member's address, sorted: the set that all members must agree on.
     pub(crate) fn members(&self) -> Vec<String> {
         let mut all: Vec<String> = self
@@ -56,20 +60,6 @@ impl RaftConfig {
         all.sort();
         all.dedup();
         all
-    }
-}
-
-impl fmt::Debug for RaftConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RaftConfig")
-            .field("self_addr", &self.self_addr)
-            .field("bind_addr", &self.bind_addr)
-            .field("partner_addrs", &self.partner_addrs)
-            .field("data_dir", &self.data_dir)
-            .field("password", &self.password.as_ref().map(|_| "***"))
-            .field("timings", &self.timings)
-            .field("tls", &self.tls)
-            .finish()
     }
 }
 
@@ -105,7 +95,7 @@ mod tests {
         assert_eq!(config.members(), ["10.0.0.1:2380", "10.0.0.2:2380"]);
         assert_eq!(config.bind_addr.as_deref(), Some("0.0.0.0:2380"));
         assert_eq!(config.data_dir, PathBuf::from("/raft"));
-        assert_eq!(config.password.as_deref(), Some("secret"));
+        assert_eq!(config.password(), "secret");
         assert_eq!(config.timings, section.raft.timings);
         assert_eq!(config.timings.min_timeout.as_millis(), 700);
     }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 
 use openraft::error::{ClientWriteError, RaftError};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use primacy_dcs::WatchEvent;
 use tokio::sync::{Notify, broadcast, mpsc};
 use tokio::time::{Instant, timeout_at};
@@ -87,17 +88,11 @@ impl Incarnation {
 impl Core {
     /// Returns the current incarnation. It has its own replica and file handle, so that earlier incarnations cannot affect it.
     pub(crate) fn incarnation(&self) -> Arc<Incarnation> {
-        self.incarnation
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.incarnation.read().clone()
     }
 
     pub(crate) fn begin(&self, incarnation: Arc<Incarnation>) {
-        *self
-            .incarnation
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = incarnation;
+        *self.incarnation.write() = incarnation;
     }
 
     /// Answers a partner (`from` is its address) or a client.
@@ -110,7 +105,7 @@ impl Core {
         let incarnation = self.incarnation();
         match request {
             Request::Call(_) | Request::ChangeMembers { .. }
-                if from.is_some() && lock(&self.outside).is_some() =>
+                if from.is_some() && self.outside.lock().is_some() =>
             {
                 unavailable(format!("{} is not a member of the store", self.addr))
             }
@@ -209,7 +204,7 @@ impl Core {
 
     /// The addresses at which the other members may be found.
     pub(crate) fn contacts(&self) -> Vec<String> {
-        let mut all = lock(&self.learned).clone();
+        let mut all = self.learned.lock().clone();
         all.extend(self.configured.iter().cloned());
         all.extend(self.membership().iter().flat_map(everyone));
         all.remove(&self.addr);
@@ -219,7 +214,7 @@ impl Core {
     /// Records the addresses in the newest of these memberships.
     pub(crate) fn learn_contacts<'a>(&self, known: impl Iterator<Item = &'a Membership>) {
         if let Some(newest) = known.max_by_key(|membership| *membership.log_id()) {
-            *lock(&self.learned) = everyone(newest).into_iter().collect();
+            *self.learned.lock() = everyone(newest).into_iter().collect();
         }
     }
 
@@ -232,11 +227,11 @@ impl Core {
     }
 
     pub(crate) fn is_outside(&self) -> bool {
-        lock(&self.outside).is_some()
+        self.outside.lock().is_some()
     }
 
     pub(crate) fn set_outside(&self, group: Option<Vec<String>>) {
-        *lock(&self.outside) = group;
+        *self.outside.lock() = group;
     }
 
     async fn change_members(
@@ -253,9 +248,9 @@ impl Core {
         let others = match self.leader().filter(|leader| *leader != self.addr) {
             _ if forwarded => Vec::new(),
             Some(leader) => vec![leader],
-            None => lock(&self.outside).clone().unwrap_or_default(),
+            None => self.outside.lock().clone().unwrap_or_default(),
         };
-        let forwarded = lock(&self.outside).is_none();
+        let forwarded = self.outside.lock().is_none();
         self.ask_first(
             &others,
             &Request::ChangeMembers { change, forwarded },
@@ -289,7 +284,7 @@ impl Core {
 
     /// Carries out a request to the store, here or at the leader.
     pub(crate) async fn call(&self, call: Call, deadline: Instant) -> Reply {
-        let outside = lock(&self.outside).clone();
+        let outside = self.outside.lock().clone();
         if let Some(others) = outside.filter(|_| !call.forwarded) {
             return self
                 .ask_first(&others, &Request::Call(call), deadline)
@@ -421,27 +416,20 @@ impl Core {
         {
             return Some(format!("the raft core of {} stopped: {fatal}", self.addr));
         }
-        self.obstacle
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.obstacle.lock().clone()
     }
 
     pub(crate) fn set_obstacle(&self, obstacle: Option<String>) {
-        *self.obstacle.lock().unwrap_or_else(PoisonError::into_inner) = obstacle;
+        *self.obstacle.lock() = obstacle;
     }
 
     pub(crate) fn lock_successor(&self) -> MutexGuard<'_, Option<String>> {
-        lock(&self.successor)
+        self.successor.lock()
     }
 
     pub(crate) fn lock_epoch(&self) -> MutexGuard<'_, Option<LeaderEpoch>> {
-        self.epoch.lock().unwrap_or_else(PoisonError::into_inner)
+        self.epoch.lock()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Puts a command in the log and waits until it is applied.

@@ -6,10 +6,10 @@ use std::io::ErrorKind;
 use std::ops::RangeBounds;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use openraft::{BasicNode, CommittedLeaderId, Entry, EntryPayload};
+use parking_lot::{Mutex, RwLock};
 use redb::{Database, DatabaseError, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -164,17 +164,14 @@ impl Disk {
             db: RwLock::new(Some(db)),
         };
         let changes = disk.get("changes").map_err(disk_error)?;
-        *disk.lock_changes() = changes.unwrap_or_default();
+        *disk.changes.lock() = changes.unwrap_or_default();
         disk.check_header(member, members)?;
         Ok(disk)
     }
 
     /// Releases the file.
     pub(crate) fn close(&self) {
-        self.db
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        self.db.write().take();
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -265,7 +262,7 @@ impl Disk {
             last_log: self.last_log()?,
             recovering: self.get::<Option<LogId>>("recovering")?.flatten(),
             group: self.group()?,
-            changes: self.lock_changes().clone(),
+            changes: self.changes.lock().clone(),
             level: LEVEL,
             ..PersistentState::default()
         })
@@ -273,7 +270,7 @@ impl Disk {
 
     /// Remembers how many changes the other members' files have had.
     pub(crate) fn learn_changes(&self, known: &Changes) {
-        let mut changes = self.lock_changes();
+        let mut changes = self.changes.lock();
         for (member, count) in known.iter().filter(|(member, _)| **member != self.member) {
             let highest = changes.entry(member.clone()).or_default();
             *highest = (*highest).max(*count);
@@ -290,7 +287,7 @@ impl Disk {
     pub(crate) fn save_changes(&self) -> Result<(), DiskError> {
         self.with_writer(|db| {
             let txn = db.begin_write()?;
-            put(&txn, "changes", &*self.lock_changes())?;
+            put(&txn, "changes", &*self.changes.lock())?;
             Ok(txn.commit()?)
         })
     }
@@ -486,14 +483,14 @@ impl Disk {
         self.with_writer(|db| {
             let txn = db.begin_write()?;
             let done = work(&txn)?;
-            let mut changes = self.lock_changes().clone();
+            let mut changes = self.changes.lock().clone();
             let own = changes.entry(self.member.clone()).or_default();
             *own = earlier.max(*own) + 1;
             let own = *own;
             put(&txn, "changes", &changes)?;
             txn.commit()?;
             // Other members may learn of this number only now that it is on the disk.
-            self.lock_changes().insert(self.member.clone(), own);
+            self.changes.lock().insert(self.member.clone(), own);
             Ok(done)
         })
     }
@@ -503,31 +500,22 @@ impl Disk {
         &self,
         work: impl FnOnce(&Database) -> Result<T, Failure>,
     ) -> Result<T, DiskError> {
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        *self.lock_write_began() = Some(Instant::now());
+        let _writing = self.writing.lock();
+        *self.write_began.lock() = Some(Instant::now());
         let written = self.with(work);
-        *self.lock_write_began() = None;
+        *self.write_began.lock() = None;
         written
     }
 
     /// Returns how long the write in progress has taken so far, or zero if there is none.
     pub(crate) fn write_duration(&self) -> Duration {
-        self.lock_write_began()
+        self.write_began
+            .lock()
             .map_or(Duration::ZERO, |began| began.elapsed())
     }
 
-    fn lock_write_began(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.write_began
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock_changes(&self) -> MutexGuard<'_, Changes> {
-        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn with<T>(&self, work: impl FnOnce(&Database) -> Result<T, Failure>) -> Result<T, DiskError> {
-        let guard = self.db.read().unwrap_or_else(PoisonError::into_inner);
+        let guard = self.db.read();
         let result = guard
             .as_ref()
             .ok_or_else(|| Failure::from("the file is closed"))

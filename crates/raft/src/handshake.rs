@@ -13,9 +13,10 @@
 //! direction, which authenticates every later frame. Frames are encrypted if [`crate::tls`] is configured.
 
 use std::io::ErrorKind;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use primacy_net::Duplex;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
@@ -105,7 +106,7 @@ enum Verdict {
 
 impl Identity {
     pub(crate) fn new(config: &RaftConfig, addr: Option<&str>) -> Identity {
-        let password = config.password.as_deref().unwrap_or_default();
+        let password = config.password();
         Identity {
             addr: addr.map(canonical),
             configured: config.members(),
@@ -127,12 +128,12 @@ impl Identity {
 
     /// Records the members of the established group.
     pub(crate) fn set_group(&self, members: Vec<String>) {
-        *self.group.lock().unwrap_or_else(PoisonError::into_inner) = Some(members);
+        *self.group.lock() = Some(members);
     }
 
     /// Returns the members, and whether they come from an established group.
     fn members(&self) -> (Vec<String>, bool) {
-        let group = self.group.lock().unwrap_or_else(PoisonError::into_inner);
+        let group = self.group.lock();
         match &*group {
             Some(members) => (members.clone(), true),
             None => (self.configured.clone(), false),

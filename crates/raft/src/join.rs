@@ -55,6 +55,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use itertools::Itertools;
 use tokio::time::{Instant, sleep};
 
 use crate::RaftError;
@@ -181,12 +182,12 @@ fn of_one_group(
         |answer: &Option<PersistentState>| answer.as_ref().and_then(|it| it.group.clone());
     let groups: BTreeSet<String> = others.iter().filter_map(|it| group_of(&it.1)).collect();
     if own.group.is_none() && groups.len() > 1 {
-        let groups = others
+        let mut groups = others
             .iter()
             .filter_map(|(address, answer)| Some(format!("{address} to {}", group_of(answer)?)));
         return Err(format!(
             "the other members belong to different groups ({}): move away the file of the member that is to lose its data",
-            groups.collect::<Vec<_>>().join(", ")
+            groups.join(", ")
         ));
     }
     let is_own = |answer: &PersistentState| {

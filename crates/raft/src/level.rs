@@ -6,7 +6,6 @@
 //!    From then on the group uses what the level adds, also while a member does not respond.
 //! 3. A file that contains such entries has a format that older releases refuse to open ([`crate::disk`]).
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::EntryPayload;
@@ -92,7 +91,7 @@ pub(crate) async fn raise(core: &Core, answers: &[(String, Option<PersistentStat
     let mut behind = everyone(&membership);
     behind.retain(|member| *member != core.addr && !has_reported(member));
     let is_complete = behind.is_empty();
-    *lock(&core.behind) = behind;
+    *core.behind.lock() = behind;
     let (Some(epoch), Some(raft), true) = (*core.lock_epoch(), incarnation.raft.get(), is_complete)
     else {
         return;
@@ -105,20 +104,16 @@ pub(crate) async fn raise(core: &Core, answers: &[(String, Option<PersistentStat
 
 /// Whether this is the only member that has not reported the level of this release.
 pub(crate) fn is_only_missing(core: &Core, member: &str) -> bool {
-    matches!(lock(&core.behind).as_slice(), [missing] if missing == member)
+    matches!(core.behind.lock().as_slice(), [missing] if missing == member)
 }
 
 /// Returns why the group cannot do yet what this release can.
 pub(crate) fn missing(core: &Core) -> String {
-    let behind = lock(&core.behind).join(", ");
+    let behind = core.behind.lock().join(", ");
     if behind.is_empty() {
         return "the members of the store have not agreed on their release yet: try again in a few seconds".into();
     }
     format!(
         "the store can do this only after all its members run this release; these do not respond or run an older one: {behind}"
     )
-}
-
-fn lock(behind: &Mutex<Vec<String>>) -> MutexGuard<'_, Vec<String>> {
-    behind.lock().unwrap_or_else(PoisonError::into_inner)
 }

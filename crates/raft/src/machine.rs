@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Action, Answer, Blob, Change, Command, Condition, Millis, Op, RequestId};
@@ -322,10 +323,9 @@ impl State {
             .map(|(key, value)| key.len() + value.0.len())
             .sum();
         if size > MAX_ITEM_BYTES {
-            let keys: Vec<&str> = puts.iter().map(|(key, _)| *key).collect();
+            let keys = puts.iter().map(|(key, _)| *key).join(", ");
             return Some(format!(
-                "{} with its value has {size} bytes, more than {MAX_ITEM_BYTES}",
-                keys.join(", ")
+                "{keys} with its value has {size} bytes, more than {MAX_ITEM_BYTES}"
             ));
         }
         let others: usize = self

@@ -14,6 +14,7 @@
 
 use std::time::Duration;
 
+use itertools::Itertools;
 use openraft::{BasicNode, ChangeMembers, StoredMembership};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
@@ -266,11 +267,11 @@ fn lacks_quorum(
     let (able, unable): (Vec<&String>, Vec<&String>) = after.iter().partition(is_able);
     let needed = after.len() / 2 + 1;
     (able.len() < needed).then(|| {
-        let unable: Vec<&str> = unable.into_iter().map(String::as_str).collect();
+        let unable = unable.into_iter().join(", ");
         format!(
             "the store would have {} members, of which {needed} must work, but these do not respond or have not caught up: {}",
             after.len(),
-            unable.join(", ")
+            unable
         )
     })
 }

@@ -1,10 +1,11 @@
 //! A member of the group.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 use openraft::{BasicNode, Config, ServerState, SnapshotPolicy};
+use parking_lot::{Mutex, RwLock};
 use primacy_config::local::RaftTimings;
 use primacy_dcs::Store;
 use tokio::net::TcpListener;
@@ -85,9 +86,7 @@ impl RaftNode {
                 what: "a member needs self_addr".into(),
             });
         };
-        if config.password.as_deref().unwrap_or_default().is_empty()
-            && !config.partner_addrs.is_empty()
-        {
+        if config.password().is_empty() && !config.partner_addrs.is_empty() {
             tracing::warn!(
                 "raft: no password is set: anyone who can connect to {addr} can read and change the cluster state"
             );

@@ -5,10 +5,11 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -125,7 +126,7 @@ impl Peers {
     }
 
     fn slot(&self, addr: &str, lane: Lane) -> Slot {
-        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.slots.lock();
         let key = (addr.to_owned(), lane);
         if let Some(slot) = slots.get(&key) {
             let usable = match &*slot.borrow() {
@@ -219,7 +220,7 @@ impl Connection {
                     () = read(receiver, &pending, &faults) => {}
                 }
                 over.cancel();
-                let mut pending = lock(&pending);
+                let mut pending = pending.lock();
                 pending.over = true;
                 pending.replies.clear();
             }
@@ -257,7 +258,7 @@ impl Connection {
         };
         let (reply, answered) = oneshot::channel();
         {
-            let mut pending = lock(&self.pending);
+            let mut pending = self.pending.lock();
             if pending.over {
                 return Err(AskError::NotSent(format!("{addr}: the connection is lost")));
             }
@@ -287,12 +288,8 @@ struct PendingGuard<'a> {
 
 impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
-        lock(self.pending).replies.remove(&self.id);
+        self.pending.lock().replies.remove(&self.id);
     }
-}
-
-fn lock(pending: &Mutex<Pending>) -> MutexGuard<'_, Pending> {
-    pending.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Writes until the other end is gone or does not read.
@@ -315,7 +312,7 @@ async fn read(mut receiver: Receiver, pending: &Mutex<Pending>, faults: &Faults)
             tokio::select! {
                 response = &mut frame => break response,
                 () = sleep(STALL_TIMEOUT) => {
-                    if lock(pending).silent_since.is_some_and(|since| since.elapsed() > STALL_TIMEOUT) {
+                    if pending.lock().silent_since.is_some_and(|since| since.elapsed() > STALL_TIMEOUT) {
                         return;
                     }
                 }
@@ -327,7 +324,7 @@ async fn read(mut receiver: Receiver, pending: &Mutex<Pending>, faults: &Faults)
         if faults.deaf() {
             continue;
         }
-        let mut pending = lock(pending);
+        let mut pending = pending.lock();
         pending.silent_since = None;
         if let Some(asker) = pending.replies.remove(&id) {
             // The caller may have given up meanwhile.

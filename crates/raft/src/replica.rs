@@ -2,10 +2,11 @@
 //!
 //! At startup it is rebuilt from the last snapshot and the later log entries. The log is purged only up to a durable snapshot.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{BasicNode, Entry, EntryPayload, StorageIOError, StoredMembership};
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use crate::command::Answer;
@@ -72,11 +73,11 @@ impl Replica {
 
     /// Reads the state as applied so far.
     pub(crate) fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.lock().state)
+        look(&self.copy.lock().state)
     }
 
     pub(crate) fn applied(&self) -> Option<LogId> {
-        self.lock().applied
+        self.copy.lock().applied
     }
 
     /// Makes every watcher read the store again.
@@ -108,10 +109,6 @@ impl Replica {
         Ok(())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Copy> {
-        self.copy.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn notify(&self, events: Vec<Event>) {
         for event in events {
             // There may be no watchers.
@@ -126,7 +123,7 @@ impl RaftStateMachine<Group> for Replica {
     async fn applied_state(
         &mut self,
     ) -> Result<(Option<LogId>, StoredMembership<u64, BasicNode>), StorageError> {
-        let copy = self.lock();
+        let copy = self.copy.lock();
         Ok((copy.applied, copy.membership.clone()))
     }
 
@@ -138,7 +135,7 @@ impl RaftStateMachine<Group> for Replica {
         let mut events = Vec::new();
         let mut answers = Vec::new();
         {
-            let mut copy = self.lock();
+            let mut copy = self.copy.lock();
             for entry in entries {
                 copy.applied = Some(entry.log_id);
                 answers.push(match entry.payload {
@@ -161,7 +158,7 @@ impl RaftStateMachine<Group> for Replica {
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder {
             disk: self.disk.clone(),
-            copy: self.lock().clone(),
+            copy: self.copy.lock().clone(),
         }
     }
 
@@ -182,7 +179,7 @@ impl RaftStateMachine<Group> for Replica {
             },
         )
         .await?;
-        *self.lock() = Copy {
+        *self.copy.lock() = Copy {
             state: stored.state,
             applied: stored.meta.last_log_id,
             membership: stored.meta.last_membership,

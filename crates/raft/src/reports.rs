@@ -1,7 +1,8 @@
 //! Logs a problem once, and again only when it changes.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 /// Bounds memory use, because unknown peers may connect from many addresses.
 const MAX_SUBJECTS: usize = 256;
@@ -15,7 +16,7 @@ pub(crate) struct ProblemLog {
 impl ProblemLog {
     /// Logs a warning unless it repeats the last one for this subject.
     pub(crate) fn report(&self, subject: &str, message: String) {
-        let mut logged = self.lock();
+        let mut logged = self.logged.lock();
         if logged.get(subject) == Some(&message) {
             return;
         }
@@ -28,12 +29,8 @@ impl ProblemLog {
 
     /// Logs the message if a problem was reported for this subject, and clears the problem.
     pub(crate) fn resolve(&self, subject: &str, message: impl FnOnce() -> String) {
-        if self.lock().remove(subject).is_some() {
+        if self.logged.lock().remove(subject).is_some() {
             tracing::info!("{}", message());
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, String>> {
-        self.logged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

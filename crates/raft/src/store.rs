@@ -1,10 +1,11 @@
 //! Implements [`Store`] over any route to the leader.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use primacy_dcs::{
     Change, Outcome, Renewal, Snapshot, Store, StoreError, StoreMember, Unchanged, WatchEvent,
     Write,
@@ -103,11 +104,7 @@ impl<R: Route> RaftStore<R> {
                 }
                 Ok(Ok(Reply::Lost { reason }) | Err(AskError::Lost(reason))) => lost = Some(reason),
                 Ok(Err(AskError::Denied(reason))) if lost.is_none() => {
-                    return Err(StoreError::Refused {
-                        store: KIND,
-                        reason,
-                        lease_expired: false,
-                    });
+                    return Err(StoreError::refused(KIND, reason));
                 }
                 Ok(Err(AskError::Denied(reason))) => refused = reason,
                 Ok(Ok(_)) => lost = Some("the reply does not fit the request".to_owned()),
@@ -119,18 +116,11 @@ impl<R: Route> RaftStore<R> {
             sleep(RETRY_DELAY).await;
         }
         Err(match lost {
-            Some(reason) if matches!(body, Body::Change { .. }) => StoreError::Unknown {
-                store: KIND,
-                reason,
-            },
-            Some(reason) => StoreError::Unavailable {
-                store: KIND,
-                reason,
-            },
-            None => StoreError::Unavailable {
-                store: KIND,
-                reason: refused,
-            },
+            Some(reason) if matches!(body, Body::Change { .. }) => {
+                StoreError::unknown(KIND, reason)
+            }
+            Some(reason) => StoreError::unavailable(KIND, reason),
+            None => StoreError::unavailable(KIND, refused),
         })
     }
 
@@ -141,16 +131,11 @@ impl<R: Route> RaftStore<R> {
             op,
         };
         match self.settle(body, deadline).await? {
-            Settled::Answer(Answer::NoSuchLease) => Err(StoreError::Refused {
-                store: KIND,
-                reason: "the key's lease has expired or was revoked".into(),
-                lease_expired: true,
-            }),
-            Settled::Answer(Answer::Refused { reason }) => Err(StoreError::Refused {
-                store: KIND,
-                reason,
-                lease_expired: false,
-            }),
+            Settled::Answer(Answer::NoSuchLease) => Err(StoreError::lease_expired(
+                KIND,
+                "the key's lease has expired or was revoked",
+            )),
+            Settled::Answer(Answer::Refused { reason }) => Err(StoreError::refused(KIND, reason)),
             Settled::Answer(answer) => Ok(answer),
             Settled::Items(_) => Err(unexpected_answer()),
         }
@@ -165,10 +150,7 @@ struct Open<'a> {
 
 impl<'a> Open<'a> {
     fn begin<R>(store: &'a RaftStore<R>) -> Self {
-        let mut requests = store
-            .requests
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut requests = store.requests.lock();
         let seq = requests.next;
         requests.next += 1;
         requests.open.insert(seq);
@@ -186,20 +168,13 @@ impl<'a> Open<'a> {
 
 impl Drop for Open<'_> {
     fn drop(&mut self) {
-        self.requests
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .open
-            .remove(&self.id.seq);
+        self.requests.lock().open.remove(&self.id.seq);
     }
 }
 
 /// Returns the error for a result of the wrong type, perhaps from another release. The request was applied.
 fn unexpected_answer() -> StoreError {
-    StoreError::Unknown {
-        store: KIND,
-        reason: "the reply does not fit the request".into(),
-    }
+    StoreError::unknown(KIND, "the reply does not fit the request")
 }
 
 #[async_trait]
@@ -221,10 +196,10 @@ impl<R: Route> Store for RaftStore<R> {
                     .collect(),
                 revision: None,
             }),
-            Settled::Answer(_) => Err(StoreError::Unavailable {
-                store: KIND,
-                reason: "the reply does not fit the request".into(),
-            }),
+            Settled::Answer(_) => Err(StoreError::unavailable(
+                KIND,
+                "the reply does not fit the request",
+            )),
         }
     }
 

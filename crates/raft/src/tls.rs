@@ -4,8 +4,8 @@
 //! inside TLS ([`crate::handshake`]). During a rollout, members with `allow_unencrypted` also communicate with peers without TLS.
 
 use std::io;
-use std::sync::{PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use primacy_config::local::RaftTls;
 use primacy_net::{
     ClientCertificate, ClientVerification, Duplex, Roots, TlsClient, TlsClientOptions, TlsError,
@@ -42,7 +42,7 @@ impl Tls {
     pub(crate) fn reload(&self) -> Result<(), TlsError> {
         let client = TlsClient::new(&client_options(&self.settings))?;
         self.server.replace(&server_options(&self.settings))?;
-        *self.client.write().unwrap_or_else(PoisonError::into_inner) = client;
+        *self.client.write() = client;
         Ok(())
     }
 
@@ -58,11 +58,7 @@ impl Tls {
     ) -> io::Result<Box<dyn Duplex>> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']');
-        let client = self
-            .client
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let client = self.client.read().clone();
         client.upgrade(host, stream).await
     }
 

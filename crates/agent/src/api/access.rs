@@ -1,11 +1,13 @@
 //! Access control for protected requests. The only I/O is the resolution of host names.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use ipnet::IpNet;
 use primacy_config::local::{RestApi, VerifyClient};
+use primacy_model::Secret;
 
 use super::answer::Answer;
 
@@ -16,7 +18,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Access {
     /// Whether the allowlist has entries. It restricts access even if none of them could be resolved.
     listed: bool,
-    networks: Vec<Network>,
+    networks: Vec<IpNet>,
     include_members: bool,
     certificate: bool,
     authorization: Option<Expected>,
@@ -35,14 +37,15 @@ impl Access {
         let mut networks = Vec::new();
         for entry in &section.allowlist {
             if entry.contains('/') {
-                match Network::parse(entry) {
+                match network(entry) {
                     Some(network) => networks.push(network),
                     None => tracing::error!(
                         "Invalid value \"{entry}\" in the allowlist: expected an address and a prefix length"
                     ),
                 }
             } else {
-                networks.extend(resolve(entry).await.into_iter().map(Network::host));
+                let addresses = resolve(entry).await.into_iter();
+                networks.extend(addresses.map(|address| IpNet::from(address.to_canonical())));
             }
         }
         Access {
@@ -71,8 +74,9 @@ impl Access {
     ) -> Result<(), Answer> {
         let by_membership = self.include_members && !failsafe;
         if self.listed || by_membership {
-            let address = unmap(caller.address);
-            let is_member = by_membership && members.iter().any(|member| unmap(*member) == address);
+            // A dual-stack socket reports an IPv4 client as `::ffff:a.b.c.d`.
+            let address = caller.address.to_canonical();
+            let is_member = by_membership && members.iter().any(|it| it.to_canonical() == address);
             if !is_member && !self.is_listed(address) {
                 return Err(Answer::text(403, "Access is denied"));
             }
@@ -90,10 +94,8 @@ impl Access {
     }
 
     fn is_listed(&self, address: IpAddr) -> bool {
-        let address = unmap(address);
-        self.networks
-            .iter()
-            .any(|network| network.contains(address))
+        let address = address.to_canonical();
+        self.networks.iter().any(|it| it.contains(&address))
     }
 }
 
@@ -119,93 +121,32 @@ pub(crate) async fn resolve(host: &str) -> Vec<IpAddr> {
     }
 }
 
-/// Converts `::ffff:a.b.c.d`, an IPv4 client on a dual-stack socket, so that it matches IPv4 entries.
-fn unmap(address: IpAddr) -> IpAddr {
-    address.to_canonical()
-}
-
-/// An address with a prefix length.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Network {
-    address: IpAddr,
-    bits: u32,
-}
-
-impl Network {
-    fn host(address: IpAddr) -> Self {
-        let address = unmap(address);
-        Network {
-            address,
-            bits: if address.is_ipv4() { 32 } else { 128 },
-        }
+/// Parses `10.0.0.0/16`, `10.0.0.0/255.255.0.0`, or `fd00::/8`. Bits beyond the prefix may be set.
+fn network(text: &str) -> Option<IpNet> {
+    let (address, prefix) = text.trim().split_once('/')?;
+    let address: IpAddr = address.trim().parse().ok()?;
+    match prefix.trim().parse::<Ipv4Addr>() {
+        Ok(mask) if address.is_ipv4() => IpNet::with_netmask(address, mask.into()).ok(),
+        _ => IpNet::new(address, prefix.trim().parse().ok()?).ok(),
     }
-
-    /// `10.0.0.0/16`, `10.0.0.0/255.255.0.0`, `fd00::/8`; bits beyond the prefix may be set.
-    fn parse(text: &str) -> Option<Self> {
-        let (address, prefix) = text.trim().split_once('/')?;
-        let address: IpAddr = address.trim().parse().ok()?;
-        let bits = match prefix.trim().parse::<Ipv4Addr>() {
-            Ok(mask) if address.is_ipv4() => {
-                let bits = u32::from(mask).leading_ones();
-                (u32::from(mask) == prefix_v4(bits)).then_some(bits)?
-            }
-            _ => prefix.trim().parse().ok()?,
-        };
-        let most = if address.is_ipv4() { 32 } else { 128 };
-        (bits <= most).then_some(Network { address, bits })
-    }
-
-    fn contains(self, address: IpAddr) -> bool {
-        match (self.address, address) {
-            (IpAddr::V4(network), IpAddr::V4(address)) => {
-                let mask = prefix_v4(self.bits);
-                u32::from(network) & mask == u32::from(address) & mask
-            }
-            (IpAddr::V6(network), IpAddr::V6(address)) => {
-                let mask = u128::MAX.checked_shl(128 - self.bits).unwrap_or(0);
-                bits_v6(network) & mask == bits_v6(address) & mask
-            }
-            _ => false,
-        }
-    }
-}
-
-fn prefix_v4(bits: u32) -> u32 {
-    u32::MAX.checked_shl(32 - bits).unwrap_or(0)
-}
-
-fn bits_v6(address: Ipv6Addr) -> u128 {
-    u128::from(address)
 }
 
 /// The only `Authorization` header that is accepted.
-struct Expected(Vec<u8>);
+#[derive(Debug)]
+struct Expected(Secret);
 
 impl Expected {
     fn new(username: &str, password: &str) -> Self {
-        Expected(
-            format!(
-                "Basic {}",
-                STANDARD.encode(format!("{username}:{password}"))
-            )
-            .into_bytes(),
-        )
+        let credentials = STANDARD.encode(format!("{username}:{password}"));
+        Expected(Secret::new(format!("Basic {credentials}")))
     }
 
     /// Compares in constant time.
     fn is(&self, given: &[u8]) -> bool {
-        let differing = self
-            .0
-            .iter()
-            .zip(given)
-            .fold(0, |differing, (a, b)| differing | (a ^ b));
-        std::hint::black_box(differing) == 0 && self.0.len() == given.len()
-    }
-}
-
-impl std::fmt::Debug for Expected {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Expected(***)")
+        let expected = self.0.expose().as_bytes();
+        let pairs = expected.iter().zip(given);
+        let differing = pairs.fold(0, |differing, (a, b)| differing | (a ^ b));
+        std::hint::black_box(differing) == 0 && expected.len() == given.len()
     }
 }
 
@@ -214,10 +155,10 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn networks(entries: &[&str]) -> Vec<Network> {
+    fn networks(entries: &[&str]) -> Vec<IpNet> {
         entries
             .iter()
-            .map(|entry| Network::parse(entry).unwrap())
+            .map(|entry| network(entry).unwrap())
             .collect()
     }
 
@@ -240,7 +181,7 @@ mod tests {
         ];
         for (network, client, expected) in cases {
             assert_eq!(
-                networks(&[network])[0].contains(address(client)),
+                networks(&[network])[0].contains(&address(client)),
                 expected,
                 "{network} {client}"
             );
@@ -252,7 +193,7 @@ mod tests {
             "10.0.0.0/255.0.255.0",
             "::/129",
         ] {
-            assert_eq!(Network::parse(entry), None, "{entry}");
+            assert_eq!(network(entry), None, "{entry}");
         }
     }
 
@@ -360,9 +301,9 @@ mod tests {
     proptest! {
         #[test]
         fn any_entry_is_taken_or_refused(text in "\\PC{0,20}|[0-9a-f:.]{0,20}/[0-9.]{0,15}", client: u32) {
-            if let Some(network) = Network::parse(&text) {
-                let _ = network.contains(Ipv4Addr::from(client).into());
-                prop_assert!(network.contains(unmap(network.address)) || network.address.is_ipv6());
+            if let Some(network) = network(&text) {
+                let _ = network.contains(&IpAddr::from(Ipv4Addr::from(client)));
+                prop_assert!(network.contains(&network.addr()));
             }
         }
     }

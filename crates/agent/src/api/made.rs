@@ -1,8 +1,9 @@
 //! Caches responses that many clients request at the same time.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use primacy_net::Bytes;
 use tokio::time::Instant;
 
@@ -33,7 +34,7 @@ impl ResponseCache {
         make: impl FnOnce(&Status<'_>) -> String,
     ) -> Bytes {
         let now = Instant::now();
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         if let Some(last) = last.as_ref().filter(|last| {
             Arc::ptr_eq(&last.published, published)
                 && last.log == log

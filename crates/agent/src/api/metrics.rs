@@ -5,6 +5,7 @@
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
+use itertools::Itertools;
 use jiff::Timestamp;
 use primacy_config::scalar::python_float;
 use primacy_model::{PATRONI_VERSION, ReplicationState, Role, State};
@@ -364,9 +365,9 @@ fn epoch(time: Option<Timestamp>) -> String {
 }
 
 fn values() -> String {
-    let names: Vec<_> = State::ALL
+    let names = State::ALL
         .iter()
         .map(|state| format!("{}={}", state.number(), state.metric_name()))
-        .collect();
-    format!("Values: {}", names.join(", "))
+        .join(", ");
+    format!("Values: {names}")
 }

@@ -32,10 +32,11 @@ mod tests;
 mod time;
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use parking_lot::{Mutex, RwLock};
 use primacy_config::{GlobalConfig, TimingLimits};
 use primacy_dcs::{ClusterStore, StoreError};
 use primacy_model::{Cluster, ConnUrl};
@@ -48,7 +49,7 @@ use self::answer::{Answer, ErrorPage};
 use self::made::ResponseCache;
 use self::route::{Query, Route};
 use self::settings::Settings;
-use self::switchover::Action;
+use self::switchover::Action::{Failover, Switchover};
 use crate::citus::CitusHandle;
 use crate::journal::Journal;
 use crate::logging::LogQueue;
@@ -171,7 +172,7 @@ impl Api {
                 peer.address.ip(),
                 &format!("{method} {} {:?}", head.uri, head.version),
                 answer.code(),
-                started.elapsed(),
+                started.elapsed()
             )
         );
         answer
@@ -187,6 +188,8 @@ impl Api {
         headers: &HeaderMap,
         body: RequestBody,
     ) -> Result<Answer, Answer> {
+        let required = |body| body::required(headers, body);
+        let optional = |body| body::optional(headers, body);
         match route {
             Route::Health => Ok(self.health(path, query, method == "GET").await),
             Route::Liveness => Ok(Answer::Status(health::liveness(
@@ -201,35 +204,23 @@ impl Api {
             Route::Metrics => Ok(self.metrics().await),
             Route::Failsafe => self.failsafe(),
             Route::Journal => self.journal(query),
-            Route::Check => self.check(body::optional(headers, body).await?).await,
+            Route::Check => self.check(optional(body).await?).await,
             Route::Lease => Ok(self.lease()),
-            Route::Kill => self.kill(body::required(headers, body).await?).await,
+            Route::Kill => self.kill(required(body).await?).await,
             Route::Description => Ok(read::description()),
-            Route::PatchConfig => {
-                self.patch_config(body::required(headers, body).await?)
-                    .await
-            }
-            Route::PutConfig => self.put_config(body::required(headers, body).await?).await,
-            Route::Failover => {
-                self.switchover(Action::Failover, body::required(headers, body).await?)
-                    .await
-            }
-            Route::Switchover => {
-                self.switchover(Action::Switchover, body::required(headers, body).await?)
-                    .await
-            }
-            Route::Restart => self.restart(body::optional(headers, body).await?).await,
-            Route::Reinitialize => {
-                self.reinitialize(body::optional(headers, body).await?)
-                    .await
-            }
+            Route::PatchConfig => self.patch_config(required(body).await?).await,
+            Route::PutConfig => self.put_config(required(body).await?).await,
+            Route::Failover => self.switchover(Failover, required(body).await?).await,
+            Route::Switchover => self.switchover(Switchover, required(body).await?).await,
+            Route::Restart => self.restart(optional(body).await?).await,
+            Route::Reinitialize => self.reinitialize(optional(body).await?).await,
             Route::Reload => self.reload().await,
             Route::PostFailsafe => self.post_failsafe(headers, body).await,
             Route::Pulse => Ok(self.pulse(query)),
-            Route::Seal => self.seal(body::required(headers, body).await?).await,
+            Route::Seal => self.seal(required(body).await?).await,
             // Has no effect, as in Patroni outside its own tests.
             Route::Sigterm => Ok(Answer::text(202, "shutdown scheduled")),
-            Route::Multi => self.citus(body::required(headers, body).await?).await,
+            Route::Multi => self.citus(required(body).await?).await,
             Route::DeleteRestart => self.delete_restart().await,
             Route::DeleteSwitchover => self.delete_switchover().await,
             Route::Unsupported => Err(Answer::Page(ErrorPage::UnsupportedMethod(
@@ -290,30 +281,15 @@ impl Api {
     }
 
     fn settings(&self) -> Arc<Settings> {
-        Arc::clone(
-            &self
-                .reloadable
-                .read()
-                .unwrap_or_else(PoisonError::into_inner)
-                .settings,
-        )
+        Arc::clone(&self.reloadable.read().settings)
     }
 
     fn peers(&self) -> HttpClient {
-        self.reloadable
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .peers
-            .clone()
+        self.reloadable.read().peers.clone()
     }
 
     fn change(&self, change: impl FnOnce(&mut Reloadable)) {
-        change(
-            &mut self
-                .reloadable
-                .write()
-                .unwrap_or_else(PoisonError::into_inner),
-        );
+        change(&mut self.reloadable.write());
     }
 
     /// Returns the deadline for a store request that starts now.
@@ -339,14 +315,10 @@ impl Api {
 
     /// Returns the dynamic configuration of `cluster`, or the last known one if it has none.
     fn global_of(&self, cluster: &Cluster) -> GlobalConfig {
+        let last = &self.published().global;
         match &cluster.config {
-            Some(config) => {
-                self.published()
-                    .global
-                    .followed_by(&config.value, self.limits)
-                    .0
-            }
-            None => (*self.published().global).clone(),
+            Some(config) => last.followed_by(&config.value, self.limits).0,
+            None => (**last).clone(),
         }
     }
 

@@ -35,19 +35,15 @@ impl Api {
     pub(super) async fn reinitialize(&self, body: Map<String, Value>) -> Result<Answer, Answer> {
         let flag = |key: &str| body.get(key).and_then(parse_bool).unwrap_or(false);
         let (force, from_leader) = (flag("force"), flag("from_leader"));
-        Ok(
-            match self
-                .ask(|reply| Request::Reinitialize {
-                    force,
-                    from_leader,
-                    reply,
-                })
-                .await?
-            {
-                Ok(()) => Answer::text(200, "reinitialize started"),
-                Err(text) => Answer::text(503, text),
-            },
-        )
+        let request = |reply| Request::Reinitialize {
+            force,
+            from_leader,
+            reply,
+        };
+        match self.ask(request).await? {
+            Ok(()) => Ok(Answer::text(200, "reinitialize started")),
+            Err(text) => Err(Answer::text(503, text)),
+        }
     }
 
     /// Another synchronous standby asks this one to refuse the leader's WAL.

@@ -1,6 +1,6 @@
 //! Read-only endpoints: status, health checks, metrics, and cluster documents.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -242,10 +242,7 @@ impl Api {
 
     /// Requests a new observation, at most once for each `observed_at`.
     fn refresh(&self, observed_at: Instant) {
-        let mut refreshed = self
-            .refreshed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut refreshed = self.refreshed.lock();
         if *refreshed != Some(observed_at) {
             let (reply, _) = oneshot::channel();
             // If the channel is full, a later caller waits for the observation instead.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use primacy_config::scalar::{parse_int_in, python_str};
-use primacy_model::ScheduledRestart;
+use primacy_model::{ScheduledRestart, parse_server_version};
 use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
 
@@ -68,7 +68,7 @@ impl RestartRequest {
                             format!("postgres_version is {}, not a string", python_str(value));
                         return Err(Answer::Dropped(text));
                     };
-                    match version(text) {
+                    match parse_server_version(text) {
                         Ok(number) => requested.filters.below_version = Some(number),
                         Err(text) => return refuse(text),
                     }
@@ -89,29 +89,6 @@ impl RestartRequest {
         }
         Ok(requested)
     }
-}
-
-/// `15.4` is 150004, `9.6.3` is 90603.
-fn version(text: &str) -> Result<u32, String> {
-    let parts: Option<Vec<u32>> = text
-        .split('.')
-        .map(|part| part.trim().parse().ok())
-        .collect();
-    let number = |major: u32, minor: u32, patch: u32| {
-        major
-            .checked_mul(10_000)?
-            .checked_add(minor.checked_mul(100)?)?
-            .checked_add(patch)
-    };
-    let number = match parts.as_deref() {
-        None => return Err(format!("Invalid PostgreSQL version: {text}")),
-        Some(&[major, minor]) if major >= 10 => number(major, 0, minor),
-        Some(&[major, minor, patch]) => number(major, minor, patch),
-        Some(_) => None,
-    };
-    number.ok_or_else(|| {
-        format!("Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: {text}")
-    })
 }
 
 impl Api {
@@ -152,15 +129,11 @@ impl Api {
     }
 
     pub(super) async fn delete_restart(&self) -> Result<Answer, Answer> {
-        Ok(
-            match self
-                .ask(|reply| Request::DeleteScheduledRestart { reply })
-                .await?
-            {
-                true => Answer::text(200, "scheduled restart deleted"),
-                false => Answer::text(404, "no restarts are scheduled"),
-            },
-        )
+        let request = |reply| Request::DeleteScheduledRestart { reply };
+        match self.ask(request).await? {
+            true => Ok(Answer::text(200, "scheduled restart deleted")),
+            false => Err(Answer::text(404, "no restarts are scheduled")),
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use primacy_model::{
     Lsn, Observation, PATRONI_VERSION, Probes, Process, Readiness, ReplicationState, Role, State,
     Tags, Timeline, WalSender, WalStatus,
 };
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::logging::QueueStatus;
@@ -130,91 +130,49 @@ impl<'a> Status<'a> {
     }
 
     pub(crate) fn to_json(&self) -> Value {
-        let published = self.published;
-        let mut map = Map::new();
-        let mut put = |key: &str, value: Option<Value>| {
-            if let Some(value) = value {
-                map.insert(key.to_owned(), value);
-            }
-        };
-        let flag = |set: bool| set.then_some(Value::Bool(true));
-
-        put("state", Some(json!(self.state)));
-        put(
-            "postmaster_start_time",
-            self.wal.and_then(start_time).map(Value::String),
-        );
-        put("role", Some(json!(self.role.as_str())));
-        put(
-            "server_version",
-            self.wal.map(|wal| json!(wal.server_version)),
-        );
-        put("xlog", self.wal.map(|wal| self.positions(wal)));
-        put(
-            "quorum_standby",
-            flag(self.standby == Some(Standby::Quorum)),
-        );
-        put(
-            "sync_standby",
-            flag(self.standby == Some(Standby::Synchronous)),
-        );
-        put("timeline", self.wal.map(|_| json!(self.timeline)));
-        put(
-            "replication_state",
-            self.replication_state.map(|state| json!(state.as_str())),
-        );
-        put(
-            "replication",
-            self.wal.and_then(|wal| senders(&wal.senders)),
-        );
-        put("pause", flag(published.global.pause));
-        put("cluster_unlocked", flag(self.is_unlocked()));
-        put("failsafe_mode_is_active", flag(self.is_failsafe_active()));
-        put("dcs_last_seen", Some(json!(published.dcs_last_seen)));
-        put("tags", (!self.tags.is_empty()).then(|| self.tags.to_json()));
-        put(
-            "database_system_identifier",
-            self.system_identifier().map(|id| json!(id)),
-        );
-        put("pending_restart", flag(published.pending_restart.is_some()));
-        put(
-            "pending_restart_reason",
-            published
-                .pending_restart
-                .as_ref()
-                .map(|pending| pending.to_json()),
-        );
-        put(
-            "patroni",
-            Some(json!({
-                "version": PATRONI_VERSION,
-                "scope": published.scope,
-                "name": published.name,
-            })),
-        );
-        put(
-            "scheduled_restart",
-            published.scheduled_restart.as_ref().map(|restart| {
-                let mut restart = restart.clone();
-                restart.postmaster_start_time = None;
-                restart.to_json()
-            }),
-        );
-        put("watchdog_failed", flag(published.watchdog_failed));
-        // Only in Primacy. Patroni's members and clients ignore these fields.
-        put("hang", hang(&self.probes));
-        put("fence", published.fence.map(|fence| json!(fence)));
-        put("sealed", published.sealed.map(|version| json!(version.0)));
-        let problems = &published.diagnosis.problems;
-        put("problems", (!problems.is_empty()).then(|| json!(problems)));
-        if self.log.queued > 2 {
-            put("logger_queue_size", Some(json!(self.log.queued)));
-            put(
-                "logger_records_lost",
-                (self.log.lost > 0).then(|| json!(self.log.lost)),
-            );
+        let (published, wal) = (self.published, self.wal);
+        let flag = |is_set: bool| is_set.then_some(true);
+        let (pending, problems) = (&published.pending_restart, &published.diagnosis.problems);
+        let scheduled = published.scheduled_restart.clone().map(|mut restart| {
+            restart.postmaster_start_time = None;
+            restart.to_json()
+        });
+        let log = Some(self.log).filter(|log| log.queued > 2);
+        let mut document = json!({
+            "state": self.state,
+            "postmaster_start_time": wal.and_then(start_time),
+            "role": self.role.as_str(),
+            "server_version": wal.map(|wal| wal.server_version),
+            "xlog": wal.map(|wal| self.positions(wal)),
+            "quorum_standby": flag(self.standby == Some(Standby::Quorum)),
+            "sync_standby": flag(self.standby == Some(Standby::Synchronous)),
+            "timeline": self.timeline,
+            "replication_state": self.replication_state.map(ReplicationState::as_str),
+            "replication": wal.and_then(|wal| senders(&wal.senders)),
+            "pause": flag(published.global.pause),
+            "cluster_unlocked": flag(self.is_unlocked()),
+            "failsafe_mode_is_active": flag(self.is_failsafe_active()),
+            "dcs_last_seen": published.dcs_last_seen,
+            "tags": (!self.tags.is_empty()).then(|| self.tags.to_json()),
+            "database_system_identifier": self.system_identifier(),
+            "pending_restart": flag(pending.is_some()),
+            "pending_restart_reason": pending.as_ref().map(|pending| pending.to_json()),
+            "patroni": {"version": PATRONI_VERSION, "scope": published.scope, "name": published.name},
+            "scheduled_restart": scheduled,
+            "watchdog_failed": flag(published.watchdog_failed),
+            // Only in Primacy. Patroni's members and clients ignore these four fields.
+            "hang": hang(&self.probes),
+            "fence": published.fence,
+            "sealed": published.sealed.map(|version| version.0),
+            "problems": (!problems.is_empty()).then_some(problems),
+            "logger_queue_size": log.map(|log| log.queued),
+            "logger_records_lost": log.map(|log| log.lost).filter(|lost| *lost > 0),
+        });
+        if let Value::Object(fields) = &mut document {
+            // A server that responds has a timeline, even if it is unknown.
+            fields.retain(|name, value| !value.is_null() || (name == "timeline" && wal.is_some()));
         }
-        Value::Object(map)
+        document
     }
 
     fn positions(&self, wal: &WalStatus) -> Value {

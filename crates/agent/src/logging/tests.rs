@@ -154,7 +154,7 @@ fn a_full_queue_loses_records_instead_of_blocking() {
     };
     let (layer, logging) = Logging::new(&section, 0o022).unwrap();
     let output = Arc::clone(&logging.shared.output);
-    let held = output.write().unwrap();
+    let held = output.write();
     let subscriber = tracing::Dispatch::new(tracing_subscriber::registry().with(layer));
     tracing::dispatcher::with_default(&subscriber, || {
         for number in 0..100 {

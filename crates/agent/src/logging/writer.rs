@@ -1,10 +1,11 @@
 //! The writer thread, which also suppresses repetitive lines.
 
 use std::io::{self, Write};
+use std::sync::Arc;
 use std::sync::mpsc::Receiver;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use jiff::tz::TimeZone;
+use parking_lot::{Mutex, RwLock};
 use primacy_config::local::Log;
 
 use super::file::RotatedFile;
@@ -43,10 +44,7 @@ impl Output {
             let _ = io::stderr().write_all(line.as_bytes());
             return;
         };
-        let written = file
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .write(&line);
+        let written = file.lock().write(&line);
         if let Err(error) = written {
             let _ = write!(io::stderr(), "cannot write the log file ({error}): {line}");
         }
@@ -57,7 +55,7 @@ impl Output {
 pub(super) fn run(records: &Receiver<Record>, output: &RwLock<Arc<Output>>, done: impl Fn()) {
     let mut repetition = Repetition::default();
     while let Ok(record) = records.recv() {
-        let output = Arc::clone(&output.read().unwrap_or_else(PoisonError::into_inner));
+        let output = Arc::clone(&output.read());
         for record in repetition.sift(record, &output) {
             output.write(&record);
         }

@@ -11,7 +11,6 @@ use primacy_dcs::Store;
 use primacy_model::{
     JournalRecord, Member, PostmasterIdentity, Problem, ProblemKind, Severity, State,
 };
-use primacy_net::{Bytes, HeaderMap, Method};
 use primacy_postgres::{LoginRole, Server, Survey};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
@@ -386,13 +385,7 @@ async fn clock_offset_to(leader: &Member, effective: &Effective) -> Option<i64> 
         settings::peer_client(&effective.local),
         format!("{base}/history"),
     );
-    let response = client.request(
-        Method::GET,
-        &url,
-        HeaderMap::new(),
-        Bytes::new(),
-        deadline(),
-    );
+    let response = client.get(&url, deadline());
     let theirs = response.await.ok()?.date()?;
     Some(Timestamp::now().as_second() - theirs.as_second())
 }

@@ -8,7 +8,7 @@ use primacy_ha::{
     Moment, StoreStep, Upstream, shares_slot,
 };
 use primacy_leases::Publication;
-use primacy_model::{JournalKind, MemberName, Role, State};
+use primacy_model::{JournalKind, MemberName, Role, State, chain};
 use primacy_postgres::{Callback, ObserveOptions, WalMarker, kill_now};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -20,14 +20,13 @@ use super::requests::Reply;
 use super::{OBSERVATION_TIMEOUT, SYNCHRONOUS_STANDBY_NAMES, Shell};
 use crate::citus::CoordinatorClient;
 use crate::consul_service::Registration;
-use crate::errors::chain;
 use crate::jobs::{self, JobContext};
 use crate::logging::OUTCOME;
 use crate::peers::ask_members;
 use crate::steps::{self, StepContext};
 use crate::upstream::RecoveryContext;
 use crate::watchdog::{self};
-use crate::{clock, failsafe, pulse, settings, slots};
+use crate::{clock, failsafe, pulse, slots};
 
 impl Shell {
     pub(super) fn perform(&mut self, action: Action) {
@@ -342,7 +341,7 @@ impl Shell {
             lease: self.guards.lease.subscribe(),
             recovery: self.recovery_context(),
             retry_timeout: self.machine.global().retry_timeout,
-            custom_bootstrap: settings::custom_bootstrap(effective),
+            custom_bootstrap: bootstrap.and_then(|section| section.method.clone()),
             bootstrap_pg_hba: bootstrap
                 .map(|section| section.pg_hba.clone())
                 .unwrap_or_default(),

@@ -1,13 +1,13 @@
 //! Applies a changed configuration to the machine and to PostgreSQL's files.
 
 use primacy_config::parameters::Managed;
+use primacy_dcs::Credentials;
 use primacy_ha::Event;
-use primacy_model::{Process, Role};
+use primacy_model::{Process, Role, chain};
 
 use super::{Reread, SYNCHRONOUS_STANDBY_NAMES, Shell};
 use crate::configuration::{apply_deadline, apply_to_running, cache, restore_agent_access};
-use crate::errors::chain;
-use crate::{reconfigure, settings, stores};
+use crate::{reconfigure, settings};
 
 impl Shell {
     /// Schedules the role-specific settings after a change of the role.
@@ -65,7 +65,7 @@ impl Shell {
                 self.store
                     .client
                     .store()
-                    .authenticate_as(stores::user(&local.dcs));
+                    .authenticate_as(Credentials::of(&local.dcs));
                 // First, since it decides where PostgreSQL is found meanwhile.
                 self.take_settings(self.settings(None));
                 self.configure_machine();

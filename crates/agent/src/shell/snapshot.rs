@@ -34,7 +34,6 @@ impl Shell {
                 name: effective.local.name.clone(),
                 view,
                 view_until,
-                dynamic: Arc::new(effective.dynamic.clone()),
                 global: Arc::new(global.clone()),
                 failsafe_map,
                 state: memory.state,
@@ -53,7 +52,6 @@ impl Shell {
                 pending_restart: memory.pending_restart.clone(),
                 scheduled_restart: memory.scheduled_restart.clone(),
                 job: machine.job().map(|job| job.job.name()),
-                job_progress: machine.job().and_then(|job| job.progress.clone()),
                 watchdog_failed: machine.watchdog_failed(clock::now()),
                 fence: memory.fence.published_name(),
                 sealed: memory.seal.seal.as_ref().map(|seal| seal.version),
@@ -61,7 +59,6 @@ impl Shell {
                 seal_counts: memory.seal.counts,
                 next_pass: clock::instant(machine.next_regular_pass()),
                 postmaster_alive: self.observations.last.process.is_alive(),
-                outcome: machine.outcome().to_owned(),
                 failures: self.failures.clone(),
                 diagnosis: Arc::clone(&self.diagnosis),
             }));

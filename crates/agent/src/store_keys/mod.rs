@@ -3,15 +3,14 @@
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use primacy_dcs::{ClusterStore, Expected, Mirror, Outcome, StoreError, Takeover, WatchEvent};
 use primacy_leases::{KeyError, KeyWrite, Keys, Leases, MissingLeaderKey, Renewal};
-use primacy_model::{Cluster, MemberName, Session, Version};
+use primacy_model::{Cluster, MemberName, Session, Version, chain};
 use tokio::time::Instant;
-
-use crate::errors::chain;
 
 /// One member's access to the keys of its cluster.
 pub struct StoreKeys {
@@ -33,11 +32,7 @@ impl StoreKeys {
 
     /// Applies an event of the watch to the mirror.
     pub fn watched(&self, event: WatchEvent) {
-        self.mirror().take(event);
-    }
-
-    fn mirror(&self) -> MutexGuard<'_, Mirror> {
-        self.mirror.lock().unwrap_or_else(PoisonError::into_inner)
+        self.mirror.lock().take(event);
     }
 }
 
@@ -55,11 +50,11 @@ impl Keys for StoreKeys {
     }
 
     fn mirrored_revision(&self) -> Option<Version> {
-        self.mirror().revision()
+        self.mirror.lock().revision()
     }
 
     fn mirrored_cluster(&self) -> Option<(Cluster, Version)> {
-        let mirror = self.mirror();
+        let mirror = self.mirror.lock();
         mirror.cluster().zip(mirror.revision())
     }
 
@@ -83,7 +78,7 @@ impl Keys for StoreKeys {
     ) -> Result<Renewal, KeyError> {
         let (store, name) = (&self.store, &self.name);
         let holds = |revision| {
-            let mirror = self.mirror();
+            let mirror = self.mirror.lock();
             mirror.revision() == Some(revision) && mirror.is_led_by(name, lease)
         };
         renewal(match missing {

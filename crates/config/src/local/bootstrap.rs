@@ -1,7 +1,9 @@
-use super::ToolOptions;
+use primacy_model::{CustomBootstrap, ToolOptions};
+
+use super::tool_options;
 use crate::scalar::python_str;
 use crate::section::Section;
-use crate::{ConfigError, GucMap, Map};
+use crate::{ConfigError, Map};
 
 /// The `bootstrap` section.
 #[derive(Clone, Debug, PartialEq, Default)]
@@ -9,30 +11,13 @@ pub struct Bootstrap {
     /// The dynamic configuration of the new cluster.
     pub dcs: Map,
     /// The custom method to use; `None`: initdb.
-    pub method: Option<BootstrapMethod>,
+    pub method: Option<CustomBootstrap>,
     /// Options of initdb. A problem among them aborts the bootstrap.
     pub initdb: ToolOptions,
     /// Command run on the new primary.
     pub post_bootstrap: Option<String>,
     /// Lines appended to `pg_hba.conf` when nothing else manages it.
     pub pg_hba: Vec<String>,
-}
-
-/// A custom bootstrap method, `bootstrap.<name>`.
-#[derive(Clone, Debug, PartialEq)]
-pub struct BootstrapMethod {
-    /// Name of its section.
-    pub name: String,
-    /// Command; exit code 0 is success.
-    pub command: String,
-    /// Do not pass `--scope` and `--datadir`.
-    pub no_params: bool,
-    /// Keep the recovery settings that the command produced.
-    pub keep_existing_recovery_conf: bool,
-    /// Recovery settings written before the start.
-    pub recovery_conf: Option<GucMap>,
-    /// Further arguments, `--<name>=<value>`, in order.
-    pub arguments: Vec<(String, String)>,
 }
 
 /// Settings of a method that are not passed on.
@@ -54,7 +39,7 @@ impl Bootstrap {
             return Ok(None);
         }
         let method = match section.text("method")? {
-            Some(name) if name != "initdb" => BootstrapMethod::parse(&name, section)?,
+            Some(name) if name != "initdb" => custom_method(&name, section)?,
             _ => None,
         };
         let post_bootstrap = match section.text("post_bootstrap")? {
@@ -64,39 +49,37 @@ impl Bootstrap {
         Ok(Some(Bootstrap {
             dcs: section.object("dcs")?.into_owned(),
             method,
-            initdb: ToolOptions::parse("initdb", section.get("initdb")),
+            initdb: tool_options::parse("initdb", section.get("initdb")),
             post_bootstrap,
             pg_hba: section.lines("pg_hba")?.unwrap_or_default(),
         }))
     }
 }
 
-impl BootstrapMethod {
-    /// Returns `None`, which selects initdb, unless the method's section exists and has a command.
-    fn parse(name: &str, bootstrap: Section<'_>) -> Result<Option<Self>, ConfigError> {
-        let path = bootstrap.key(name);
-        let Some(section) = Section::of(&path, bootstrap.map(), name)? else {
-            return Ok(None);
-        };
-        let Some(command) = section.text("command")? else {
-            return Ok(None);
-        };
-        let recovery_conf = match section.get("recovery_conf") {
-            Some(_) => Some(section.gucs("recovery_conf")?),
-            None => None,
-        };
-        Ok(Some(BootstrapMethod {
-            name: name.to_owned(),
-            command,
-            no_params: section.truthy("no_params"),
-            keep_existing_recovery_conf: section.truthy("keep_existing_recovery_conf"),
-            recovery_conf,
-            arguments: section
-                .map()
-                .iter()
-                .filter(|(name, _)| !RESERVED.contains(&name.as_str()))
-                .map(|(name, value)| (name.clone(), python_str(value)))
-                .collect(),
-        }))
-    }
+/// Returns `None`, which selects initdb, unless the method's section exists and has a command.
+fn custom_method(
+    name: &str,
+    bootstrap: Section<'_>,
+) -> Result<Option<CustomBootstrap>, ConfigError> {
+    let path = bootstrap.key(name);
+    let Some(section) = Section::of(&path, bootstrap.map(), name)? else {
+        return Ok(None);
+    };
+    let Some(command) = section.text("command")? else {
+        return Ok(None);
+    };
+    let settings = section.gucs("recovery_conf")?;
+    let settings = settings.iter().map(|(k, v)| (k.to_owned(), python_str(v)));
+    Ok(Some(CustomBootstrap {
+        command,
+        no_params: section.truthy("no_params"),
+        keep_existing_recovery_conf: section.truthy("keep_existing_recovery_conf"),
+        recovery_conf: section.get("recovery_conf").map(|_| settings.collect()),
+        arguments: section
+            .map()
+            .iter()
+            .filter(|(name, _)| !RESERVED.contains(&name.as_str()))
+            .map(|(name, value)| (name.clone(), python_str(value)))
+            .collect(),
+    }))
 }

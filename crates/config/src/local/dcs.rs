@@ -115,7 +115,7 @@ impl DcsSection {
     ///
     /// # Errors
     /// No store is configured, or the chosen section cannot be used.
-    pub(crate) fn parse(root: &Map) -> Result<DcsSection, ConfigError> {
+    pub fn parse(root: &Map) -> Result<DcsSection, ConfigError> {
         let name = STORES
             .into_iter()
             .find(|name| root.contains_key(*name))

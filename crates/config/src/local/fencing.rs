@@ -36,15 +36,14 @@ impl Fencing {
 }
 
 fn mode(section: &Section<'_>, key: &str) -> Result<Option<FencingMode>, ConfigError> {
-    let Some(value) = section.get(key) else {
-        return Ok(None);
-    };
-    let word = value.as_str().map(str::to_ascii_lowercase);
-    match (word.as_deref(), value) {
-        (Some("automatic"), _) => Ok(Some(FencingMode::Automatic)),
-        (Some("required"), _) => Ok(Some(FencingMode::Required)),
-        // YAML reads `off` as a boolean.
-        (Some("off"), _) | (None, Value::Bool(false)) => Ok(Some(FencingMode::Off)),
-        _ => Err(section.invalid(key, value, "automatic, required or off")),
-    }
+    section.parsed(key, "automatic, required or off", |value| {
+        let word = value.as_str().map(str::to_ascii_lowercase);
+        match (word.as_deref(), value) {
+            (Some("automatic"), _) => Some(FencingMode::Automatic),
+            (Some("required"), _) => Some(FencingMode::Required),
+            // YAML reads `off` as a boolean.
+            (Some("off"), _) | (None, Value::Bool(false)) => Some(FencingMode::Off),
+            _ => None,
+        }
+    })
 }

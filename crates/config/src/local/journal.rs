@@ -35,14 +35,10 @@ impl Journal {
 }
 
 fn size(section: &Section<'_>, key: &str) -> Result<Option<u64>, ConfigError> {
-    let Some(value) = section.get(key) else {
-        return Ok(None);
-    };
-    let bytes = parse_int_in(value, Some("B")).and_then(|bytes| u64::try_from(bytes).ok());
-    match bytes.filter(|bytes| *bytes >= SIZE_MIN) {
-        Some(bytes) => Ok(Some(bytes)),
-        None => Err(section.invalid(key, value, "bytes, at least 64kB, such as 8MB")),
-    }
+    section.parsed(key, "bytes, at least 64kB, such as 8MB", |value| {
+        let bytes = u64::try_from(parse_int_in(value, Some("B"))?).ok()?;
+        (bytes >= SIZE_MIN).then_some(bytes)
+    })
 }
 
 #[cfg(test)]

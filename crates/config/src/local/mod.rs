@@ -16,7 +16,7 @@ mod zookeeper;
 use primacy_model::{CitusGroup, MemberName, Tags};
 use serde_json::Value;
 
-pub use bootstrap::{Bootstrap, BootstrapMethod};
+pub use bootstrap::Bootstrap;
 pub use consul::{ConsulSection, ServiceSettings};
 pub use dcs::STORES;
 pub use dcs::{DcsSection, EtcdSection, RaftSection, RaftTimings, RaftTls};
@@ -24,11 +24,8 @@ pub use fencing::{Fencing, FencingMode};
 pub use journal::Journal;
 pub use kubernetes::{KubernetesPort, KubernetesSection};
 pub use log::{Log, LogFormat, LogType};
-pub use postgresql::{
-    Authentication, Callbacks, Credentials, Postgresql, ReplicaMethod, RoleOverride,
-};
+pub use postgresql::{Authentication, Credentials, Postgresql, RoleOverride};
 pub use restapi::{BasicAuth, Ctl, RestApi, ServerTokens, VerifyClient};
-pub use tool_options::{ToolOption, ToolOptions};
 pub use watchdog::{Watchdog, WatchdogMode};
 pub use zookeeper::{ZookeeperAcl, ZookeeperSection, ZookeeperServers};
 
@@ -75,15 +72,8 @@ pub struct Citus {
     pub database: String,
 }
 
-impl LocalConfig {
-    /// `/<namespace>/<scope>` with repeated slashes collapsed: the prefix of every key of this cluster.
-    pub fn dcs_path(&self) -> String {
-        dcs_path(&self.namespace, &self.scope)
-    }
-}
-
-/// The placeholder in `synchronous_standby_names` while strict mode has no standby. No member may have this name.
-const RESERVED_NAME: &str = "__patroni_strict_sync_replica_placeholder__";
+/// The value of `synchronous_standby_names` that blocks commits while strict mode has no synchronous standby. No member may have this name.
+pub const STRICT_PLACEHOLDER: &str = "__patroni_strict_sync_replica_placeholder__";
 
 impl LocalConfig {
     /// Reads the effective tree.
@@ -93,8 +83,8 @@ impl LocalConfig {
     ) -> Result<LocalConfig, ConfigError> {
         let section = Section::new("", root);
         let name = section.required("name", "Give this member a name, unique in its cluster")?;
-        if name == RESERVED_NAME {
-            return Err(ConfigError::ReservedName(RESERVED_NAME));
+        if name == STRICT_PLACEHOLDER {
+            return Err(ConfigError::ReservedName(STRICT_PLACEHOLDER));
         }
         let empty = Value::Null;
         Ok(LocalConfig {

@@ -2,9 +2,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indexmap::IndexMap;
-use primacy_model::Role;
+use primacy_model::{Callbacks, ReplicaMethod, Role, ToolOptions};
 
-use super::ToolOptions;
+use super::tool_options;
 use crate::scalar::{parse_real, python_str, truthy};
 use crate::section::Section;
 use crate::settings;
@@ -28,7 +28,7 @@ pub struct Postgresql {
     pub database: String,
     /// Directory of the executables; `None`: `$PATH`.
     pub bin_dir: Option<PathBuf>,
-    /// Alternative names of executables; see [`Postgresql::binary`].
+    /// Alternative names of executables.
     pub bin_name: IndexMap<String, String>,
     pub authentication: Authentication,
     /// Kerberos service name.
@@ -78,18 +78,6 @@ pub struct Postgresql {
     pub before_stop: Option<String>,
 }
 
-impl Postgresql {
-    /// Path of an executable, one of `pg_ctl initdb pg_controldata pg_basebackup postgres pg_isready
-    /// pg_rewind`.
-    pub fn binary(&self, name: &str) -> PathBuf {
-        let file = self.bin_name.get(name).map_or(name, String::as_str);
-        match &self.bin_dir {
-            Some(dir) => dir.join(file),
-            None => PathBuf::from(file),
-        }
-    }
-}
-
 /// The settings that apply only in one role.
 #[derive(Clone, Debug, PartialEq, Default)]
 pub struct RoleOverride {
@@ -121,31 +109,6 @@ pub struct Credentials {
     /// TLS and other libpq settings by name: `sslmode sslcert sslkey sslpassword sslrootcert sslcrl
     /// sslcrldir gssencmode channel_binding sslnegotiation`.
     pub settings: IndexMap<String, Secret>,
-}
-
-/// `postgresql.callbacks`: commands.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Callbacks {
-    pub on_start: Option<String>,
-    pub on_stop: Option<String>,
-    pub on_restart: Option<String>,
-    pub on_reload: Option<String>,
-    pub on_role_change: Option<String>,
-}
-
-/// A section that describes how to create a replica.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplicaMethod {
-    /// Command; the method's name when not configured.
-    pub command: String,
-    /// Do not add `--scope --role --datadir --connstring`.
-    pub no_params: bool,
-    /// Works without a member to copy from.
-    pub no_leader: bool,
-    /// Do not empty the data directory.
-    pub keep_data: bool,
-    /// Arguments passed as `--<name>=<value>`, in order.
-    pub arguments: Vec<(String, String)>,
 }
 
 impl Postgresql {
@@ -203,11 +166,11 @@ impl Postgresql {
             authentication: Authentication::parse(section)?,
             krbsrvname: section.text("krbsrvname")?,
             pgpass: path("pgpass")?,
-            callbacks: Callbacks::parse(section)?,
+            callbacks: callbacks(section)?,
             replica_methods: replica_methods(root, section, &create_replica_methods)?,
             create_replica_methods,
-            basebackup: ToolOptions::parse("basebackup", section.get("basebackup")),
-            rewind: ToolOptions::parse("rewind", section.get("rewind")),
+            basebackup: tool_options::parse("basebackup", section.get("basebackup")),
+            rewind: tool_options::parse("rewind", section.get("rewind")),
             parameters: section.gucs("parameters")?,
             pg_hba: section.lines("pg_hba")?,
             pg_ident: section.lines("pg_ident")?,
@@ -295,6 +258,7 @@ fn replica_methods(
                 && !(no_params && ["no_params", "no_leader", "keep_data"].contains(&key))
         };
         let method = ReplicaMethod {
+            name: name.clone(),
             command: settings
                 .get("command")
                 .map_or_else(|| name.clone(), python_str),
@@ -348,17 +312,15 @@ impl Authentication {
     }
 }
 
-impl Callbacks {
-    fn parse(section: Section<'_>) -> Result<Callbacks, ConfigError> {
-        let Some(section) = Section::of("postgresql.callbacks", section.map(), "callbacks")? else {
-            return Ok(Callbacks::default());
-        };
-        Ok(Callbacks {
-            on_start: section.text("on_start")?,
-            on_stop: section.text("on_stop")?,
-            on_restart: section.text("on_restart")?,
-            on_reload: section.text("on_reload")?,
-            on_role_change: section.text("on_role_change")?,
-        })
-    }
+fn callbacks(section: Section<'_>) -> Result<Callbacks, ConfigError> {
+    let Some(section) = Section::of("postgresql.callbacks", section.map(), "callbacks")? else {
+        return Ok(Callbacks::default());
+    };
+    Ok(Callbacks {
+        on_start: section.text("on_start")?,
+        on_stop: section.text("on_stop")?,
+        on_restart: section.text("on_restart")?,
+        on_reload: section.text("on_reload")?,
+        on_role_change: section.text("on_role_change")?,
+    })
 }

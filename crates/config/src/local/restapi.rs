@@ -106,22 +106,13 @@ impl RestApi {
         let section = Section::of("restapi", root, "restapi")?
             .ok_or_else(|| ConfigError::missing("restapi", NO_LISTEN))?;
         let listen = section.required("listen", NO_LISTEN)?;
-        let listen = HostPort::parse_with_port("restapi.listen", &listen).map_err(|error| {
-            match error {
-                ConfigError::Invalid {
-                    key,
-                    found,
-                    expected,
-                } => ConfigError::Invalid {
-                    key,
-                    found,
-                    expected: format!(
-                        "{expected}. Invalid \"restapi\" config: expected <HOST>:<PORT> for \"listen\", but got \"{listen}\""
-                    ),
-                },
-                other => other,
-            }
-        })?;
+        let listen = HostPort::parse_with_port("restapi.listen", &listen).map_err(|mut error| {
+ if let ConfigError::Invalid { expected, .. } = &mut error {
+ *expected += &format!(". Invalid \"restapi\" config: expected <HOST>:<PORT> for \"listen\", but got \"{listen}\"");
+ }
+ error
+ })?;
+        let word = |key| Ok::<_, ConfigError>(section.text(key)?.map(|it| it.to_lowercase()));
         let connect_address = match section.text("connect_address")? {
             Some(text) => HostPort::parse("restapi.connect_address", &text, 0)?,
             None => listen.clone(),
@@ -135,11 +126,7 @@ impl RestApi {
             keyfile_password: section.secret("keyfile_password")?,
             cafile: section.text("cafile")?,
             ciphers: section.text("ciphers")?,
-            verify_client: match section
-                .text("verify_client")?
-                .map(|v| v.to_lowercase())
-                .as_deref()
-            {
+            verify_client: match word("verify_client")?.as_deref() {
                 Some("optional") => VerifyClient::Optional,
                 Some("required") => VerifyClient::Required,
                 _ => VerifyClient::None,
@@ -148,11 +135,7 @@ impl RestApi {
             allowlist_include_members: section.bool("allowlist_include_members")?,
             http_extra_headers: section.table("http_extra_headers")?,
             https_extra_headers: section.table("https_extra_headers")?,
-            server_tokens: match section
-                .text("server_tokens")?
-                .map(|v| v.to_lowercase())
-                .as_deref()
-            {
+            server_tokens: match word("server_tokens")?.as_deref() {
                 Some("minimal") => ServerTokens::Minimal,
                 Some("productonly") => ServerTokens::ProductOnly,
                 _ => ServerTokens::Original,

@@ -1,89 +1,50 @@
+use itertools::Itertools;
+use primacy_model::ToolOptions;
 use serde_json::Value;
 
 use crate::scalar::{python_repr, python_str, truthy};
 
-/// Options for a PostgreSQL tool.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct ToolOptions {
-    /// The accepted options, in order.
-    pub options: Vec<ToolOption>,
-    /// Error messages for the rejected options.
-    pub problems: Vec<String>,
-}
-
-/// `--name` or `--name=value`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ToolOption {
-    /// Without the dashes.
-    pub name: String,
-    /// Unquoted.
-    pub value: Option<String>,
-}
-
-impl ToolOption {
-    /// As a command line argument.
-    pub fn argument(&self) -> String {
-        match &self.value {
-            Some(value) => format!("--{}={value}", self.name),
-            None => format!("--{}", self.name),
-        }
+/// Reads the options of a tool. `tool` is the key of the section: `initdb`, `basebackup`, or `rewind`.
+pub(crate) fn parse(tool: &str, value: Option<&Value>) -> ToolOptions {
+    let options = match value.filter(|value| truthy(value)) {
+        None => Vec::new(),
+        Some(Value::Object(options)) => options
+            .iter()
+            .filter(|(name, value)| !name.is_empty() && truthy(value))
+            .map(|(name, value)| argument(tool, name, Some(&python_str(value))))
+            .collect(),
+        Some(Value::Array(items)) => items.iter().map(|it| item(tool, it)).collect(),
+        Some(_) => vec![Err(format!("{tool} options must be a list or a mapping"))],
+    };
+    let (arguments, problems) = options.into_iter().partition_result();
+    ToolOptions {
+        arguments,
+        problems,
     }
 }
 
-impl ToolOptions {
-    /// `tool` is the key of the section, `initdb`, `basebackup` or `rewind`.
-    pub(crate) fn parse(tool: &str, value: Option<&Value>) -> ToolOptions {
-        let mut parsed = ToolOptions::default();
-        match value {
-            None => {}
-            Some(Value::Object(options)) => {
-                for (name, value) in options {
-                    if !name.is_empty() && truthy(value) {
-                        parsed.add(tool, name, Some(&python_str(value)));
-                    }
-                }
-            }
-            Some(Value::Array(items)) => {
-                for item in items {
-                    parsed.item(tool, item);
-                }
-            }
-            Some(value) if !truthy(value) => {}
-            Some(_) => {
-                parsed
-                    .problems
-                    .push(format!("{tool} options must be a list or a mapping"));
-            }
-        }
-        parsed
+fn item(tool: &str, item: &Value) -> Result<String, String> {
+    if let Value::String(name) = item {
+        return argument(tool, name, None);
     }
-
-    fn item(&mut self, tool: &str, item: &Value) {
-        if let Value::String(name) = item {
-            return self.add(tool, name, None);
-        }
-        if let Value::Object(pair) = item
-            && let (1, Some((name, Value::String(value)))) = (pair.len(), pair.iter().next())
-        {
-            return self.add(tool, name, Some(value));
-        }
-        self.problems.push(format!(
-            "{tool} option {} cannot be used: write it as text, or as one key with a text value",
-            python_repr(item)
-        ));
+    if let Value::Object(pair) = item
+        && let (1, Some((name, Value::String(value)))) = (pair.len(), pair.iter().next())
+    {
+        return argument(tool, name, Some(value));
     }
+    Err(format!(
+        "{tool} option {} cannot be used: write it as text, or as one key with a text value",
+        python_repr(item)
+    ))
+}
 
-    fn add(&mut self, tool: &str, name: &str, value: Option<&str>) {
-        if forbidden(tool).contains(&name) {
-            self.problems
-                .push(format!("{name} option for {tool} is not allowed"));
-        } else {
-            let value = value.map(unquoted);
-            self.options.push(ToolOption {
-                name: name.to_owned(),
-                value,
-            });
+fn argument(tool: &str, name: &str, value: Option<&str>) -> Result<String, String> {
+    match value {
+        _ if forbidden(tool).contains(&name) => {
+            Err(format!("{name} option for {tool} is not allowed"))
         }
+        Some(value) => Ok(format!("--{name}={}", unquoted(value))),
+        None => Ok(format!("--{name}")),
     }
 }
 
@@ -142,14 +103,14 @@ mod tests {
                     json!([{ *name: "x" }]),
                     json!({ *name: "x" }),
                 ] {
-                    let parsed = ToolOptions::parse(tool, Some(&value));
-                    assert_eq!(parsed.options, [], "{value}");
+                    let parsed = parse(tool, Some(&value));
+                    assert!(parsed.arguments.is_empty(), "{value}");
                     let expected = format!("{name} option for {tool} is not allowed");
                     assert_eq!(parsed.problems, [expected]);
                 }
             }
-            let other = ToolOptions::parse(tool, Some(&json!(["no-clean"])));
-            assert!(other.problems.is_empty() && other.options.len() == 1);
+            let other = parse(tool, Some(&json!(["no-clean"])));
+            assert!(other.problems.is_empty() && other.arguments.len() == 1);
         };
         compared(
             "initdb",
@@ -218,8 +179,8 @@ mod tests {
             ("rewind", json!("x"), vec![], 1),
             ("rewind", json!(null), vec![], 0),
         ] {
-            let parsed = ToolOptions::parse(tool, Some(&value));
-            let written: Vec<_> = parsed.options.iter().map(ToolOption::argument).collect();
+            let parsed = parse(tool, Some(&value));
+            let written: Vec<_> = parsed.arguments;
             assert_eq!(written, arguments, "{value}");
             assert_eq!(parsed.problems.len(), problems, "{:?}", parsed.problems);
         }

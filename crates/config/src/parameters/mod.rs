@@ -6,12 +6,14 @@ pub(crate) mod values;
 use std::collections::BTreeMap;
 
 use indexmap::IndexMap;
+use itertools::Itertools;
 use primacy_model::Role;
 
 use self::rules::Table;
 pub use self::values::is_recovery_parameter;
 use self::values::validated;
 use crate::command_line::{self, ENFORCED};
+pub use crate::local::STRICT_PLACEHOLDER;
 use crate::scalar::{parse_bool, parse_int, parse_int_in, python_str};
 use crate::{Effective, GucMap, SynchronousMode, Warning};
 
@@ -38,24 +40,6 @@ pub struct ServerParameters {
     /// Warnings about removed or clamped values.
     pub warnings: Vec<Warning>,
 }
-
-impl ServerParameters {
-    /// Overrides a parameter in the file, and on the command line if it appears there. Used for the minimums that the control file requires
-    /// of a standby, and for `hot_standby` during a bootstrap.
-    pub fn set(&mut self, name: &str, value: impl Into<String>) {
-        let value = value.into();
-        for (known, text) in &mut self.command_line {
-            if known == name {
-                text.clone_from(&value);
-            }
-        }
-        self.conf.insert(name.to_owned(), value);
-        self.conf.sort_keys();
-    }
-}
-
-/// The value of `synchronous_standby_names` that blocks commits while strict mode has no synchronous standby.
-pub const STRICT_PLACEHOLDER: &str = "__patroni_strict_sync_replica_placeholder__";
 
 /// Computes the parameters for a server. `server_version` has the format of `server_version_num`. `role` selects the role's overrides.
 pub fn server_parameters(
@@ -259,8 +243,8 @@ fn prepare_citus(parameters: &mut GucMap, effective: &Effective) {
         .split(',')
         .map(str::trim)
         .filter(|library| !library.is_empty() && *library != "citus");
-    let libraries: Vec<&str> = std::iter::once("citus").chain(others).collect();
-    parameters.insert("shared_preload_libraries", libraries.join(","));
+    let libraries = std::iter::once("citus").chain(others).join(",");
+    parameters.insert("shared_preload_libraries", libraries);
     let number = |name: &str| parameters.get(name).and_then(parse_int).unwrap_or(0);
     if number("max_prepared_transactions") == 0 {
         parameters.insert(

@@ -1,3 +1,4 @@
+use itertools::Itertools;
 use serde_json::Value;
 
 /// The text of a value as Python's `str()` gives it.
@@ -20,15 +21,15 @@ pub fn python_repr(value: &Value) -> String {
         },
         Value::String(text) => quoted(text),
         Value::Array(items) => {
-            let items: Vec<String> = items.iter().map(python_repr).collect();
-            format!("[{}]", items.join(", "))
+            let items = items.iter().map(python_repr).join(", ");
+            format!("[{items}]")
         }
         Value::Object(items) => {
-            let items: Vec<String> = items
+            let items = items
                 .iter()
                 .map(|(name, value)| format!("{}: {}", quoted(name), python_repr(value)))
-                .collect();
-            format!("{{{}}}", items.join(", "))
+                .join(", ");
+            format!("{{{items}}}")
         }
     }
 }
@@ -81,21 +82,10 @@ pub fn python_float(float: f64) -> String {
     format!("{mantissa}e{sign}{:02}", exponent.abs())
 }
 
-/// Returns Python's truth value: false for null, `false`, zero, and empty values. The string `"false"` is true.
-pub fn truthy(value: &Value) -> bool {
-    match value {
-        Value::Null => false,
-        Value::Bool(value) => *value,
-        Value::Number(number) => number.as_f64() != Some(0.0),
-        Value::String(text) => !text.is_empty(),
-        Value::Array(items) => !items.is_empty(),
-        Value::Object(items) => !items.is_empty(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use primacy_model::truthy;
     use serde_json::json;
 
     #[test]

@@ -1,5 +1,7 @@
 use std::fmt;
 
+use itertools::Itertools;
+
 /// What a value must be. `--validate-config` checks it, unless it is [`Kind::Unchecked`].
 #[derive(Clone, Copy)]
 pub(crate) enum Kind {
@@ -81,8 +83,8 @@ impl fmt::Display for Kind {
             min => write!(f, "{noun}, at least {min}"),
         };
         let words = |f: &mut fmt::Formatter<'_>, words: &[&str]| {
-            let words: Vec<String> = words.iter().map(|word| format!("`{word}`")).collect();
-            f.write_str(&words.join(", "))
+            let words = words.iter().map(|word| format!("`{word}`")).join(", ");
+            f.write_str(&words)
         };
         match self {
             Kind::Text | Kind::MemberName => f.write_str("text"),
@@ -111,8 +113,8 @@ impl fmt::Display for Kind {
                 _ => "list",
             }),
             Kind::Either(kinds) => {
-                let kinds: Vec<String> = kinds.iter().map(ToString::to_string).collect();
-                f.write_str(&kinds.join(", or "))
+                let kinds = kinds.iter().join(", or ");
+                f.write_str(&kinds)
             }
             Kind::Options => f.write_str("list of options"),
             Kind::Ports => f.write_str("list of mappings"),

@@ -1,5 +1,7 @@
 //! Renders the table of settings for the manual and for `primacy explain`.
 
+use itertools::Itertools;
+
 use super::{
     Default, Entry, GROUPS, Group, Kind, Layer, Origin, Setting, TakesEffect, all, summary,
 };
@@ -27,12 +29,12 @@ pub fn reference() -> String {
 fn place(group: &Group) -> String {
     let mut place = format!("In {}", layer_name(group.layer));
     if group.sections.len() > 1 {
-        let sections = group
+        let mut sections = group
             .sections
             .iter()
             .map(|(section, _)| format!("`{section}`"));
         place.push_str(", in each of the sections ");
-        place.push_str(&sections.collect::<Vec<_>>().join(", "));
+        place.push_str(&sections.join(", "));
     }
     match group.origin {
         Origin::Patroni => place + ".",
@@ -201,7 +203,7 @@ fn list(title: &str, entries: &[&Entry]) -> String {
     let lines = entries.iter().map(|entry| {
         let key = &entry.key;
         let summary = summary(key).unwrap_or_default();
-        format!("  {key:<width$}  {}\n", summary)
+        format!("  {key:<width$}  {summary}\n")
     });
     format!("{title}\n\n{}", lines.collect::<String>())
 }

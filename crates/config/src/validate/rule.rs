@@ -25,24 +25,16 @@ pub(super) fn check(value: &Value, kind: &Kind, options: Options) -> Vec<Fault> 
             is_type,
         }]
     };
-    let typed = |right: bool, name: &str| {
-        if right {
-            Vec::new()
-        } else {
-            fault(format!("is not {name}"), true)
-        }
+    let typed = |right: bool, name: &str| match right {
+        true => Vec::new(),
+        false => fault(format!("is not {name}"), true),
     };
     let ruled = |result: Result<(), String>| match result {
         Ok(()) => Vec::new(),
         Err(detail) => fault(format!("didn't pass validation: {detail}"), false),
     };
-    let wrong = |right: bool| {
-        ruled(if right {
-            Ok(())
-        } else {
-            Err("Wrong value".into())
-        })
-    };
+    let require = |right: bool, text: &str| ruled(right.then_some(()).ok_or(text.into()));
+    let wrong = |right: bool| require(right, "Wrong value");
     let is_integer = value.is_i64() || value.is_u64() || value.is_boolean();
     let integer = value.as_i64().unwrap_or(i64::MAX);
     let in_range = |min: i64, max: i64, unit| {
@@ -132,11 +124,7 @@ pub(super) fn check(value: &Value, kind: &Kind, options: Options) -> Vec<Fault> 
         Kind::SynchronousMode => {
             let right =
                 parse_bool(value).is_some() || python_str(value).eq_ignore_ascii_case("quorum");
-            ruled(if right {
-                Ok(())
-            } else {
-                Err("invalid value for synchronous_mode".into())
-            })
+            require(right, "invalid value for synchronous_mode")
         }
         Kind::WatchdogMode => match value {
             Value::Bool(false) => Vec::new(),

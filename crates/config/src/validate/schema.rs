@@ -1,3 +1,4 @@
+use itertools::Itertools;
 use serde_json::Value;
 
 use super::files::{self, Binaries};
@@ -114,7 +115,7 @@ fn stores(report: &mut Report, root: &Place<'_>) {
         [used, ..] => report.lines.push(format!(
             "{} are configured, but a cluster has one store, and the agent would use {used}. Remove the other sections, or the \
              PATRONI_* variables that set them",
-            configured.iter().map(|store| with_address(store, &root.map[*store])).collect::<Vec<_>>().join(" and ")
+            configured.iter().map(|store| with_address(store, &root.map[*store])).join(" and ")
         )),
     }
     for store in STORES {

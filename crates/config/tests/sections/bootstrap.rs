@@ -36,15 +36,7 @@ fn bootstrap_settings() {
         ),
         (
             "bootstrap.initdb",
-            |c| {
-                read(c, |b| {
-                    b.initdb
-                        .options
-                        .iter()
-                        .map(|o| o.argument())
-                        .collect::<Vec<_>>()
-                })
-            },
+            |c| read(c, |b| b.initdb.arguments.clone()),
             "no",
             json!(["data-checksums", {"encoding": "UTF8"}]),
             r#"["--data-checksums", "--encoding=UTF8"]"#,

@@ -59,7 +59,7 @@ fn top_level_settings() {
         ("name", |c| c.name.to_string(), "pg1", json!(5), "5"),
         (
             "namespace",
-            |c| c.dcs_path(),
+            |c| primacy_config::local::dcs_path(&c.namespace, &c.scope),
             "/service/demo",
             json!("/a//b/"),
             "/a/b/demo",

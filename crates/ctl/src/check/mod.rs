@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_dcs::Majority;
@@ -319,13 +320,12 @@ impl Facts<'_> {
     fn different_versions(&self) -> Option<Problem> {
         let version = |name| Some((name, self.of(name)?.status["server_version"].as_u64()?));
         let versions: Vec<_> = self.members.keys().filter_map(version).collect();
-        let list: Vec<_> = versions
+        let list = versions
             .iter()
             .map(|(name, it)| format!("{name} {}.{}", it / 10_000, it % 10_000))
-            .collect();
+            .join(", ");
         let text = format!(
-            "the members run different releases of PostgreSQL: {}. Complete the update",
-            list.join(", ")
+            "the members run different releases of PostgreSQL: {list}. Complete the update"
         );
         versions
             .windows(2)

@@ -1,5 +1,6 @@
 //! The result of `check`, as text and JSON.
 
+use itertools::Itertools;
 use primacy_model::{MemberName, Problem, Severity};
 use serde_json::{Value, json};
 
@@ -65,10 +66,9 @@ impl Report {
             text += &format!("\n{}\n", problem_lines(&self.problems).join("\n"));
         }
         if !self.untested.is_empty() {
-            let names: Vec<&str> = self.untested.iter().map(MemberName::as_str).collect();
+            let names = self.untested.iter().join(", ");
             text += &format!(
-                "\nNot tested on {} (Patroni, or an older release): logins, files, slots, disks, and the archive.\n",
-                names.join(", ")
+                "\nNot tested on {names} (Patroni, or an older release): logins, files, slots, disks, and the archive.\n"
             );
         }
         text

@@ -13,6 +13,7 @@ use crate::render::Format;
 
 pub use grammar::{Program, command, configuration_options, is_command, subcommands};
 use grammar::{ROLES, usage};
+use itertools::Itertools;
 
 /// A parsed command line.
 #[derive(Debug)]
@@ -281,10 +282,9 @@ impl Options {
     }
 
     fn not_one_of(&self, option: &str, text: &str, names: &[&str]) -> Failure {
-        let names: Vec<String> = names.iter().map(|name| format!("'{name}'")).collect();
+        let names = names.iter().map(|name| format!("'{name}'")).join(", ");
         self.invalid(format!(
-            "Invalid value for {option}: '{text}' is not one of {}.",
-            names.join(", ")
+            "Invalid value for {option}: '{text}' is not one of {names}."
         ))
     }
 }

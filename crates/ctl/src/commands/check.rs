@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout};
 use crate::Failure;
 use crate::check::{Facts, Failover, MemberFacts, Report, StoreFacts, haproxy, judge};
 use crate::context::{Context, Remote, Target, global_config};
+use crate::error::refuse;
 use crate::http::{Answer, REQUEST_TIMEOUT};
 
 /// Maximum time for the status of a member. A failover would not wait longer for it either.
@@ -88,18 +89,14 @@ async fn switchover_report(context: &Context) -> Result<Report, Failure> {
         .text("leader")
         .filter(|it| !cluster.is_led_by(it))
     {
-        return Err(Failure::refused(format!(
-            "Member {name} is not the leader of cluster {scope}"
-        )));
+        refuse!("Member {name} is not the leader of cluster {scope}");
     }
     let chosen = context.options.text("candidate").map(MemberName::from);
     if let Some(name) = chosen
         .as_ref()
         .filter(|it| cluster.member(it).is_none() || cluster.is_led_by(it))
     {
-        return Err(Failure::refused(format!(
-            "Member {name} is not a replica of cluster {scope}"
-        )));
+        refuse!("Member {name} is not a replica of cluster {scope}");
     }
     let facts = collect(&remote, &target, &cluster).await;
     let candidate = chosen.or_else(|| facts.forecast(None).winners.into_iter().next());
@@ -163,10 +160,7 @@ async fn collect<'a>(remote: &Remote, target: &'a Target, cluster: &'a Cluster) 
 }
 
 async fn ask(remote: &Remote, member: &Member) -> Result<MemberFacts, String> {
-    let response = remote
-        .members
-        .call(member, Method::GET, "", None, RESPONSE_TIMEOUT)
-        .await?;
+    let response = remote.get(member, "", RESPONSE_TIMEOUT).await?;
     let clock_offset = response
         .date
         .map(|it| it.as_second() - Timestamp::now().as_second());

@@ -1,15 +1,14 @@
 use crate::Failure;
 use crate::clusters::Clusters;
 use crate::context::Context;
+use crate::error::refuse;
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let target = context.target()?;
     let role = context.options.role()?.map(str::to_owned);
     let name = context.options.text("member").map(str::to_owned);
     if role.is_some() && name.is_some() {
-        return Err(Failure::refused(
-            "--role and --member are mutually exclusive options",
-        ));
+        refuse!("--role and --member are mutually exclusive options");
     }
     let clusters = Clusters::read(context, &context.connect()?, &target).await?;
     let member = clusters.find(name.as_deref(), role.as_deref());
@@ -20,8 +19,5 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
             member.name
         ))
     })?;
-    context.console.print(&format!(
-        "host={} port={}",
-        connection.host, connection.port
-    ))
+    context.print(format!("host={} port={}", connection.host, connection.port))
 }

@@ -4,11 +4,10 @@ use primacy_net::Method;
 
 use super::written;
 use crate::Failure;
-use crate::choice::{Purpose, choose_among};
+use crate::choice::{Purpose, choose_among, confirm};
 use crate::clusters::{COORDINATOR, Clusters};
 use crate::context::{Context, Remote, Target, store_deadline};
-use crate::http::REQUEST_TIMEOUT;
-use crate::members::{leader_first, names};
+use crate::members::leader_first;
 use crate::schedule::precise_timestamp;
 
 /// `flush`: what to discard is the last argument.
@@ -42,15 +41,7 @@ async fn restarts(
         ask: false,
     };
     let members = choose_among(context, target, &clusters, purpose, members).await?;
-    if !context
-        .confirmed(&format!(
-            "Are you sure you want to flush members {}?",
-            names(&members)
-        ))
-        .await?
-    {
-        return Err(Failure::refused("Aborted flush"));
-    }
+    confirm(context, "flush", &members).await?;
     for member in &members {
         let line = match member.data.scheduled_restart {
             None => format!("No scheduled restart for member {}", member.name),
@@ -62,7 +53,7 @@ async fn restarts(
                 Err(line) => line,
             },
         };
-        context.console.print(&line)?;
+        context.print(&line)?;
     }
     Ok(())
 }
@@ -71,8 +62,7 @@ async fn restarts(
 pub(super) async fn discard_restart(remote: &Remote, member: &Member) -> Result<(), String> {
     let failed = format!("Failed: flush scheduled restart for member {}", member.name);
     match remote
-        .members
-        .call(member, Method::DELETE, "restart", None, REQUEST_TIMEOUT)
+        .request(member, Method::DELETE, "restart", None)
         .await
     {
         Ok(answer) if answer.status == 200 => Ok(()),
@@ -97,13 +87,13 @@ async fn switchover(context: &mut Context, target: &Target) -> Result<(), Failur
         .as_ref()
         .filter(|request| request.scheduled_at.is_some());
     let Some(request) = scheduled else {
-        return context.console.print("No pending scheduled switchover");
+        return context.print("No pending scheduled switchover");
     };
     if ask_members(context, &remote, &cluster).await? {
         return Ok(());
     }
-    context.console.warn("Failing over to DCS");
-    context.console.print(&format!(
+    context.warn("Failing over to DCS");
+    context.print(format!(
         "{} Could not find any accessible member of cluster {}",
         precise_timestamp(),
         target.scope
@@ -127,8 +117,7 @@ async fn ask_members(
 ) -> Result<bool, Failure> {
     for member in leader_first(cluster) {
         match remote
-            .members
-            .call(&member, Method::DELETE, "switchover", None, REQUEST_TIMEOUT)
+            .request(&member, Method::DELETE, "switchover", None)
             .await
         {
             Ok(answer) => {
@@ -146,16 +135,14 @@ async fn ask_members(
                         )
                     }
                 };
-                context.console.print(&line)?;
+                context.print(&line)?;
                 if last {
                     return Ok(true);
                 }
             }
             Err(error) => {
-                context.console.warn(&error);
-                context
-                    .console
-                    .warn(&format!("Member {} is not accessible", member.name));
+                context.warn(&error);
+                context.warn(format!("Member {} is not accessible", member.name));
             }
         }
     }

@@ -30,9 +30,7 @@ pub(super) async fn run(context: &mut Context, shape: Shape) -> Result<(), Failu
         scopes.extend(context.configured_scope().map(str::to_owned));
     }
     if scopes.is_empty() {
-        context
-            .console
-            .warn("Listing members: No cluster names were provided");
+        context.warn("Listing members: No cluster names were provided");
         return Ok(());
     }
     let remote = context.connect()?;
@@ -42,7 +40,7 @@ pub(super) async fn run(context: &mut Context, shape: Shape) -> Result<(), Failu
             context.console.write(CLEAR)?;
         }
         if context.options.is_set("timestamp") {
-            context.console.print(&timestamp())?;
+            context.print(timestamp())?;
         }
         for scope in &scopes {
             let target = Target {
@@ -73,7 +71,7 @@ async fn show(
     }
     for line in problem_lines(&clusters.problems()) {
         match context.program {
-            Program::Primacy => context.console.print(&format!(" {line}"))?,
+            Program::Primacy => context.print(format!(" {line}"))?,
             // Scripts search the output of patronictl for names and roles.
             Program::Patronictl => context.console.note(&format!(" {line}")),
         }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use itertools::Itertools;
 use primacy_dcs::{ClusterStore, Migration, Obstacle, Progress};
 use primacy_model::{Cluster, Initialize, MemberName};
 use tokio::time::{Instant, sleep};
@@ -11,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::pause;
 use crate::Failure;
 use crate::context::{Context, Remote, Target, global_config, store_deadline};
+use crate::error::refuse;
 
 /// Time between two reads of the stores while agents are restarted.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -30,22 +32,20 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     })?;
     let target = context.target()?;
     if context.configured_group().is_some() {
-        return Err(Failure::refused(
-            "clusters with Citus cannot be moved to another store yet",
-        ));
+        refuse!("clusters with Citus cannot be moved to another store yet");
     }
     let (new, scope) = context.connect_with(&file)?;
     if scope.as_ref() != Some(&target.scope) {
-        return Err(Failure::refused(format!(
+        refuse!(
             "{file} is not for the cluster {}: its scope differs",
             target.scope
-        )));
+        );
     }
     let old = context.connect()?;
     if new.store.kind() == "kubernetes" {
-        return Err(Failure::refused(
-            "clusters can be moved from Kubernetes to another store, but not to Kubernetes yet",
-        ));
+        refuse!(
+            "clusters can be moved from Kubernetes to another store, but not to Kubernetes yet"
+        );
     }
     let migration = Move {
         target,
@@ -77,9 +77,7 @@ impl Move {
                     .as_ref()
                     .is_some_and(|leader| leader.session.is_some()) =>
             {
-                context
-                    .console
-                    .warn(&format!("the old store cannot be read: {error}"));
+                context.warn(format!("the old store cannot be read: {error}"));
                 return self.finish(context).await;
             }
             Err(error) => return Err(error),
@@ -94,7 +92,7 @@ impl Move {
             self.check(&old, &new).await?;
         }
         if context.options.is_set("dry-run") {
-            return context.console.print(&match is_begun {
+            return context.print(match is_begun {
                 true => "The move has begun. The command would continue it. Nothing was changed.".into(),
                 false => format!(
                     "The cluster can be moved from {} to {}. The command would {}copy its keys, and wait until you have \
@@ -146,12 +144,12 @@ impl Move {
             .count();
         // Restarting the primary's agent also removes its member from the embedded store.
         if responsive.saturating_sub(1) <= members.len() / 2 {
-            return Err(Failure::refused(format!(
+            refuse!(
                 "without the agent of {}, the embedded store has no majority: {responsive} of its {} members respond. Start the \
                  others, or add a witness",
                 leader.name,
                 members.len()
-            )));
+            );
         }
         Ok(())
     }
@@ -169,10 +167,10 @@ impl Move {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                return Err(Failure::refused(format!(
+                refuse!(
                     "{} did not notice that the cluster is paused. Check the agent there, and run this command again",
                     late.join(", ")
-                )));
+                );
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -189,7 +187,7 @@ impl Move {
                 Ok(Progress::Refused(obstacle)) => return Err(refusal(&obstacle, &self.target)),
                 Ok(Progress::Copied(primary)) => {
                     if requested.as_ref() != Some(&primary) {
-                        context.console.print(&format!(
+                        context.print(format!(
                             "The keys were copied to {}.\nNow restart the agent of {primary}, the primary, with the new \
                              configuration, as in {}. Waiting for it.",
                             self.new.store.kind(),
@@ -202,16 +200,14 @@ impl Move {
                 Err(error) => {
                     let error = error.to_string();
                     if error != reported {
-                        context.console.warn(&format!("{error}. Trying again"));
+                        context.warn(format!("{error}. Trying again"));
                         reported = error;
                     }
                 }
             }
             sleep(POLL_INTERVAL).await;
         }
-        context
-            .console
-            .print("The new store decides who leads now. The old store is closed: an agent that still uses it cannot lead.")
+        context.print("The new store decides who leads now. The old store is closed: an agent that still uses it cannot lead.")
     }
 
     /// Waits for the other agents, and ends the pause.
@@ -227,10 +223,9 @@ impl Move {
             match &mut waiting {
                 None if left.is_empty() => break,
                 None => {
-                    let names: Vec<&str> = left.iter().map(MemberName::as_str).collect();
-                    context.console.print(&format!(
-                        "Now restart the other agents in the same way: {}. Waiting for them.",
-                        names.join(", ")
+                    let names = left.iter().join(", ");
+                    context.print(format!(
+                        "Now restart the other agents in the same way: {names}. Waiting for them."
                     ))?;
                     let seen = left.into_iter().map(|name| (name, Instant::now()));
                     waiting = Some(seen.collect());
@@ -238,9 +233,7 @@ impl Move {
                 Some(waiting) => {
                     let moved = waiting.extract_if(.., |name, _| !left.contains(name));
                     for (name, _) in moved {
-                        context
-                            .console
-                            .print(&format!("{name} uses the new store."))?;
+                        context.print(format!("{name} uses the new store."))?;
                     }
                     let there = self.old.read(&self.target).await.ok();
                     for (name, seen) in waiting.iter_mut() {
@@ -251,7 +244,7 @@ impl Move {
                     }
                     let lost = waiting.extract_if(.., |_, seen| seen.elapsed() > timeout);
                     for (name, _) in lost {
-                        context.console.warn(&format!(
+                        context.warn(format!(
                             "{name} uses neither store, and is left out. Start its agent with the new configuration only"
                         ));
                     }
@@ -264,7 +257,7 @@ impl Move {
         }
         new.remove_copies(store_deadline()).await?;
         if let Err(error) = old.retire(store_deadline()).await {
-            context.console.warn(&format!(
+            context.warn(format!(
                 "the old store can no longer be changed: {error}. Remove the old configuration files, so that no agent is started \
                  with them"
             ));
@@ -276,17 +269,16 @@ impl Move {
         }
         let leader = now.leader.as_ref().map(|leader| &leader.name);
         if leader.and_then(|leader| now.member(leader)).is_none() {
-            return Err(Failure::refused(
+            refuse!(
                 "no member leads in the new store, so the cluster stays paused. Start the agent of the primary there. If its \
-                 server is lost, run `resume` with the new configuration",
-            ));
+                 server is lost, run `resume` with the new configuration"
+            );
         }
         if !context
             .confirmed("All members use the new store. Resume the cluster?")
             .await?
         {
             return context
-                .console
                 .print("The cluster is still paused. Run `resume` with the new configuration.");
         }
         pause::set(context, &self.new, &self.target, &now, false, false).await

@@ -27,6 +27,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use itertools::Itertools;
 use primacy_dcs::{Outcome, StoreError};
 use primacy_model::MemberName;
 
@@ -163,11 +164,8 @@ fn all_answered(silent: &[&MemberName]) -> Result<(), Failure> {
     if silent.is_empty() {
         return Ok(());
     }
-    let names: Vec<&str> = silent.iter().map(|name| name.as_str()).collect();
-    Err(Failure::refused(format!(
-        "no answer from {}",
-        names.join(", ")
-    )))
+    let names = silent.iter().join(", ");
+    Err(Failure::refused(format!("no answer from {names}")))
 }
 
 /// Converts the outcome of a write. `conflict` is the error text for a failed precondition.

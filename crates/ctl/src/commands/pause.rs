@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::Failure;
 use crate::context::{Context, Remote, Target, global_config};
-use crate::http::REQUEST_TIMEOUT;
+use crate::error::refuse;
 use crate::members::leader_first;
 
 pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failure> {
@@ -16,8 +16,8 @@ pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failur
     let remote = context.connect()?;
     let cluster = remote.read(&target).await?;
     match (global_config(&cluster).pause, pause) {
-        (true, true) => return Err(Failure::refused("Cluster is already paused")),
-        (false, false) => return Err(Failure::refused("Cluster is not paused")),
+        (true, true) => refuse!("Cluster is already paused"),
+        (false, false) => refuse!("Cluster is not paused"),
         _ => {}
     }
     if pause {
@@ -34,7 +34,7 @@ async fn warn_before_maintenance(context: &mut Context, remote: &Remote, cluster
         .await
         .filter(|it| it.is_minimal() && it.members.len() > 1)
     {
-        context.console.warn(&format!("{} of {} members of the store respond. If one more stops, the cluster can neither resume nor fail over", majority.responding(), majority.members.len()));
+        context.warn(format!("{} of {} members of the store respond. If one more stops, the cluster can neither resume nor fail over", majority.responding(), majority.members.len()));
     }
     let global = global_config(cluster);
     if global.synchronous_mode == SynchronousMode::Off {
@@ -48,10 +48,10 @@ async fn warn_before_maintenance(context: &mut Context, remote: &Remote, cluster
         false => "commits exist on the primary only",
     };
     match cluster.sync.standbys.as_slice() {
-        [] => context.console.warn(&format!(
+        [] => context.warn(format!(
             "There is no synchronous standby, so {consequence}. In a pause, no agent starts one"
         )),
-        [only] if streaming.count() < 2 => context.console.warn(&format!(
+        [only] if streaming.count() < 2 => context.warn(format!(
             "No member can replace the synchronous standby {only}. If it stops, {consequence}"
         )),
         _ => {}
@@ -71,41 +71,30 @@ pub(super) async fn set(
     let patch = json!({"pause": pause.then_some(true)});
     for member in leader_first(cluster) {
         match remote
-            .members
-            .call(
-                &member,
-                Method::PATCH,
-                "config",
-                Some(&patch),
-                REQUEST_TIMEOUT,
-            )
+            .request(&member, Method::PATCH, "config", Some(&patch))
             .await
         {
             Ok(answer) if answer.status == 200 => {
                 if wait {
-                    context.console.print(&format!(
+                    context.print(format!(
                         "'{verb}' request sent, waiting until it is recognized by all nodes"
                     ))?;
                     if let Some(late) = wait_for(remote, target, cluster, pause).await? {
-                        return context.console.print(&late);
+                        return context.print(&late);
                     }
                 }
                 let state = if pause { "paused" } else { "resumed" };
-                return context
-                    .console
-                    .print(&format!("Success: cluster management is {state}"));
+                return context.print(format!("Success: cluster management is {state}"));
             }
             Ok(answer) => {
-                return context.console.print(&format!(
+                return context.print(format!(
                     "Failed: {verb} cluster management status code={}, ({})",
                     answer.status, answer.body
                 ));
             }
             Err(error) => {
-                context.console.warn(&error);
-                context
-                    .console
-                    .warn(&format!("Member {} is not accessible", member.name));
+                context.warn(&error);
+                context.warn(format!("Member {} is not accessible", member.name));
             }
         }
     }

@@ -8,9 +8,10 @@ use tokio::time::{Instant, sleep};
 
 use super::all_answered;
 use crate::Failure;
-use crate::choice::{Purpose, choose};
+use crate::choice::{Purpose, choose, confirm};
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote};
+use crate::error::refuse;
 use crate::http::REQUEST_TIMEOUT;
 use crate::members::names;
 
@@ -37,15 +38,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     if members.is_empty() {
         return Ok(());
     }
-    if !context
-        .confirmed(&format!(
-            "Are you sure you want to reinitialize members {}?",
-            names(&members)
-        ))
-        .await?
-    {
-        return Err(Failure::refused("Aborted reinitialize"));
-    }
+    confirm(context, "reinitialize", &members).await?;
     let (mut waiting, mut silent) = (Vec::new(), Vec::new());
     for member in &members {
         let before = if wait {
@@ -82,35 +75,24 @@ async fn reinitialize(
     loop {
         let body = json!({"force": force, "from_leader": context.options.is_set("from-leader")});
         let answer = match remote
-            .members
-            .call(
-                member,
-                Method::POST,
-                "reinitialize",
-                Some(&body),
-                REQUEST_TIMEOUT,
-            )
+            .request(member, Method::POST, "reinitialize", Some(&body))
             .await
         {
             Ok(answer) => answer,
             Err(error) => {
-                context.console.print(&format!(
-                    "Failed: reinitialize for member {name}, ({error})"
-                ))?;
+                context.print(format!("Failed: reinitialize for member {name}, ({error})"))?;
                 return Ok(Reply::None);
             }
         };
         if answer.status == 200 {
-            context
-                .console
-                .print(&format!("Success: reinitialize for member {name}"))?;
+            context.print(format!("Success: reinitialize for member {name}"))?;
             return Ok(Reply::Accepted);
         }
         let line = format!(
             "Failed: reinitialize for member {name}, status code={}, ({})",
             answer.status, answer.body
         );
-        context.console.print(&line)?;
+        context.print(&line)?;
         let question = "Do you want to cancel it and reinitialize anyway?";
         if force
             || !answer.body.ends_with(" already in progress")
@@ -130,11 +112,7 @@ struct MemberStatus {
 }
 
 async fn fetch_status(remote: &Remote, member: &Member) -> Option<MemberStatus> {
-    let answer = remote
-        .members
-        .call(member, Method::GET, "patroni", None, REQUEST_TIMEOUT)
-        .await
-        .ok()?;
+    let answer = remote.get(member, "patroni", REQUEST_TIMEOUT).await.ok()?;
     let status: Value = serde_json::from_str(&answer.body).ok()?;
     let text = |key: &str| status.get(key).and_then(Value::as_str).map(str::to_owned);
     Some(MemberStatus {
@@ -155,18 +133,18 @@ async fn wait_for(
     while !waiting.is_empty() {
         let members: Vec<Member> = waiting.iter().map(|(member, _)| member.clone()).collect();
         if reported_count != waiting.len() {
-            context.console.print(&format!(
+            context.print(format!(
                 "Waiting for reinitialize to complete on: {}",
                 names(&members)
             ))?;
             reported_count = waiting.len();
         }
         if begin.elapsed() > REINIT_TIMEOUT {
-            return Err(Failure::refused(format!(
+            refuse!(
                 "{} did not complete within {} hours: look at their logs",
                 names(&members),
                 REINIT_TIMEOUT.as_secs() / 3600
-            )));
+            );
         }
         sleep(POLL_INTERVAL).await;
         for member in members {
@@ -181,9 +159,7 @@ async fn wait_for(
             if status.state != CREATING
                 && (*seen || replaced || begin.elapsed() > COPY_START_TIMEOUT)
             {
-                context
-                    .console
-                    .print(&format!("Reinitialize is completed on: {}", member.name))?;
+                context.print(format!("Reinitialize is completed on: {}", member.name))?;
                 waiting.retain(|(other, _)| other.name != member.name);
             }
         }

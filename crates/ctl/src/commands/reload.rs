@@ -2,11 +2,9 @@ use primacy_net::Method;
 
 use super::all_answered;
 use crate::Failure;
-use crate::choice::{Purpose, choose};
+use crate::choice::{Purpose, choose, confirm};
 use crate::clusters::Clusters;
 use crate::context::{Context, global_config};
-use crate::http::REQUEST_TIMEOUT;
-use crate::members::names;
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let target = context.target()?;
@@ -19,24 +17,12 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         ask: false,
     };
     let members = choose(context, &target, &clusters, purpose).await?;
-    if !context
-        .confirmed(&format!(
-            "Are you sure you want to reload members {}?",
-            names(&members)
-        ))
-        .await?
-    {
-        return Err(Failure::refused("Aborted reload"));
-    }
+    confirm(context, "reload", &members).await?;
     let loop_wait = global_config(clusters.main()).loop_wait.as_secs();
     let mut silent = Vec::new();
     for member in &members {
         let name = &member.name;
-        let line = match remote
-            .members
-            .call(member, Method::POST, "reload", None, REQUEST_TIMEOUT)
-            .await
-        {
+        let line = match remote.request(member, Method::POST, "reload", None).await {
             Ok(answer) if answer.status == 200 => format!("No changes to apply on member {name}"),
             Ok(answer) if answer.status == 202 => format!(
                 "Reload request received for member {name} and will be processed within {loop_wait} seconds"
@@ -52,7 +38,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
                 format!("Failed: reload for member {name}, ({error})")
             }
         };
-        context.console.print(&line)?;
+        context.print(&line)?;
     }
     all_answered(&silent)
 }

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use jiff::Zoned;
-use primacy_model::{Member, MemberName, Role};
+use primacy_model::{Member, MemberName, Role, parse_server_version};
 use primacy_net::Method;
 use rand::seq::IndexedRandom;
 use serde_json::{Map, Value, json};
@@ -12,6 +12,7 @@ use crate::Failure;
 use crate::choice::{Purpose, choose};
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote, global_config};
+use crate::error::refuse;
 use crate::http::{Answer, REQUEST_TIMEOUT};
 use crate::members::names;
 use crate::schedule::{iso_8601, parse, suggestion};
@@ -46,9 +47,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     confirm(context, &members, scheduled.as_ref(), pending).await?;
     let version = choose_version(context).await?;
     if scheduled.is_some() && global_config(clusters.main()).pause {
-        return Err(Failure::refused(
-            "Can't schedule restart in the paused state",
-        ));
+        refuse!("Can't schedule restart in the paused state");
     }
 
     let body = body(context, scheduled.as_ref(), version, pending);
@@ -63,11 +62,11 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         if !outcome.answered {
             silent.push(&member.name);
         }
-        context.console.print(&outcome.text)?;
+        context.print(&outcome.text)?;
         let left = &members[index + 1..];
         if outcome.start_failed && !left.is_empty() {
             let text = format!("Stopped after the failure. Not restarted: {}", names(left));
-            context.console.print(&text)?;
+            context.print(&text)?;
             break;
         }
     }
@@ -127,18 +126,12 @@ impl Outcome {
 }
 
 async fn choose_time(context: &mut Context) -> Result<Option<Zoned>, Failure> {
-    let given = context.options.text("scheduled").map(str::to_owned);
-    match given {
-        Some(given) => parse(&given),
-        None if context.options.is_set("force") => Ok(None),
-        None => {
-            let question = format!(
-                "When should the restart take place (e.g. {}) ",
-                suggestion()
-            );
-            parse(&context.console.prompt(&question, Some("now")).await?)
-        }
-    }
+    let question = format!(
+        "When should the restart take place (e.g. {}) ",
+        suggestion()
+    );
+    let text = context.option_or_prompt("scheduled", &question, "now");
+    parse(&text.await?)
 }
 
 async fn confirm(
@@ -159,42 +152,17 @@ async fn confirm(
             "Aborted scheduled restart",
         ),
     };
-    match context.confirmed(&question).await? {
-        true => Ok(()),
-        false => Err(Failure::refused(refusal)),
-    }
+    context.confirm(&question, refusal).await
 }
 
 async fn choose_version(context: &mut Context) -> Result<Option<String>, Failure> {
-    let given = context.options.text("pg-version").map(str::to_owned);
-    let text = match given {
-        Some(given) => given,
-        None if context.options.is_set("force") => return Ok(None),
-        None => {
-            let question = "Restart if the PostgreSQL version is less than provided (e.g. 9.5.2) ";
-            context.console.prompt(question, Some("")).await?
-        }
-    };
+    let question = "Restart if the PostgreSQL version is less than provided (e.g. 9.5.2) ";
+    let text = context.option_or_prompt("pg-version", question, "").await?;
     if text.is_empty() {
         return Ok(None);
     }
-    check_version(&text)?;
+    parse_server_version(&text).map_err(Failure::Refused)?;
     Ok(Some(text))
-}
-
-/// Accepts `X.Y` from version 10 on, or `X.Y.Z`. Three parts are always taken literally, so every 15.x is below 15.1.1.
-fn check_version(text: &str) -> Result<(), Failure> {
-    let parts: Result<Vec<u32>, _> = text.split('.').map(str::parse).collect();
-    match parts.as_deref() {
-        Err(_) => Err(Failure::refused(format!(
-            "Invalid PostgreSQL version: {text}"
-        ))),
-        Ok([major, _]) if *major >= 10 => Ok(()),
-        Ok([_, _, _]) => Ok(()),
-        Ok(_) => Err(Failure::refused(format!(
-            "Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: {text}"
-        ))),
-    }
 }
 
 fn body(
@@ -230,7 +198,7 @@ async fn restart(
     let scheduled = body.get("schedule").is_some();
     let moved = moves && member.data.scheduled_restart.is_some();
     if moved && let Err(line) = discard_restart(remote, member).await {
-        context.console.print(&line)?;
+        context.print(&line)?;
     }
     let timeout = if scheduled {
         REQUEST_TIMEOUT
@@ -250,7 +218,7 @@ mod tests {
 
     #[test]
     fn versions() {
-        let refusal = |text: &str| check_version(text).err().map(|failure| failure.to_string());
+        let refusal = |text: &str| parse_server_version(text).err();
         for text in ["9.5.2", "15.18", "10.0", "15.1.1"] {
             assert_eq!(refusal(text), None, "{text}");
         }
@@ -321,7 +289,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_version_is_accepted_or_refused(text: String) {
-            let _ = check_version(&text);
+            let _ = parse_server_version(&text);
         }
     }
 }

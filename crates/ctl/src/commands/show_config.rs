@@ -8,7 +8,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let target = context.target_of_own_group()?;
     let cluster = context.connect()?.read(&target).await?;
     match cluster.config {
-        Some(config) => context.console.print(&yaml::to_block(
+        Some(config) => context.print(yaml::to_block(
             &Value::Object(config.value),
             yaml::KeyOrder::Sorted,
         )),

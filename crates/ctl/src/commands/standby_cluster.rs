@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use crate::Failure;
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote, Target};
-use crate::http::REQUEST_TIMEOUT;
+use crate::error::refuse;
 use crate::members::leader;
 use crate::schedule::timestamp;
 
@@ -62,33 +62,23 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
     let cluster = clusters.main();
     let (verb, noun) = (kind.verb(), kind.noun());
     let Some(leader) = leader(cluster) else {
-        return Err(Failure::refused(format!(
-            "Cluster has no leader, {noun} is not possible"
-        )));
+        refuse!("Cluster has no leader, {noun} is not possible");
     };
     if leader.data.role == Some(kind.target_role()) {
-        return Err(Failure::refused("Cluster is already in the required state"));
+        refuse!("Cluster is already in the required state");
     }
-    context.console.print("Current cluster topology")?;
+    context.print("Current cluster topology")?;
     context.show_all(&target, &clusters)?;
     let scope = &target.scope;
     let question = format!("Are you sure you want to {verb} {scope} cluster?");
-    if !context.confirmed(&question).await? {
-        return Err(Failure::refused(format!("Aborted cluster {noun}")));
-    }
+    let refusal = format!("Aborted cluster {noun}");
+    context.confirm(&question, &refusal).await?;
 
     let patch = json!({"standby_cluster": section});
     let failed =
         |text: String| Failure::refused(format!("Failed to {verb} {scope} cluster: {text}"));
     let answer = remote
-        .members
-        .call(
-            &leader,
-            Method::PATCH,
-            "config",
-            Some(&patch),
-            REQUEST_TIMEOUT,
-        )
+        .request(&leader, Method::PATCH, "config", Some(&patch))
         .await
         .map_err(failed)?;
     if answer.status != 200 {
@@ -131,9 +121,7 @@ fn remote_primary(context: &Context) -> Result<Map<String, Value>, Failure> {
         .iter()
         .all(|key| !section.contains_key(*key))
     {
-        return Err(Failure::refused(
-            "At least --host, --port or --restore-command should be specified",
-        ));
+        refuse!("At least --host, --port or --restore-command should be specified");
     }
     Ok(section)
 }
@@ -152,19 +140,17 @@ async fn wait_for(
         let cluster = clusters.main();
         let now = timestamp();
         if is_done(cluster, kind, before) {
-            context
-                .console
-                .print(&format!("{now} cluster is successfully {}d", kind.verb()))?;
+            context.print(format!("{now} cluster is successfully {}d", kind.verb()))?;
             return context.show_all(target, &clusters);
         }
         let text = progress(cluster, kind, before);
-        context.console.print(&format!("{now} {text}"))?;
+        context.print(format!("{now} {text}"))?;
         if Instant::now() > deadline {
-            return Err(Failure::refused(format!(
+            refuse!(
                 "The configuration is changed, but {} is not {}d after an hour: look at the leader's log",
                 target.scope,
                 kind.verb()
-            )));
+            );
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -4,15 +4,17 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
+use itertools::Itertools;
 use primacy_config::{DcsSection, HostPort};
-use primacy_dcs::StoreMemberState;
+use primacy_dcs::{Majority, StoreMemberState};
+use primacy_model::chain;
 use primacy_raft::{Backup, MemberChange, RaftClient, Remains};
 use tokio::time::Instant;
 
 use super::migrate;
 use crate::Failure;
 use crate::context::Context;
-use crate::error::chain;
+use crate::error::refuse;
 use crate::render::{self, Format};
 
 /// Maximum time for all members to respond.
@@ -49,9 +51,9 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
 /// A client of the embedded store.
 fn embedded(context: &Context) -> Result<RaftClient, Failure> {
     let DcsSection::Raft(section) = context.store_section()? else {
-        return Err(Failure::refused(
-            "this command is for the embedded store (section raft): other stores have tools of their own for it",
-        ));
+        refuse!(
+            "this command is for the embedded store (section raft): other stores have tools of their own for it"
+        );
     };
     RaftClient::new(&(&section).into()).map_err(|error| Failure::refused(chain(&error)))
 }
@@ -72,7 +74,7 @@ async fn backup(context: &mut Context, path: &Path) -> Result<(), Failure> {
     });
     written
         .map_err(|error| Failure::refused(format!("cannot write {}: {error}", path.display())))?;
-    context.console.print(&format!(
+    context.print(format!(
         "Wrote {} keys to {}: configuration, history, and identity of each cluster",
         backup.keys.len(),
         path.display()
@@ -86,22 +88,16 @@ async fn restore(context: &mut Context, path: &Path) -> Result<(), Failure> {
     let backup = Backup::parse(&text)
         .map_err(|reason| Failure::refused(format!("{}: {reason}", path.display())))?;
     for key in backup.keys.keys() {
-        context.console.print(key)?;
+        context.print(key)?;
     }
-    context.console.print(
-        "These keys are written to the store unless they exist. Changes since the backup are lost. The store does not know which standbys were synchronous: start all agents before a new primary is elected, or it may lack transactions. Members of the former store cannot return with their files.",
-    )?;
-    if !context
-        .confirmed("Are you sure you want to restore the store?")
-        .await?
-    {
-        return Err(Failure::refused("Aborted restore"));
-    }
+    context.print("These keys are written to the store unless they exist. Changes since the backup are lost. The store does not know which standbys were synchronous: start all agents before a new primary is elected, or it may lack transactions. Members of the former store cannot return with their files.",)?;
+    let question = "Are you sure you want to restore the store?";
+    context.confirm(question, "Aborted restore").await?;
     let restored = client
         .restore(&backup, Instant::now() + STATUS_TIMEOUT)
         .await
         .map_err(Failure::refused)?;
-    context.console.print(&format!(
+    context.print(format!(
         "Restored {} keys, {} existed",
         restored.written.len(),
         restored.kept.len()
@@ -124,33 +120,29 @@ async fn recover(context: &mut Context) -> Result<(), Failure> {
         ..
     } = &remains;
     let lost = lost.join(", ");
-    context.console.print(&format!(
+    context.print(format!(
         "The store has lost its majority: {lost} cannot decide. {survivor} can continue alone with its own data. Given up are all \
          changes that it has not received, also if they were acknowledged, and the data of all other members."
     ))?;
-    context.console.print(&format!(
+    context.print(format!(
         "First make sure that the agents on {lost} and their PostgreSQL servers are stopped. If they only cannot be reached, they may \
          continue as a second cluster, with a primary of their own, until they reach {survivor}."
     ))?;
-    if !context
-        .confirmed("Are you sure you want to give up these members?")
-        .await?
-    {
-        return Err(Failure::refused("Aborted recovery"));
-    }
+    let question = "Are you sure you want to give up these members?";
+    context.confirm(question, "Aborted recovery").await?;
     client
         .recover(&remains, Instant::now() + CHANGE_TIMEOUT)
         .await
         .map_err(Failure::refused)?;
     status(context).await?;
     if !others.is_empty() {
-        context.console.print(&format!(
+        context.print(format!(
             "{} can join again: stop the agent or witness there, move away its file in raft.data_dir, start it, and run \
              `store members add`",
             others.join(", ")
         ))?;
     }
-    context.console.print(
+    context.print(
         "Now add other members with `store members add`: one member alone survives no failure.",
     )
 }
@@ -174,14 +166,10 @@ async fn change_members(
         (MemberChange::Add(_), None | Some(StoreMemberState::CatchingUp))
         | (MemberChange::Remove(_), Some(_)) => {}
         (MemberChange::Add(_), Some(_)) => {
-            return Err(Failure::refused(format!(
-                "{address} is already a member of the store"
-            )));
+            refuse!("{address} is already a member of the store");
         }
         (MemberChange::Remove(_), None) => {
-            return Err(Failure::refused(format!(
-                "{address} is not a member of the store"
-            )));
+            refuse!("{address} is not a member of the store");
         }
     }
     let deadline = Instant::now() + CHANGE_TIMEOUT;
@@ -190,10 +178,8 @@ async fn change_members(
         .await
         .map_err(Failure::refused)?;
     status(context).await?;
-    context.console.print(
-        "Now set raft.partner_addrs to the other members in the configuration of every host, and of every client. No restart \
-         is necessary.",
-    )
+    context.print("Now set raft.partner_addrs to the other members in the configuration of every host, and of every client. No restart \
+         is necessary.",)
 }
 
 /// `store status`: shows the members of the store. Fails if too few of them respond.
@@ -203,39 +189,37 @@ async fn status(context: &mut Context) -> Result<(), Failure> {
     let members = store.members(Instant::now() + STATUS_TIMEOUT).await?;
     let kind = store.kind();
     if members.is_empty() {
-        return Err(Failure::refused(format!(
-            "{kind} does not show its members to this user"
-        )));
+        refuse!("{kind} does not show its members to this user");
     }
     context
         .console
         .write(&render::store_members(kind, &members, format))?;
-    let decides = |state| matches!(state, StoreMemberState::Leader | StoreMemberState::Follower);
-    let deciding = members
-        .iter()
-        .filter(|member| decides(member.state))
-        .count();
-    let (total, needed) = (members.len(), members.len() / 2 + 1);
-    let missing = members
+    let majority = Majority {
+        members,
+        is_embedded: kind == "raft",
+    };
+    let (deciding, needed) = (majority.responding(), majority.needed());
+    let total = majority.members.len();
+    let missing = majority
+        .members
         .iter()
         .filter(|member| member.state == StoreMemberState::Silent)
         .map(|member| member.address.as_str())
-        .collect::<Vec<_>>()
         .join(", ");
     let missing = match missing.as_str() {
         "" => String::new(),
         missing => format!("; no response from {missing}"),
     };
     if deciding < needed {
-        return Err(Failure::refused(format!(
+        refuse!(
             "{deciding} of {total} members of the store can decide, {needed} are needed{missing}. No failover is possible until \
              more of them run"
-        )));
+        );
     }
     if format == Format::Pretty {
         let note =
             format!("{deciding} of {total} members can decide, {needed} are needed{missing}");
-        context.console.print(&note)?;
+        context.print(&note)?;
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use itertools::Itertools;
 use primacy_config::SynchronousMode;
 use primacy_dcs::Expected;
 use primacy_model::{Cluster, FailoverRequest, Member, MemberData};
@@ -8,6 +9,7 @@ use serde_json::{Map, Value, json};
 
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote, Target, global_config, store_deadline};
+use crate::error::refuse;
 use crate::http::{Answer, REQUEST_TIMEOUT};
 use crate::members::leader;
 use crate::schedule::{iso_8601, parse, precise_timestamp, suggestion};
@@ -45,13 +47,11 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
     let mut target = context.target()?;
     let remote = context.connect()?;
     let clusters = Clusters::read(context, &remote, &target).await?;
-    context.console.print("Current cluster topology")?;
+    context.print("Current cluster topology")?;
     context.show_all(&target, &clusters)?;
     if target.group.is_none() && context.configured_group().is_some() {
         if context.options.is_set("force") {
-            return Err(Failure::refused(
-                "For Citus clusters the --group must me specified",
-            ));
+            refuse!("For Citus clusters the --group must me specified");
         }
         target.group = Some(ask_group(context).await?);
     }
@@ -64,7 +64,7 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
     match ask_member(&remote, &cluster, &plan).await {
         Ok(answer) => finish(context, &remote, &target, kind, &answer).await,
         Err(error) => {
-            context.console.warn(&error);
+            context.warn(&error);
             write_request(context, &remote, &target, &cluster, &plan).await
         }
     }
@@ -75,9 +75,7 @@ async fn ask_group(context: &mut Context) -> Result<u32, Failure> {
         let text = context.console.prompt("Citus group", None).await?;
         match text.trim().parse() {
             Ok(group) => return Ok(group),
-            Err(_) => context
-                .console
-                .print(&format!("Error: '{text}' is not a valid integer."))?,
+            Err(_) => context.print(format!("Error: '{text}' is not a valid integer."))?,
         }
     }
 }
@@ -107,6 +105,7 @@ async fn plan(
         .as_ref()
         .map(|leader| format!(", demoting current leader {}", leader.name));
     let demoting = demoting.unwrap_or_default();
+    let verb = kind.verb();
     let (question, refusal) = match (&scheduled_at, kind) {
         (Some(at), _) => (
             format!(
@@ -114,18 +113,12 @@ async fn plan(
             ),
             "Aborting scheduled switchover",
         ),
-        (None, Kind::Switchover) => (
-            format!("Are you sure you want to switchover cluster {scope}{demoting}?"),
-            "Aborting switchover",
-        ),
-        (None, Kind::Failover) => (
-            format!("Are you sure you want to failover cluster {scope}{demoting}?"),
-            "Aborting failover",
+        (None, _) => (
+            format!("Are you sure you want to {verb} cluster {scope}{demoting}?"),
+            &*format!("Aborting {verb}"),
         ),
     };
-    if !context.confirmed(&question).await? {
-        return Err(Failure::refused(refusal));
-    }
+    context.confirm(&question, refusal).await?;
     Ok(Plan {
         kind,
         leader,
@@ -140,23 +133,16 @@ async fn choose_leader(
     cluster: &Cluster,
 ) -> Result<(), Failure> {
     let Some(current) = cluster.leader_name() else {
-        return Err(Failure::refused("This cluster has no leader"));
+        refuse!("This cluster has no leader");
     };
-    let given = context.options.text("leader").map(str::to_owned);
-    let named = match given {
-        Some(given) => given,
-        None if context.options.is_set("force") => current.to_string(),
-        None => {
-            let standby = global_config(cluster).standby_cluster.is_some();
-            let title = if standby { "Standby Leader" } else { "Primary" };
-            context.console.prompt(title, Some(current)).await?
-        }
-    };
+    let standby = global_config(cluster).standby_cluster.is_some();
+    let title = if standby { "Standby Leader" } else { "Primary" };
+    let named = context.option_or_prompt("leader", title, current).await?;
     if *current != *named {
-        return Err(Failure::refused(format!(
+        refuse!(
             "Member {named} is not the leader of cluster {}",
             target.scope
-        )));
+        );
     }
     Ok(())
 }
@@ -180,26 +166,11 @@ async fn choose_candidate(
         .collect();
     candidates.sort_by(|a, b| a.name.cmp(&b.name));
     if candidates.is_empty() {
-        return Err(Failure::refused(format!(
-            "No candidates found to {} to",
-            kind.verb()
-        )));
+        refuse!("No candidates found to {} to", kind.verb());
     }
-    let given = context.options.text("candidate").map(str::to_owned);
-    let named = match given {
-        Some(given) => given,
-        None if context.options.is_set("force") => String::new(),
-        None => {
-            let names: Vec<String> = candidates
-                .iter()
-                .map(|member| format!("'{}'", member.name))
-                .collect();
-            context
-                .console
-                .prompt(&format!("Candidate [{}]", names.join(", ")), Some(""))
-                .await?
-        }
-    };
+    let mut names = candidates.iter().map(|member| format!("'{}'", member.name));
+    let question = format!("Candidate [{}]", names.join(", "));
+    let named = context.option_or_prompt("candidate", &question, "").await?;
     if named.is_empty() {
         return match kind {
             Kind::Switchover => Ok(None),
@@ -209,9 +180,7 @@ async fn choose_candidate(
         };
     }
     if cluster.is_led_by(&named) {
-        return Err(Failure::refused(format!(
-            "Member {named} is already the leader of cluster {scope}"
-        )));
+        refuse!("Member {named} is already the leader of cluster {scope}");
     }
     match candidates.into_iter().find(|member| member.name == *named) {
         Some(member) => Ok(Some(member.clone())),
@@ -236,39 +205,27 @@ async fn confirm_asynchronous(
         "Are you sure you want to failover to the asynchronous node {}?",
         candidate.name
     );
-    match context.confirmed(&question).await? {
-        true => Ok(()),
-        false => Err(Failure::refused("Aborting failover")),
-    }
+    context.confirm(&question, "Aborting failover").await
 }
 
 async fn choose_time(context: &mut Context, cluster: &Cluster) -> Result<Option<String>, Failure> {
-    let given = context.options.text("scheduled").map(str::to_owned);
-    let text = match given {
-        Some(given) => given,
-        None if context.options.is_set("force") => return Ok(None),
-        None => {
-            let question = format!(
-                "When should the switchover take place (e.g. {} ) ",
-                suggestion()
-            );
-            context.console.prompt(&question, Some("now")).await?
-        }
-    };
-    let Some(at) = parse(&text)? else {
+    let question = format!(
+        "When should the switchover take place (e.g. {} ) ",
+        suggestion()
+    );
+    let text = context.option_or_prompt("scheduled", &question, "now");
+    let Some(at) = parse(&text.await?)? else {
         return Ok(None);
     };
     if global_config(cluster).pause {
-        return Err(Failure::refused(
-            "Can't schedule switchover in the paused state",
-        ));
+        refuse!("Can't schedule switchover in the paused state");
     }
     let pending = cluster
         .failover
         .as_ref()
         .and_then(|request| request.scheduled_at.as_ref());
     if let Some(pending) = pending {
-        context.console.warn(&format!(
+        context.warn(format!(
             "This replaces the switchover that is scheduled at {}",
             pending.text()
         ));
@@ -330,9 +287,7 @@ async fn finish(
 ) -> Result<(), Failure> {
     let Answer { status, body, .. } = answer;
     if matches!(status, 200 | 202) {
-        context
-            .console
-            .print(&format!("{} {body}", precise_timestamp()))?;
+        context.print(format!("{} {body}", precise_timestamp()))?;
         let cluster = remote.read(target).await?;
         return context.show_members(target, &cluster);
     }
@@ -345,9 +300,7 @@ async fn finish(
     } else {
         "failed"
     };
-    context
-        .console
-        .print(&format!("{action} {outcome}, details: {status}, {body}"))?;
+    context.print(format!("{action} {outcome}, details: {status}, {body}"))?;
     if context.program == Program::Primacy && body.contains("sync_standby") {
         let standbys = remote.read(target).await?.sync.standbys;
         let names: Vec<&str> = standbys.iter().map(|it| it.as_str()).collect();
@@ -356,9 +309,7 @@ async fn finish(
         } else {
             names.join(", ")
         };
-        context
-            .console
-            .print(&format!("synchronous standbys now: {names}"))?;
+        context.print(format!("synchronous standbys now: {names}"))?;
     }
     Ok(())
 }
@@ -372,11 +323,11 @@ async fn write_request(
     plan: &Plan,
 ) -> Result<(), Failure> {
     let verb = plan.kind.verb();
-    context.console.warn("Failing over to DCS");
-    context.console.warn(&format!(
+    context.warn("Failing over to DCS");
+    context.warn(format!(
         "No member has checked whether this {verb} is possible"
     ));
-    context.console.print(&format!(
+    context.print(format!(
         "{} Could not {verb} using Patroni api, falling back to DCS",
         precise_timestamp()
     ))?;

@@ -2,6 +2,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use crate::context::Context;
+use crate::error::refuse;
 use crate::signals::termination;
 use crate::{Failure, top};
 
@@ -17,9 +18,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         .seconds("interval")?
         .unwrap_or(DEFAULT_INTERVAL);
     if !context.console.is_terminal() || !std::io::stdin().is_terminal() {
-        return Err(Failure::refused(
-            "top needs a terminal. In a pipe, use `primacy list -W`",
-        ));
+        refuse!("top needs a terminal. In a pipe, use `primacy list -W`");
     }
     let (terminated, mut extension) = (termination()?, ());
     tokio::select! {

@@ -1,5 +1,4 @@
 use primacy_model::{Member, PATRONI_VERSION};
-use primacy_net::Method;
 use serde_json::Value;
 
 use crate::clusters::Clusters;
@@ -20,7 +19,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     };
     // Validate `--group` even if it is not used.
     context.options.group()?;
-    context.console.print(&own)?;
+    context.print(&own)?;
     if context.options.cluster().is_none() {
         return Ok(());
     }
@@ -31,22 +30,19 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         .await?
         .of_role(RoleFilter::Any);
     members.retain(|member| member.data.api_url.is_some());
-    context.console.print("")?;
+    context.print("")?;
     for member in members {
         if names.is_empty() || names.iter().any(|name| member.name == **name) {
             let version = of_member(&remote, &member).await;
             let line = version.unwrap_or_else(|error| format!("failed to get version: {error}"));
-            context.console.print(&format!("{}: {line}", member.name))?;
+            context.print(format!("{}: {line}", member.name))?;
         }
     }
     Ok(())
 }
 
 async fn of_member(remote: &Remote, member: &Member) -> Result<String, String> {
-    let answer = remote
-        .members
-        .call(member, Method::GET, "", None, REQUEST_TIMEOUT)
-        .await?;
+    let answer = remote.get(member, "", REQUEST_TIMEOUT).await?;
     let status: Value = serde_json::from_str(&answer.body)
         .map_err(|_| format!("the answer is not JSON (status code {})", answer.status))?;
     let patroni = status

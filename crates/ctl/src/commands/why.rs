@@ -4,10 +4,10 @@ use futures_util::future::join_all;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use primacy_model::{JournalRecord, Member};
-use primacy_net::Method;
 
 use crate::Failure;
 use crate::context::{Context, Remote};
+use crate::error::refuse;
 use crate::render::MergedJournal;
 use crate::schedule;
 
@@ -62,10 +62,10 @@ async fn ask(
     let remote = context.connect()?;
     let cluster = remote.read(&target).await?;
     if cluster.members.is_empty() {
-        return Err(Failure::refused(format!(
+        refuse!(
             "cluster {} has no members that could be asked; --file reads a journal from disk",
             target.scope
-        )));
+        );
     }
     let answers = join_all(
         cluster
@@ -78,7 +78,7 @@ async fn ask(
     for (member, answer) in cluster.members.iter().zip(answers) {
         match answer {
             Ok(entries) => records.extend(entries),
-            Err(error) => context.console.warn(&format!(
+            Err(error) => context.warn(format!(
                 "{} is left out: {error}; --file reads its journal, {}-{}.journal, on its host",
                 member.name, target.scope, member.name
             )),
@@ -96,9 +96,7 @@ async fn of(
     if let Some(until) = until {
         path.push_str(&format!("&until={until}"));
     }
-    let answer = remote
-        .members
-        .call(member, Method::GET, &path, None, JOURNAL_TIMEOUT);
+    let answer = remote.get(member, &path, JOURNAL_TIMEOUT);
     let answer = answer.await?;
     serde_json::from_str(&answer.body).map_err(|_| {
         format!(

@@ -1,3 +1,4 @@
+use itertools::Itertools;
 use primacy_config::yaml;
 use primacy_model::json_line;
 use serde_json::{Map, Value};
@@ -77,11 +78,11 @@ pub(super) fn write_rows(
             table.draw(title) + "\n"
         }
         Format::Tsv => {
-            let header: Vec<&str> = columns.iter().map(|column| column.name).collect();
-            let mut text = header.join("\t") + "\n";
+            let header = columns.iter().map(|column| column.name).join("\t");
+            let mut text = header + "\n";
             for row in rows {
-                let cells: Vec<String> = row.iter().map(cell_text).collect();
-                text.push_str(&cells.join("\t"));
+                let cells = row.iter().map(cell_text).join("\t");
+                text.push_str(&cells);
                 text.push('\n');
             }
             text

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use itertools::Itertools;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use primacy_model::{JournalKind, JournalPeer, JournalRecord, MemberName};
@@ -179,11 +180,11 @@ impl MergedJournal {
                 sentence(record)
             ));
             for reason in &record.reasons {
-                text.push_str(&format!("{indent}- {} [{}]\n", reason.text, reason.rule));
+                text.push_str(&format!("{indent}- {reason}\n"));
             }
             if !record.peers.is_empty() {
-                let peers: Vec<String> = record.peers.iter().map(answer).collect();
-                text.push_str(&format!("{indent}asked {}\n", peers.join("; ")));
+                let peers = record.peers.iter().map(answer).join("; ");
+                text.push_str(&format!("{indent}asked {peers}\n"));
             }
             if record.repeated > 0 {
                 text.push_str(&format!(
@@ -255,17 +256,13 @@ fn answer((name, peer): (&MemberName, &Option<JournalPeer>)) -> String {
 }
 
 fn row(record: &JournalRecord) -> Vec<Value> {
-    let reasons: Vec<String> = record
-        .reasons
-        .iter()
-        .map(|reason| format!("{} [{}]", reason.text, reason.rule))
-        .collect();
+    let reasons = record.reasons.iter().join("; ");
     vec![
         json!(record.at),
         json!(record.member),
         json!(record.kind),
         json!(sentence(record).replace(['\t', '\n'], " ")),
-        json!(reasons.join("; ").replace(['\t', '\n'], " ")),
+        json!(reasons.replace(['\t', '\n'], " ")),
     ]
 }
 

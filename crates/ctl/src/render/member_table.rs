@@ -1,3 +1,4 @@
+use itertools::Itertools;
 use primacy_config::yaml;
 use primacy_model::{Cluster, Initialize, Problem, ProblemKind, cluster_document};
 use serde_json::{Map, Value, json};
@@ -297,7 +298,7 @@ fn text<'a>(member: &'a Map<String, Value>, key: &str) -> &'a str {
 }
 
 fn title_case(role: &str) -> String {
-    let words = role.split('_').map(|word| {
+    let mut words = role.split('_').map(|word| {
         let mut letters = word.chars();
         letters
             .next()
@@ -306,7 +307,7 @@ fn title_case(role: &str) -> String {
             .chain(letters)
             .collect::<String>()
     });
-    words.collect::<Vec<_>>().join(" ")
+    words.join(" ")
 }
 
 /// Receive and replay, each as position and lag. Releases before 4.1 publish one position: what it means
@@ -346,7 +347,7 @@ fn restart_reasons(member: &Map<String, Value>, style: Style) -> String {
     let reasons = member
         .get("pending_restart_reason")
         .and_then(Value::as_object);
-    let lines = reasons.into_iter().flatten().map(|(name, reason)| {
+    let mut lines = reasons.into_iter().flatten().map(|(name, reason)| {
         let value = |key: &str| reason.get(key).and_then(Value::as_str).unwrap_or_default();
         let line = format!("{name}: {}->{}", value("old_value"), value("new_value"));
         if for_people && line.chars().count() > REASON_WIDTH {
@@ -355,7 +356,7 @@ fn restart_reasons(member: &Map<String, Value>, style: Style) -> String {
             line
         }
     });
-    lines.collect::<Vec<_>>().join("\n")
+    lines.join("\n")
 }
 
 fn scheduled_restart(member: &Map<String, Value>) -> String {
@@ -371,8 +372,8 @@ fn scheduled_restart(member: &Map<String, Value>) -> String {
 /// Returns a list of names, separated by commas.
 fn names(member: &Map<String, Value>, key: &str) -> String {
     let names = member.get(key).and_then(Value::as_array);
-    let names = names.into_iter().flatten().filter_map(Value::as_str);
-    names.collect::<Vec<_>>().join(", ")
+    let mut names = names.into_iter().flatten().filter_map(Value::as_str);
+    names.join(", ")
 }
 
 fn tags(member: &Map<String, Value>, style: Style) -> Value {

@@ -163,7 +163,7 @@ fn journal_lines(view: &View, snapshot: &Snapshot, extras: &Extras, width: u16) 
         let bullet = format!("{}- ", " ".repeat(label.width()));
         lines.extend(wrap(label.dim(), &journal_sentence(record), width));
         for reason in record.reasons.iter().filter(|_| view.shows_reasons) {
-            let text = format!("{} [{}]", reason.text, reason.rule);
+            let text = reason.to_string();
             lines.extend(wrap(bullet.clone().into(), &text, width));
         }
     }

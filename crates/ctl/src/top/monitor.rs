@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use primacy_model::{Member, MemberData, MemberName, Version};
+use primacy_model::{Member, MemberData, MemberName, Version, chain};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
@@ -12,7 +12,6 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use super::poll::{MemberPoller, RESPONSE_TIMEOUT};
 use super::snapshot::Snapshot;
 use crate::context::{Context, Remote, Target};
-use crate::error::chain;
 
 /// The tasks end when this is dropped.
 pub(super) struct Monitor {

@@ -1,19 +1,22 @@
 //! Sends requests to one Consul address, retries them where that is safe, and classifies failures.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use parking_lot::Mutex;
+use percent_encoding::utf8_percent_encode;
+use primacy_config::Secret;
+use primacy_config::local::ConsulSection;
 use primacy_net::{
-    Bytes, ClientCertificate, ClientOptions, HeaderMap, HeaderValue, HttpAnswer, HttpClient,
-    Method, Roots, StatusCode, TlsClientOptions, Verify,
+    Bytes, ClientOptions, HeaderMap, HeaderValue, HttpAnswer, HttpClient, Method, StatusCode,
+    TlsClientOptions, Verify,
 };
 use serde_json::Value;
 use tokio::time::{Instant, sleep_until};
 
+use super::KIND;
 use super::transaction::{Refusal, Transaction};
-use super::{ConsulConfig, KIND};
 use crate::budget::{Attempts, Backoff, LAST_RESULTS_TIMEOUT, share};
+use crate::http::{Failure, RESERVED, Repeat};
 use crate::{Outcome, StoreError};
 
 pub(super) const CHECK_TOKEN: &str = "check token in the section consul, and that its policy permits writing the cluster's keys, \
@@ -37,14 +40,6 @@ const NOT_DONE: [&str; 6] = [
     "failed to get conn",
 ];
 
-/// Leaves the slashes between the elements of a key.
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'/')
-    .remove(b'-')
-    .remove(b'_')
-    .remove(b'.')
-    .remove(b'~');
-
 pub(super) struct Api {
     http: HttpClient,
     address: String,
@@ -52,74 +47,55 @@ pub(super) struct Api {
     token: Mutex<Option<HeaderValue>>,
 }
 
-/// Whether a request may be sent again if its outcome is unknown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Repeat {
-    /// A retry is harmless.
-    Freely,
-    /// A retry could apply the request twice.
-    Never,
-}
-
-/// A definite response, with status 200, 404, or 409.
-pub(super) struct Response {
-    pub(super) status: StatusCode,
-    headers: HeaderMap,
-    body: Bytes,
-}
-
-/// Why there is no definite response.
-enum Failure {
-    NotDone(String),
-    MaybeDone(String),
-    Refused(String),
-}
-
-impl Response {
-    pub(super) fn json(&self) -> Value {
-        serde_json::from_slice(&self.body).unwrap_or_default()
-    }
-
-    /// The index of what was read.
-    pub(super) fn index(&self) -> Option<u64> {
-        self.headers.get(INDEX)?.to_str().ok()?.parse().ok()
-    }
-}
-
 impl Api {
-    pub(super) fn new(config: ConsulConfig) -> Self {
-        let certificate = config.cert.map(|cert| ClientCertificate {
-            key: config.key.unwrap_or_else(|| cert.clone()),
-            cert,
-            passphrase: None,
-        });
-        let tls = TlsClientOptions {
-            roots: config.cacert.map_or(Roots::System, Roots::File),
-            certificate,
-            verify: match config.insecure {
-                true => Verify::None,
-                false => Verify::Full,
-            },
+    pub(super) fn new(section: &ConsulSection) -> Self {
+        let verify = match section.verify {
+            true => Verify::Full,
+            false => Verify::None,
         };
+        let ConsulSection {
+            cacert, cert, key, ..
+        } = section.clone();
         let options = ClientOptions {
             connect_timeout: CONNECT_TIMEOUT,
-            tls,
+            tls: TlsClientOptions::of_files(cacert, cert, key, verify),
             ..ClientOptions::default()
         };
+        let scheme = if section.tls { "https" } else { "http" };
         Api {
             http: HttpClient::new(options),
-            address: config.address,
-            datacenter: config.datacenter,
-            token: Mutex::new(config.token.and_then(header)),
+            address: format!("{scheme}://{}", section.address),
+            datacenter: section.dc.clone(),
+            token: Mutex::new(section.token.as_ref().and_then(header)),
         }
     }
 
     /// Makes requests with this token from now on.
-    pub(super) fn use_token(&self, token: Option<String>) {
-        *self.token() = token.and_then(header);
+    pub(super) fn use_token(&self, token: Option<Secret>) {
+        *self.token.lock() = token.as_ref().and_then(header);
     }
 
-    /// Sends a request until it is answered or the deadline is reached.
+    pub(super) async fn get(
+        &self,
+        path: &str,
+        deadline: Instant,
+    ) -> Result<HttpAnswer, StoreError> {
+        self.call(Method::GET, path, &Value::Null, Repeat::Freely, deadline)
+            .await
+    }
+
+    /// Sends a `PUT` request that is harmless to repeat.
+    pub(super) async fn put(
+        &self,
+        path: &str,
+        body: &Value,
+        deadline: Instant,
+    ) -> Result<HttpAnswer, StoreError> {
+        self.call(Method::PUT, path, body, Repeat::Freely, deadline)
+            .await
+    }
+
+    /// Sends a request until the deadline, or until it gets a definite response: 200, 404, or 409.
     pub(super) async fn call(
         &self,
         method: Method,
@@ -127,7 +103,7 @@ impl Api {
         body: &Value,
         repeat: Repeat,
         deadline: Instant,
-    ) -> Result<Response, StoreError> {
+    ) -> Result<HttpAnswer, StoreError> {
         let mut backoff = Backoff::new();
         let mut attempts = Attempts::new();
         let mut last = String::from("the deadline has passed");
@@ -148,19 +124,12 @@ impl Api {
                 let reason = match result {
                     Ok(response) => return Ok(response),
                     Err(Failure::Refused(reason)) => {
-                        return Err(StoreError::Refused {
-                            store: KIND,
-                            reason,
-                            lease_expired: false,
-                        });
+                        return Err(StoreError::refused(KIND, reason));
                     }
                     Err(Failure::MaybeDone(reason)) if repeat == Repeat::Never => {
-                        return Err(StoreError::Unknown {
-                            store: KIND,
-                            reason,
-                        });
+                        return Err(StoreError::unknown(KIND, reason));
                     }
-                    Err(Failure::NotDone(reason) | Failure::MaybeDone(reason)) => reason,
+                    Err(failure) => failure.reason(),
                 };
                 tracing::debug!(path, %reason, "Consul did not answer");
                 last = reason;
@@ -168,10 +137,7 @@ impl Api {
                 wait_until = next_round.unwrap_or(deadline + LAST_RESULTS_TIMEOUT);
             }
             let Some(next_round) = next_round else {
-                return Err(StoreError::Unavailable {
-                    store: KIND,
-                    reason: last,
-                });
+                return Err(StoreError::unavailable(KIND, last));
             };
             sleep_until(next_round).await;
         }
@@ -189,23 +155,18 @@ impl Api {
             let response = self
                 .call(Method::PUT, "/txn", &body, Repeat::Never, deadline)
                 .await?;
-            let (reason, lease_expired) = match transaction.outcome(&response.json()) {
+            let at = |reason| format!("{}: {reason}", self.address);
+            match transaction.outcome(&response.json()) {
                 Ok(outcome) => return Ok(outcome),
-                Err(Refusal::Locked(reason)) => {
-                    if let Some(next) = backoff.next_round(deadline) {
-                        sleep_until(next).await;
-                        continue;
-                    }
-                    (reason, false)
+                Err(Refusal::Locked(reason)) => match backoff.next_round(deadline) {
+                    Some(next) => sleep_until(next).await,
+                    None => return Err(StoreError::refused(KIND, at(reason))),
+                },
+                Err(Refusal::NoSession(reason)) => {
+                    return Err(StoreError::lease_expired(KIND, at(reason)));
                 }
-                Err(Refusal::NoSession(reason)) => (reason, true),
-                Err(Refusal::Other(reason)) => (reason, false),
-            };
-            return Err(StoreError::Refused {
-                store: KIND,
-                reason: format!("{}: {reason}", self.address),
-                lease_expired,
-            });
+                Err(Refusal::Other(reason)) => return Err(StoreError::refused(KIND, at(reason))),
+            }
         }
     }
 
@@ -216,18 +177,14 @@ impl Api {
         index: u64,
         wait: Duration,
         limit: Instant,
-    ) -> Result<Response, String> {
+    ) -> Result<HttpAnswer, String> {
         let path = format!(
             "/kv/{}?recurse&index={index}&wait={}s",
             percent_encode(prefix),
             wait.as_secs()
         );
         let asked = self.ask(Method::GET, &path, &Value::Null, limit).await;
-        asked.map_err(|failure| match failure {
-            Failure::NotDone(reason) | Failure::MaybeDone(reason) | Failure::Refused(reason) => {
-                reason
-            }
-        })
+        asked.map_err(Failure::reason)
     }
 
     async fn ask(
@@ -236,7 +193,7 @@ impl Api {
         path: &str,
         body: &Value,
         limit: Instant,
-    ) -> Result<Response, Failure> {
+    ) -> Result<HttpAnswer, Failure> {
         let mut url = format!("{}/v1{path}", self.address);
         if let Some(datacenter) = &self.datacenter
             && !path.starts_with("/agent/")
@@ -245,7 +202,7 @@ impl Api {
             url = format!("{url}{separator}dc={}", percent_encode(datacenter));
         }
         let mut headers = HeaderMap::new();
-        if let Some(token) = self.token().clone() {
+        if let Some(token) = self.token.lock().clone() {
             headers.insert(TOKEN, token);
         }
         let body = match body {
@@ -253,38 +210,28 @@ impl Api {
             body => Bytes::from(body.to_string()),
         };
         let has_index = path.starts_with("/kv/") || path.starts_with("/session/info/");
-        let sent = self.http.request(method, &url, headers, body, limit).await;
-        let answer = sent.map_err(|error| match error.was_sent() {
-            true => Failure::MaybeDone(error.to_string()),
-            false => Failure::NotDone(error.to_string()),
-        })?;
+        let answer = self
+            .http
+            .request(method, &url, headers, body, limit)
+            .await?;
         self.classify(answer, has_index)
     }
 
-    fn classify(&self, answer: HttpAnswer, has_index: bool) -> Result<Response, Failure> {
-        let HttpAnswer {
-            status,
-            headers,
-            body,
-        } = answer;
+    fn classify(&self, answer: HttpAnswer, has_index: bool) -> Result<HttpAnswer, Failure> {
+        let status = answer.status;
         if matches!(
             status,
             StatusCode::OK | StatusCode::NOT_FOUND | StatusCode::CONFLICT
         ) {
-            let response = Response {
-                status,
-                headers,
-                body,
-            };
-            return match has_index && response.index().is_none() {
+            return match has_index && index(&answer).is_none() {
                 true => Err(Failure::MaybeDone(format!(
                     "{} does not answer like Consul",
                     self.address
                 ))),
-                false => Ok(response),
+                false => Ok(answer),
             };
         }
-        let text = String::from_utf8_lossy(&body);
+        let text = String::from_utf8_lossy(&answer.body);
         let text = text.trim();
         let reason = format!("{} answers {status}: {text}", self.address);
         let is_refused = status.is_client_error() || text.contains("Invalid Session TTL");
@@ -296,14 +243,15 @@ impl Api {
             _ => Failure::MaybeDone(reason),
         })
     }
-
-    fn token(&self) -> MutexGuard<'_, Option<HeaderValue>> {
-        self.token.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
-fn header(token: String) -> Option<HeaderValue> {
-    let mut value = HeaderValue::try_from(token).ok()?;
+/// Returns the index of what was read.
+pub(super) fn index(answer: &HttpAnswer) -> Option<u64> {
+    answer.headers.get(INDEX)?.to_str().ok()?.parse().ok()
+}
+
+fn header(token: &Secret) -> Option<HeaderValue> {
+    let mut value = HeaderValue::try_from(token.expose()).ok()?;
     value.set_sensitive(true);
     Some(value)
 }

@@ -9,29 +9,30 @@
 //! 4. Only consistent reads are never stale, so all reads are consistent, regardless of the `consistency` setting.
 
 mod api;
-mod section;
+
 mod services;
 mod transaction;
 mod watch;
 
 use std::collections::HashMap;
-use std::fmt;
-use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
+use primacy_config::local::ConsulSection;
 use primacy_model::{Session, TakeoverMethod, Version};
 use primacy_net::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use self::api::{Api, Repeat, percent_encode};
+use self::api::{Api, percent_encode};
 pub use self::services::{Service, Services};
 use self::transaction::{Guard, Transaction};
 use crate::budget::Backoff;
+use crate::http::Repeat;
 use crate::{
     Change, Condition, Credentials, Outcome, Renewal, Snapshot, Store, StoreError, StoreMember,
     StoreMemberState, Unchanged, WatchEvent, Write,
@@ -49,40 +50,6 @@ const LEFT: u64 = 3;
 /// Maximum time for the check of the agent's configuration.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum unread events before the watch blocks.
-const WATCH_BACKLOG: usize = 64;
-
-/// How to reach Consul.
-#[derive(Clone, Default)]
-pub struct ConsulConfig {
-    /// `http[s]://host:port`, usually of the agent on the same host.
-    pub address: String,
-    /// The ACL token.
-    pub token: Option<String>,
-    /// The datacenter; that of the agent if absent.
-    pub datacenter: Option<String>,
-    /// PEM file of the CA for Consul's certificate. Defaults to the system's CAs.
-    pub cacert: Option<PathBuf>,
-    /// PEM: the client certificate.
-    pub cert: Option<PathBuf>,
-    /// PEM: the client's private key. Defaults to the file `cert`.
-    pub key: Option<PathBuf>,
-    /// Accept any certificate.
-    pub insecure: bool,
-    /// Health checks of the node that end the sessions if they fail.
-    pub checks: Vec<String>,
-    /// Shown for the sessions in Consul.
-    pub session_name: String,
-}
-
-impl fmt::Debug for ConsulConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConsulConfig")
-            .field("address", &self.address)
-            .finish_non_exhaustive()
-    }
-}
-
 /// A store in Consul.
 pub struct Consul {
     api: Arc<Api>,
@@ -95,12 +62,11 @@ pub struct Consul {
 }
 
 impl Consul {
-    /// Creates the store without connecting.
-    pub fn new(config: ConsulConfig) -> Self {
-        let (checks, session_name) = (config.checks.clone(), config.session_name.clone());
+    /// Creates the store without connecting. Consul shows `session_name` for its sessions.
+    pub fn new(section: &ConsulSection, session_name: String) -> Self {
         Consul {
-            api: Arc::new(Api::new(config)),
-            checks,
+            api: Arc::new(Api::new(section)),
+            checks: section.checks.clone(),
             session_name,
             seen: Mutex::default(),
             warned_of_ttl: AtomicBool::new(false),
@@ -132,13 +98,13 @@ impl Consul {
         let Some(entry) = found.filter(|entry| entry.value == *value) else {
             return Ok(None);
         };
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.seen.lock();
         seen.insert(key.clone(), (entry.value, entry.version));
         Ok(Some(Guard::Version(key.clone(), entry.version)))
     }
 
     fn seen_version(&self, key: &str, value: &[u8]) -> Option<Version> {
-        let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen = self.seen.lock();
         let (known, version) = seen.get(key)?;
         (known == value).then_some(*version)
     }
@@ -164,7 +130,7 @@ impl Consul {
             let (Outcome::ConditionFailed, Guard::Version(key, _)) = (outcome, &guard) else {
                 return Ok(outcome);
             };
-            let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut seen = self.seen.lock();
             if seen.remove(key).is_none() {
                 return Ok(outcome);
             }
@@ -177,12 +143,9 @@ impl Consul {
             return;
         }
         let deadline = Instant::now() + CHECK_TIMEOUT;
-        let path = "/agent/self";
-        let asked = self
-            .api
-            .call(Method::GET, path, &Value::Null, Repeat::Freely, deadline);
+
         // The token may not permit it.
-        if let Ok(answer) = asked.await
+        if let Ok(answer) = self.api.get("/agent/self", deadline).await
             && answer.json()["DebugConfig"]["LeaveOnTerm"] == true
         {
             tracing::warn!(
@@ -205,28 +168,18 @@ impl Consul {
             "Behavior": "delete",
             "Checks": self.checks,
         });
-        let created = self
-            .api
-            .call(
-                Method::PUT,
-                "/session/create",
-                &body,
-                Repeat::Freely,
-                deadline,
-            )
-            .await;
+        let created = self.api.put("/session/create", &body, deadline).await;
         let answer = match created {
             Err(StoreError::Refused { reason, .. }) if reason.contains("Invalid Session TTL") => {
                 return Ok(Err(minimum_of(&reason).unwrap_or(DEFAULT_MINIMUM)));
             }
             answer => answer?,
         };
-        let created: Value = answer.json();
-        let id = created["ID"].as_str().map(|id| Session(id.to_owned()));
-        id.map(Ok).ok_or_else(|| StoreError::Unavailable {
-            store: KIND,
-            reason: "a session was created without an id".into(),
-        })
+        let id = answer.json()["ID"]
+            .as_str()
+            .map(|id| Session(id.to_owned()));
+        id.map(Ok)
+            .ok_or_else(|| StoreError::unavailable(KIND, "a session was created without an id"))
     }
 }
 
@@ -237,20 +190,14 @@ impl Store for Consul {
             "/kv/{}?recurse&consistent",
             percent_encode(relative(prefix))
         );
-        let answer = self
-            .api
-            .call(Method::GET, &path, &Value::Null, Repeat::Freely, deadline)
-            .await?;
+        let answer = self.api.get(&path, deadline).await?;
         let entries = transaction::entries(&answer.json());
         if entries.is_empty() {
             // A read hides keys that the token may not read, but a transaction reports the missing permission.
             let probe = Transaction::guarded(&Guard::Absent(prefix.to_owned()));
             self.api.transact(&probe, deadline).await?;
         }
-        Ok(Snapshot {
-            entries,
-            revision: None,
-        })
+        Ok(Snapshot::new(entries, None))
     }
 
     async fn write(&self, write: Write, deadline: Instant) -> Result<Outcome, StoreError> {
@@ -305,10 +252,11 @@ impl Store for Consul {
                     );
                 }
                 let created = self.create_session(minimum, deadline).await?;
-                created.map_err(|minimum| StoreError::Refused {
-                    store: KIND,
-                    reason: format!("no session can have a time to live of {minimum:?}"),
-                    lease_expired: false,
+                created.map_err(|minimum| {
+                    StoreError::refused(
+                        KIND,
+                        format!("no session can have a time to live of {minimum:?}"),
+                    )
                 })
             }
         }
@@ -325,9 +273,7 @@ impl Store for Consul {
         let mut backoff = Backoff::new();
         loop {
             // The content is ignored: Consul hides sessions that the token may not read.
-            self.api
-                .call(Method::GET, &info, &Value::Null, Repeat::Freely, deadline)
-                .await?;
+            self.api.get(&info, deadline).await?;
             let renewed = self
                 .api
                 .call(Method::PUT, &renew, &Value::Null, Repeat::Never, deadline)
@@ -349,10 +295,7 @@ impl Store for Consul {
 
     async fn revoke_lease(&self, lease: &Session, deadline: Instant) -> Result<(), StoreError> {
         let path = format!("/session/destroy/{}", percent_encode(&lease.0));
-        self.api
-            .call(Method::PUT, &path, &Value::Null, Repeat::Freely, deadline)
-            .await
-            .map(drop)
+        self.api.put(&path, &Value::Null, deadline).await.map(drop)
     }
 
     async fn delete_prefix(&self, prefix: &str, deadline: Instant) -> Result<(), StoreError> {
@@ -361,20 +304,12 @@ impl Store for Consul {
     }
 
     fn watch(&self, prefix: &str) -> mpsc::Receiver<WatchEvent> {
-        let (sender, receiver) = mpsc::channel(WATCH_BACKLOG);
-        tokio::spawn(watch::run(Arc::clone(&self.api), prefix.to_owned(), sender));
-        receiver
+        crate::watch::spawn(|events| watch::run(Arc::clone(&self.api), prefix.into(), events))
     }
 
     async fn members(&self, deadline: Instant) -> Result<Vec<StoreMember>, StoreError> {
-        let get = async |path| {
-            let call = self
-                .api
-                .call(Method::GET, path, &Value::Null, Repeat::Freely, deadline);
-            Ok::<_, StoreError>(call.await?.json())
-        };
-        let leader = get("/status/leader").await?;
-        let agents = get("/agent/members").await?;
+        let leader = self.api.get("/status/leader", deadline).await?.json();
+        let agents = self.api.get("/agent/members", deadline).await?.json();
         let server = |agent: &Value| {
             let tags = &agent["Tags"];
             let (host, port) = (agent["Addr"].as_str()?, tags["port"].as_str()?);

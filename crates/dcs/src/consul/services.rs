@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use primacy_net::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::api::{Api, Repeat, percent_encode};
+use super::api::{Api, percent_encode};
 use crate::StoreError;
 
 /// The services of the agent that this host uses.
@@ -67,22 +66,18 @@ impl Services {
     /// Registers the instance, and replaces any with the same id.
     pub async fn register(&self, service: &Service, deadline: Instant) -> Result<(), StoreError> {
         let path = "/agent/service/register?replace-existing-checks=true";
-        self.put(path, &service.body(), deadline).await
+        self.api
+            .put(path, &service.body(), deadline)
+            .await
+            .map(drop)
     }
 
     /// Removes an instance. Succeeds if it is not registered.
     pub async fn deregister(&self, id: &str, deadline: Instant) -> Result<(), StoreError> {
         let path = format!("/agent/service/deregister/{}", percent_encode(id));
-        match self.put(&path, &Value::Null, deadline).await {
+        match self.api.put(&path, &Value::Null, deadline).await {
             Err(StoreError::Refused { reason, .. }) if reason.contains("Unknown service") => Ok(()),
-            result => result,
+            result => result.map(drop),
         }
-    }
-
-    async fn put(&self, path: &str, body: &Value, deadline: Instant) -> Result<(), StoreError> {
-        self.api
-            .call(Method::PUT, path, body, Repeat::Freely, deadline)
-            .await
-            .map(drop)
     }
 }

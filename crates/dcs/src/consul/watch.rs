@@ -1,15 +1,13 @@
-//! A watch based on blocking queries. Each query returns all keys below the prefix, and the watch reports the differences. A key that
-//! changed twice between queries is reported once.
+//! A watch based on blocking queries. Each query returns all keys below the prefix, and the watch reports the differences.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use super::api::Api;
+use super::api::{self, Api};
 use super::{relative, transaction};
+use crate::watch::{Events, LastRead, RETRY_DELAY};
 use crate::{Entry, WatchEvent};
 
 /// Maximum time that one query waits for a change. A query that goes unanswered is noticed after it.
@@ -18,39 +16,28 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for a query. Consul adds up to a sixteenth of the wait time as jitter, and the rest covers network delay.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(37);
 
-/// Delay after a failed query, and minimum time between two queries that show no change.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
-
-/// Reports until the receiver is dropped.
-pub(super) async fn run(api: Arc<Api>, prefix: String, events: mpsc::Sender<WatchEvent>) {
+pub(super) async fn run(api: Arc<Api>, prefix: String, events: Events) {
     let mut state = State::default();
-    let watching = async {
-        loop {
-            let asked = Instant::now();
-            let limit = asked + QUERY_TIMEOUT;
-            let query = api.wait_for_change(relative(&prefix), state.index, WAIT_TIMEOUT, limit);
-            match query.await {
-                Ok(response) => {
-                    let index = response.index().unwrap_or(0);
-                    let is_new = index != state.index;
-                    for event in state.changes(index, transaction::entries(&response.json())) {
-                        // An error means that the receiver is gone, which ends the watch below.
-                        let _ = events.send(event).await;
-                    }
-                    if !is_new && asked.elapsed() < RETRY_DELAY {
-                        sleep(RETRY_DELAY).await;
-                    }
+    loop {
+        let asked = Instant::now();
+        let limit = asked + QUERY_TIMEOUT;
+        let query = api.wait_for_change(relative(&prefix), state.index, WAIT_TIMEOUT, limit);
+        match query.await {
+            Ok(response) => {
+                let index = api::index(&response).unwrap_or(0);
+                let is_new = index != state.index;
+                for event in state.changes(index, transaction::entries(&response.json())) {
+                    events.report(event).await;
                 }
-                Err(reason) => {
-                    tracing::debug!(%reason, "the watch of Consul was interrupted");
+                if !is_new && asked.elapsed() < RETRY_DELAY {
                     sleep(RETRY_DELAY).await;
                 }
             }
+            Err(reason) => {
+                tracing::debug!(%reason, "the watch of Consul was interrupted");
+                sleep(RETRY_DELAY).await;
+            }
         }
-    };
-    tokio::select! {
-        () = events.closed() => {}
-        () = watching => {}
     }
 }
 
@@ -58,32 +45,18 @@ pub(super) async fn run(api: Arc<Api>, prefix: String, events: mpsc::Sender<Watc
 #[derive(Default)]
 struct State {
     index: u64,
-    entries: BTreeMap<String, Entry>,
+    last: LastRead,
 }
 
 impl State {
     /// Takes the result of a query, and returns how it differs from the last one.
     fn changes(&mut self, index: u64, entries: Vec<Entry>) -> Vec<WatchEvent> {
-        let entries: BTreeMap<String, Entry> = entries
-            .into_iter()
-            .map(|entry| (entry.key.clone(), entry))
-            .collect();
-        let before = std::mem::replace(&mut self.entries, entries);
         let previous = std::mem::replace(&mut self.index, index);
         // The first query, or Consul was restored from a snapshot, and its indexes begin again.
         if previous == 0 || index < previous {
-            return vec![WatchEvent::Resync];
+            self.last = LastRead::default();
         }
-        let gone = before.keys().filter(|key| !self.entries.contains_key(*key));
-        let gone = gone.map(|key| WatchEvent::Delete { key: key.clone() });
-        let mut changed: Vec<&Entry> = self
-            .entries
-            .values()
-            .filter(|entry| before.get(&entry.key) != Some(entry))
-            .collect();
-        changed.sort_by_key(|entry| entry.version);
-        gone.chain(changed.into_iter().cloned().map(WatchEvent::Put))
-            .collect()
+        self.last.changes(entries)
     }
 }
 

@@ -1,15 +1,14 @@
 //! How to reach an etcd cluster, through either API.
 
-use std::fmt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use primacy_net::{
-    ClientCertificate, ClientOptions, HttpClient, KeepAlive, Roots, TlsClientOptions, Uri, Verify,
-};
+use primacy_net::{ClientOptions, HttpClient, KeepAlive, TlsClientOptions, Uri, Verify};
 
 use super::discovery::Discovery;
 use super::endpoints::Endpoints;
+use super::pool::{Api, Pool};
 use crate::Credentials;
 
 /// Maximum time for a connection. The rest of an attempt is for the answer.
@@ -42,68 +41,32 @@ pub struct EtcdConfig {
     pub use_proxies: bool,
 }
 
-impl fmt::Debug for EtcdConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("EtcdConfig")
-            .field("endpoints", &self.endpoints)
-            .finish_non_exhaustive()
-    }
-}
-
 /// The settings cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[error("etcd: {0}")]
 pub struct EtcdError(String);
-
-pub(crate) struct Connections {
-    pub(crate) http: HttpClient,
-    pub(crate) endpoints: Endpoints,
-    pub(crate) credentials: Option<Credentials>,
-}
 
 impl EtcdConfig {
     /// Opens no connection yet.
     ///
     /// # Errors
     /// No endpoint, or one that is not a URL.
-    pub(crate) fn connections(self) -> Result<Connections, EtcdError> {
-        let EtcdConfig {
-            endpoints,
-            discovery,
-            credentials,
-            cacert,
-            cert,
-            key,
-            use_proxies,
-        } = self;
-        if endpoints.is_empty() && discovery.is_none() {
+    pub(crate) fn pool<A: Api>(self) -> Result<Arc<Pool<A>>, EtcdError> {
+        if self.endpoints.is_empty() && self.discovery.is_none() {
             return Err(EtcdError("no endpoint is configured".into()));
         }
-        let endpoints: Result<Vec<_>, _> = endpoints.iter().map(|url| endpoint(url)).collect();
-        let certificate = cert.map(|cert| {
-            let key = key.unwrap_or_else(|| cert.clone());
-            ClientCertificate {
-                cert,
-                key,
-                passphrase: None,
-            }
-        });
-        let tls = TlsClientOptions {
-            roots: cacert.map_or(Roots::System, Roots::File),
-            certificate,
-            verify: Verify::Full,
-        };
-        let options = ClientOptions {
+        let endpoints: Result<_, _> = self.endpoints.iter().map(|url| endpoint(url)).collect();
+        let http = HttpClient::new(ClientOptions {
             connect_timeout: CONNECT_TIMEOUT,
             keep_alive: Some(KEEP_ALIVE),
-            tls,
+            tls: TlsClientOptions::of_files(self.cacert, self.cert, self.key, Verify::Full),
             ..ClientOptions::default()
-        };
-        Ok(Connections {
-            http: HttpClient::new(options),
-            endpoints: Endpoints::new(endpoints?, use_proxies, discovery),
-            credentials,
-        })
+        });
+        Ok(Arc::new(Pool {
+            api: A::new(http.clone(), self.credentials),
+            endpoints: Endpoints::new(endpoints?, self.use_proxies, self.discovery),
+            http,
+        }))
     }
 }
 

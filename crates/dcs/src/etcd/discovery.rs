@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use primacy_net::{Bytes, HeaderMap, HttpClient, Method, SrvError, SrvResolver, StatusCode};
-use serde_json::Value;
+use primacy_model::chain;
+use primacy_net::{HttpClient, SrvError, SrvResolver, StatusCode};
 use tokio::time::Instant;
 
 use super::members::client_urls;
@@ -35,10 +35,7 @@ impl Discovery {
         http: &HttpClient,
         deadline: Instant,
     ) -> Result<Vec<String>, String> {
-        let describe = |error: SrvError| match std::error::Error::source(&error) {
-            Some(source) => format!("{error}: {source}"),
-            None => error.to_string(),
-        };
+        let describe = |error: SrvError| chain(&error);
         let resolver = match self.name_servers.as_slice() {
             [] => SrvResolver::of_system().await.map_err(describe)?,
             servers => SrvResolver::new(servers.to_vec()),
@@ -84,12 +81,8 @@ impl Discovery {
 /// Returns the client URLs that a peer lists, or none on failure.
 async fn of_peer(http: &HttpClient, peer: &str, deadline: Instant) -> Vec<String> {
     let url = format!("{peer}/members");
-    let asked = http.request(Method::GET, &url, HeaderMap::new(), Bytes::new(), deadline);
-    match asked.await {
-        Ok(answer) if answer.status == StatusCode::OK => {
-            let members: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-            client_urls(&members)
-        }
+    match http.get(&url, deadline).await {
+        Ok(answer) if answer.status == StatusCode::OK => client_urls(&answer.json()),
         Ok(answer) => {
             tracing::debug!("{url} answers {}", answer.status);
             Vec::new()

@@ -2,9 +2,9 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use primacy_net::Uri;
 use rand::seq::SliceRandom;
 use serde_json::Value;
@@ -63,6 +63,17 @@ pub(crate) struct Header {
     pub(crate) term: u64,
 }
 
+impl Header {
+    /// Creates the header of an API without revisions and terms.
+    pub(crate) fn of_cluster(cluster: u64) -> Self {
+        Header {
+            cluster,
+            revision: 0,
+            term: 0,
+        }
+    }
+}
+
 /// Whether an answer comes from the known store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Freshness {
@@ -99,7 +110,7 @@ impl Endpoints {
 
     /// The endpoints to ask, in this order: first the one that responded last.
     pub(crate) fn in_order(&self) -> Vec<String> {
-        let mut order = self.state().known.clone();
+        let mut order = self.state.lock().known.clone();
         let current = self.current.borrow().clone();
         match order.iter().position(|endpoint| *endpoint == current) {
             Some(position) => order.rotate_left(position),
@@ -148,7 +159,7 @@ impl Endpoints {
 
     /// Whether to check all endpoints now. The caller must report the result to [`Endpoints::checked`].
     pub(crate) fn claim_check(&self, is_unreachable: bool) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let due = state
             .check_due
             .is_some_and(|due| is_unreachable || due <= Instant::now());
@@ -186,7 +197,7 @@ impl Endpoints {
         let local = self.configured.iter().any(|url| is_loopback(url));
         silent.retain(|url| local || !is_loopback(url));
 
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.check_due = Some(Instant::now() + CHECK_INTERVAL);
         for it in checked {
             if let Some(release) = it.release {
@@ -210,7 +221,7 @@ impl Endpoints {
     /// The release of each endpoint that may be asked, if it is known.
     pub(crate) fn releases(&self) -> Vec<(String, Option<String>)> {
         let all = self.all();
-        let state = self.state();
+        let state = self.state.lock();
         let release = |endpoint: String| {
             let release = state.releases.get(&endpoint).cloned();
             (endpoint, release)
@@ -224,14 +235,14 @@ impl Endpoints {
             found.clone_from(&self.configured);
         }
         found.shuffle(&mut rand::rng());
-        self.state().known = found;
-        let first = self.state().known.first().cloned();
+        self.state.lock().known = found;
+        let first = self.state.lock().known.first().cloned();
         first.inspect(|first| self.prefer(first)).is_some()
     }
 
     /// Compares the header of an answer with the newest one, and remembers the newer one.
     pub(crate) fn check_freshness(&self, header: Header) -> Freshness {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match state.newest {
             Some(newest) if newest.cluster != header.cluster => Freshness::OtherCluster,
             Some(newest) if newest.term > header.term => Freshness::OlderTerm,
@@ -245,7 +256,7 @@ impl Endpoints {
     /// Takes the answers of all endpoints that reach a majority of their cluster. If none of them belongs to the known
     /// store, another one takes its place. Returns whether one did.
     pub(crate) fn adopt_store(&self, answers: &[(String, Header)]) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let Some(known) = state.newest else {
             return false;
         };
@@ -286,11 +297,7 @@ impl Endpoints {
 
     /// Changes whenever another store takes the place of the known one.
     pub(crate) fn replacements(&self) -> u64 {
-        self.state().replacements
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().replacements
     }
 }
 

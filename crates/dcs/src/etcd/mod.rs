@@ -7,9 +7,8 @@ mod members;
 mod pool;
 mod section;
 
-pub(crate) use config::Connections;
 pub use config::{EtcdConfig, EtcdError};
 pub use discovery::Discovery;
 pub(crate) use endpoints::{Freshness, Header};
 pub(crate) use members::number;
-pub(crate) use pool::{Api, Failure, Identity, Pool, Repeat, versions};
+pub(crate) use pool::{Api, Identity, Pool, versions};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use primacy_net::{Bytes, HeaderMap, HttpClient, Method};
+use primacy_net::HttpClient;
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -13,6 +13,8 @@ use tokio::time::{Instant, sleep_until};
 use super::endpoints::{Checked, Endpoints, Freshness, Header};
 use super::members::{number, serving, urls_of};
 use crate::budget::{Attempts, Backoff, LAST_RESULTS_TIMEOUT, share};
+use crate::http::{Failure, Repeat};
+use crate::store::Credentials;
 use crate::{StoreError, StoreMember, StoreMemberState};
 
 /// Maximum time to wait for one endpoint when all are checked.
@@ -28,6 +30,8 @@ pub(crate) trait Api: Send + Sync + Sized + 'static {
     const KIND: &'static str;
     type Request: Send + Sync;
     type Answer: Send;
+
+    fn new(http: HttpClient, credentials: Option<Credentials>) -> Self;
 
     /// Sends a request to one endpoint.
     async fn exchange(
@@ -68,46 +72,6 @@ pub(crate) struct Pool<A> {
     pub(crate) api: A,
     pub(crate) endpoints: Endpoints,
     pub(crate) http: HttpClient,
-}
-
-/// Whether a request may be sent again when its first outcome is unknown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Repeat {
-    /// A retry is harmless.
-    Freely,
-    /// A retry could apply the request twice.
-    Never,
-}
-
-/// Why one endpoint gave no answer.
-#[derive(Debug)]
-pub(crate) enum Failure {
-    /// Nothing was done, and another endpoint may do better.
-    NotDone(String),
-    /// The outcome is unknown.
-    MaybeDone(String),
-    /// Nothing was done: the token is missing or no longer valid.
-    NotAuthenticated(String),
-    /// Nothing was done: permission was denied. A new token may change that.
-    NotPermitted(String),
-    /// The answer came from another store than before: a member that has missed an election, another cluster, or one
-    /// that was restored.
-    OtherStore(String),
-    /// Nothing was done, and other endpoints would refuse too.
-    Refused { reason: String, lease_expired: bool },
-}
-
-impl Failure {
-    pub(crate) fn reason(self) -> String {
-        match self {
-            Failure::NotDone(reason)
-            | Failure::MaybeDone(reason)
-            | Failure::NotAuthenticated(reason)
-            | Failure::NotPermitted(reason)
-            | Failure::OtherStore(reason)
-            | Failure::Refused { reason, .. } => reason,
-        }
-    }
 }
 
 impl<A: Api> Pool<A> {
@@ -179,10 +143,7 @@ impl<A: Api> Pool<A> {
                 }
             }
             if next_round.is_none() {
-                return Err(StoreError::Unavailable {
-                    store: A::KIND,
-                    reason,
-                });
+                return Err(StoreError::unavailable(A::KIND, reason));
             }
             sleep_until(until).await;
             order = self.endpoints.all();
@@ -196,33 +157,25 @@ impl<A: Api> Pool<A> {
         repeat: Repeat,
         result: Result<A::Answer, Failure>,
     ) -> ControlFlow<Result<A::Answer, StoreError>, Failure> {
-        let refused = |reason, lease_expired| {
-            ControlFlow::Break(Err(StoreError::Refused {
-                store: A::KIND,
-                reason,
-                lease_expired,
-            }))
-        };
+        let fail = |error| ControlFlow::Break(Err(error));
         let failure = match result {
             Ok(answer) => {
                 self.endpoints.prefer(endpoint);
                 return ControlFlow::Break(Ok(answer));
             }
-            Err(Failure::Refused {
-                reason,
-                lease_expired,
-            }) => return refused(reason, lease_expired),
-            Err(Failure::NotPermitted(reason)) => return refused(reason, false),
+            Err(Failure::Refused(reason) | Failure::NotPermitted(reason)) => {
+                return fail(StoreError::refused(A::KIND, reason));
+            }
+            Err(Failure::LeaseExpired(reason)) => {
+                return fail(StoreError::lease_expired(A::KIND, reason));
+            }
             // Retry authentication failures too: any change of a user or role invalidates all JWT tokens, even a new one.
             Err(failure) => failure,
         };
         self.endpoints.avoid(endpoint);
         match failure {
             Failure::MaybeDone(reason) | Failure::OtherStore(reason) if repeat == Repeat::Never => {
-                ControlFlow::Break(Err(StoreError::Unknown {
-                    store: A::KIND,
-                    reason,
-                }))
+                fail(StoreError::unknown(A::KIND, reason))
             }
             failure => {
                 tracing::debug!(%endpoint, reason = ?failure, "etcd did not answer");
@@ -291,10 +244,8 @@ impl<A: Api> Pool<A> {
         if !has_leader {
             checked = self.check(self.endpoints.all(), false, limit()).await;
         }
-        let listed = list(&checked).ok_or_else(|| StoreError::Unavailable {
-            store: A::KIND,
-            reason: "no endpoint responds".into(),
-        })?;
+        let listed = list(&checked)
+            .ok_or_else(|| StoreError::unavailable(A::KIND, "no endpoint responds"))?;
         let advertised = self.endpoints.worth_checking(&listed);
         checked.extend(self.check(advertised, has_leader, limit()).await);
         let leader = if has_leader { leader.await } else { 0 };
@@ -394,10 +345,7 @@ pub(crate) async fn versions(
     endpoint: &str,
     limit: Instant,
 ) -> Result<Value, Failure> {
-    let url = format!("{endpoint}/version");
-    let asked = http.request(Method::GET, &url, HeaderMap::new(), Bytes::new(), limit);
-    let answer = asked
-        .await
-        .map_err(|error| Failure::NotDone(error.to_string()))?;
-    Ok(serde_json::from_slice(&answer.body).unwrap_or_default())
+    let answer = http.get(&format!("{endpoint}/version"), limit).await;
+    let answer = answer.map_err(|error| Failure::NotDone(error.to_string()))?;
+    Ok(answer.json())
 }

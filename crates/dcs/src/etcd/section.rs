@@ -17,22 +17,11 @@ impl From<&EtcdSection> for EtcdConfig {
                 ..Discovery::default()
             }),
             endpoints: endpoints.map(|at| format!("{scheme}://{at}")).collect(),
-            credentials: Credentials::of(section),
+            credentials: Credentials::of_etcd(section),
             cacert: section.cacert.as_ref().map(Into::into),
             cert: section.cert.as_ref().map(Into::into),
             key: section.key.as_ref().map(Into::into),
             use_proxies: section.use_proxies,
         }
-    }
-}
-
-impl Credentials {
-    /// Returns the configured etcd user, if any.
-    pub fn of(section: &EtcdSection) -> Option<Credentials> {
-        let password = section.password.as_ref();
-        section.username.as_ref().map(|username| Credentials {
-            username: username.clone(),
-            password: password.map_or_else(String::new, |password| password.expose().to_owned()),
-        })
     }
 }

@@ -1,9 +1,8 @@
 //! Requests to etcd's v2 API at one endpoint.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use async_trait::async_trait;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
+use parking_lot::Mutex;
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
 use primacy_net::{
     Bytes, ClientOptions, HeaderMap, HeaderValue, HttpAnswer, HttpClient, HttpStream, Method,
     StatusCode, header,
@@ -13,15 +12,8 @@ use tokio::time::Instant;
 
 use super::KIND;
 use crate::Credentials;
-use crate::etcd::{Api, Failure, Header, Identity};
-
-/// Leaves the slashes between the elements of a key.
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'/')
-    .remove(b'-')
-    .remove(b'_')
-    .remove(b'.')
-    .remove(b'~');
+use crate::etcd::{Api, Header, Identity};
+use crate::http::{Failure, RESERVED};
 
 /// On every answer about keys.
 const CLUSTER: &str = "x-etcd-cluster-id";
@@ -111,30 +103,18 @@ pub(super) enum Unmet {
 }
 
 impl KeysApi {
-    pub(super) fn new(http: HttpClient, credentials: Option<Credentials>) -> Self {
-        let api = KeysApi {
-            http,
-            authorization: Mutex::default(),
-            readable: Mutex::new("/".into()),
-        };
-        api.authenticate_as(credentials);
-        api
-    }
-
     pub(super) fn authenticate_as(&self, credentials: Option<Credentials>) {
         let basic = |user: Credentials| {
-            let options = ClientOptions::default().with_basic_auth(&user.username, &user.password);
+            let options =
+                ClientOptions::default().with_basic_auth(&user.username, user.password.expose());
             options.headers.get(header::AUTHORIZATION).cloned()
         };
-        *lock(&self.authorization) = credentials.and_then(basic);
+        *self.authorization.lock() = credentials.and_then(basic);
     }
 
     /// Remembers a directory that this user may read.
     pub(super) fn remember_readable(&self, directory: &str) {
-        let mut readable = lock(&self.readable);
-        if *readable != directory {
-            directory.clone_into(&mut readable);
-        }
+        directory.clone_into(&mut self.readable.lock());
     }
 
     /// Sends a request, and returns once the response headers arrive.
@@ -173,7 +153,7 @@ impl KeysApi {
             .request(Method::GET, &url, self.headers(), Bytes::new(), limit);
         match asked.await {
             Ok(answer) if answer.status == StatusCode::OK => {
-                let body = serde_json::from_slice(&answer.body).unwrap_or_default();
+                let body = answer.json();
                 Ok((answer.headers, body))
             }
             Ok(answer) => Err(Failure::NotDone(format!("{url} answers {}", answer.status))),
@@ -187,7 +167,7 @@ impl KeysApi {
             header::CONTENT_TYPE,
             HeaderValue::from_static("application/x-www-form-urlencoded"),
         );
-        if let Some(authorization) = lock(&self.authorization).clone() {
+        if let Some(authorization) = self.authorization.lock().clone() {
             headers.insert(header::AUTHORIZATION, authorization);
         }
         headers
@@ -200,6 +180,16 @@ impl Api for KeysApi {
     type Request = Request;
     type Answer = Answer;
 
+    fn new(http: HttpClient, credentials: Option<Credentials>) -> Self {
+        let api = KeysApi {
+            http,
+            authorization: Mutex::default(),
+            readable: Mutex::new("/".into()),
+        };
+        api.authenticate_as(credentials);
+        api
+    }
+
     async fn exchange(
         &self,
         endpoint: &str,
@@ -211,24 +201,16 @@ impl Api for KeysApi {
         let sent = self
             .http
             .request(request.method.clone(), &url, self.headers(), body, limit);
-        let answer = sent.await.map_err(|error| match error.was_sent() {
-            true => Failure::MaybeDone(error.to_string()),
-            false => Failure::NotDone(error.to_string()),
-        })?;
-        read_answer(endpoint, &answer)
+        read_answer(endpoint, &sent.await?)
     }
 
     /// All answers come from a majority, which makes them current. So the Raft term is not compared.
     fn header(answer: &Answer) -> Header {
-        Header {
-            cluster: answer.cluster,
-            revision: 0,
-            term: 0,
-        }
+        Header::of_cluster(answer.cluster)
     }
 
     fn probe(&self) -> Request {
-        Request::new(Method::GET, &lock(&self.readable)).with("quorum", "true")
+        Request::new(Method::GET, &self.readable.lock()).with("quorum", "true")
     }
 
     async fn identify(
@@ -244,11 +226,7 @@ impl Api for KeysApi {
             |member| json!({"ID": id(&member["id"]), "clientURLs": member["clientURLs"].clone()}),
         );
         Ok(Identity {
-            header: Header {
-                cluster: cluster(&headers).unwrap_or(0),
-                revision: 0,
-                term: 0,
-            },
+            header: Header::of_cluster(cluster(&headers).unwrap_or(0)),
             member,
             members: members.collect(),
         })
@@ -256,26 +234,20 @@ impl Api for KeysApi {
 }
 
 fn read_answer(endpoint: &str, answer: &HttpAnswer) -> Result<Answer, Failure> {
-    let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+    let body = answer.json();
     let status = answer.status;
     if status == StatusCode::UNAUTHORIZED {
-        return Err(Failure::Refused {
-            reason: format!(
-                "{endpoint} answers {status}; check username and password in the section etcd, and that a role of this user may \
+        return Err(Failure::Refused(format!(
+            "{endpoint} answers {status}; check username and password in the section etcd, and that a role of this user may \
                  read and write the cluster's keys"
-            ),
-            lease_expired: false,
-        });
+        )));
     }
     let result = match read_error(&body) {
         Some((Ok(unmet), _)) => Err(unmet),
         Some((Err(is_definite), text)) => {
             let reason = format!("{endpoint}: {text}");
             return Err(match is_definite {
-                true => Failure::Refused {
-                    reason,
-                    lease_expired: false,
-                },
+                true => Failure::Refused(reason),
                 false => Failure::MaybeDone(reason),
             });
         }
@@ -326,8 +298,4 @@ pub(super) fn cluster(headers: &HeaderMap) -> Option<u64> {
 
 fn id(value: &Value) -> u64 {
     u64::from_str_radix(value.as_str().unwrap_or_default(), 16).unwrap_or(0)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

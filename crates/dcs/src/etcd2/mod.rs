@@ -13,11 +13,12 @@ mod leases;
 mod node;
 mod watch;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use primacy_model::{Session, Version};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -25,7 +26,8 @@ use tokio::time::Instant;
 use self::api::{KeysApi, Request, Unmet};
 use self::leases::{Held, Leases, boottime};
 use self::node::{Node, directory};
-use crate::etcd::{Api, Connections, EtcdConfig, EtcdError, Pool, Repeat};
+use crate::etcd::{Api, EtcdConfig, EtcdError, Pool};
+use crate::http::Repeat;
 use crate::{
     Change, Condition, Credentials, Entry, Outcome, Renewal, Snapshot, Store, StoreError,
     StoreMember, WatchEvent, Write,
@@ -39,9 +41,6 @@ const CLOCK_MARGIN: Duration = Duration::from_secs(1);
 
 /// Maximum time for one member to report the leader.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Maximum unread events before the watch blocks.
-const WATCH_BACKLOG: usize = 64;
 
 /// A store in an etcd cluster, through version 2 of its API.
 pub struct Etcd2 {
@@ -64,18 +63,8 @@ impl Etcd2 {
     /// # Errors
     /// No endpoint, or one that is not a URL.
     pub fn new(config: EtcdConfig) -> Result<Self, EtcdError> {
-        let Connections {
-            http,
-            endpoints,
-            credentials,
-        } = config.connections()?;
-        let pool = Pool {
-            api: KeysApi::new(http.clone(), credentials),
-            endpoints,
-            http,
-        };
         Ok(Etcd2 {
-            pool: Arc::new(pool),
+            pool: config.pool()?,
             leases: Mutex::default(),
         })
     }
@@ -113,7 +102,7 @@ impl Etcd2 {
             Condition::Absent => Some(Guard::Absent),
             Condition::Version(Version(0)) => None,
             Condition::Version(version) => {
-                let held = self.leases().held(&write.key, *version);
+                let held = self.leases.lock().held(&write.key, *version);
                 let place = held.and_then(|held| held.place);
                 Some(Guard::Index(place.map_or(version.0, |place| place.index)))
             }
@@ -147,7 +136,7 @@ impl Etcd2 {
             Condition::Value(value) => return Ok(value.is_empty()),
             Condition::Always | Condition::Absent => return Ok(false),
         };
-        let Some(held) = self.leases().held(&write.key, version) else {
+        let Some(held) = self.leases.lock().held(&write.key, version) else {
             return Ok(false);
         };
         let node = self.find(&write.key, deadline).await?;
@@ -155,7 +144,7 @@ impl Etcd2 {
         let Some(found) = found.filter(|found| *found != held) else {
             return Ok(false);
         };
-        let mut leases = self.leases();
+        let mut leases = self.leases.lock();
         if let Some((session, _)) = node.as_ref().and_then(|node| leases.owner_of(node)) {
             let session = session.clone();
             leases.renewed(&session, &write.key, &held, Some(found));
@@ -166,7 +155,7 @@ impl Etcd2 {
     /// Returns the time to live of a key that is written with a lease now, in seconds.
     async fn time_left(&self, lease: &Session, deadline: Instant) -> Result<u64, StoreError> {
         let left = |store: &Self| {
-            let leases = store.leases();
+            let leases = store.leases.lock();
             let ends = leases.get(lease).map(|lease| lease.ends);
             ends?.checked_sub(boottime()).filter(|left| !left.is_zero())
         };
@@ -174,11 +163,9 @@ impl Etcd2 {
             // The lease's keys may still exist if etcd had no leader to delete them.
             self.renew_lease(lease, deadline).await?;
         }
-        left(self).map(seconds).ok_or_else(|| StoreError::Refused {
-            store: KIND,
-            reason: "the lease has expired".into(),
-            lease_expired: true,
-        })
+        left(self)
+            .map(seconds)
+            .ok_or_else(|| StoreError::lease_expired(KIND, "the lease has expired"))
     }
 
     /// Refreshes the TTL of a key. Returns `None` if the key was deleted or replaced.
@@ -235,7 +222,7 @@ impl Etcd2 {
     }
 
     fn entry(&self, node: Node) -> Entry {
-        let leases = self.leases();
+        let leases = self.leases.lock();
         let owner = leases.owner_of(&node);
         let (lease, version) = match owner {
             Some((session, version)) => (Some(session.clone()), version),
@@ -248,10 +235,6 @@ impl Etcd2 {
             lease,
         }
     }
-
-    fn leases(&self) -> MutexGuard<'_, Leases> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 #[async_trait]
@@ -259,12 +242,8 @@ impl Store for Etcd2 {
     async fn read(&self, prefix: &str, deadline: Instant) -> Result<Snapshot, StoreError> {
         let nodes = self.list(directory(prefix), deadline).await?;
         let nodes = nodes.into_iter().filter(|it| it.key.starts_with(prefix));
-        let mut entries: Vec<Entry> = nodes.map(|node| self.entry(node)).collect();
-        entries.sort_by(|a, b| a.key.cmp(&b.key));
-        Ok(Snapshot {
-            entries,
-            revision: None,
-        })
+        let entries = nodes.map(|node| self.entry(node)).collect();
+        Ok(Snapshot::new(entries, None))
     }
 
     async fn write(&self, write: Write, deadline: Instant) -> Result<Outcome, StoreError> {
@@ -273,17 +252,14 @@ impl Store for Etcd2 {
             let Some(guard) = self.translate(&write, deadline).await? else {
                 return Ok(Outcome::ConditionFailed);
             };
-            let request = match &write.change {
+            let mut request = match &write.change {
                 Change::Delete => Request::delete(key),
-                Change::Put { value, lease: None } => Request::put(key, value),
-                Change::Put {
-                    value,
-                    lease: Some(lease),
-                } => {
-                    let seconds = self.time_left(lease, deadline).await?;
-                    Request::put(key, value).with("ttl", &seconds.to_string())
-                }
+                Change::Put { value, .. } => Request::put(key, value),
             };
+            if let Some(lease) = write.change.lease() {
+                let seconds = self.time_left(lease, deadline).await?;
+                request = request.with("ttl", &seconds.to_string());
+            }
             let request = match (&guard, &write.change) {
                 (Guard::Nothing, _) => request,
                 // etcd cannot check this condition on a delete, and there is nothing to delete if it holds.
@@ -298,40 +274,29 @@ impl Store for Etcd2 {
                 (Guard::Value(value), _) => request.with("prevValue", value),
             };
             let sent = self.pool.send(&request, Repeat::Never, deadline).await;
-            if let (
-                Err(error),
-                Change::Put {
-                    value,
-                    lease: Some(lease),
-                },
-            ) = (&sent, &write.change)
-                && error.is_unknown()
+            if sent.as_ref().is_err_and(StoreError::is_unknown)
+                && let Change::Put { value, .. } = &write.change
+                && let Some(lease) = write.change.lease()
             {
                 let value = value.clone();
-                self.leases()
+                self.leases
+                    .lock()
                     .attach(lease, key, Held { value, place: None });
             }
             match sent?.result {
                 Ok(body) => {
                     let node = Node::read(&body["node"]);
-                    let mut leases = self.leases();
-                    match (&write.change, &node) {
-                        (
-                            Change::Put {
-                                lease: Some(lease), ..
-                            },
-                            Some(node),
-                        ) => {
-                            leases.attach(lease, key, Held::written(node));
-                        }
-                        _ => leases.detach(key),
+                    let mut leases = self.leases.lock();
+                    match write.change.lease().zip(node.as_ref()) {
+                        Some((lease, node)) => leases.attach(lease, key, Held::written(node)),
+                        None => leases.detach(key),
                     }
                     return Ok(Outcome::Done(Version(node.map_or(0, |it| it.modified))));
                 }
                 Err(Unmet::NotFound)
                     if matches!((&guard, &write.change), (Guard::Nothing, Change::Delete)) =>
                 {
-                    self.leases().detach(key);
+                    self.leases.lock().detach(key);
                     return Ok(Outcome::Done(Version(0)));
                 }
                 Err(_) if self.has_moved(&write, deadline).await? => {}
@@ -343,7 +308,7 @@ impl Store for Etcd2 {
     async fn grant_lease(&self, ttl: Duration, deadline: Instant) -> Result<Session, StoreError> {
         let now = boottime();
         self.check_quorum(deadline).await?;
-        Ok(self.leases().grant(ttl, now))
+        Ok(self.leases.lock().grant(ttl, now))
     }
 
     /// A missing key counts as expired if the lease's time has passed, and otherwise as deleted by a client. If all keys are missing, etcd
@@ -351,7 +316,8 @@ impl Store for Etcd2 {
     async fn renew_lease(&self, lease: &Session, deadline: Instant) -> Result<Renewal, StoreError> {
         let now = boottime();
         let Some((ttl, ends, keys)) = self
-            .leases()
+            .leases
+            .lock()
             .get(lease)
             .map(|lease| (lease.ttl, lease.ends, lease.keys.clone()))
         else {
@@ -375,7 +341,7 @@ impl Store for Etcd2 {
                         None if before.place.is_none() => {}
                         None => lost += 1,
                     }
-                    self.leases().renewed(lease, &key, &before, after);
+                    self.leases.lock().renewed(lease, &key, &before, after);
                 }
                 Err(error) => failure = Some(error),
             }
@@ -389,12 +355,12 @@ impl Store for Etcd2 {
             let _ = self.revoke_lease(lease, deadline).await;
             return Ok(Renewal::Expired);
         }
-        self.leases().prolong(lease, now + ttl);
+        self.leases.lock().prolong(lease, now + ttl);
         Ok(Renewal::Renewed { revision: None })
     }
 
     async fn revoke_lease(&self, lease: &Session, deadline: Instant) -> Result<(), StoreError> {
-        let revoked = self.leases().revoke(lease);
+        let revoked = self.leases.lock().revoke(lease);
         let keys = revoked.map(|lease| lease.keys).unwrap_or_default();
         let removals = keys
             .into_iter()
@@ -404,26 +370,19 @@ impl Store for Etcd2 {
 
     async fn delete_prefix(&self, prefix: &str, deadline: Instant) -> Result<(), StoreError> {
         if !prefix.ends_with('/') {
-            return Err(StoreError::Refused {
-                store: KIND,
-                reason: format!("{prefix} is no directory"),
-                lease_expired: false,
-            });
+            return Err(StoreError::refused(
+                KIND,
+                format!("{prefix} is no directory"),
+            ));
         }
         let request = Request::delete(prefix).with("recursive", "true");
         self.pool.send(&request, Repeat::Never, deadline).await?;
-        self.leases().detach_all(prefix);
+        self.leases.lock().detach_all(prefix);
         Ok(())
     }
 
     fn watch(&self, prefix: &str) -> mpsc::Receiver<WatchEvent> {
-        let (sender, receiver) = mpsc::channel(WATCH_BACKLOG);
-        tokio::spawn(watch::run(
-            Arc::clone(&self.pool),
-            prefix.to_owned(),
-            sender,
-        ));
-        receiver
+        crate::watch::spawn(|events| watch::run(Arc::clone(&self.pool), prefix.into(), events))
     }
 
     async fn members(&self, deadline: Instant) -> Result<Vec<StoreMember>, StoreError> {

@@ -6,13 +6,14 @@ use std::time::Duration;
 use primacy_model::Version;
 use primacy_net::StatusCode;
 use serde_json::Value;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::api::{KeysApi, Request, Unmet, cluster, index, read_error};
 use super::foreign_lease;
 use super::node::{Node, directory};
-use crate::etcd::{Freshness, Header, Pool, Repeat};
+use crate::etcd::{Freshness, Header, Pool};
+use crate::http::Repeat;
+use crate::watch::{Events, RETRY_DELAY};
 use crate::{Entry, WatchEvent};
 
 /// Maximum time that one request waits for a change. Then another member is asked, since this one may hang.
@@ -21,15 +22,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for response headers, and for a read.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Delay after a failed request.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
-
-/// Reports until the receiver is dropped.
-pub(super) async fn run(
-    pool: Arc<Pool<KeysApi>>,
-    prefix: String,
-    events: mpsc::Sender<WatchEvent>,
-) {
+pub(super) async fn run(pool: Arc<Pool<KeysApi>>, prefix: String, events: Events) {
     let mut watch = Watch {
         pool,
         prefix,
@@ -37,23 +30,16 @@ pub(super) async fn run(
         replacements: 0,
         turn: 0,
     };
-    let watching = async {
-        loop {
-            match watch.next_events().await {
-                // An error means that the receiver is gone, which ends the watch below.
-                Ok(Some(event)) => drop(events.send(event).await),
-                Ok(None) => {}
-                Err(reason) => {
-                    tracing::debug!(%reason, "the watch of etcd was interrupted");
-                    watch.turn += 1;
-                    sleep(RETRY_DELAY).await;
-                }
+    loop {
+        match watch.next_events().await {
+            Ok(Some(event)) => events.report(event).await,
+            Ok(None) => {}
+            Err(reason) => {
+                tracing::debug!(%reason, "the watch of etcd was interrupted");
+                watch.turn += 1;
+                sleep(RETRY_DELAY).await;
             }
         }
-    };
-    tokio::select! {
-        () = events.closed() => {}
-        () = watching => {}
     }
 }
 
@@ -87,11 +73,7 @@ impl Watch {
         let request = Request::wait(directory(&self.prefix), next);
         let limit = Instant::now() + ANSWER_TIMEOUT;
         let mut stream = self.pool.api.stream(endpoint, &request, limit).await?;
-        let header = Header {
-            cluster: cluster(&stream.headers).unwrap_or(0),
-            revision: 0,
-            term: 0,
-        };
+        let header = Header::of_cluster(cluster(&stream.headers).unwrap_or(0));
         if endpoints.check_freshness(header) != Freshness::Fresh {
             return Err(format!("{endpoint} belongs to another store"));
         }

@@ -1,8 +1,7 @@
 //! Calls to etcd's JSON gateway at one endpoint, including path detection and authentication.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use primacy_net::{
     Bytes, HeaderMap, HeaderValue, HttpClient, HttpStream, Method, StatusCode, header,
 };
@@ -12,7 +11,8 @@ use tokio::time::Instant;
 use super::KIND;
 use super::wire::{self, Meaning, ServerError};
 use crate::Credentials;
-use crate::etcd::{Api, Failure, Header, Identity, versions};
+use crate::etcd::{Api, Header, Identity, versions};
+use crate::http::Failure;
 
 const CHECK_LOGIN: &str = "check username and password in the section etcd3";
 
@@ -54,19 +54,9 @@ struct Session {
 }
 
 impl Gateway {
-    pub(super) fn new(http: HttpClient, credentials: Option<Credentials>) -> Self {
-        Gateway {
-            http,
-            session: Mutex::new(Session {
-                credentials,
-                ..Session::default()
-            }),
-        }
-    }
-
     /// Sets the user for later requests. If the user has changed, the next request logs in.
     pub(super) fn authenticate_as(&self, credentials: Option<Credentials>) {
-        let mut session = self.session();
+        let mut session = self.session.lock();
         if session.credentials != credentials {
             session.credentials = credentials;
             session.token = None;
@@ -97,14 +87,8 @@ impl Gateway {
         body: Bytes,
         limit: Instant,
     ) -> Result<Value, Failure> {
-        let sent = self
-            .http
-            .request(Method::POST, url, headers, body, limit)
-            .await;
-        let answer = sent.map_err(|error| match error.was_sent() {
-            true => Failure::MaybeDone(error.to_string()),
-            false => Failure::NotDone(error.to_string()),
-        })?;
+        let sent = self.http.request(Method::POST, url, headers, body, limit);
+        let answer = sent.await?;
         let body: Option<Value> = serde_json::from_slice(&answer.body).ok();
         if let Some(error) = body.as_ref().and_then(ServerError::from_answer) {
             return Err(self.failure(url, &error));
@@ -112,17 +96,14 @@ impl Gateway {
         match (answer.status, body) {
             (StatusCode::OK, Some(body)) => Ok(body),
             (StatusCode::NOT_FOUND, _) => {
-                self.session().prefix = None;
+                self.session.lock().prefix = None;
                 Err(Failure::NotDone(format!(
                     "{url} does not exist: etcd's gRPC gateway is switched off, or this is not etcd"
                 )))
             }
             (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _) => {
                 let reason = format!("{url} answers {status}; {CHECK_LOGIN}");
-                Err(Failure::Refused {
-                    reason,
-                    lease_expired: false,
-                })
+                Err(Failure::Refused(reason))
             }
             (status, _) => Err(Failure::MaybeDone(format!("{url} answers {status}"))),
         }
@@ -132,7 +113,7 @@ impl Gateway {
         let message = &error.message;
         let reason = match error.meaning() {
             Meaning::NotAuthenticated => format!("{url}: {message}; {CHECK_LOGIN}"),
-            Meaning::NotPermitted if self.session().credentials.is_none() => {
+            Meaning::NotPermitted if self.session.lock().credentials.is_none() => {
                 format!("{url}: {message}; {CHECK_LOGIN}")
             }
             Meaning::NotPermitted => format!(
@@ -143,25 +124,23 @@ impl Gateway {
         match error.meaning() {
             Meaning::NotDone => Failure::NotDone(reason),
             Meaning::MaybeDone => Failure::MaybeDone(reason),
-            Meaning::NotAuthenticated if self.session().credentials.is_some() => {
+            Meaning::NotAuthenticated if self.session.lock().credentials.is_some() => {
                 Failure::NotAuthenticated(reason)
             }
-            Meaning::NotPermitted if self.session().credentials.is_some() => {
+            Meaning::NotPermitted if self.session.lock().credentials.is_some() => {
                 Failure::NotPermitted(reason)
             }
-            meaning => Failure::Refused {
-                reason,
-                lease_expired: meaning == Meaning::NoLease,
-            },
+            Meaning::NoLease => Failure::LeaseExpired(reason),
+            _ => Failure::Refused(reason),
         }
     }
 
     /// Returns the gateway's path prefix, which depends on the etcd release.
     async fn prefix(&self, endpoint: &str, limit: Instant) -> Result<&'static str, Failure> {
-        if let Some(prefix) = self.session().prefix {
+        if let Some(prefix) = self.session.lock().prefix {
             return Ok(prefix);
         }
-        let not_done = |reason: String| Failure::NotDone(reason);
+        let not_done = Failure::NotDone;
         let versions = versions(&self.http, endpoint, limit).await?;
         let version = [&versions["etcdcluster"], &versions["etcdserver"]];
         let version = version
@@ -175,7 +154,7 @@ impl Gateway {
             (3, 3) => "/v3beta",
             _ => "/v3",
         };
-        self.session().prefix = Some(prefix);
+        self.session.lock().prefix = Some(prefix);
         Ok(prefix)
     }
 
@@ -186,7 +165,7 @@ impl Gateway {
         prefix: &str,
         limit: Instant,
     ) -> Result<Option<HeaderValue>, Failure> {
-        let session = self.session().clone();
+        let session = self.session.lock().clone();
         let Some(credentials) = session.credentials else {
             return Ok(None);
         };
@@ -194,7 +173,8 @@ impl Gateway {
             return Ok(session.token);
         }
         let url = format!("{endpoint}{prefix}/auth/authenticate");
-        let login = json!({"name": credentials.username, "password": credentials.password});
+        let login =
+            json!({"name": credentials.username, "password": credentials.password.expose()});
         let body = Bytes::from(login.to_string());
         let asked = self
             .http
@@ -203,19 +183,16 @@ impl Gateway {
         let answer = asked
             .await
             .map_err(|error| Failure::NotDone(error.to_string()))?;
-        let answer: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+        let answer = answer.json();
         if let Some(error) = ServerError::from_answer(&answer) {
             let reason = format!("{url}: {}", error.message);
             return match error.meaning() {
                 Meaning::NoAuthentication => {
-                    self.session().no_authentication = true;
+                    self.session.lock().no_authentication = true;
                     Ok(None)
                 }
                 Meaning::NotDone | Meaning::MaybeDone => Err(Failure::NotDone(reason)),
-                _ => Err(Failure::Refused {
-                    reason: format!("{reason}; {CHECK_LOGIN}"),
-                    lease_expired: false,
-                }),
+                _ => Err(Failure::Refused(format!("{reason}; {CHECK_LOGIN}"))),
             };
         }
         let token = answer["token"]
@@ -225,7 +202,7 @@ impl Gateway {
             return Err(Failure::NotDone(format!("{url} gives no token")));
         };
         token.set_sensitive(true);
-        let mut session = self.session();
+        let mut session = self.session.lock();
         // If the credentials changed meanwhile, the token belongs to the previous user.
         if session.credentials.as_ref() == Some(&credentials) {
             session.token = Some(token.clone());
@@ -259,14 +236,14 @@ impl Gateway {
 
     /// Discards the cached token, and the cached finding that none is needed.
     pub(super) fn forget_login(&self) {
-        let mut session = self.session();
+        let mut session = self.session.lock();
         session.token = None;
         session.no_authentication = false;
     }
 
     /// Returns the path that revokes leases, which changed in etcd 3.4.
     pub(super) fn revoke_path(&self) -> &'static str {
-        match self.session().prefix {
+        match self.session.lock().prefix {
             Some("/v3alpha" | "/v3beta") => "/kv/lease/revoke",
             _ => "/lease/revoke",
         }
@@ -274,20 +251,13 @@ impl Gateway {
 
     /// Remembers a prefix that this user may read.
     pub(super) fn remember_readable(&self, prefix: &str) {
-        let mut session = self.session();
-        if session.readable.as_deref() != Some(prefix) {
-            session.readable = Some(prefix.to_owned());
-        }
+        self.session.lock().readable = Some(prefix.to_owned());
     }
 
     /// Assumes that this user may read the prefix, if no readable prefix is known yet.
     pub(super) fn expect_readable(&self, prefix: &str) {
-        let mut session = self.session();
+        let mut session = self.session.lock();
         session.readable.get_or_insert_with(|| prefix.to_owned());
-    }
-
-    fn session(&self) -> MutexGuard<'_, Session> {
-        self.session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -296,6 +266,16 @@ impl Api for Gateway {
     const KIND: &'static str = KIND;
     type Request = Call;
     type Answer = Value;
+
+    fn new(http: HttpClient, credentials: Option<Credentials>) -> Self {
+        Gateway {
+            http,
+            session: Mutex::new(Session {
+                credentials,
+                ..Session::default()
+            }),
+        }
+    }
 
     /// Logs in and retries once if the token is no longer valid.
     async fn exchange(
@@ -323,7 +303,7 @@ impl Api for Gateway {
 
     /// The response contains the current Raft term and revision.
     fn probe(&self) -> Call {
-        let session = self.session();
+        let session = self.session.lock();
         let key = session.readable.as_deref().unwrap_or("/");
         Call::new("/kv/range", &wire::probe(key))
     }

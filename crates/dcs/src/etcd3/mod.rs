@@ -18,16 +18,14 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use self::call::{Call, Gateway};
-use crate::etcd::{Api, Connections, EtcdConfig, EtcdError, Pool, Repeat};
+use crate::etcd::{Api, EtcdConfig, EtcdError, Pool};
+use crate::http::Repeat;
 use crate::{
-    Change, Credentials, Entry, Outcome, Renewal, Snapshot, Store, StoreError, StoreMember,
-    Unchanged, WatchEvent, Write,
+    Change, Credentials, Outcome, Renewal, Snapshot, Store, StoreError, StoreMember, Unchanged,
+    WatchEvent, Write,
 };
 
 const KIND: &str = "etcd3";
-
-/// Maximum unread events before the watch blocks.
-const WATCH_BACKLOG: usize = 64;
 
 /// A store in an etcd cluster.
 pub struct Etcd3 {
@@ -42,24 +40,12 @@ impl Etcd3 {
     /// # Errors
     /// No endpoint, or one that is not a URL.
     pub fn new(config: EtcdConfig) -> Result<Self, EtcdError> {
-        let Connections {
-            http,
-            endpoints,
-            credentials,
-        } = config.connections()?;
-        let pool = Pool {
-            api: Gateway::new(http.clone(), credentials),
-            endpoints,
-            http,
-        };
         Ok(Etcd3 {
-            pool: Arc::new(pool),
+            pool: config.pool()?,
             has_warned_of_ttl: AtomicBool::new(false),
         })
     }
-}
 
-impl Etcd3 {
     async fn call(
         &self,
         path: &'static str,
@@ -78,9 +64,7 @@ impl Etcd3 {
             _ => Outcome::ConditionFailed,
         })
     }
-}
 
-impl Etcd3 {
     /// Whether every endpoint is known to run a release that renews leases safely.
     fn renews_safely(&self) -> bool {
         let releases = self.pool.endpoints.releases();
@@ -100,12 +84,8 @@ impl Store for Etcd3 {
             .await?;
         self.pool.api.remember_readable(prefix);
         let pairs = answer["kvs"].as_array().into_iter().flatten();
-        let mut entries: Vec<Entry> = pairs.map(wire::entry).collect();
-        entries.sort_by(|a, b| a.key.cmp(&b.key));
-        Ok(Snapshot {
-            entries,
-            revision: Some(Version(wire::header(&answer).revision)),
-        })
+        let revision = Some(Version(wire::header(&answer).revision));
+        Ok(Snapshot::new(pairs.map(wire::entry).collect(), revision))
     }
 
     async fn write(&self, write: Write, deadline: Instant) -> Result<Outcome, StoreError> {
@@ -151,10 +131,9 @@ impl Store for Etcd3 {
             );
         }
         let lease = wire::text_number(&answer["ID"]);
-        lease.map(Session).ok_or_else(|| StoreError::Unavailable {
-            store: KIND,
-            reason: "a lease was granted without an id".into(),
-        })
+        lease
+            .map(Session)
+            .ok_or_else(|| StoreError::unavailable(KIND, "a lease was granted without an id"))
     }
 
     async fn renew_lease(&self, lease: &Session, deadline: Instant) -> Result<Renewal, StoreError> {
@@ -203,14 +182,8 @@ impl Store for Etcd3 {
     }
 
     fn watch(&self, prefix: &str) -> mpsc::Receiver<WatchEvent> {
-        let (sender, receiver) = mpsc::channel(WATCH_BACKLOG);
         self.pool.api.expect_readable(prefix);
-        tokio::spawn(watch::run(
-            Arc::clone(&self.pool),
-            prefix.to_owned(),
-            sender,
-        ));
-        receiver
+        crate::watch::spawn(|events| watch::run(Arc::clone(&self.pool), prefix.into(), events))
     }
 
     async fn members(&self, deadline: Instant) -> Result<Vec<StoreMember>, StoreError> {

@@ -5,19 +5,17 @@ use std::time::Duration;
 
 use primacy_model::Version;
 use serde_json::{Deserializer, Value, json};
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::call::Gateway;
 use super::wire::{self, ServerError};
 use crate::WatchEvent;
-use crate::etcd::{Api, Failure, Freshness, Pool, Repeat};
+use crate::etcd::{Api, Freshness, Pool};
+use crate::http::{Failure, Repeat};
+use crate::watch::{Events, RETRY_DELAY};
 
 /// Maximum time to open the stream or to probe an endpoint.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Delay after a failed attempt.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Maximum time without an event before the member is checked.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,37 +23,26 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A message larger than this cannot be a cluster's state.
 const LONGEST_MESSAGE: usize = 16 * 1024 * 1024;
 
-/// Reports until the receiver is dropped. A slow receiver slows the stream and loses no events.
-pub(super) async fn run(
-    pool: Arc<Pool<Gateway>>,
-    prefix: String,
-    events: mpsc::Sender<WatchEvent>,
-) {
+pub(super) async fn run(pool: Arc<Pool<Gateway>>, prefix: String, events: Events) {
     let mut watch = Watch {
         pool,
         prefix,
-        events: events.clone(),
+        events,
         failures: 0,
     };
-    let watching = async {
-        loop {
-            if let Err(reason) = watch.follow().await {
-                tracing::debug!(%reason, "the watch of etcd was interrupted");
-                watch.failures += 1;
-                sleep(RETRY_DELAY).await;
-            }
+    loop {
+        if let Err(reason) = watch.follow().await {
+            tracing::debug!(%reason, "the watch of etcd was interrupted");
+            watch.failures += 1;
+            sleep(RETRY_DELAY).await;
         }
-    };
-    tokio::select! {
-        () = events.closed() => {}
-        () = watching => {}
     }
 }
 
 struct Watch {
     pool: Arc<Pool<Gateway>>,
     prefix: String,
-    events: mpsc::Sender<WatchEvent>,
+    events: Events,
     /// How many times the watch was interrupted.
     failures: usize,
 }
@@ -150,7 +137,7 @@ impl Watch {
             // The stream begins here. It does not resume where the last one ended: before etcd 3.4.36 and 3.5.18, that
             // misses a deletion if its revision was compacted, and a store that was restored may have gone back.
             *is_live = true;
-            self.report(WatchEvent::Resync).await;
+            self.events.report(WatchEvent::Resync).await;
         }
         let mut last = None;
         for event in result["events"].as_array().into_iter().flatten() {
@@ -162,18 +149,13 @@ impl Watch {
                 },
                 _ => WatchEvent::Put(wire::entry(pair)),
             };
-            self.report(event).await;
+            self.events.report(event).await;
         }
         if let Some(last) = last {
             // A message contains whole revisions, because the watch did not request fragments.
-            self.report(WatchEvent::Reached(Version(last))).await;
+            self.events.report(WatchEvent::Reached(Version(last))).await;
         }
         Ok(())
-    }
-
-    async fn report(&self, event: WatchEvent) {
-        // An error means that the receiver is gone, which ends the watch elsewhere.
-        let _ = self.events.send(event).await;
     }
 
     /// Checks that the member reaches the majority. One that hangs keeps its connections, and may still answer other

@@ -4,13 +4,13 @@ use std::fs::File;
 use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
 use primacy_config::yaml;
-use primacy_net::{ClientCertificate, HeaderValue, Roots, TlsClientOptions, Verify};
+use primacy_net::{HeaderValue, TlsClientOptions, Verify};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -91,10 +91,7 @@ impl Access {
                 let authority = cacert.map_or_else(|| directory.join("ca.crt"), Path::to_owned);
                 Ok(Login {
                     server: server.clone(),
-                    tls: TlsClientOptions {
-                        roots: Roots::File(authority),
-                        ..TlsClientOptions::default()
-                    },
+                    tls: TlsClientOptions::of_files(Some(authority), None, None, Verify::Full),
                     authorization: Authorization::file(directory.join("token")),
                     _files: Vec::new(),
                 })
@@ -150,11 +147,7 @@ fn from_kubeconfig(path: &Path, text: &str, context: Option<&str>) -> Result<Log
         file(&user, "client-certificate")?,
         file(&user, "client-key")?,
     );
-    let certificate = cert.map(|cert| ClientCertificate {
-        key: key.unwrap_or_else(|| cert.clone()),
-        cert,
-        passphrase: None,
-    });
+
     let authorization = if let Some(token) = user["token"].as_str() {
         Authorization::Fixed(header(&format!("Bearer {}", token.trim()))?)
     } else if let Some(name) = user["tokenFile"].as_str() {
@@ -164,23 +157,18 @@ fn from_kubeconfig(path: &Path, text: &str, context: Option<&str>) -> Result<Log
     {
         let credentials = STANDARD.encode(format!("{name}:{password}"));
         Authorization::Fixed(header(&format!("Basic {credentials}"))?)
-    } else if certificate.is_none()
-        && (user["exec"].is_object() || user["auth-provider"].is_object())
-    {
+    } else if cert.is_none() && (user["exec"].is_object() || user["auth-provider"].is_object()) {
         return Err("its user logs in with another program, which is not supported: use a token or a certificate".into());
     } else {
         Authorization::None
     };
+    let verify = match cluster["insecure-skip-tls-verify"].as_bool() {
+        Some(true) => Verify::None,
+        _ => Verify::Full,
+    };
     Ok(Login {
         server: server.trim_end_matches('/').to_owned(),
-        tls: TlsClientOptions {
-            roots: authority.map_or(Roots::System, Roots::File),
-            certificate,
-            verify: match cluster["insecure-skip-tls-verify"].as_bool() {
-                Some(true) => Verify::None,
-                _ => Verify::Full,
-            },
-        },
+        tls: TlsClientOptions::of_files(authority, cert, key, verify),
         authorization,
         _files: files,
     })
@@ -208,7 +196,7 @@ impl Login {
             Authorization::None => None,
             Authorization::Fixed(value) => Some(value.clone()),
             Authorization::TokenFile { path, last } => {
-                let known = last.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                let known = last.lock().clone();
                 if let Some((value, read)) = &known
                     && read.elapsed() < TOKEN_MAX_AGE
                 {
@@ -220,7 +208,7 @@ impl Login {
                 match value {
                     Ok(value) => {
                         let now = Some((value.clone(), Instant::now()));
-                        *last.lock().unwrap_or_else(PoisonError::into_inner) = now;
+                        *last.lock() = now;
                         Some(value)
                     }
                     Err(reason) => {
@@ -237,7 +225,7 @@ impl Login {
         let Authorization::TokenFile { last, .. } = &self.authorization else {
             return false;
         };
-        last.lock().unwrap_or_else(PoisonError::into_inner).take();
+        last.lock().take();
         true
     }
 }
@@ -253,6 +241,8 @@ impl Authorization {
 
 #[cfg(test)]
 mod tests {
+    use primacy_net::Roots;
+
     use super::*;
 
     const KUBECONFIG: &str = "

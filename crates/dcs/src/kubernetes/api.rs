@@ -76,7 +76,34 @@ enum Failure {
     Refused(String),
 }
 
-impl Request<'_> {
+impl<'a> Request<'a> {
+    pub(super) fn new(
+        verb: Verb,
+        resource: &'static str,
+        name: Option<&'a str>,
+        body: Value,
+    ) -> Self {
+        Request {
+            verb,
+            resource,
+            name,
+            query: &[],
+            body,
+        }
+    }
+
+    /// Creates a request for all objects that the query selects.
+    pub(super) fn selecting(
+        verb: Verb,
+        resource: &'static str,
+        query: &'a [(&'a str, &'a str)],
+    ) -> Self {
+        Request {
+            query,
+            ..Request::new(verb, resource, None, Value::Null)
+        }
+    }
+
     fn is_change(&self) -> bool {
         self.verb.method() != Method::GET
     }
@@ -209,7 +236,7 @@ impl Api {
                 may_be_applied |= !attempts.is_empty();
                 return Err(match may_be_applied && request.is_change() {
                     true => unknown(reason),
-                    false => unavailable(reason),
+                    false => StoreError::unavailable(KIND, reason),
                 });
             };
             sleep_until(next).await;
@@ -269,7 +296,7 @@ impl Api {
         answer: &HttpAnswer,
     ) -> Result<(StatusCode, Value), Failure> {
         let status = answer.status;
-        let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+        let body = answer.json();
         let is_final = matches!(
             status,
             StatusCode::NOT_FOUND | StatusCode::CONFLICT | StatusCode::GONE
@@ -355,23 +382,9 @@ fn percent_encode(text: &str) -> String {
 }
 
 pub(super) fn refused(reason: String) -> StoreError {
-    StoreError::Refused {
-        store: KIND,
-        reason,
-        lease_expired: false,
-    }
+    StoreError::refused(KIND, reason)
 }
 
 pub(super) fn unknown(reason: String) -> StoreError {
-    StoreError::Unknown {
-        store: KIND,
-        reason,
-    }
-}
-
-fn unavailable(reason: String) -> StoreError {
-    StoreError::Unavailable {
-        store: KIND,
-        reason,
-    }
+    StoreError::unknown(KIND, reason)
 }

@@ -8,10 +8,10 @@
 //! 3. A successor replaces exactly the object version that it considered expired.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use primacy_model::{Session, Version};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
@@ -206,7 +206,7 @@ impl Leases {
             renewed: Instant::now(),
             held: Vec::new(),
         };
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.granted.retain(|_, grant| grant.is_alive());
         state.granted.insert(session.clone(), grant);
         session
@@ -220,7 +220,7 @@ impl Leases {
         before: &Record,
         value: &str,
     ) -> Option<Duration> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let grant = state.granted.get(session)?;
         if !grant.is_alive() {
             state.granted.remove(session);
@@ -236,7 +236,7 @@ impl Leases {
 
     /// Returns the keys attached to the lease.
     pub(super) fn held(&self, session: &Session) -> Vec<Held> {
-        let state = self.state();
+        let state = self.state.lock();
         state
             .granted
             .get(session)
@@ -245,7 +245,7 @@ impl Leases {
 
     /// Returns a leader key that `name` holds under a lease of this process, as far as is known.
     pub(super) fn held_by(&self, place: &Place, name: &str) -> Option<Held> {
-        let state = self.state();
+        let state = self.state.lock();
         let (last, _) = state.seen.get(&place.key)?;
         if last.value.as_deref() != Some(name) {
             return None;
@@ -257,14 +257,14 @@ impl Leases {
 
     /// Records that the key was deleted or no longer has a lease.
     pub(super) fn released(&self, place: &Place) {
-        for grant in self.state().granted.values_mut() {
+        for grant in self.state.lock().granted.values_mut() {
             grant.held.retain(|held| held.place != *place);
         }
     }
 
     /// Remembers a record before it is sent, because it may be stored even if no response arrives.
     pub(super) fn sending(&self, session: &Session, place: &Place, record: &Record) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let Some(grant) = state.granted.get_mut(session) else {
             return;
         };
@@ -287,7 +287,7 @@ impl Leases {
         record: &Record,
         object: &Value,
     ) {
-        for (lease, grant) in &mut self.state().granted {
+        for (lease, grant) in &mut self.state.lock().granted {
             if lease != session {
                 grant.held.retain(|held| held.place != *place);
             }
@@ -301,7 +301,7 @@ impl Leases {
 
     /// Caches an object that was read or written, so that the next change can name its version.
     pub(super) fn update(&self, object: &Value) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let held = state.granted.values_mut().flat_map(|grant| &mut grant.held);
         for held in held {
             let is_same = object["metadata"]["name"] == held.place.object;
@@ -318,7 +318,7 @@ impl Leases {
         place: &Place,
         record: &Record,
     ) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         let grant = state.granted.get(session);
         let held = grant.and_then(|grant| grant.key(place));
         held.is_some_and(|held| held.records.contains(record))
@@ -326,7 +326,8 @@ impl Leases {
 
     /// Whether the lease exists and has not expired.
     pub(super) fn is_alive(&self, session: &Session) -> bool {
-        self.state()
+        self.state
+            .lock()
             .granted
             .get(session)
             .is_some_and(Grant::is_alive)
@@ -334,19 +335,19 @@ impl Leases {
 
     /// Records that all keys of the lease were renewed.
     pub(super) fn renewed(&self, session: &Session, begun: Instant) {
-        if let Some(grant) = self.state().granted.get_mut(session) {
+        if let Some(grant) = self.state.lock().granted.get_mut(session) {
             grant.renewed = begun;
         }
     }
 
     pub(super) fn revoke(&self, session: &Session) {
-        self.state().granted.remove(session);
+        self.state.lock().granted.remove(session);
     }
 
     /// Returns when a record expires for this observer. `None`: the key has no holder, or the record has expired.
     pub(super) fn observe(&self, key: &str, record: &Record) -> Option<Instant> {
         let now = Instant::now();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let seen = state.seen.entry(key.to_owned());
         let (last, since) = seen.or_insert_with(|| (record.clone(), now));
         if last != record {
@@ -358,7 +359,7 @@ impl Leases {
 
     /// Returns when the record that was seen last expires, or has expired.
     pub(super) fn expiry(&self, key: &str) -> Option<Instant> {
-        let state = self.state();
+        let state = self.state.lock();
         let (record, since) = state.seen.get(key)?;
         Some(*since + record.ttl())
     }
@@ -369,7 +370,7 @@ impl Leases {
         if place.slot != Slot::Leader {
             return Session(since.to_owned());
         }
-        let state = self.state();
+        let state = self.state.lock();
         let own = state.granted.iter().find(|(_, grant)| {
             let held = grant.key(place);
             held.is_some_and(|held| held.records.contains(record))
@@ -383,10 +384,6 @@ impl Leases {
             },
             |(session, _)| session.clone(),
         )
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

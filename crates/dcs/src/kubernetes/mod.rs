@@ -17,16 +17,16 @@ mod api;
 mod leases;
 mod objects;
 mod pods;
-mod section;
+
 mod servers;
 mod watch;
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use primacy_config::local::{KubernetesSection, dcs_path};
 use primacy_model::{Session, TakeoverMethod, Version};
 use primacy_net::StatusCode;
 use serde_json::{Map, Value, json};
@@ -37,7 +37,6 @@ pub use self::access::Access;
 use self::api::{Answer, Api, Request, Verb, refused, unknown};
 use self::leases::{Held, Leases, Record};
 use self::objects::{Layout, Place, Slot, resource_version, version};
-pub use self::pods::{EndpointPort, PodLabels};
 use self::pods::{OwnPod, as_copy, without_mark};
 use crate::migration::is_substitute;
 use crate::{
@@ -45,9 +44,6 @@ use crate::{
 };
 
 const KIND: &str = "kubernetes";
-
-/// Maximum unread events before the watch blocks.
-const WATCH_BACKLOG: usize = 64;
 
 /// An annotation set to a random value when a write changes nothing else. Otherwise Kubernetes would keep the object's version.
 const REWRITTEN: &str = "rewritten";
@@ -70,67 +66,6 @@ pub enum KubernetesError {
     /// The kubeconfig file cannot be used.
     #[error("cannot use the kubeconfig file {0}: {1}")]
     Kubeconfig(String, String),
-}
-
-/// How to reach Kubernetes, and what the objects of the cluster are called.
-#[derive(Clone, Debug)]
-pub struct KubernetesConfig {
-    pub access: Access,
-    /// PEM file of the CA for the API server's certificate. Overrides the service account's CA.
-    pub cacert: Option<PathBuf>,
-    /// The namespace of the objects.
-    pub namespace: String,
-    /// The key prefix of all clusters.
-    pub root: String,
-    /// The name of this member and its pod. `None`: a client that is not a member.
-    pub member: Option<String>,
-    /// The labels of all objects and pods of a cluster.
-    pub labels: BTreeMap<String, String>,
-    /// The label that holds the name of the cluster.
-    pub scope_label: String,
-    /// Endpoints rather than ConfigMaps.
-    pub use_endpoints: bool,
-    /// What the pod is labelled with.
-    pub pod_labels: PodLabels,
-    /// The address in the leader's Endpoints; the pod's if absent.
-    pub pod_ip: Option<String>,
-    /// The ports in the leader's Endpoints.
-    pub ports: Vec<EndpointPort>,
-    /// Ask the API servers themselves, not their service.
-    pub bypass_api_service: bool,
-    /// Responses after which to try again, besides 500, 503, and 504.
-    pub retriable_http_codes: Vec<u16>,
-}
-
-/// Patroni's defaults, without access and labels.
-impl Default for KubernetesConfig {
-    fn default() -> Self {
-        KubernetesConfig {
-            access: Access::Kubeconfig {
-                path: PathBuf::new(),
-                context: None,
-            },
-            cacert: None,
-            namespace: "default".into(),
-            root: "/service".into(),
-            member: None,
-            labels: BTreeMap::new(),
-            scope_label: "cluster-name".into(),
-            use_endpoints: false,
-            pod_labels: PodLabels {
-                role: "role".into(),
-                leader: "primary".into(),
-                follower: "replica".into(),
-                standby_leader: "primary".into(),
-                temporary_role: None,
-                bootstrap: BTreeMap::new(),
-            },
-            pod_ip: None,
-            ports: Vec::new(),
-            bypass_api_service: false,
-            retriable_http_codes: Vec::new(),
-        }
-    }
 }
 
 pub struct Kubernetes {
@@ -156,37 +91,35 @@ enum Commit {
 }
 
 impl Kubernetes {
-    /// Creates the store without connecting.
+    /// Creates the store without connecting. `root` is the namespace of the cluster's keys, which Kubernetes does not see. `member` is
+    /// the name of this member and its pod, or `None` for another client.
     ///
     /// # Errors
     /// There is no access to an API server.
-    pub fn new(config: KubernetesConfig) -> Result<Self, KubernetesError> {
-        let login = config.access.log_in(config.cacert.as_deref())?;
+    pub fn new(
+        section: &KubernetesSection,
+        access: &Access,
+        root: &str,
+        member: Option<String>,
+    ) -> Result<Self, KubernetesError> {
         let api = Api::new(
-            login,
-            config.namespace,
-            config.bypass_api_service,
-            config.retriable_http_codes,
+            access.log_in(section.cacert.as_deref().map(Path::new))?,
+            section.namespace.clone(),
+            section.bypass_api_service && member.is_some(),
+            section.retriable_http_codes.clone(),
         );
-        let shared = Shared {
+        let shared = Arc::new(Shared {
             api,
             layout: Layout {
-                root: format!("{}/", config.root),
-                use_endpoints: config.use_endpoints,
-                labels: config.labels,
-                scope_label: config.scope_label,
+                root: format!("{}/", dcs_path(root, "")),
+                use_endpoints: section.use_endpoints,
+                labels: section.labels.clone(),
+                scope_label: section.scope_label.clone(),
             },
             leases: Leases::default(),
-            pod: OwnPod::new(
-                config.member,
-                config.pod_labels,
-                config.pod_ip,
-                config.ports,
-            ),
-        };
-        Ok(Kubernetes {
-            shared: Arc::new(shared),
-        })
+            pod: OwnPod::new(member, section),
+        });
+        Ok(Kubernetes { shared })
     }
 }
 
@@ -210,13 +143,8 @@ impl Shared {
         prefix: &str,
         deadline: Instant,
     ) -> Result<Value, StoreError> {
-        let request = Request {
-            verb: Verb::List,
-            resource,
-            name: None,
-            query: &[("labelSelector", &self.selector(prefix)?)],
-            body: Value::Null,
-        };
+        let query = [("labelSelector", &*self.selector(prefix)?)];
+        let request = Request::selecting(Verb::List, resource, &query);
         let Answer { status, body, .. } = self.api.call(&request, deadline).await?;
         match status.is_success() {
             true => Ok(body),
@@ -235,19 +163,24 @@ impl Shared {
         name: &str,
         deadline: Instant,
     ) -> Result<Option<Value>, StoreError> {
-        let request = Request {
-            verb: Verb::Get,
-            resource,
-            name: Some(name),
-            query: &[],
-            body: Value::Null,
-        };
+        let request = Request::new(Verb::Get, resource, Some(name), Value::Null);
         let Answer { status, body, .. } = self.api.call(&request, deadline).await?;
         match status {
             StatusCode::NOT_FOUND => Ok(None),
             status if status.is_success() => Ok(Some(body)),
             status => Err(self.api.unexpected(&request, status)),
         }
+    }
+
+    /// Returns the object that holds a key, or null if there is none.
+    async fn object(&self, place: &Place, deadline: Instant) -> Result<Value, StoreError> {
+        let object = self.get(self.resource(), &place.object, deadline).await?;
+        Ok(object.unwrap_or_default())
+    }
+
+    fn metadata(&self, place: &Place) -> Value {
+        let labels = self.layout.labels(&place.owner);
+        json!({"name": place.object, "namespace": self.api.namespace(), "labels": labels})
     }
 
     /// Changes an object of this version, or creates it if there is no version.
@@ -259,25 +192,15 @@ impl Shared {
         version: Option<&str>,
         deadline: Instant,
     ) -> Result<Commit, StoreError> {
-        let mut body = json!({"metadata": {
-            "name": place.object,
-            "namespace": self.api.namespace(),
-            "labels": self.layout.labels(&place.owner),
-            "annotations": annotations,
-        }});
+        let mut body = json!({"metadata": self.metadata(place)});
+        body["metadata"]["annotations"] = annotations.into();
         if let Some(subsets) = subsets {
             body["subsets"] = subsets;
         }
         let request = match version {
             Some(version) => {
                 body["metadata"]["resourceVersion"] = json!(version);
-                Request {
-                    verb: Verb::Patch,
-                    resource: self.resource(),
-                    name: Some(&place.object),
-                    query: &[],
-                    body,
-                }
+                Request::new(Verb::Patch, self.resource(), Some(&place.object), body)
             }
             None => {
                 if let Some(annotations) = body["metadata"]["annotations"].as_object_mut() {
@@ -286,28 +209,19 @@ impl Shared {
                 if self.layout.use_endpoints && place.slot.needs_service() {
                     self.create_service(place, deadline).await;
                 }
-                Request {
-                    verb: Verb::Create,
-                    resource: self.resource(),
-                    name: None,
-                    query: &[],
-                    body,
-                }
+                Request::new(Verb::Create, self.resource(), None, body)
             }
         };
-        let Answer {
-            status,
-            body,
-            is_repeated,
-        } = self.api.call(&request, deadline).await?;
-        match status {
+        let answer = self.api.call(&request, deadline).await?;
+        let is_repeated = answer.is_repeated;
+        match answer.status {
             StatusCode::NOT_FOUND if version.is_none() => Err(refused(format!(
                 "the namespace {} does not exist",
                 self.api.namespace()
             ))),
             status if status.is_success() => {
-                self.leases.update(&body);
-                Ok(Commit::Done(body))
+                self.leases.update(&answer.body);
+                Ok(Commit::Done(answer.body))
             }
             _ => Ok(Commit::Conflict { is_repeated }),
         }
@@ -315,20 +229,8 @@ impl Shared {
 
     /// Creates a Service that keeps the Endpoints of the same name.
     async fn create_service(&self, place: &Place, deadline: Instant) {
-        let request = Request {
-            verb: Verb::Create,
-            resource: "services",
-            name: None,
-            query: &[],
-            body: json!({
-                "metadata": {
-                    "name": place.object,
-                    "namespace": self.api.namespace(),
-                    "labels": self.layout.labels(&place.owner),
-                },
-                "spec": {"clusterIP": "None"},
-            }),
-        };
+        let body = json!({"metadata": self.metadata(place), "spec": {"clusterIP": "None"}});
+        let request = Request::new(Verb::Create, "services", None, body);
         let limit = deadline.min(Instant::now() + SERVICE_TIMEOUT);
         if let Err(error) = self.api.call(&request, limit).await {
             tracing::warn!(
@@ -366,10 +268,7 @@ impl Shared {
                 let holder = self.place(key)?;
                 let held = match holder.object == place.object {
                     true => self.value(&holder, object),
-                    false => {
-                        let other = self.get(self.resource(), &holder.object, deadline).await?;
-                        self.value(&holder, &other.unwrap_or_default())
-                    }
+                    false => self.value(&holder, &self.object(&holder, deadline).await?),
                 };
                 held.is_some_and(|it| it.as_bytes() == value)
             }
@@ -401,8 +300,7 @@ impl Shared {
             let object = match known.take() {
                 Some(object) => object,
                 None => {
-                    let object = self.get(self.resource(), &place.object, deadline).await?;
-                    let object = object.unwrap_or_default();
+                    let object = self.object(place, deadline).await?;
                     if !self.holds(write, place, &object, deadline).await? {
                         return Ok(Outcome::ConditionFailed);
                     }
@@ -466,12 +364,11 @@ impl Shared {
         }
         let mut may_be_written = false;
         loop {
-            let read = self.get(self.resource(), &place.object, deadline).await;
+            let read = self.object(place, deadline).await;
             let object = read.map_err(|error| match may_be_written {
                 true => unknown(error.to_string()),
                 false => error,
             })?;
-            let object = object.unwrap_or_default();
             let before = Record::of(place.slot, &object);
             if may_be_written && self.leases.is_written_under(lease, place, &before) {
                 self.leases.confirm(lease, place, &before, &object);
@@ -481,20 +378,12 @@ impl Shared {
                 return Ok(Outcome::ConditionFailed);
             }
             let Some(ttl) = self.leases.next_ttl(lease, place, &before, value) else {
-                return Err(StoreError::Refused {
-                    store: KIND,
-                    reason: "the lease has expired".into(),
-                    lease_expired: true,
-                });
+                return Err(StoreError::lease_expired(KIND, "the lease has expired"));
             };
             let record = before.successor(place.slot, value, lease, ttl);
-            self.leases.sending(lease, place, &record);
-            match self.write_record(place, &record, &object, deadline).await? {
-                Commit::Done(object) => {
-                    self.leases.observe(&place.key, &record);
-                    self.leases.confirm(lease, place, &record, &object);
-                    return Ok(Outcome::Done(key_version(place, &object)));
-                }
+            let written = self.write_record(lease, place, &record, &object, deadline);
+            match written.await? {
+                Commit::Done(object) => return Ok(Outcome::Done(key_version(place, &object))),
                 Commit::Conflict { is_repeated } => may_be_written |= is_repeated,
             }
         }
@@ -502,6 +391,7 @@ impl Shared {
 
     async fn write_record(
         &self,
+        lease: &Session,
         place: &Place,
         record: &Record,
         object: &Value,
@@ -517,8 +407,14 @@ impl Shared {
         };
         let version = resource_version(object);
         let annotations = record.annotations(place.slot);
-        self.commit(place, annotations, subsets, version, deadline)
-            .await
+        self.leases.sending(lease, place, record);
+        let commit = self.commit(place, annotations, subsets, version, deadline);
+        let commit = commit.await?;
+        if let Commit::Done(object) = &commit {
+            self.leases.observe(&place.key, record);
+            self.leases.confirm(lease, place, record, object);
+        }
+        Ok(commit)
     }
 
     async fn renew(&self, lease: &Session, deadline: Instant) -> Result<Renewal, StoreError> {
@@ -550,8 +446,7 @@ impl Shared {
         } = held;
         loop {
             if object.is_null() {
-                let read = self.get(self.resource(), &place.object, deadline).await?;
-                object = read.unwrap_or_default();
+                object = self.object(&place, deadline).await?;
             }
             let before = Record::of(place.slot, &object);
             let Some(value) = &before.value else {
@@ -566,16 +461,9 @@ impl Shared {
                 return Ok(false);
             };
             let record = before.successor(place.slot, value, lease, ttl);
-            self.leases.sending(lease, &place, &record);
-            match self
-                .write_record(&place, &record, &object, deadline)
-                .await?
-            {
-                Commit::Done(object) => {
-                    self.leases.observe(&place.key, &record);
-                    self.leases.confirm(lease, &place, &record, &object);
-                    return Ok(true);
-                }
+            let written = self.write_record(lease, &place, &record, &object, deadline);
+            match written.await? {
+                Commit::Done(_) => return Ok(true),
                 // Read who has changed the object. It may be this renewal's own first attempt.
                 Commit::Conflict { .. } => object = Value::Null,
             }
@@ -660,8 +548,7 @@ impl Shared {
     ) -> Result<Outcome, StoreError> {
         let place = self.layout.leader(&member.owner);
         loop {
-            let object = self.get(self.resource(), &place.object, deadline).await?;
-            let object = object.unwrap_or_default();
+            let object = self.object(&place, deadline).await?;
             let is_there = substitute(&object).is_some_and(|(name, _)| name == member.object);
             if data.is_none() && !is_there {
                 return Ok(Outcome::Done(version(&Value::Null)));
@@ -692,13 +579,8 @@ impl Shared {
         metadata: Value,
         deadline: Instant,
     ) -> Result<Answer, StoreError> {
-        let request = Request {
-            verb: Verb::Patch,
-            resource: "pods",
-            name: Some(name),
-            query: &[],
-            body: json!({"metadata": metadata}),
-        };
+        let body = json!({"metadata": metadata});
+        let request = Request::new(Verb::Patch, "pods", Some(name), body);
         self.api.call(&request, deadline).await
     }
 
@@ -786,11 +668,7 @@ impl Store for Kubernetes {
             }
         }
         entries.retain(|entry| entry.key.starts_with(prefix));
-        entries.sort_by(|a, b| a.key.cmp(&b.key));
-        Ok(Snapshot {
-            entries,
-            revision: None,
-        })
+        Ok(Snapshot::new(entries, None))
     }
 
     async fn write(&self, write: Write, deadline: Instant) -> Result<Outcome, StoreError> {
@@ -798,13 +676,7 @@ impl Store for Kubernetes {
         let place = shared.place(&write.key)?;
         match (place.slot, &write.change) {
             (Slot::Member, _) => shared.write_member(&write, &place, deadline).await,
-            (
-                slot,
-                Change::Put {
-                    lease: Some(lease),
-                    value,
-                },
-            ) => {
+            (slot, Change::Put { value, .. }) if let Some(lease) = write.change.lease() => {
                 if slot != Slot::Leader && (slot != Slot::INITIALIZE || !value.is_empty()) {
                     return Err(refused(format!("{} can have no lease", place.key)));
                 }
@@ -825,17 +697,11 @@ impl Store for Kubernetes {
     async fn revoke_lease(&self, lease: &Session, deadline: Instant) -> Result<(), StoreError> {
         let shared = &self.shared;
         for Held { place, .. } in shared.leases.held(lease) {
-            let object = shared
-                .get(shared.resource(), &place.object, deadline)
-                .await?;
-            let record = Record::of(place.slot, &object.unwrap_or_default());
+            let record = Record::of(place.slot, &shared.object(&place, deadline).await?);
             if shared.leases.is_written_under(lease, &place, &record) {
-                let write = Write {
-                    key: place.key,
-                    change: Change::Delete,
-                    condition: Condition::Value(record.value.unwrap_or_default().into()),
-                };
-                self.write(write, deadline).await?;
+                let held = Condition::Value(record.value.unwrap_or_default().into());
+                let deletion = Write::new(place.key, Change::Delete, held);
+                self.write(deletion, deadline).await?;
             }
         }
         shared.leases.revoke(lease);
@@ -844,22 +710,13 @@ impl Store for Kubernetes {
 
     async fn delete_prefix(&self, prefix: &str, deadline: Instant) -> Result<(), StoreError> {
         let shared = &self.shared;
-        let selector = shared.selector(prefix)?;
-        let request = Request {
-            verb: Verb::DeleteCollection,
-            resource: shared.resource(),
-            name: None,
-            query: &[("labelSelector", &selector)],
-            body: Value::Null,
-        };
+        let query = [("labelSelector", &*shared.selector(prefix)?)];
+        let request = Request::selecting(Verb::DeleteCollection, shared.resource(), &query);
         shared.api.call(&request, deadline).await.map(drop)
     }
 
     fn watch(&self, prefix: &str) -> mpsc::Receiver<WatchEvent> {
-        let (sender, receiver) = mpsc::channel(WATCH_BACKLOG);
-        let shared = Arc::clone(&self.shared);
-        tokio::spawn(watch::run(shared, prefix.to_owned(), sender));
-        receiver
+        crate::watch::spawn(|events| watch::run(Arc::clone(&self.shared), prefix.into(), events))
     }
 
     fn takeover_method(&self) -> TakeoverMethod {

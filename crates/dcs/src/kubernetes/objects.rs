@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use itertools::Itertools;
 use primacy_model::{CitusGroup, Status, Version};
 use serde_json::{Map, Value, json};
 
@@ -53,21 +54,23 @@ const FAILOVER: Slot = Slot::Fields("failover", &["leader", "member", "scheduled
 const SYNC: Slot = Slot::Fields("sync", &["leader", "sync_standby", "quorum"]);
 const STATUS: [&str; 3] = ["optime", "slots", "retain_slots"];
 
+/// The keys that are stored in the cluster's objects, and not in pods.
+const SLOTS: [Slot; 8] = [
+    Slot::INITIALIZE,
+    Slot::Text("config"),
+    Slot::Text("history"),
+    Slot::Text("failsafe"),
+    Slot::Leader,
+    Slot::Status,
+    FAILOVER,
+    SYNC,
+];
+
 impl Slot {
     pub(super) const INITIALIZE: Slot = Slot::Text("initialize");
 
     fn of(key: &str) -> Option<Slot> {
-        Some(match key {
-            "initialize" => Slot::Text("initialize"),
-            "config" => Slot::Text("config"),
-            "history" => Slot::Text("history"),
-            "failsafe" => Slot::Text("failsafe"),
-            "leader" => Slot::Leader,
-            "status" => Slot::Status,
-            "failover" => FAILOVER,
-            "sync" => SYNC,
-            _ => return None,
-        })
+        SLOTS.into_iter().find(|slot| slot.key() == key)
     }
 
     fn key(self) -> &'static str {
@@ -93,12 +96,8 @@ impl Slot {
                 let text = text(name, value.map(str::to_owned));
                 [text].into_iter().chain(without_claim(self)).collect()
             }
-            Slot::Leader => [text("leader", value.map(str::to_owned))]
-                .into_iter()
-                .collect(),
-            Slot::Member => [text("status", value.map(str::to_owned))]
-                .into_iter()
-                .collect(),
+            Slot::Leader => Map::from_iter([text("leader", value.map(str::to_owned))]),
+            Slot::Member => Map::from_iter([text("status", value.map(str::to_owned))]),
             Slot::Status => {
                 let status = value.map(Status::from_json);
                 let status = status.as_ref();
@@ -246,25 +245,17 @@ impl Layout {
         let (owner, _) = self.owner(key)?;
         let labels = self.labels(&owner);
         let labels = labels.as_object()?.iter();
-        let labels = labels.filter_map(|(name, value)| Some(format!("{name}={}", value.as_str()?)));
-        Some(labels.collect::<Vec<_>>().join(","))
+        let mut labels =
+            labels.filter_map(|(name, value)| Some(format!("{name}={}", value.as_str()?)));
+        Some(labels.join(","))
     }
 
     /// Returns the places of the keys that an object may have.
     pub(super) fn places(&self, object: &Value) -> impl Iterator<Item = Place> {
         let owner = self.owner_of(object);
         let name = name(object).to_owned();
-        let slots = [
-            Slot::INITIALIZE,
-            Slot::Text("config"),
-            Slot::Text("history"),
-            Slot::Text("failsafe"),
-            Slot::Leader,
-            Slot::Status,
-            FAILOVER,
-            SYNC,
-        ];
-        let places = slots.map(|slot| Place {
+
+        let places = SLOTS.map(|slot| Place {
             key: self.key(&owner, slot.key()),
             object: self.object(&owner, slot),
             owner: owner.clone(),

@@ -1,8 +1,7 @@
 //! The pod of this member: its labels, which services select it by, and its address in the leader's Endpoints.
 
-use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::Mutex;
+use primacy_config::local::{KubernetesPort, KubernetesSection};
 use serde_json::{Map, Value, json};
 
 /// States in which a member has no data yet, or not yet the data of a running cluster.
@@ -16,38 +15,9 @@ const BOOTSTRAP_STATES: [&str; 4] = [
 /// The prefix of a member key that was copied from another store. The member's agent replaces the copy when it first publishes here.
 const COPY_MARK: &str = r#"{"copied":true"#;
 
-/// The labels that pods get.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PodLabels {
-    /// The label that holds the role.
-    pub role: String,
-    /// The role label's value for the leader.
-    pub leader: String,
-    /// The role label's value for replicas.
-    pub follower: String,
-    /// The role label's value for the leader of a standby cluster.
-    pub standby_leader: String,
-    /// Another label that holds the role, with values that cannot be configured.
-    pub temporary_role: Option<String>,
-    /// Labels that a pod has until its member has data.
-    pub bootstrap: BTreeMap<String, String>,
-}
-
-/// One port in the leader's Endpoints.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct EndpointPort {
-    pub port: u16,
-    /// Required if there are several ports.
-    pub name: Option<String>,
-    /// `TCP` if absent.
-    pub protocol: Option<String>,
-}
-
 pub(super) struct OwnPod {
     pub(super) name: Option<String>,
-    labels: PodLabels,
-    ip: Option<String>,
-    ports: Vec<EndpointPort>,
+    section: KubernetesSection,
     state: Mutex<State>,
 }
 
@@ -60,17 +30,10 @@ struct State {
 }
 
 impl OwnPod {
-    pub(super) fn new(
-        name: Option<String>,
-        labels: PodLabels,
-        ip: Option<String>,
-        ports: Vec<EndpointPort>,
-    ) -> Self {
+    pub(super) fn new(name: Option<String>, section: &KubernetesSection) -> Self {
         OwnPod {
             name,
-            labels,
-            ip,
-            ports,
+            section: section.clone(),
             state: Mutex::default(),
         }
     }
@@ -81,7 +44,7 @@ impl OwnPod {
 
     pub(super) fn update(&self, pod: &Value) {
         let (metadata, spec) = (&pod["metadata"], &pod["spec"]);
-        self.state().pod = json!({
+        self.state.lock().pod = json!({
             "uid": metadata["uid"],
             "resourceVersion": metadata["resourceVersion"],
             "hostname": spec["hostname"],
@@ -91,42 +54,43 @@ impl OwnPod {
     }
 
     pub(super) fn is_known(&self) -> bool {
-        self.ip.is_some() || self.state().pod["ip"].is_string()
+        self.section.pod_ip.is_some() || self.state.lock().pod["ip"].is_string()
     }
 
     /// Returns the labels of a member that publishes `data`. `None` as a value removes a label.
     pub(super) fn labels(&self, data: &Value, leads: bool) -> Map<String, Value> {
+        let section = &self.section;
         let (role, state) = (data["role"].as_str(), data["state"].as_str());
         let (value, temporary) = match role {
             Some("standby_leader") if leads => {
-                (Some(&*self.labels.standby_leader), Some("primary"))
+                (Some(&*section.standby_leader_label_value), Some("primary"))
             }
-            _ if leads => (Some(&*self.labels.leader), Some("primary")),
+            _ if leads => (Some(&*section.leader_label_value), Some("primary")),
             Some("replica") if state == Some("running") => {
-                (Some(&*self.labels.follower), Some("replica"))
+                (Some(&*section.follower_label_value), Some("replica"))
             }
             Some(role) if state == Some("running") && role != "primary" => (Some(role), Some(role)),
             _ => (None, None),
         };
         let mut labels = Map::new();
-        labels.insert(self.labels.role.clone(), json!(value));
-        if let Some(name) = &self.labels.temporary_role {
+        labels.insert(section.role_label.clone(), json!(value));
+        if let Some(name) = &section.tmp_role_label {
             labels.insert(name.clone(), json!(temporary));
         }
         let is_new = state.is_some_and(|state| BOOTSTRAP_STATES.contains(&state));
-        for (name, value) in &self.labels.bootstrap {
+        for (name, value) in &section.bootstrap_labels {
             labels.insert(name.clone(), json!(is_new.then_some(value)));
         }
         labels
     }
 
     pub(super) fn published(&self, data: Value) {
-        self.state().published = data;
+        self.state.lock().published = data;
     }
 
     /// Returns the desired labels if the pod's labels differ from them.
     pub(super) fn missing_labels(&self, pod: &Value, leads: bool) -> Option<Map<String, Value>> {
-        let published = self.state().published.clone();
+        let published = self.state.lock().published.clone();
         if published.is_null() {
             return None;
         }
@@ -138,8 +102,8 @@ impl OwnPod {
 
     /// Returns the addresses for the leader's Endpoints if they differ from the current ones, and this pod's are known.
     pub(super) fn subsets(&self, current: &Value, namespace: &str) -> Option<Value> {
-        let pod = self.state().pod.clone();
-        let Some(ip) = self.ip.as_deref().or(pod["ip"].as_str()) else {
+        let pod = self.state.lock().pod.clone();
+        let Some(ip) = self.section.pod_ip.as_deref().or(pod["ip"].as_str()) else {
             // Without an address, at least keep clients from reaching the previous leader.
             return current[0].is_object().then(|| json!([]));
         };
@@ -161,7 +125,7 @@ impl OwnPod {
                 "resourceVersion": pod["resourceVersion"],
             });
         }
-        let port = |port: &EndpointPort| {
+        let port = |port: &KubernetesPort| {
             let mut object = json!({"port": port.port});
             for (name, value) in [("name", &port.name), ("protocol", &port.protocol)] {
                 if let Some(value) = value {
@@ -170,7 +134,7 @@ impl OwnPod {
             }
             object
         };
-        let ports: Vec<Value> = self.ports.iter().map(port).collect();
+        let ports: Vec<Value> = self.section.ports.iter().map(port).collect();
         Some(json!([{"addresses": [address], "ports": ports}]))
     }
 
@@ -181,7 +145,7 @@ impl OwnPod {
         let list = |key: &str| subset[key].as_array().cloned().unwrap_or_default();
         let addresses = list("addresses");
         let ports = list("ports");
-        let is_there = |port: &EndpointPort| {
+        let is_there = |port: &KubernetesPort| {
             ports.iter().any(|there| {
                 there["port"] == port.port
                     && there["name"].as_str() == port.name.as_deref()
@@ -191,12 +155,8 @@ impl OwnPod {
         };
         addresses.len() == 1
             && addresses[0]["ip"] == ip
-            && ports.len() == self.ports.len()
-            && self.ports.iter().all(is_there)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+            && ports.len() == self.section.ports.len()
+            && self.section.ports.iter().all(is_there)
     }
 }
 
@@ -217,6 +177,8 @@ pub(super) fn without_mark(member: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use primacy_config::DcsSection;
+
     use super::*;
 
     #[test]
@@ -230,19 +192,19 @@ mod tests {
     }
 
     fn pod() -> OwnPod {
-        let labels = PodLabels {
-            role: "role".into(),
-            leader: "master".into(),
-            follower: "slave".into(),
-            standby_leader: "standby".into(),
-            temporary_role: Some("tmp".into()),
-            bootstrap: [("new".to_owned(), "yes".to_owned())].into(),
+        let config = json!({"kubernetes": {
+            "labels": {},
+            "leader_label_value": "master",
+            "follower_label_value": "slave",
+            "standby_leader_label_value": "standby",
+            "tmp_role_label": "tmp",
+            "bootstrap_labels": {"new": "yes"},
+        }});
+        let Ok(DcsSection::Kubernetes(section)) = DcsSection::parse(config.as_object().unwrap())
+        else {
+            panic!("{config} is invalid");
         };
-        let port = EndpointPort {
-            port: 5432,
-            ..EndpointPort::default()
-        };
-        OwnPod::new(Some("pg1".into()), labels, None, vec![port])
+        OwnPod::new(Some("pg1".into()), &section)
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Which API server to ask: the configured address, or with `bypass_api_service` the servers behind it, one after the other.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use primacy_net::{
     Bytes, ClientOptions, HeaderMap, HttpClient, Method, StatusCode, TlsClientOptions, Verify,
 };
@@ -55,7 +55,7 @@ impl Servers {
 
     /// Returns the server to ask, and the client to do it with.
     pub(super) fn current<'a>(&'a self, http: &'a HttpClient) -> (&'a HttpClient, String) {
-        match self.state().servers.first() {
+        match self.state.lock().servers.first() {
             Some(server) if *server != self.service => (&self.direct, server.clone()),
             _ => (http, self.service.clone()),
         }
@@ -63,7 +63,7 @@ impl Servers {
 
     /// Asks another server next time.
     pub(super) fn fail(&self, server: &str) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.servers.first().is_some_and(|first| first == server) {
             state.servers.rotate_left(1);
         }
@@ -72,7 +72,7 @@ impl Servers {
     /// Reads the addresses again if that is due.
     pub(super) async fn refresh(&self, http: &HttpClient, login: &Login) {
         {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let is_recent = state
                 .refreshed
                 .is_some_and(|at| at.elapsed() < REFRESH_INTERVAL);
@@ -97,14 +97,14 @@ impl Servers {
             tracing::warn!(
                 "bypass_api_service is off: the service account may not get the endpoints `kubernetes` in the namespace default"
             );
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.is_bypassed = false;
             state.servers.clear();
             return;
         }
-        let endpoints: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+        let endpoints = answer.json();
         let mut found = addresses(&endpoints);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         // The server in use stays the first one, with its open connections.
         let current = state.servers.first().cloned();
         if found.is_empty() {
@@ -115,10 +115,6 @@ impl Servers {
         }
         found.push(self.service.clone());
         state.servers = found;
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

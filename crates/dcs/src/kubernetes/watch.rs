@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use primacy_net::HttpStream;
 use serde_json::Value;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Shared;
 use super::api::{Request, Verb};
 use super::objects::{name, resource_version};
+use crate::watch::{Events, RETRY_DELAY};
 use crate::{Entry, WatchEvent};
 
 /// Maximum time for response headers, and for a list.
@@ -26,11 +26,7 @@ const WATCH_SECONDS: &str = "60";
 /// Maximum silence of a watch. A connection that is cut off is noticed after it.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(70);
 
-/// Delay after a failed request.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
-
-/// Reports until the receiver is dropped.
-pub(super) async fn run(shared: Arc<Shared>, prefix: String, events: mpsc::Sender<WatchEvent>) {
+pub(super) async fn run(shared: Arc<Shared>, prefix: String, events: Events) {
     let follow = |resource| Watch {
         shared: &shared,
         resource,
@@ -41,15 +37,8 @@ pub(super) async fn run(shared: Arc<Shared>, prefix: String, events: mpsc::Sende
     };
     let (mut objects, mut pods) = (follow(shared.resource()), follow("pods"));
     // List the pods first, so that their `Resync` precedes the first changes. If this fails, `run` retries it.
-    tokio::select! {
-        () = events.closed() => return,
-        _ = pods.list() => {}
-    }
-    tokio::select! {
-        () = events.closed() => {}
-        () = objects.run() => {}
-        () = pods.run() => {}
-    }
+    let _ = pods.list().await;
+    tokio::join!(objects.run(), pods.run());
 }
 
 /// The watch of one resource.
@@ -57,7 +46,7 @@ struct Watch<'a> {
     shared: &'a Shared,
     resource: &'static str,
     prefix: &'a str,
-    events: &'a mpsc::Sender<WatchEvent>,
+    events: &'a Events,
     /// By the name of their object.
     entries: BTreeMap<String, Vec<Entry>>,
     /// The resource version up to which changes were reported. If empty, the objects must be listed first.
@@ -85,7 +74,7 @@ impl Watch<'_> {
             self.entries
                 .insert(name(object).to_owned(), self.entries_of(object));
         }
-        self.send(WatchEvent::Resync).await;
+        self.events.report(WatchEvent::Resync).await;
         Ok(())
     }
 
@@ -96,19 +85,14 @@ impl Watch<'_> {
         loop {
             let selector = self.shared.selector(self.prefix);
             let selector = selector.map_err(|error| error.to_string())?;
-            let request = Request {
-                verb: Verb::Watch,
-                resource: self.resource,
-                name: None,
-                query: &[
-                    ("watch", "true"),
-                    ("allowWatchBookmarks", "true"),
-                    ("timeoutSeconds", WATCH_SECONDS),
-                    ("resourceVersion", &self.version),
-                    ("labelSelector", &selector),
-                ],
-                body: Value::Null,
-            };
+            let query = [
+                ("watch", "true"),
+                ("allowWatchBookmarks", "true"),
+                ("timeoutSeconds", WATCH_SECONDS),
+                ("resourceVersion", &self.version),
+                ("labelSelector", &selector),
+            ];
+            let request = Request::selecting(Verb::Watch, self.resource, &query);
             let limit = Instant::now() + REQUEST_TIMEOUT;
             let mut stream = self.shared.api.watch(&request, limit).await?;
             self.follow(&mut stream).await?;
@@ -158,7 +142,7 @@ impl Watch<'_> {
             .entries
             .insert(name(object).to_owned(), entries.clone());
         for event in changes(&before.unwrap_or_default(), entries) {
-            self.send(event).await;
+            self.events.report(event).await;
         }
         Ok(())
     }
@@ -191,13 +175,8 @@ impl Watch<'_> {
             .flat_map(|entries| entries.extract_if(.., is_expired))
             .collect();
         for Entry { key, .. } in expired {
-            self.send(WatchEvent::Delete { key }).await;
+            self.events.report(WatchEvent::Delete { key }).await;
         }
-    }
-
-    async fn send(&self, event: WatchEvent) {
-        // An error means that the receiver is gone, which ends the watch.
-        let _ = self.events.send(event).await;
     }
 }
 

@@ -1,9 +1,11 @@
 //! Connections to whichever server responds, and what is known if none does.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use primacy_config::HostPort;
+use primacy_config::local::{ZookeeperAcl, ZookeeperSection, ZookeeperServers};
 use rand::seq::SliceRandom;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -12,7 +14,7 @@ use super::connection::{
     Connection, Connector, Limit, Lost, OpenError, Purpose, Response, SessionKey,
 };
 use super::exhibitor::Exhibitor;
-use super::wire::{self, Acl, Operation, error, operation};
+use super::wire::{self, Operation, error, operation};
 use crate::StoreError;
 use crate::budget::Backoff;
 
@@ -68,70 +70,6 @@ impl From<Lost> for Failure {
     }
 }
 
-/// The attempts of one call.
-pub(super) struct Attempts {
-    store: &'static str,
-    deadline: Instant,
-    /// Attempts that may follow the last one without a delay, each at another server.
-    immediate: usize,
-    backoff: Backoff,
-    /// Why the first attempt failed. The last failure is less informative, because the deadline cuts that attempt short.
-    first_reason: Option<String>,
-}
-
-impl Attempts {
-    /// Returns the limits of the next attempt. A silent server is abandoned after half of the remaining time; a slow one gets all of it.
-    pub(super) fn limit(&self) -> Limit {
-        Limit {
-            deadline: self.deadline,
-            silence: self.deadline.saturating_duration_since(Instant::now()) / 2,
-        }
-    }
-
-    /// Waits for the time of the next attempt.
-    ///
-    /// # Errors
-    /// The failure is final, or there is no time left.
-    pub(super) async fn after(&mut self, failure: Failure) -> Result<(), StoreError> {
-        let reason = match failure {
-            Failure::NotDone(reason) => reason,
-            Failure::MaybeDone(reason) => {
-                return Err(StoreError::Unknown {
-                    store: self.store,
-                    reason,
-                });
-            }
-            Failure::Refused(reason) => return Err(self.refused(reason, false)),
-            Failure::Expired => return Err(self.refused("the session has expired".into(), true)),
-        };
-        tracing::debug!(%reason, "ZooKeeper did not answer");
-        let next = match self.immediate.checked_sub(1) {
-            Some(left) => {
-                self.immediate = left;
-                Some(Instant::now()).filter(|now| *now < self.deadline)
-            }
-            None => self.backoff.next_round(self.deadline),
-        };
-        let first_reason = self.first_reason.get_or_insert(reason);
-        let Some(next) = next else {
-            return Err(StoreError::Unavailable {
-                store: self.store,
-                reason: first_reason.clone(),
-            });
-        };
-        sleep_until(next).await;
-        Ok(())
-    }
-
-    fn refused(&self, reason: String, lease_expired: bool) -> StoreError {
-        StoreError::Refused {
-            store: self.store,
-            reason,
-            lease_expired,
-        }
-    }
-}
-
 /// The result of a multi, which is ZooKeeper's transaction.
 pub(super) enum Written {
     /// The transaction id (zxid), if the multi wrote a value.
@@ -142,7 +80,7 @@ pub(super) enum Written {
 
 pub(super) struct Client {
     pub(super) connector: Connector,
-    acls: Vec<Acl>,
+    acls: Vec<ZookeeperAcl>,
     exhibitor: Option<Exhibitor>,
     /// Requests go to the first server. A server that fails moves to the end.
     servers: Mutex<Vec<HostPort>>,
@@ -151,15 +89,27 @@ pub(super) struct Client {
 }
 
 impl Client {
-    pub(super) fn new(
-        connector: Connector,
-        acls: Vec<Acl>,
-        mut servers: Vec<HostPort>,
-        exhibitor: Option<Exhibitor>,
-    ) -> Self {
+    pub(super) fn new(section: &ZookeeperSection) -> Self {
+        let (mut servers, exhibitor) = match section.servers.clone() {
+            ZookeeperServers::Fixed(servers) => (servers, None),
+            ZookeeperServers::Exhibitor {
+                hosts,
+                port,
+                poll_interval,
+            } => (Vec::new(), Some(Exhibitor::new(hosts, port, poll_interval))),
+        };
         servers.shuffle(&mut rand::rng());
+        let mut acls = section.acls.clone();
+        if acls.is_empty() {
+            // Everybody may read, change, and delete the nodes.
+            acls.push(ZookeeperAcl {
+                permissions: 31,
+                scheme: "world".into(),
+                id: "anyone".into(),
+            });
+        }
         Client {
-            connector,
+            connector: Connector::new(section),
             acls,
             exhibitor,
             servers: Mutex::new(servers),
@@ -176,20 +126,44 @@ impl Client {
     }
 
     pub(super) fn refused(&self, reason: String) -> StoreError {
-        StoreError::Refused {
-            store: self.section(),
-            reason,
-            lease_expired: false,
-        }
+        StoreError::refused(self.section(), reason)
     }
 
-    pub(super) fn attempts(&self, deadline: Instant) -> Attempts {
-        Attempts {
-            store: self.section(),
-            deadline,
-            immediate: self.servers().len().saturating_sub(1),
-            backoff: Backoff::new(),
-            first_reason: None,
+    /// Makes attempts until one succeeds, a failure is final, or there is no time left.
+    pub(super) async fn retry<T, F>(
+        &self,
+        deadline: Instant,
+        attempt: impl Fn(Limit) -> F,
+    ) -> Result<T, StoreError>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        let store = self.section();
+        // Each server is asked once without a delay.
+        let mut untried = self.servers.lock().len();
+        let mut backoff = Backoff::new();
+        // The last failure is less informative, because the deadline cuts that attempt short.
+        let mut first_reason = None;
+        loop {
+            // A silent server is abandoned after half of the remaining time; a slow one gets all of it.
+            let silence = deadline.saturating_duration_since(Instant::now()) / 2;
+            let reason = match attempt(Limit { deadline, silence }).await {
+                Ok(result) => return Ok(result),
+                Err(Failure::NotDone(reason)) => reason,
+                Err(Failure::MaybeDone(reason)) => return Err(StoreError::unknown(store, reason)),
+                Err(Failure::Refused(reason)) => return Err(StoreError::refused(store, reason)),
+                Err(Failure::Expired) => {
+                    return Err(StoreError::lease_expired(store, "the session has expired"));
+                }
+            };
+            tracing::debug!(%reason, "ZooKeeper did not answer");
+            let reason = first_reason.get_or_insert(reason);
+            untried = untried.saturating_sub(1);
+            let next = match untried {
+                0 => backoff.next_round(deadline),
+                _ => Some(Instant::now()).filter(|now| *now < deadline),
+            };
+            sleep_until(next.ok_or_else(|| StoreError::unavailable(store, &*reason))?).await;
         }
     }
 
@@ -263,15 +237,15 @@ impl Client {
         if let Some(exhibitor) = &self.exhibitor {
             let found = exhibitor.changed_servers(limit.response()).await;
             if let Some(servers) = found.map_err(Failure::NotDone)? {
-                *self.servers() = servers;
+                *self.servers.lock() = servers;
             }
         }
-        Ok(self.servers().clone())
+        Ok(self.servers.lock().clone())
     }
 
     /// Uses another server from now on.
     pub(super) fn avoid(&self, server: &HostPort) {
-        let mut servers = self.servers();
+        let mut servers = self.servers.lock();
         if servers.first() == Some(server) {
             servers.rotate_left(1);
         }
@@ -333,10 +307,6 @@ impl Client {
                 Err(Failure::of_code(code, &connection.address, &paths))
             }
         }
-    }
-
-    fn servers(&self) -> MutexGuard<'_, Vec<HostPort>> {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

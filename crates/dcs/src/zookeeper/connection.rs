@@ -5,8 +5,9 @@ use std::io;
 use std::time::Duration;
 
 use futures_util::{SinkExt, StreamExt};
-use primacy_config::HostPort;
-use primacy_net::{Bytes, Duplex, TlsClient, TlsClientOptions};
+use primacy_config::local::ZookeeperSection;
+use primacy_config::{HostPort, Secret};
+use primacy_net::{Bytes, Duplex, TlsClient, TlsClientOptions, Verify};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, interval_at, timeout, timeout_at};
@@ -105,14 +106,32 @@ pub(super) struct Connection {
 
 /// How to connect and log in.
 pub(super) struct Connector {
-    pub(super) tls: Option<TlsClientOptions>,
+    tls: Option<TlsClientOptions>,
     /// The chroot path, or empty.
-    pub(super) root: String,
+    root: String,
     /// Scheme and credential.
-    pub(super) auth: Vec<(String, String)>,
+    auth: Vec<(String, Secret)>,
 }
 
 impl Connector {
+    pub(super) fn new(section: &ZookeeperSection) -> Self {
+        // Like Patroni, skip the host name check: many ZooKeeper certificates have no matching name.
+        let verify = match section.verify {
+            true => Verify::Chain,
+            false => Verify::None,
+        };
+        let ZookeeperSection {
+            cacert, cert, key, ..
+        } = section.clone();
+        let tls = TlsClientOptions::of_files(cacert, cert, key, verify)
+            .with_passphrase(section.key_password.as_ref().map(Secret::expose));
+        Connector {
+            tls: section.tls.then_some(tls),
+            root: section.root.clone(),
+            auth: section.auth.clone(),
+        }
+    }
+
     /// Connects, and begins a session or continues one. `events` gets a message whenever a watch is triggered.
     pub(super) async fn open(
         &self,
@@ -132,7 +151,7 @@ impl Connector {
         let greeted = timeout_at(limit.response(), greeting).await;
         let (session, timeout) = greeted.map_err(late)??;
         for (scheme, credential) in &self.auth {
-            let login = log_in(&mut stream, address, scheme, credential);
+            let login = log_in(&mut stream, address, scheme, credential.expose());
             timeout_at(limit.response(), login).await.map_err(late)??;
         }
         let (requests, receiver) = mpsc::unbounded_channel();

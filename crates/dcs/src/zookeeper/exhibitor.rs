@@ -1,10 +1,10 @@
 //! Finding ZooKeeper's servers through Exhibitor.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use primacy_config::HostPort;
-use primacy_net::{Bytes, ClientOptions, HeaderMap, HttpClient, Method, StatusCode};
+use primacy_net::{ClientOptions, HttpClient, StatusCode};
 use rand::seq::SliceRandom;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -47,7 +47,7 @@ impl Exhibitor {
     ) -> Result<Option<Vec<HostPort>>, String> {
         let mut exhibitors = self.hosts.clone();
         {
-            let mut known = self.known();
+            let mut known = self.known.lock();
             if known.next_poll.is_some_and(|next| Instant::now() < next) {
                 return Ok(None);
             }
@@ -68,7 +68,7 @@ impl Exhibitor {
                 .await
             {
                 Ok(servers) => {
-                    let mut known = self.known();
+                    let mut known = self.known.lock();
                     known.next_poll = Some(Instant::now() + self.poll_interval);
                     if known.servers == servers {
                         return Ok(None);
@@ -80,7 +80,7 @@ impl Exhibitor {
                 Err(error) => reason = error,
             }
         }
-        match self.known().servers.is_empty() {
+        match self.known.lock().servers.is_empty() {
             true => Err(reason),
             false => Ok(None),
         }
@@ -92,19 +92,12 @@ impl Exhibitor {
             port: self.port,
         };
         let url = format!("http://{address}/exhibitor/v1/cluster/list");
-        let asked = self
-            .http
-            .request(Method::GET, &url, HeaderMap::new(), Bytes::new(), limit);
-        let answer = asked.await.map_err(|error| error.to_string())?;
+        let answer = self.http.get(&url, limit).await;
+        let answer = answer.map_err(|error| error.to_string())?;
         if answer.status != StatusCode::OK {
             return Err(format!("Exhibitor at {address} answers {}", answer.status));
         }
-        let list: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-        servers(&list).ok_or_else(|| format!("{address} does not answer like Exhibitor"))
-    }
-
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        servers(&answer.json()).ok_or_else(|| format!("{address} does not answer like Exhibitor"))
     }
 }
 

@@ -9,10 +9,11 @@
 //! The session thus lasts for its full timeout after the renewal began, whatever happens to the responding server.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use primacy_model::Session;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
@@ -49,14 +50,8 @@ impl Leases {
         ttl: Duration,
         deadline: Instant,
     ) -> Result<Session, StoreError> {
-        let mut attempts = self.client.attempts(deadline);
-        let connection = loop {
-            let limit = attempts.limit();
-            match self.client.open_lease(None, None, ttl, limit).await {
-                Ok(connection) => break connection,
-                Err(failure) => attempts.after(failure).await?,
-            }
-        };
+        let attempt = |limit| self.client.open_lease(None, None, ttl, limit);
+        let connection = self.client.retry(deadline, attempt).await?;
         self.check_timeout(ttl, connection.timeout)?;
         let session = connection.session.clone();
         let id = Session(session.id.to_string());
@@ -65,7 +60,7 @@ impl Leases {
             ttl,
             connection: Arc::new(tokio::sync::Mutex::new(Some(connection))),
         };
-        self.all().insert(id.clone(), Arc::new(lease));
+        self.all.lock().insert(id.clone(), Arc::new(lease));
         Ok(id)
     }
 
@@ -95,16 +90,14 @@ impl Leases {
         let Some(lease) = self.lease(id) else {
             return Ok(Renewal::Expired);
         };
-        let mut attempts = self.client.attempts(deadline);
-        loop {
-            match self.renew_once(&lease, attempts.limit()).await {
-                Ok(()) => return Ok(Renewal::Renewed { revision: None }),
-                Err(Failure::Expired) => {
-                    self.all().remove(id);
-                    return Ok(Renewal::Expired);
-                }
-                Err(failure) => attempts.after(failure).await?,
+        let attempt = |limit| self.renew_once(&lease, limit);
+        match self.client.retry(deadline, attempt).await {
+            Ok(()) => Ok(Renewal::Renewed { revision: None }),
+            Err(StoreError::LeaseExpired { .. }) => {
+                self.all.lock().remove(id);
+                Ok(Renewal::Expired)
             }
+            Err(error) => Err(error),
         }
     }
 
@@ -145,15 +138,13 @@ impl Leases {
     }
 
     pub(super) async fn revoke(&self, id: &Session, deadline: Instant) -> Result<(), StoreError> {
-        let mut attempts = self.client.attempts(deadline);
-        loop {
-            match self.revoke_once(id, attempts.limit()).await {
-                Ok(()) | Err(Failure::Expired) => {
-                    self.all().remove(id);
-                    return Ok(());
-                }
-                Err(failure) => attempts.after(failure).await?,
+        let attempt = |limit| self.revoke_once(id, limit);
+        match self.client.retry(deadline, attempt).await {
+            Ok(()) | Err(StoreError::LeaseExpired { .. }) => {
+                self.all.lock().remove(id);
+                Ok(())
             }
+            Err(error) => Err(error),
         }
     }
 
@@ -189,10 +180,6 @@ impl Leases {
     }
 
     fn lease(&self, id: &Session) -> Option<Arc<Lease>> {
-        self.all().get(id).cloned()
-    }
-
-    fn all(&self) -> MutexGuard<'_, HashMap<Session, Arc<Lease>>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+        self.all.lock().get(id).cloned()
     }
 }

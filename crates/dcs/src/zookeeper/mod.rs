@@ -10,81 +10,32 @@ mod client;
 mod connection;
 mod exhibitor;
 mod leases;
-mod section;
+
 mod status;
 mod transaction;
 mod tree;
 mod watch;
 mod wire;
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use primacy_config::HostPort;
+use primacy_config::local::ZookeeperSection;
 use primacy_model::{Session, TakeoverMethod, Version};
-use primacy_net::TlsClientOptions;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use self::client::{Client, Failure, Written, confirm};
-use self::connection::{Connection, Connector, Limit};
-use self::exhibitor::Exhibitor;
+use self::connection::{Connection, Limit};
 use self::leases::Leases;
 use self::transaction::{Nodes, Requirement, Transaction};
 use self::tree::split;
-pub use self::wire::Acl;
 use self::wire::Operation;
 use crate::{
     Change, Outcome, Renewal, Snapshot, Store, StoreError, StoreMember, Unchanged, WatchEvent,
     Write,
 };
-
-/// Maximum unread events before the watch blocks.
-const WATCH_BACKLOG: usize = 64;
-
-/// How to reach ZooKeeper.
-#[derive(Clone, Default)]
-pub struct ZooKeeperConfig {
-    pub servers: Servers,
-    /// The chroot path, or empty.
-    pub root: String,
-    /// Use TLS.
-    pub tls: Option<TlsClientOptions>,
-    /// Credentials by scheme.
-    pub auth: Vec<(String, String)>,
-    /// The ACLs of created nodes. If empty, access is unrestricted.
-    pub acls: Vec<Acl>,
-}
-
-/// Where ZooKeeper's servers are.
-#[derive(Clone, Debug)]
-pub enum Servers {
-    Fixed(Vec<HostPort>),
-    /// Discovered through Exhibitor.
-    Exhibitor {
-        /// Hosts that run Exhibitor.
-        hosts: Vec<String>,
-        port: u16,
-        /// Time between two requests for the list.
-        poll_interval: Duration,
-    },
-}
-
-impl Default for Servers {
-    fn default() -> Self {
-        Servers::Fixed(Vec::new())
-    }
-}
-
-impl fmt::Debug for ZooKeeperConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ZooKeeperConfig")
-            .field("servers", &self.servers)
-            .finish_non_exhaustive()
-    }
-}
 
 /// A store in ZooKeeper.
 pub struct ZooKeeper {
@@ -94,42 +45,17 @@ pub struct ZooKeeper {
 
 impl ZooKeeper {
     /// Creates the store without connecting.
-    pub fn new(config: ZooKeeperConfig) -> Self {
-        let connector = Connector {
-            root: config.root,
-            tls: config.tls,
-            auth: config.auth,
-        };
-        let mut acls = config.acls;
-        if acls.is_empty() {
-            acls.push(Acl::everybody());
-        }
-        let (servers, exhibitor) = match config.servers {
-            Servers::Fixed(servers) => (servers, None),
-            Servers::Exhibitor {
-                hosts,
-                port,
-                poll_interval,
-            } => {
-                let exhibitor = Exhibitor::new(hosts, port, poll_interval);
-                (Vec::new(), Some(exhibitor))
-            }
-        };
-        let client = Arc::new(Client::new(connector, acls, servers, exhibitor));
-        ZooKeeper {
-            leases: Leases::new(Arc::clone(&client)),
-            client,
-        }
+    pub fn new(section: &ZookeeperSection) -> Self {
+        let client = Arc::new(Client::new(section));
+        let leases = Leases::new(Arc::clone(&client));
+        ZooKeeper { client, leases }
     }
 
     async fn read_once(&self, prefix: &str, limit: Limit) -> Result<Snapshot, Failure> {
         let connection = self.client.connection(limit).await?;
         let read = tree::read(&connection, prefix, None, false, limit).await;
         let tree = self.client.finish(&connection, read).await?;
-        Ok(Snapshot {
-            entries: tree.entries(),
-            revision: None,
-        })
+        Ok(Snapshot::new(tree.entries(), None))
     }
 
     async fn transact(
@@ -137,11 +63,8 @@ impl ZooKeeper {
         transaction: &Transaction<'_>,
         deadline: Instant,
     ) -> Result<Outcome, StoreError> {
-        let leases = transaction.changes.iter().filter_map(|(_, it)| match it {
-            Change::Put { lease, .. } => lease.as_ref(),
-            Change::Delete => None,
-        });
-        let mut leases: Vec<&Session> = leases.collect();
+        let changes = transaction.changes.iter();
+        let mut leases: Vec<&Session> = changes.filter_map(|(_, it)| it.lease()).collect();
         leases.dedup();
         let lease = match leases[..] {
             [] => None,
@@ -151,18 +74,13 @@ impl ZooKeeper {
                 return Err(self.client.refused(reason.into()));
             }
         };
-        let mut attempts = self.client.attempts(deadline);
-        loop {
-            let limit = attempts.limit();
-            let attempt = match lease {
+        let attempt = |limit| async move {
+            match lease {
                 Some(lease) => self.transact_leased(transaction, lease, limit).await,
                 None => self.transact_shared(transaction, limit).await,
-            };
-            match attempt {
-                Ok(outcome) => return Ok(outcome),
-                Err(failure) => attempts.after(failure).await?,
             }
-        }
+        };
+        self.client.retry(deadline, attempt).await
     }
 
     async fn transact_shared(
@@ -263,13 +181,8 @@ impl ZooKeeper {
 #[async_trait]
 impl Store for ZooKeeper {
     async fn read(&self, prefix: &str, deadline: Instant) -> Result<Snapshot, StoreError> {
-        let mut attempts = self.client.attempts(deadline);
-        loop {
-            match self.read_once(prefix, attempts.limit()).await {
-                Ok(snapshot) => return Ok(snapshot),
-                Err(failure) => attempts.after(failure).await?,
-            }
-        }
+        let attempt = |limit| self.read_once(prefix, limit);
+        self.client.retry(deadline, attempt).await
     }
 
     async fn write(&self, write: Write, deadline: Instant) -> Result<Outcome, StoreError> {
@@ -310,33 +223,17 @@ impl Store for ZooKeeper {
     }
 
     async fn delete_prefix(&self, prefix: &str, deadline: Instant) -> Result<(), StoreError> {
-        let mut attempts = self.client.attempts(deadline);
-        loop {
-            match self.delete_once(prefix, attempts.limit()).await {
-                Ok(()) => return Ok(()),
-                Err(failure) => attempts.after(failure).await?,
-            }
-        }
+        let attempt = |limit| self.delete_once(prefix, limit);
+        self.client.retry(deadline, attempt).await
     }
 
     fn watch(&self, prefix: &str) -> mpsc::Receiver<WatchEvent> {
-        let (sender, receiver) = mpsc::channel(WATCH_BACKLOG);
-        tokio::spawn(watch::run(
-            Arc::clone(&self.client),
-            prefix.to_owned(),
-            sender,
-        ));
-        receiver
+        crate::watch::spawn(|events| watch::run(Arc::clone(&self.client), prefix.into(), events))
     }
 
     async fn members(&self, deadline: Instant) -> Result<Vec<StoreMember>, StoreError> {
-        let mut attempts = self.client.attempts(deadline);
-        loop {
-            match status::members(&self.client, attempts.limit()).await {
-                Ok(members) => return Ok(members),
-                Err(failure) => attempts.after(failure).await?,
-            }
-        }
+        let attempt = |limit| status::members(&self.client, limit);
+        self.client.retry(deadline, attempt).await
     }
 
     fn clears_sync_key(&self) -> bool {

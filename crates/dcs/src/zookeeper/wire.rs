@@ -1,5 +1,7 @@
 //! ZooKeeper's protocol: requests, responses, and the records in them.
 
+use primacy_config::local::ZookeeperAcl as Acl;
+
 /// Operations that are sent.
 pub(super) mod operation {
     pub(crate) const CREATE: i32 = 1;
@@ -46,28 +48,6 @@ pub(super) mod error {
             _ => return format!("error {code}"),
         };
         name.to_owned()
-    }
-}
-
-/// An access control entry of a node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Acl {
-    /// Sum of 1 (read), 2 (write), 4 (create), 8 (delete), and 16 (admin).
-    pub permissions: i32,
-    /// The authentication scheme, such as `x509`, `digest`, or `world`.
-    pub scheme: String,
-    /// The identity, in the scheme's notation.
-    pub id: String,
-}
-
-impl Acl {
-    /// Returns the ACL of a node that everybody may read, change, and delete.
-    pub(super) fn everybody() -> Self {
-        Acl {
-            permissions: 31,
-            scheme: "world".into(),
-            id: "anyone".into(),
-        }
     }
 }
 

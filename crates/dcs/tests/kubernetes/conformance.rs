@@ -103,10 +103,7 @@ impl Store for Keys {
             };
             let released = self.store.write(release, deadline).await;
             // The first of the two writes was applied.
-            released.map_err(|error| StoreError::Unknown {
-                store: self.kind(),
-                reason: error.to_string(),
-            })?;
+            released.map_err(|error| StoreError::unknown(self.kind(), error.to_string()))?;
         }
         Ok(outcome)
     }
@@ -217,14 +214,14 @@ async fn clients(cluster: &KubernetesCluster, use_endpoints: bool) -> Clients<'_
     let groups = Groups::default();
     let client = |number: usize| {
         let name = format!("{use_endpoints}-{number}");
-        let mut config = config(
+        let config = config(
             cluster.kubeconfig(&name, &token).unwrap(),
             &name,
             use_endpoints,
         );
-        config.root = "/conformance".into();
+
         Arc::new(Keys {
-            store: Arc::new(Kubernetes::new(config).unwrap()),
+            store: Arc::new(config.open("conformance")),
             groups: groups.clone(),
         })
     };

@@ -7,9 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use primacy_config::DcsSection;
+use primacy_config::local::KubernetesSection;
 use primacy_dcs::{
-    Access, ClusterStore, EndpointPort, Expected, Kubernetes, KubernetesConfig, MemoryStore,
-    Migration, Outcome, Progress, Renewal, StoreError, Subject, WatchEvent,
+    Access, ClusterStore, Expected, Kubernetes, MemoryStore, Migration, Outcome, Progress, Renewal,
+    StoreError, Subject, WatchEvent,
 };
 use primacy_model::{
     Lsn, MemberData, MemberName, Role, State, Status, SyncState, SystemIdentifier, Version,
@@ -30,27 +32,39 @@ fn soon() -> Instant {
     Instant::now() + Duration::from_secs(15)
 }
 
+struct KubernetesConfig {
+    section: KubernetesSection,
+    access: Access,
+    member: Option<String>,
+}
+
+impl KubernetesConfig {
+    fn open(self, root: &str) -> Kubernetes {
+        Kubernetes::new(&self.section, &self.access, root, self.member).unwrap()
+    }
+}
+
 fn config(kubeconfig: String, member: &str, use_endpoints: bool) -> KubernetesConfig {
+    let config = json!({"kubernetes": {
+        "labels": {"application": "patroni"},
+        "use_endpoints": use_endpoints,
+        "ports": [{"name": "postgresql"}],
+    }});
+    let Ok(DcsSection::Kubernetes(section)) = DcsSection::parse(config.as_object().unwrap()) else {
+        panic!("{config} is invalid");
+    };
     KubernetesConfig {
+        section,
         access: Access::Kubeconfig {
             path: kubeconfig.into(),
             context: None,
         },
         member: Some(member.into()),
-        labels: [("application".to_owned(), "patroni".to_owned())].into(),
-        use_endpoints,
-        ports: vec![EndpointPort {
-            port: 5432,
-            name: Some("postgresql".into()),
-            protocol: None,
-        }],
-        ..KubernetesConfig::default()
     }
 }
 
 fn store(config: KubernetesConfig, scope: &str) -> ClusterStore {
-    let store = Kubernetes::new(config).unwrap();
-    ClusterStore::new(Arc::new(store), "service", scope)
+    ClusterStore::new(Arc::new(config.open("service")), "service", scope)
 }
 
 /// A control plane with three pods, and a client for each.

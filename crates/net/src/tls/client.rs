@@ -5,8 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{VerifierBuilderError, WebPkiServerVerifier};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{
@@ -64,6 +64,32 @@ pub enum Verify {
 }
 
 impl TlsClientOptions {
+    /// Creates options from PEM files. Without `cacert`, the system's CAs are trusted. Without `key`, the key is in `cert`.
+    pub fn of_files<P: Into<PathBuf> + Clone>(
+        cacert: Option<P>,
+        cert: Option<P>,
+        key: Option<P>,
+        verify: Verify,
+    ) -> Self {
+        TlsClientOptions {
+            roots: cacert.map_or(Roots::System, |file| Roots::File(file.into())),
+            certificate: cert.map(|cert| ClientCertificate {
+                key: key.unwrap_or_else(|| cert.clone()).into(),
+                cert: cert.into(),
+                passphrase: None,
+            }),
+            verify,
+        }
+    }
+
+    /// Sets the passphrase of the client's key.
+    pub fn with_passphrase(mut self, passphrase: Option<&str>) -> Self {
+        if let Some(certificate) = &mut self.certificate {
+            certificate.passphrase = passphrase.map(Passphrase::new);
+        }
+        self
+    }
+
     /// The files and directories that are read.
     pub(crate) fn files(&self) -> Vec<&Path> {
         let mut files = Vec::new();
@@ -93,22 +119,8 @@ impl TlsClient {
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(|error| TlsError::Settings(error.to_string()))?;
-        let builder = builder.dangerous();
-        let builder = match options.verify {
-            Verify::None => {
-                let algorithms = provider.signature_verification_algorithms;
-                builder.with_custom_certificate_verifier(Arc::new(AnyCertificate { algorithms }))
-            }
-            Verify::Chain | Verify::Full => {
-                let checks = ServerChecks::new(
-                    roots(&options.roots)?,
-                    options.verify == Verify::Full,
-                    Arc::clone(&provider),
-                )
-                .map_err(|error| TlsError::Settings(error.to_string()))?;
-                builder.with_custom_certificate_verifier(Arc::new(checks))
-            }
-        };
+        let checks = Arc::new(ServerChecks::new(options, Arc::clone(&provider))?);
+        let builder = builder.dangerous().with_custom_certificate_verifier(checks);
         let config = match &options.certificate {
             None => builder.with_no_client_auth(),
             Some(files) => {
@@ -211,27 +223,31 @@ pub(crate) fn refused_by_peer(error: &(dyn Error + 'static)) -> Option<String> {
     None
 }
 
-/// Checks the chain, and the name where that is wanted.
+/// Checks that the server has the key of its certificate, and as much of the certificate as is wanted.
 #[derive(Debug)]
 struct ServerChecks {
-    inner: Arc<WebPkiServerVerifier>,
-    trusted: Trusted,
+    /// `None` accepts any certificate.
+    chain: Option<(Arc<WebPkiServerVerifier>, Trusted)>,
     with_name: bool,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ServerChecks {
-    fn new(
-        trusted: Trusted,
-        with_name: bool,
-        provider: Arc<CryptoProvider>,
-    ) -> Result<Self, VerifierBuilderError> {
+    fn new(options: &TlsClientOptions, provider: Arc<CryptoProvider>) -> Result<Self, TlsError> {
         let algorithms = provider.signature_verification_algorithms;
-        let anchors = Arc::clone(&trusted.anchors);
+        let chain = match options.verify {
+            Verify::None => None,
+            Verify::Chain | Verify::Full => {
+                let trusted = roots(&options.roots)?;
+                let anchors = Arc::clone(&trusted.anchors);
+                let built = WebPkiServerVerifier::builder_with_provider(anchors, provider).build();
+                let verifier = built.map_err(|error| TlsError::Settings(error.to_string()))?;
+                Some((verifier, trusted))
+            }
+        };
         Ok(ServerChecks {
-            inner: WebPkiServerVerifier::builder_with_provider(anchors, provider).build()?,
-            trusted,
-            with_name,
+            chain,
+            with_name: options.verify == Verify::Full,
             algorithms,
         })
     }
@@ -243,71 +259,25 @@ impl ServerCertVerifier for ServerChecks {
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
+        ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let verified = self.inner.verify_server_cert(
-            end_entity,
-            intermediates,
-            server_name,
-            ocsp_response,
-            now,
-        );
-        match verified {
+        let Some((verifier, trusted)) = &self.chain else {
+            return Ok(ServerCertVerified::assertion());
+        };
+        match verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp, now) {
             // The library checks the name last, so the chain is valid.
             Err(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) if !self.with_name => {}
             Err(error) => {
-                self.trusted
-                    .reconsider(error, end_entity, now, &self.algorithms)?;
+                trusted.reconsider(error, end_entity, now, &self.algorithms)?;
                 if self.with_name {
                     verify_name(end_entity, server_name)?;
                 }
             }
             Ok(_) => {}
         }
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        tls12_signature(message, cert, dss, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        tls13_signature(message, cert, dss, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
-}
-
-/// Accepts any certificate whose key the server has.
-#[derive(Debug)]
-struct AnyCertificate {
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
         Ok(ServerCertVerified::assertion())
     }
 

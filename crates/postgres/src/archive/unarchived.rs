@@ -284,12 +284,11 @@ impl Server {
         if stopped && control.state.is_a_primarys() {
             return Ok(());
         }
-        let data_dir = self.settings().data_dir.clone();
         let history = self
-            .disk("reading the timeline history", deadline, move || {
-                let uncertain = WalMarker::Diverged.is_set(&data_dir)
-                    || WalMarker::FormerPrimary.is_set(&data_dir)
-                    || Unfinished::Rewind.is_marked(&data_dir);
+            .in_data_dir("reading the timeline history", deadline, move |data_dir| {
+                let uncertain = WalMarker::Diverged.is_set(data_dir)
+                    || WalMarker::FormerPrimary.is_set(data_dir)
+                    || Unfinished::Rewind.is_marked(data_dir);
                 match uncertain {
                     true => Ok(None),
                     false => newest_history(&data_dir.join("pg_wal")).map(Some),

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use itertools::Itertools;
 use primacy_model::Process;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
@@ -90,11 +91,8 @@ impl Server {
         sessions: &[SimpleQueryRow],
         deadline: Instant,
     ) -> Result<(), Error> {
-        let pids: Vec<&str> = sessions.iter().filter_map(|row| row.get(0)).collect();
-        let sql = format!(
-            "SELECT pid FROM pg_catalog.pg_stat_activity WHERE pid IN ({})",
-            pids.join(", ")
-        );
+        let pids = sessions.iter().filter_map(|row| row.get(0)).join(", ");
+        let sql = format!("SELECT pid FROM pg_catalog.pg_stat_activity WHERE pid IN ({pids})");
         while !self.query(&sql, deadline).await?.is_empty() {
             if Instant::now() >= deadline {
                 return Err(Error::deadline(

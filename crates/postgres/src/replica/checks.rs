@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use primacy_model::DataDirectory;
+use primacy_model::{DataDirectory, ReplicaMethod};
 use rustix::fs::{Access, access, statvfs};
 use tokio::time::Instant;
 
@@ -13,7 +13,6 @@ use crate::command::Run;
 use crate::connection::Connection;
 use crate::conninfo::Conninfo;
 use crate::observe::data_directory;
-use crate::settings::ReplicaMethod;
 use crate::{Error, OperationLimit, ReplicaRequest, Server, WalsenderClient};
 
 impl Server {

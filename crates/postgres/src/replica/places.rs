@@ -10,13 +10,12 @@ use std::fs::{File, read_dir};
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
-use primacy_model::SystemIdentifier;
+use primacy_model::{ReplicaMethod, SystemIdentifier};
 use tokio::time::Instant;
 
 use crate::connection::Connection;
 use crate::conninfo::Conninfo;
 use crate::copy_marker::{record, record_file, recorded};
-use crate::settings::ReplicaMethod;
 use crate::wipe::{linked, rename_aside};
 use crate::{Error, Server, WalsenderClient, files};
 

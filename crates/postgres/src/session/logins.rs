@@ -8,7 +8,6 @@
 //! 2. On a standby, the replication and rewind roles log in to the server from which it receives WAL, as they would have to
 //!    after a failover.
 
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use primacy_model::RefusedLogins;
@@ -36,7 +35,7 @@ impl Server {
     /// Returns the roles whose last login was refused.
     pub(crate) fn refused_logins(&self) -> RefusedLogins {
         let refused = self.inner.session.refused.lock();
-        *refused.unwrap_or_else(PoisonError::into_inner)
+        *refused
     }
 
     /// Tests the logins for as long as it is polled. Calls `changed` when a login is refused, or accepted again.
@@ -177,12 +176,7 @@ impl Server {
             Some(error) => memory.login_errors.insert(role, error.to_string()),
             None => memory.login_errors.shift_remove(&role),
         });
-        let mut refused = self
-            .inner
-            .session
-            .refused
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut refused = self.inner.session.refused.lock();
         let recorded = match role {
             LoginRole::Superuser => &mut refused.superuser,
             LoginRole::Replication => &mut refused.replication,

@@ -20,19 +20,17 @@ const MANAGED: &str = "patroni.dynamic.json";
 impl Server {
     /// Returns the names of the foreign slots that exist. As long as the server is not managed, these are all slots.
     pub async fn foreign_slots(&self, deadline: Instant) -> Result<BTreeSet<String>, Error> {
-        let data_dir = self.settings().data_dir.clone();
-        self.disk("reading the names of foreign slots", deadline, move || {
-            read(&data_dir)
-        })
-        .await
+        self.in_data_dir("reading the names of foreign slots", deadline, read)
+            .await
     }
 
     /// Writes down which slots are foreign. Must be called before the server counts as managed.
     pub async fn remember_foreign_slots(&self, deadline: Instant) -> Result<(), Error> {
-        let data_dir = self.settings().data_dir.clone();
-        self.disk("writing the names of foreign slots", deadline, move || {
-            write(&data_dir, &read(&data_dir)?)
-        })
+        self.in_data_dir(
+            "writing the names of foreign slots",
+            deadline,
+            move |data_dir| write(data_dir, &read(data_dir)?),
+        )
         .await
     }
 

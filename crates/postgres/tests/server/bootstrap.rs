@@ -1,7 +1,7 @@
 //! New clusters.
 
-use primacy_model::Timeline;
-use primacy_postgres::{CustomBootstrap, Error, StopMode, ToolOptions};
+use primacy_model::{CustomBootstrap, Timeline, ToolOptions};
+use primacy_postgres::{Error, StopMode};
 
 use crate::scratch::{Scratch, soon, until};
 use crate::server_test;
@@ -102,7 +102,7 @@ server_test!(bootstrap, a_custom_method_recovers_and_promotes, {
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into(),
         ),
-        parameters: vec![("from".into(), origin.data_dir.display().to_string())],
+        arguments: vec![("from".into(), origin.data_dir.display().to_string())],
         ..CustomBootstrap::default()
     };
     node.server
@@ -122,7 +122,7 @@ server_test!(bootstrap, a_custom_method_recovers_and_promotes, {
     assert_eq!(node.sql("SELECT a FROM t"), "1");
     let hba = std::fs::read_to_string(node.data_dir.join("pg_hba.conf")).unwrap();
     assert!(hba.contains("scram-sha-256"), "{hba}");
-    assert!(node.server.system_identifier(soon()).await.is_ok());
+    assert!(node.server.control_file(soon()).await.is_ok());
     node.server
         .move_data_directory_aside(soon())
         .await

@@ -2,7 +2,8 @@
 
 use std::process::Command;
 
-use primacy_postgres::{Credentials, Divergence, Error, Secret, WalsenderClient, describe};
+use primacy_model::Secret;
+use primacy_postgres::{Credentials, Divergence, Error, WalsenderClient, describe};
 
 use crate::scratch::{Node, Scratch, soon, until};
 use crate::server_test;

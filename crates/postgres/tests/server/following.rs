@@ -4,10 +4,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use primacy_model::{DataDirectory, Process};
+use primacy_model::{CustomBootstrap, DataDirectory, Process, ReplicaMethod};
 use primacy_postgres::{
-    BackupProgress, CustomBootstrap, FollowChange, ReplicaMethod, ReplicaRequest, Settings,
-    StopMode, WalsenderClient,
+    BackupProgress, FollowChange, ReplicaRequest, Settings, StopMode, WalsenderClient,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};

@@ -2,11 +2,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use primacy_model::{Observation, Process};
+use primacy_model::{Observation, Process, Secret};
 use primacy_postgres::{
     Conninfo, Credentials, LocalAddress, ObserveOptions, OperationLimit, RecoveryTarget,
-    ReplicaRequest, Secret, Server, Settings, StartRequest, Started, StopMode, StopRequest,
-    kill_leftovers,
+    ReplicaRequest, Server, Settings, StartRequest, Started, StopMode, StopRequest, kill_leftovers,
 };
 use primacy_testkit::ports;
 use primacy_testkit::processes::MARK;

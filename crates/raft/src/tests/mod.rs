@@ -17,6 +17,7 @@ mod tls;
 use std::sync::Arc;
 use std::time::Duration;
 
+use primacy_config::Secret;
 use primacy_config::local::RaftTimings;
 use primacy_dcs::{Change, Condition, Outcome, Store, StoreError, Write};
 use primacy_testkit::ports;
@@ -71,7 +72,7 @@ impl TestGroup {
             bind_addr: None,
             partner_addrs: others.map(|(_, addr)| addr.clone()).collect(),
             data_dir: self.dirs[number].path().to_owned(),
-            password: Some("secret".into()),
+            password: Some(Secret::new("secret")),
             timings: RaftTimings::default(),
             tls: None,
             level: LEVEL,
@@ -139,7 +140,7 @@ impl TestGroup {
     async fn wait_until_behind(&self, old: &str) {
         let knows = |node: &RaftNode| {
             let core = node.core();
-            let behind = core.behind.lock().unwrap();
+            let behind = core.behind.lock();
             core.addr == old || behind.iter().any(|member| member == old)
         };
         eventually("a missing report", || {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use primacy_config::Secret;
 use primacy_dcs::{Condition, StoreError, WatchEvent};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -35,7 +36,7 @@ async fn both_ends_say_what_is_wrong_with_the_password() {
     let group = TestGroup::new(2);
     let with = |password: Option<&str>| {
         let mut config = group.config(0);
-        config.password = password.map(str::to_owned);
+        config.password = password.map(Secret::new);
         Identity::new(&config, None)
     };
     for (asker, answerer, there, here) in [
@@ -90,7 +91,7 @@ async fn a_member_with_a_wrong_password_stays_outside() {
     group.start(1).await;
     set(&*group.store(0), "/k", "1").await;
     let mut config = group.config(2);
-    config.password = Some("guess".into());
+    config.password = Some(Secret::new("guess"));
     group.nodes[2] = Some(RaftNode::start(config).await.unwrap());
     let refused = group.store(2).read("/k", short()).await;
     assert!(is_unavailable(&refused), "{refused:?}");
@@ -102,7 +103,7 @@ async fn a_client_with_a_wrong_password_is_refused_for_good() {
     let mut group = TestGroup::started(3).await;
     set(&*group.store(0), "/k", "1").await;
     let mut config = group.config(0);
-    config.password = Some("guess".into());
+    config.password = Some(Secret::new("guess"));
     let store = RaftClient::new(&config).unwrap().store();
     let refused = store.write(put("/k", "2", Condition::Always), soon()).await;
     let Err(StoreError::Refused { reason, .. }) = refused else {

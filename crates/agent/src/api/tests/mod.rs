@@ -34,7 +34,6 @@ fn replica() -> StatusSnapshot {
         name: "pg1".into(),
         view: Some(Arc::new(cluster())),
         view_until: later,
-        dynamic: Arc::new(Map::new()),
         global: Arc::new(GlobalConfig::default()),
         failsafe_map: None,
         state: State::Running,
@@ -50,7 +49,6 @@ fn replica() -> StatusSnapshot {
         pending_restart: None,
         scheduled_restart: None,
         job: None,
-        job_progress: None,
         watchdog_failed: false,
         fence: None,
         sealed: None,
@@ -60,7 +58,6 @@ fn replica() -> StatusSnapshot {
         seal_counts: primacy_ha::SealCounts::default(),
         next_pass: later,
         postmaster_alive: true,
-        outcome: String::new(),
     }
 }
 

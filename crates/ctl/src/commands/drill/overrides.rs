@@ -3,13 +3,13 @@
 //! A write with an unknown outcome may have been applied, so each change is recorded before it is written. If an operator
 //! has changed the same setting since, the operator's value stays.
 
+use itertools::Itertools;
 use primacy_config::Map;
 use primacy_dcs::{ClusterStore, Expected, Outcome};
-use primacy_model::{DynamicConfig, Version};
+use primacy_model::{DynamicConfig, Version, chain};
 use serde_json::Value;
 
 use crate::context::store_deadline;
-use crate::error::chain;
 
 /// Attempts to restore a setting. Together, they outlast an election in the store.
 const RESTORE_ATTEMPTS: usize = 3;
@@ -67,11 +67,8 @@ impl Overrides {
             outcome = self.try_restore().await;
         }
         outcome.map_err(|error| {
-            let commands: Vec<String> = self.active.iter().map(Override::undo_command).collect();
-            format!(
-                "a setting was not restored: {error}. Run {}",
-                commands.join(" and ")
-            )
+            let commands = self.active.iter().map(Override::undo_command).join(" and ");
+            format!("a setting was not restored: {error}. Run {commands}")
         })
     }
 

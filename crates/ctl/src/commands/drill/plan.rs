@@ -3,7 +3,6 @@
 use primacy_config::SynchronousMode;
 use primacy_config::scalar::parse_bool;
 use primacy_model::{Cluster, Member, MemberName};
-use primacy_net::Method;
 
 use super::database::TABLE;
 use super::options::DrillOptions;
@@ -13,6 +12,7 @@ use crate::Failure;
 use crate::check::Failover;
 use crate::commands::check::examine;
 use crate::context::{Context, Remote, Target, global_config};
+use crate::error::refuse;
 use crate::http::REQUEST_TIMEOUT;
 
 pub(super) struct Plan {
@@ -83,16 +83,14 @@ impl Plan {
             }
         };
         if check.status() > 1 {
-            return Err(Failure::refused(
-                "`primacy check` reports a critical problem",
-            ));
+            refuse!("`primacy check` reports a critical problem");
         }
         let leader = suitable_leader(&cluster, options).map_err(Failure::Refused)?;
         if options.kill && !is_lossless && !options.allow_data_loss {
-            return Err(Failure::refused(
+            refuse!(
                 "replication is asynchronous, so --kill can lose commits of your applications. \
-                 Turn on synchronous_mode, or add --allow-data-loss",
-            ));
+                 Turn on synchronous_mode, or add --allow-data-loss"
+            );
         }
         if options.kill && !supports_kill(remote, leader).await? {
             return Err(Failure::Refused(format!(
@@ -187,9 +185,7 @@ fn suitable_leader<'a>(cluster: &'a Cluster, options: &DrillOptions) -> Result<&
 
 /// Looks for the route in the agent's description of its API.
 async fn supports_kill(remote: &Remote, leader: &Member) -> Result<bool, Failure> {
-    let response = remote
-        .members
-        .call(leader, Method::GET, "openapi.json", None, REQUEST_TIMEOUT);
+    let response = remote.get(leader, "openapi.json", REQUEST_TIMEOUT);
     Ok(response
         .await
         .map_err(Failure::Refused)?

@@ -3,6 +3,7 @@ use primacy_config::{Map, yaml};
 use serde_json::Value;
 
 use crate::Failure;
+use crate::error::refuse;
 
 /// The path below which dots are part of a name, as in the parameters of extensions.
 const PARAMETERS: [&str; 2] = ["postgresql", "parameters"];
@@ -54,11 +55,11 @@ fn parse(assignment: &str) -> Result<(&str, Value), Failure> {
 /// Sets a value. Rejects nesting beyond the YAML parser's limit, because the stored result could not be edited again.
 fn assign(config: &mut Map, path: &[&str], value: Value) -> Result<(), Failure> {
     if path.len() + depth(&value) > yaml::MAX_DEPTH {
-        return Err(Failure::refused(format!(
+        refuse!(
             "{} is nested more than {} levels deep",
             path.join("."),
             yaml::MAX_DEPTH
-        )));
+        );
     }
     put(config, path, value);
     Ok(())

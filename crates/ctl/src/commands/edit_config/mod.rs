@@ -9,6 +9,7 @@ use super::written;
 use crate::Failure;
 use crate::context::{Context, store_deadline};
 use crate::diff::{coloured, unified};
+use crate::error::refuse;
 
 /// The edited configuration.
 struct Edited {
@@ -24,10 +25,10 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let remote = context.connect()?;
     let cluster = remote.read(&target).await?;
     let Some(stored) = &cluster.config else {
-        return Err(Failure::refused(format!(
+        refuse!(
             "The config key does not exist in the cluster {}",
             target.scope
-        )));
+        );
     };
     let before = rendered(&stored.value);
     let edited = if ["replace", "apply", "set", "pg"]
@@ -44,7 +45,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         return if quiet {
             Ok(())
         } else {
-            context.console.print("Not changed")
+            context.print("Not changed")
         };
     }
     let warnings = GlobalConfig::check(&edited.config, remote.limits)
@@ -52,7 +53,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     if !quiet {
         show(context, &unified(&before, &edited.text)).await?;
         for warning in warnings {
-            context.console.warn(&warning.to_string());
+            context.warn(warning.to_string());
         }
         let mut problems = primacy_config::problems::of_cluster(&target.scope, &edited.config);
         let changed = changed_parameters(&stored.value, &edited.config);
@@ -60,11 +61,11 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
             problems.extend(super::check::overridden(&remote, &cluster, changed).await);
         }
         for problem in problems {
-            context.console.warn(&problem.to_string());
+            context.warn(problem.to_string());
         }
     }
     if edited.input_used && !context.options.is_set("force") {
-        return context.console.print("Use --force option to apply changes");
+        return context.print("Use --force option to apply changes");
     }
     if !context.confirmed("Apply these changes?").await? {
         return Ok(());
@@ -78,7 +79,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         outcome,
         "Config modification aborted due to concurrent changes",
     )?;
-    context.console.print("Configuration changed")
+    context.print("Configuration changed")
 }
 
 fn changed_parameters(old: &Map, new: &Map) -> Map {

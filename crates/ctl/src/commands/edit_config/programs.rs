@@ -7,6 +7,7 @@ use tokio::process::Command;
 
 use crate::Failure;
 use crate::context::Context;
+use crate::error::refuse;
 
 /// Opens the text in the operator's editor, and returns the result.
 pub(super) async fn edit(
@@ -40,9 +41,7 @@ pub(super) async fn edit(
         let code = status
             .code()
             .map_or_else(|| status.to_string(), |code| code.to_string());
-        return Err(Failure::refused(format!(
-            "Editor exited with return code {code}"
-        )));
+        refuse!("Editor exited with return code {code}");
     }
     // Reopen by path, because editors may replace the file.
     std::fs::read_to_string(file.path()).map_err(failed)

@@ -1,7 +1,7 @@
 use std::error::Error as _;
 use std::time::Duration;
 
-use primacy_model::ConnUrl;
+use primacy_model::{ConnUrl, chain};
 use primacy_net::SessionError;
 use serde_json::Value;
 use tokio::task::JoinHandle;
@@ -183,7 +183,7 @@ fn query_error(error: &tokio_postgres::Error) -> QueryError {
             detail: Some(format!("{}: {}", refusal.severity(), refusal.message())),
         },
         None => QueryError {
-            text: crate::error::chain(error).replace('\n', " "),
+            text: chain(error).replace('\n', " "),
             detail: None,
         },
     }

@@ -13,6 +13,7 @@ use self::libpq::Login;
 use crate::Failure;
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote, Target};
+use crate::error::refuse;
 use crate::members::RoleFilter;
 use crate::render::write_result;
 use crate::schedule::timestamp;
@@ -45,14 +46,12 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         &context.variables,
     );
     if question.role.is_some() && question.member.is_some() {
-        return Err(Failure::refused(
-            "--role and --member are mutually exclusive options",
-        ));
+        refuse!("--role and --member are mutually exclusive options");
     }
     let target = context.target()?;
     let remote = context.connect()?;
     if let Some(warning) = login.warning() {
-        context.console.warn(&warning);
+        context.warn(&warning);
     }
     loop {
         let begin = Instant::now();
@@ -96,9 +95,7 @@ async fn sql(context: &mut Context) -> Result<String, Failure> {
         }
     };
     if command.is_some() {
-        return Err(Failure::refused(
-            "--file and --command are mutually exclusive options",
-        ));
+        refuse!("--file and --command are mutually exclusive options");
     }
     match file {
         Some(bytes) => String::from_utf8(bytes)
@@ -126,7 +123,7 @@ async fn ask(
     };
     let report = |error: QueryError, context: &mut Context| {
         if let Some(detail) = &error.detail {
-            context.console.warn(detail);
+            context.warn(detail);
         }
         Ok(Err(format!("ERROR, SQLSTATE: {}", error.text)))
     };

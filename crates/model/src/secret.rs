@@ -1,7 +1,7 @@
 use std::fmt;
 
 /// A password or passphrase. Neither `Debug` nor `Display` shows it; [`Secret::expose`] does.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(String);
 
 impl Secret {
