@@ -11,7 +11,7 @@ use primacy_ha::citus::{
     Outcome, Statement, Work,
 };
 use primacy_model::{CitusGroup, Cluster, MemberName, Role, chain};
-use primacy_net::{Bytes, HeaderMap, HttpClient, Method};
+use primacy_net::{Bytes, HttpClient};
 use primacy_postgres::{CitusSession, Server};
 use serde_json::{Map, Value, json};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use crate::clock;
 use crate::clock::until;
+use crate::peers::route;
 use crate::published::StatusSnapshot;
 
 /// Maximum time for a notification other than `before_demote`.
@@ -67,8 +68,7 @@ impl CoordinatorClient {
         let cluster = read.map_err(|error| chain(&error))?;
         let leader = cluster.leader_member().ok_or("its group has no leader")?;
         let api_url = leader.data.api_url.as_deref().unwrap_or_default();
-        let (base, _) = api_url
-            .rsplit_once('/')
+        let url = route(api_url, "citus")
             .ok_or_else(|| format!("its leader {} publishes no API address", leader.name))?;
         let news = CitusNotification {
             event,
@@ -77,13 +77,9 @@ impl CoordinatorClient {
             timeout: self.ttl,
             cooldown: self.retry_timeout,
         };
-        let url = format!("{base}/citus");
+
         let body = Bytes::from(body(&news).to_string());
-        let headers = HeaderMap::new();
-        let sent = self
-            .client
-            .request(Method::POST, &url, headers, body, deadline);
-        match sent.await {
+        match self.client.post(&url, body, deadline).await {
             Ok(answer) if answer.status.is_success() => Ok(()),
             Ok(answer) => Err(format!("{} answered {}", leader.name, answer.status)),
             Err(error) => Err(format!("{}: {}", leader.name, chain(&error))),

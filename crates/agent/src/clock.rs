@@ -3,14 +3,10 @@
 use std::time::Duration;
 
 use primacy_ha::Moment;
-use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
 pub(crate) fn now() -> Moment {
-    let time = clock_gettime(ClockId::Boottime);
-    let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
-    let nanoseconds = u32::try_from(time.tv_nsec).unwrap_or_default();
-    Moment(Duration::new(seconds, nanoseconds))
+    Moment(primacy_dcs::boottime())
 }
 
 /// Converts to the clock of the runtime's timers. Do not store the result: that clock stops while the host is suspended.

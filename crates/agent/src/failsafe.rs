@@ -6,9 +6,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use primacy_ha::{FailsafeLeader, FailsafeReply};
 use primacy_model::{Lsn, MemberName};
-use primacy_net::{Bytes, HeaderMap, HttpAnswer, HttpClient, Method};
+use primacy_net::{Bytes, HttpAnswer, HttpClient};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
+
+use crate::peers::route;
 
 /// Maximum time for each of the two attempts.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -88,17 +90,14 @@ async fn ask_one(
     body: Bytes,
     deadline: Instant,
 ) -> FailsafeReply {
-    let Some((base, _)) = api_url.rsplit_once('/') else {
+    let Some(url) = route(api_url, "failsafe") else {
         return FailsafeReply::Silent(format!("its api_url {api_url:?} is no URL"));
     };
-    let url = format!("{base}/failsafe");
+
     let mut last = None;
     for _ in 0..2 {
         let by = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
-        match client
-            .request(Method::POST, &url, HeaderMap::new(), body.clone(), by)
-            .await
-        {
+        match client.post(&url, body.clone(), by).await {
             Ok(answer) => {
                 let reply = read(&answer);
                 tracing::info!("Got response from {name} {url}: {reply:?}");
@@ -119,14 +118,8 @@ async fn ask_one(
 fn read(answer: &HttpAnswer) -> FailsafeReply {
     let text = String::from_utf8_lossy(&answer.body);
     if answer.status.as_u16() != 200 || text != ACCEPTED {
-        let text: String = text
-            .lines()
-            .next()
-            .unwrap_or("")
-            .chars()
-            .take(100)
-            .collect();
-        return FailsafeReply::Refused(format!("{} {text}", answer.status.as_u16()));
+        let text = text.lines().next().unwrap_or_default();
+        return FailsafeReply::Refused(format!("{} {text:.100}", answer.status.as_u16()));
     }
     let position = answer
         .headers

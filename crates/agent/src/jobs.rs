@@ -233,7 +233,7 @@ async fn copy_logical_slots(
     stop(context, StopMode::Fast, true, None, None).await?;
     let names = files.iter().map(|file| file.name.clone()).join(", ");
     match server.write_slot_files(files, within(FILE_TIMEOUT)).await {
-        Ok(()) => tracing::info!("copied logical slots {} from the {source}", names),
+        Ok(()) => tracing::info!("copied logical slots {names} from the {source}"),
         Err(error) => tracing::error!("logical slots could not be copied: {}", chain(&error)),
     }
     start_standby(context, upstream).await

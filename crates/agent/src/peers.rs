@@ -1,11 +1,11 @@
-//! Requests the status of other members.
+//! Requests to the REST API of other members.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use primacy_ha::PeerReport;
 use primacy_model::MemberName;
-use primacy_net::HttpClient;
+use primacy_net::{HttpClient, HttpError};
 use tokio::time::Instant;
 
 /// Maximum time for a member's whole response. Requests run in parallel, so this also bounds the total wait.
@@ -31,6 +31,19 @@ pub async fn ask_members(
         (name, status)
     }))
     .await
+}
+
+/// Returns the URL of another route of a member's API.
+pub(crate) fn route(api_url: &str, route: &str) -> Option<String> {
+    let (base, _) = api_url.rsplit_once('/')?;
+    Some(format!("{base}/{route}"))
+}
+
+/// Returns whether an agent responds at all. An error of TLS counts, because the certificates may have changed since the client was made.
+pub(crate) async fn responds(client: &HttpClient, url: Option<&str>, deadline: Instant) -> bool {
+    let Some(url) = url else { return false };
+    let response = client.get(url, deadline).await;
+    matches!(response, Ok(_) | Err(HttpError::Tls { .. }))
 }
 
 async fn ask(client: &HttpClient, name: &str, url: &str, deadline: Instant) -> Option<PeerReport> {

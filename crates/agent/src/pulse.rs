@@ -14,13 +14,14 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use primacy_config::SynchronousMode;
 use primacy_ha::{Contact, Event, Pulse, SealReport, SealRequest};
 use primacy_model::{Lsn, Member, MemberName, Timeline, Version};
-use primacy_net::{Bytes, HeaderMap, HttpClient, HttpError, Method};
+use primacy_net::{Bytes, HttpClient};
 use primacy_postgres::responds_to_connections;
 use serde_json::{Map, Value, json};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::clock;
+use crate::peers::{responds, route};
 use crate::published::StatusSnapshot;
 
 /// Time between checks while there is no leader to send messages to.
@@ -123,12 +124,9 @@ async fn agent_responds(
     deadline: Instant,
 ) -> bool {
     let me = utf8_percent_encode(me.as_str(), NON_ALPHANUMERIC);
-    let Some(url) = address(leader.data.api_url.as_deref(), &format!("pulse?from={me}")) else {
-        return false;
-    };
-    let response = peers.get(&url, deadline);
-    // The certificates may have changed since this client was made.
-    matches!(response.await, Ok(_) | Err(HttpError::Tls { .. }))
+    let url = leader.data.api_url.as_deref();
+    let url = url.and_then(|url| route(url, &format!("pulse?from={me}")));
+    responds(peers, url.as_deref(), deadline).await
 }
 
 async fn server_responds(leader: &Member, deadline: Instant) -> bool {
@@ -138,12 +136,6 @@ async fn server_responds(leader: &Member, deadline: Instant) -> bool {
     responds_to_connections(&address.host, address.port, deadline).await
 }
 
-/// Returns the address of another route of a member's API.
-fn address(api_url: Option<&str>, route: &str) -> Option<String> {
-    let (base, _) = api_url?.rsplit_once('/')?;
-    Some(format!("{base}/{route}"))
-}
-
 /// Asks the members how they see the leader.
 pub(crate) async fn ask_pulses(
     peers: &HttpClient,
@@ -151,18 +143,11 @@ pub(crate) async fn ask_pulses(
 ) -> BTreeMap<MemberName, Option<Pulse>> {
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
     let pulses = members.into_iter().map(|(name, api_url)| async move {
-        let url = address(Some(&api_url), "pulse");
-        let response = match &url {
-            Some(url) => {
-                let response = peers.get(url, deadline);
-                response.await.ok()
-            }
-            None => None,
+        let ask = async {
+            let url = route(&api_url, "pulse")?;
+            read_pulse(&peers.get(&url, deadline).await.ok()?.body)
         };
-        (
-            name,
-            response.and_then(|response| read_pulse(&response.body)),
-        )
+        (name, ask.await)
     });
     join_all(pulses).await.into_iter().collect()
 }
@@ -197,11 +182,9 @@ async fn ask_seal(
     body: Bytes,
     deadline: Instant,
 ) -> Result<SealReport, String> {
-    let url = address(Some(api_url), "seal").ok_or("its api_url is invalid")?;
-    let response = peers
-        .request(Method::POST, &url, HeaderMap::new(), body, deadline)
-        .await
-        .map_err(|error| error.to_string())?;
+    let url = route(api_url, "seal").ok_or("its api_url is invalid")?;
+    let response = peers.post(&url, body, deadline).await;
+    let response = response.map_err(|error| error.to_string())?;
     let text = || String::from_utf8_lossy(&response.body).into_owned();
     if response.status.as_u16() != 200 {
         return Err(text());

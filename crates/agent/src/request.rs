@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use primacy_ha::{FailsafeAnswer, FailsafeLeader, SealReport, SealRequest};
+use primacy_ha::{Answer, FailsafeAnswer, FailsafeLeader, SealReport, SealRequest};
 use primacy_model::{Observation, ScheduledRestart};
 use tokio::sync::oneshot;
 
@@ -26,24 +26,24 @@ pub enum Request {
         filters: RestartFilters,
         /// How long the start may take; `primary_start_timeout` when absent.
         timeout: Option<Duration>,
-        reply: oneshot::Sender<RestartAnswer>,
+        reply: oneshot::Sender<Answer>,
     },
-    /// Schedule a restart. Refused with `Err` when one is scheduled already, or PostgreSQL does not answer.
+    /// Schedule a restart. The reply is `NotMet` if one is scheduled already. It fails if PostgreSQL does not respond: without its start
+    /// time, the agent could not detect an intervening restart.
     ScheduleRestart {
         /// The HA loop fills in `postmaster_start_time`.
         restart: ScheduledRestart,
-        reply: oneshot::Sender<Result<(), NotScheduled>>,
+        reply: oneshot::Sender<Answer>,
     },
-    /// Cancel the scheduled restart, and reply whether there was one.
-    DeleteScheduledRestart { reply: oneshot::Sender<bool> },
-    /// Replace the data directory with a new copy.
+    /// Cancel the scheduled restart, and reply `Done` if there was one.
+    DeleteScheduledRestart { reply: oneshot::Sender<Answer> },
+    /// Replace the data directory with a new copy, and reply when the job has started.
     Reinitialize {
         /// Cancel the running job first.
         force: bool,
         /// Copy from the leader only.
         from_leader: bool,
-        /// `Ok` if the job has started, or else Patroni's error text.
-        reply: oneshot::Sender<Result<(), String>>,
+        reply: oneshot::Sender<Answer>,
     },
     /// Re-read the local configuration, as SIGHUP does.
     Reload,
@@ -71,30 +71,4 @@ pub struct RestartFilters {
     pub below_version: Option<u32>,
     /// Only if a restart is pending.
     pub pending: bool,
-}
-
-/// How a restart ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RestartAnswer {
-    /// `restarted successfully`
-    Restarted,
-    /// `restart conditions are not satisfied`
-    ConditionsNotMet,
-    /// `<action> already in progress`
-    Busy(String),
-    /// `postgres is still starting`
-    StillStarting,
-    /// `restart failed`
-    Failed,
-    /// `restart failed`, and why PostgreSQL did not start with its configuration
-    Refused(String),
-}
-
-/// Why a restart is not scheduled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotScheduled {
-    /// Another restart is already scheduled.
-    Already,
-    /// PostgreSQL does not respond. Without its start time, the agent could not detect an intervening restart.
-    NoAnswer,
 }

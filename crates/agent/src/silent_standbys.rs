@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use primacy_config::SynchronousMode;
 use primacy_ha::{Event, StandbyWatch};
-use primacy_model::{Cluster, Member, StandbyConnection, State};
-use primacy_net::{HttpClient, HttpError};
+use primacy_model::{Cluster, StandbyConnection, State};
+use primacy_net::HttpClient;
 use primacy_postgres::{Error, Server};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::clock;
+use crate::peers::responds;
 use crate::published::StatusSnapshot;
 
 /// Time between two checks whether a terminated connection is still listed.
@@ -79,7 +80,8 @@ pub(crate) async fn watch(
         for standby in silent {
             if let Some(time) = standby.last_chance {
                 let deadline = Instant::now() + time;
-                if responds(&peers, &standby.member, deadline).await {
+                let url = standby.member.data.api_url.as_deref();
+                if responds(&peers, url, deadline).await {
                     continue;
                 }
                 sleep_until(deadline).await;
@@ -125,15 +127,4 @@ fn has_synchronous_standbys(status: &StatusSnapshot, cluster: &Cluster) -> bool 
         && status.global.synchronous_mode != SynchronousMode::Off
         && !status.global.pause
         && !cluster.sync.standbys.is_empty()
-}
-
-/// Whether the agent of a member responds at all.
-async fn responds(peers: &HttpClient, member: &Member, deadline: Instant) -> bool {
-    let Some(url) = &member.data.api_url else {
-        return false;
-    };
-
-    let asked = peers.get(url, deadline);
-    // The certificates may have changed since this client was made.
-    matches!(asked.await, Ok(_) | Err(HttpError::Tls { .. }))
 }

@@ -26,6 +26,7 @@ use crate::diagnosis::Failures;
 use crate::fencing::Fencing;
 use crate::journal::Journal;
 use crate::logging::{self, Logging};
+use crate::peers::route;
 use crate::problems::{self, Monitor};
 use crate::published::StatusSnapshot;
 use crate::pulse::SharedContact;
@@ -111,7 +112,8 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let peers = settings::peer_client(&config);
     if let Some(namesake) = cluster.member(&config.name)
         && let Some(url) = &namesake.data.api_url
-        && answers(&peers, url).await
+        && let Some(liveness) = route(url, "liveness")
+        && (peers.get(&liveness, within(DUPLICATE_NAME_TIMEOUT)).await).is_ok()
     {
         let text = format!(
             "Can't start; there is already a node named '{}' running",
@@ -356,16 +358,6 @@ async fn first_view(
             _ = signals.interrupt.recv() => return None,
         }
     }
-}
-
-/// Returns whether an agent responds, with any status. If so, the member name is in use.
-async fn answers(client: &primacy_net::HttpClient, api_url: &str) -> bool {
-    let Some((base, _)) = api_url.rsplit_once('/') else {
-        return false;
-    };
-    let url = format!("{base}/liveness");
-    let deadline = within(DUPLICATE_NAME_TIMEOUT);
-    client.get(&url, deadline).await.is_ok()
 }
 
 /// The first entry of this process in the journal.

@@ -1,13 +1,13 @@
 //! `patroni_barman`: runs operations on a Barman host through its HTTP API, `pg-backup-api`.
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command, value_parser};
 use primacy_net::{
-    Bytes, ClientCertificate, ClientOptions, HeaderMap, HeaderValue, HttpClient, HttpError, Method,
-    TlsClientOptions, header,
+    Bytes, ClientOptions, HeaderMap, HeaderValue, HttpClient, HttpError, Method, TlsClientOptions,
+    Verify, header,
 };
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
@@ -239,20 +239,14 @@ struct Api<'a> {
 impl<'a> Api<'a> {
     fn new(matches: &ArgMatches, log: &'a mut Log) -> Self {
         let path = |name| matches.get_one::<PathBuf>(name).map(PathBuf::as_path);
-        let certificate = path("cert-file").map(|cert: &Path| ClientCertificate {
-            cert: cert.to_owned(),
-            key: path("key-file").unwrap_or(cert).to_owned(),
-            passphrase: None,
-        });
+        let tls =
+            TlsClientOptions::of_files(None, path("cert-file"), path("key-file"), Verify::Full);
         let url = matches
             .get_one::<String>("api-url")
             .map_or("", String::as_str);
         Api {
             client: HttpClient::new(ClientOptions {
-                tls: TlsClientOptions {
-                    certificate,
-                    ..TlsClientOptions::default()
-                },
+                tls,
                 ..ClientOptions::default()
             }),
             url: base(url),

@@ -375,10 +375,8 @@ fn block(key: &str, value: &Value, path: &str, indent: &str) -> String {
             let mut keys: Vec<&String> = section.keys().collect();
             keys.sort();
             let below = format!("{indent}  ");
-            let mut lines = keys
-                .into_iter()
-                .map(|key| block(key, &section[key], &path, &below));
-            let lines = lines.join("\n");
+            let line = |key: &String| block(key, &section[key], &path, &below);
+            let lines = keys.into_iter().map(line).join("\n");
             format!("{comment}{indent}{key}:\n{lines}")
         }
         value => {

@@ -1,5 +1,7 @@
 use itertools::Itertools;
-use primacy_model::{Cluster, Member, MemberData, Role, Version};
+use primacy_model::{Cluster, ConnUrl, Member, MemberData, Role, Version};
+
+use crate::Failure;
 
 /// Which members a command is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +62,16 @@ pub(crate) fn leader_first(cluster: &Cluster) -> Vec<Member> {
     members.extend(of_role(cluster, RoleFilter::Replica));
     members.retain(|member| member.data.api_url.is_some());
     members
+}
+
+/// Returns the address of a member's PostgreSQL server.
+pub(crate) fn address(member: &Member) -> Result<ConnUrl, Failure> {
+    let name = &member.name;
+    let text = || format!("member {name} publishes no usable conn_url: look at its log");
+    member
+        .data
+        .connection()
+        .ok_or_else(|| Failure::refused(text()))
 }
 
 /// `a, b`.

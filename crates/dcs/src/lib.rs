@@ -3,6 +3,7 @@
 //! [`MemoryStore`] for tests.
 
 mod budget;
+mod clock;
 mod cluster;
 pub mod conformance;
 mod consul;
@@ -22,6 +23,7 @@ mod takeover;
 pub mod watch;
 mod zookeeper;
 
+pub use clock::boottime;
 pub use cluster::{ClusterStore, Expected, Subject};
 pub use consul::{Consul, Service, Services};
 pub use etcd::{Discovery, EtcdConfig, EtcdError};

@@ -193,6 +193,17 @@ impl HttpClient {
             .await
     }
 
+    /// Sends a `POST` request without further headers.
+    pub async fn post(
+        &self,
+        url: &str,
+        body: Bytes,
+        deadline: Instant,
+    ) -> Result<HttpAnswer, HttpError> {
+        self.request(Method::POST, url, HeaderMap::new(), body, deadline)
+            .await
+    }
+
     /// Sends a request and returns once the response headers arrive; the deadline covers only that.
     ///
     /// # Errors

@@ -367,9 +367,8 @@ fn strip_auto_conf(data_dir: &Path, parameters: &BTreeSet<String>) -> Result<boo
     if changed {
         let removed = removed.into_iter().join(", ");
         tracing::warn!(
-            "{} sets {}, which Primacy manages. Removing the lines",
-            path.display(),
-            removed
+            "{} sets {removed}, which Primacy manages. Removing the lines",
+            path.display()
         );
     }
     Ok(changed)

@@ -159,8 +159,7 @@ impl Server {
             })
             .join(", ");
         tracing::error!(
-            "PostgreSQL cannot start with its configuration. {error}. It is started with the settings of its last start: {}",
-            names
+            "PostgreSQL cannot start with its configuration. {error}. It is started with the settings of its last start: {names}"
         );
         match self.launch(request, &older).await {
             Ok(started) => Ok(started),

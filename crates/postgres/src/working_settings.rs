@@ -22,8 +22,7 @@ static START_ERROR: Mutex<Option<String>> = Mutex::new(None);
 
 /// Returns PostgreSQL's error if it refused its configuration at the last start. It may run with older settings.
 pub fn start_error() -> Option<String> {
-    let error = START_ERROR.lock();
-    error.clone()
+    START_ERROR.lock().clone()
 }
 
 pub(crate) fn set_start_error(error: Option<String>) {

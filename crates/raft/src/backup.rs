@@ -109,14 +109,7 @@ impl RaftClient {
         let store = RaftStore::new(self.clone());
         let (mut written, mut kept) = (Vec::new(), Vec::new());
         for (key, value) in &backup.keys {
-            let write = Write {
-                key: key.clone(),
-                change: Change::Put {
-                    value: value.clone().into_bytes(),
-                    lease: None,
-                },
-                condition: Condition::Absent,
-            };
+            let write = Write::new(key, Change::put(value.as_str(), None), Condition::Absent);
             match store.write(write, deadline).await {
                 Ok(Outcome::Done(_)) => written.push(key.clone()),
                 Ok(Outcome::ConditionFailed) => kept.push(key.clone()),

@@ -2,18 +2,7 @@
 
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
-
 use crate::command::Millis;
-
-/// Returns the boot-time clock, which cannot be set and also advances during suspension.
-pub(crate) fn boottime() -> Duration {
-    let time = clock_gettime(ClockId::Boottime);
-    Duration::new(
-        time.tv_sec.unsigned_abs(),
-        time.tv_nsec.unsigned_abs() as u32,
-    )
-}
 
 /// The period in which one member leads. Group time advances from `base` at the rate of this host's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,13 +6,13 @@ use std::sync::{Arc, OnceLock};
 
 use openraft::error::{ClientWriteError, RaftError};
 use parking_lot::{Mutex, MutexGuard, RwLock};
-use primacy_dcs::WatchEvent;
+use primacy_dcs::{WatchEvent, boottime};
 use tokio::sync::{Notify, broadcast, mpsc};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::clock::{LeaderEpoch, boottime};
+use crate::clock::LeaderEpoch;
 use crate::command::{Action, Answer, Command};
 use crate::config::node_id;
 use crate::disk::{Disk, DiskError, PersistentState};

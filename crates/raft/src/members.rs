@@ -269,10 +269,8 @@ fn lacks_quorum(
     (able.len() < needed).then(|| {
         let unable = unable.into_iter().join(", ");
         format!(
-            "the store would have {} members, of which {needed} must work, but these do not respond or have not caught up: {}",
-            after.len(),
-            unable
-        )
+            "the store would have {} members, of which {needed} must work, but these do not respond or have not caught up: {unable}",
+            after.len())
     })
 }
 

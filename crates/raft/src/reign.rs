@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ServerState;
+use primacy_dcs::boottime;
 use tokio::time::{Instant, sleep};
 
-use crate::clock::{LeaderEpoch, boottime};
+use crate::clock::LeaderEpoch;
 use crate::command::{Action, Answer, Command};
 use crate::core::{Core, propose};
 use crate::members;

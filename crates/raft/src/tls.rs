@@ -8,8 +8,8 @@ use std::io;
 use parking_lot::RwLock;
 use primacy_config::local::RaftTls;
 use primacy_net::{
-    ClientCertificate, ClientVerification, Duplex, Roots, TlsClient, TlsClientOptions, TlsError,
-    TlsServer, TlsServerOptions, Verify,
+    ClientVerification, Duplex, TlsClient, TlsClientOptions, TlsError, TlsServer, TlsServerOptions,
+    Verify,
 };
 use tokio::net::TcpStream;
 
@@ -76,15 +76,8 @@ pub(crate) async fn is_requested(stream: &TcpStream) -> io::Result<bool> {
 }
 
 fn client_options(settings: &RaftTls) -> TlsClientOptions {
-    TlsClientOptions {
-        roots: Roots::File(settings.cacert.clone()),
-        certificate: Some(ClientCertificate {
-            cert: settings.cert.clone(),
-            key: settings.key.clone(),
-            passphrase: None,
-        }),
-        verify: Verify::Full,
-    }
+    let [cacert, cert, key] = [&settings.cacert, &settings.cert, &settings.key].map(Some);
+    TlsClientOptions::of_files(cacert, cert, key, Verify::Full)
 }
 
 fn server_options(settings: &RaftTls) -> TlsServerOptions {

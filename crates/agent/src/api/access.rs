@@ -219,7 +219,9 @@ mod tests {
             };
             match access.check(caller, &members, failsafe) {
                 Ok(()) => (200, String::new()),
-                Err(Answer::Text { code, text, .. }) => (code, text.into_owned()),
+                Err(Answer::Text { code, text, .. }) => {
+                    (code, String::from_utf8_lossy(&text).into_owned())
+                }
                 Err(other) => panic!("{other:?}"),
             }
         };

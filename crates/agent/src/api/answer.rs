@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use primacy_model::json_line;
 use primacy_net::Bytes;
 use serde_json::Value;
 
@@ -10,29 +11,21 @@ use serde_json::Value;
 pub(crate) enum Answer {
     /// Only a status line.
     Status(u16),
-    /// A JSON document.
-    Json {
-        code: u16,
-        document: Value,
-        headers: Headers,
-    },
+
     Text {
         code: u16,
-        text: Cow<'static, str>,
-        content_type: &'static str,
-        headers: Headers,
-    },
-    /// A cached document or text, with status 200.
-    Cached {
         text: Bytes,
         content_type: &'static str,
         headers: Headers,
     },
+
     /// An HTML error page.
     Page(ErrorPage),
     /// Close the connection without a response. The text is the reason, for the log.
     Dropped(String),
 }
+
+pub(crate) const JSON: &str = "application/json";
 
 /// Additional headers of one response.
 pub(crate) type Headers = Vec<(&'static str, String)>;
@@ -57,29 +50,29 @@ pub(crate) enum ErrorPage {
 }
 
 impl Answer {
-    /// A text with the usual content type.
-    pub(crate) fn text(code: u16, text: impl Into<Cow<'static, str>>) -> Self {
+    pub(crate) fn new(code: u16, content_type: &'static str, text: impl Into<Bytes>) -> Self {
         Answer::Text {
             code,
             text: text.into(),
-            content_type: "text/html",
+            content_type,
             headers: Headers::new(),
         }
     }
 
+    /// A text with the usual content type.
+    pub(crate) fn text(code: u16, text: impl Into<Bytes>) -> Self {
+        Answer::new(code, "text/html", text)
+    }
+
     pub(crate) fn json(code: u16, document: impl Into<Value>) -> Self {
-        Answer::Json {
-            code,
-            document: document.into(),
-            headers: Headers::new(),
-        }
+        Answer::new(code, JSON, json_line(&document.into()))
     }
 
     /// The status code; 0 when the connection is dropped.
     pub(crate) fn code(&self) -> u16 {
         match self {
-            Answer::Status(code) | Answer::Json { code, .. } | Answer::Text { code, .. } => *code,
-            Answer::Cached { .. } => 200,
+            Answer::Status(code) | Answer::Text { code, .. } => *code,
+
             Answer::Page(page) => page.code(),
             Answer::Dropped(_) => 0,
         }
@@ -87,10 +80,7 @@ impl Answer {
 
     /// Adds a header if the variant has headers.
     pub(crate) fn with_header(mut self, name: &'static str, value: impl Into<String>) -> Self {
-        if let Answer::Json { headers, .. }
-        | Answer::Text { headers, .. }
-        | Answer::Cached { headers, .. } = &mut self
-        {
+        if let Answer::Text { headers, .. } = &mut self {
             headers.push((name, value.into()));
         }
         self

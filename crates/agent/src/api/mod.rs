@@ -207,7 +207,7 @@ impl Api {
             Route::Check => self.check(optional(body).await?).await,
             Route::Lease => Ok(self.lease()),
             Route::Kill => self.kill(required(body).await?).await,
-            Route::Description => Ok(read::description()),
+            Route::Description => Ok(Answer::new(200, answer::JSON, read::DESCRIPTION)),
             Route::PatchConfig => self.patch_config(required(body).await?).await,
             Route::PutConfig => self.put_config(required(body).await?).await,
             Route::Failover => self.switchover(Failover, required(body).await?).await,

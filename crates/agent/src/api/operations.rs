@@ -1,7 +1,7 @@
 //! The other operations: reload, reinitialise, failsafe.
 
 use primacy_config::scalar::parse_bool;
-use primacy_ha::FailsafeAnswer;
+use primacy_ha::{Answer as Reply, FailsafeAnswer};
 use primacy_model::{Role, State};
 use primacy_net::{HeaderMap, RequestBody};
 use serde_json::{Map, Value};
@@ -40,10 +40,13 @@ impl Api {
             from_leader,
             reply,
         };
-        match self.ask(request).await? {
-            Ok(()) => Ok(Answer::text(200, "reinitialize started")),
-            Err(text) => Err(Answer::text(503, text)),
-        }
+        let refusal = match self.ask(request).await? {
+            Reply::Done => return Ok(Answer::text(200, "reinitialize started")),
+            Reply::Busy(action) => format!("{action} already in progress"),
+            Reply::Refused(reason) => reason,
+            other => format!("{other:?}"),
+        };
+        Err(Answer::text(503, refusal))
     }
 
     /// Another synchronous standby asks this one to refuse the leader's WAL.

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use jiff::Timestamp;
 use primacy_model::{Observation, cluster_document, json_line};
 use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::answer::{Answer, ErrorPage, Headers};
+use super::answer::{Answer, ErrorPage, JSON};
 use super::made::ResponseCache;
 use super::route::Query;
 use super::status::Status;
@@ -35,16 +36,7 @@ const OBSERVED_AGO: &str = "X-Primacy-Observed-Ago-Ms";
 const JOURNAL_LIMIT: usize = 1000;
 
 /// The OpenAPI description. The tests validate responses against it.
-const DESCRIPTION: &str = include_str!("openapi.json");
-
-pub(super) fn description() -> Answer {
-    Answer::Text {
-        code: 200,
-        text: DESCRIPTION.into(),
-        content_type: "application/json",
-        headers: Headers::new(),
-    }
-}
+pub(super) const DESCRIPTION: &str = include_str!("openapi.json");
 
 /// A snapshot, with an observation if a sufficiently recent one is available.
 struct ObservedStatus {
@@ -80,12 +72,9 @@ impl Api {
                     .await
             }
         };
-        self.respond_cached(
-            &self.status_cache,
-            &observed,
-            "application/json",
-            |status| json_line(&status.to_json()),
-        )
+        self.respond_cached(&self.status_cache, &observed, JSON, |status| {
+            json_line(&status.to_json())
+        })
     }
 
     /// A health check; `document` is false for HEAD and OPTIONS.
@@ -104,12 +93,7 @@ impl Api {
     /// `GET /journal`: the newest `limit` entries between `since` and `until` (RFC 3339), oldest first.
     pub(super) fn journal(&self, query: &Query) -> Result<Answer, Answer> {
         let query = journal_query(query).map_err(|text| Answer::text(400, text))?;
-        Ok(Answer::Text {
-            code: 200,
-            text: self.journal.to_json(query).into(),
-            content_type: "application/json",
-            headers: Headers::new(),
-        })
+        Ok(Answer::new(200, JSON, self.journal.to_json(query)))
     }
 
     pub(super) async fn metrics(&self) -> Answer {
@@ -200,11 +184,7 @@ impl Api {
         content_type: &'static str,
         make: impl FnOnce(&Status<'_>) -> String,
     ) -> Answer {
-        let answer = |text| Answer::Cached {
-            text,
-            content_type,
-            headers: Headers::new(),
-        };
+        let answer = |text: Bytes| Answer::new(200, content_type, text);
         if observed.is_last() {
             observed.with_age_header(answer(cache.get(
                 &observed.published,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use primacy_config::scalar::{parse_int_in, python_str};
+use primacy_ha::Answer as Reply;
 use primacy_model::{ScheduledRestart, parse_server_version};
 use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
@@ -11,7 +12,7 @@ use tokio::sync::oneshot;
 use super::Api;
 use super::answer::Answer;
 use super::time::Schedule;
-use crate::request::{NotScheduled, Request, RestartAnswer, RestartFilters};
+use crate::request::{Request, RestartFilters};
 
 /// A validated restart request.
 #[derive(Clone, Debug, PartialEq)]
@@ -105,7 +106,7 @@ impl Api {
             };
             self.send(request).await?;
             return Ok(match answer.await {
-                Ok(answer) => restart_answer(with_reason(answer, primacy_postgres::start_error())),
+                Ok(answer) => restart_answer(answer, primacy_postgres::start_error()),
                 Err(_) => Answer::text(400, "restart failed"),
             });
         };
@@ -114,49 +115,33 @@ impl Api {
             postmaster_start_time: None,
             filters: requested.given,
         };
-        match self
-            .ask(|reply| Request::ScheduleRestart { restart, reply })
-            .await?
-        {
-            Ok(()) => Ok(Answer::text(202, "Restart scheduled")),
-            Err(NotScheduled::Already) => {
-                Err(Answer::text(409, "Another restart is already scheduled"))
-            }
-            Err(NotScheduled::NoAnswer) => {
-                Err(Answer::Dropped("PostgreSQL does not answer".into()))
-            }
+        let request = |reply| Request::ScheduleRestart { restart, reply };
+        match self.ask(request).await? {
+            Reply::Done => Ok(Answer::text(202, "Restart scheduled")),
+            Reply::NotMet => Err(Answer::text(409, "Another restart is already scheduled")),
+            _ => Err(Answer::Dropped("PostgreSQL does not answer".into())),
         }
     }
 
     pub(super) async fn delete_restart(&self) -> Result<Answer, Answer> {
         let request = |reply| Request::DeleteScheduledRestart { reply };
         match self.ask(request).await? {
-            true => Ok(Answer::text(200, "scheduled restart deleted")),
-            false => Err(Answer::text(404, "no restarts are scheduled")),
+            Reply::Done => Ok(Answer::text(200, "scheduled restart deleted")),
+            _ => Err(Answer::text(404, "no restarts are scheduled")),
         }
     }
 }
 
-/// A restart has failed also if PostgreSQL refused its new settings, and runs with the old ones.
-fn with_reason(answer: RestartAnswer, refusal: Option<String>) -> RestartAnswer {
-    match (answer, refusal) {
-        (RestartAnswer::Restarted | RestartAnswer::Failed, Some(reason)) => {
-            RestartAnswer::Refused(reason)
-        }
-        (answer, _) => answer,
-    }
-}
-
-pub(super) fn restart_answer(answer: RestartAnswer) -> Answer {
-    match answer {
-        RestartAnswer::Restarted => Answer::text(200, "restarted successfully"),
-        RestartAnswer::ConditionsNotMet => {
-            Answer::text(503, "restart conditions are not satisfied")
-        }
-        RestartAnswer::Busy(action) => Answer::text(503, format!("{action} already in progress")),
-        RestartAnswer::StillStarting => Answer::text(503, "postgres is still starting"),
-        RestartAnswer::Failed => Answer::text(503, "restart failed"),
+/// Returns the response after a restart. `refusal` is why PostgreSQL did not start with its new settings: then the restart has failed
+/// even if PostgreSQL runs with the old ones.
+pub(super) fn restart_answer(reply: Reply, refusal: Option<String>) -> Answer {
+    match (reply, refusal) {
+        (Reply::NotMet, _) => Answer::text(503, "restart conditions are not satisfied"),
+        (Reply::Busy(action), _) => Answer::text(503, format!("{action} already in progress")),
+        (Reply::TimedOut, _) => Answer::text(503, "postgres is still starting"),
         // Patroni's text is the first line.
-        RestartAnswer::Refused(reason) => Answer::text(503, format!("restart failed\n{reason}")),
+        (_, Some(reason)) => Answer::text(503, format!("restart failed\n{reason}")),
+        (Reply::Done, None) => Answer::text(200, "restarted successfully"),
+        (Reply::Refused(_) | Reply::Failed, None) => Answer::text(503, "restart failed"),
     }
 }

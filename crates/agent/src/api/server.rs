@@ -1,6 +1,5 @@
 //! The HTTP server: binds the address, replaces the listener and certificates on reload, and renders responses.
 
-use std::borrow::Cow;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener as StdListener};
 use std::path::PathBuf;
@@ -10,7 +9,6 @@ use std::time::Duration;
 use hyper::ext::ReasonPhrase;
 use primacy_config::HostPort;
 use primacy_config::local::{RestApi, VerifyClient};
-use primacy_model::json_line;
 use primacy_net::{
     Bytes, Ciphers, ClientVerification, Full, HangUp, HeaderMap, HeaderName, HeaderValue,
     HttpClient, Method, Passphrase, Peer, Request as HttpRequest, RequestBody, Response,
@@ -375,23 +373,12 @@ fn render(answer: Answer, settings: &Settings) -> Response<Full<Bytes>> {
     }
     let (own, content_type, body) = match answer {
         Answer::Status(_) => (None, None, Bytes::new()),
-        Answer::Json {
-            document, headers, ..
-        } => (
-            Some(headers),
-            Some("application/json"),
-            json_line(&document).into(),
-        ),
+
         Answer::Text {
             text,
             headers,
             content_type,
             ..
-        } => (Some(headers), Some(content_type), bytes(text)),
-        Answer::Cached {
-            text,
-            content_type,
-            headers,
         } => (Some(headers), Some(content_type), text),
         Answer::Page(page) => (None, Some("text/html;charset=utf-8"), page.html().into()),
         Answer::Dropped(reason) => {
@@ -421,11 +408,4 @@ fn render(answer: Answer, settings: &Settings) -> Response<Full<Bytes>> {
     *response.status_mut() = StatusCode::from_u16(code).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
     *response.body_mut() = Full::new(body);
     response
-}
-
-fn bytes(text: Cow<'static, str>) -> Bytes {
-    match text {
-        Cow::Borrowed(text) => Bytes::from_static(text.as_bytes()),
-        Cow::Owned(text) => text.into(),
-    }
 }

@@ -20,6 +20,7 @@ use super::list::{Change, ProblemList};
 use super::{server, store};
 use crate::diagnosis::Diagnosis;
 use crate::journal::Journal;
+use crate::peers::route;
 use crate::published::StatusSnapshot;
 use crate::request::Request;
 use crate::settings;
@@ -380,11 +381,8 @@ fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
 
 /// Returns the seconds by which this host's clock is ahead of the leader's. Patroni also answers `GET /history` from memory.
 async fn clock_offset_to(leader: &Member, effective: &Effective) -> Option<i64> {
-    let (base, _) = leader.data.api_url.as_ref()?.rsplit_once('/')?;
-    let (client, url) = (
-        settings::peer_client(&effective.local),
-        format!("{base}/history"),
-    );
+    let url = route(leader.data.api_url.as_ref()?, "history")?;
+    let client = settings::peer_client(&effective.local);
     let response = client.get(&url, deadline());
     let theirs = response.await.ok()?.date()?;
     Some(Timestamp::now().as_second() - theirs.as_second())

@@ -7,14 +7,11 @@ use tokio::time::Instant;
 
 use super::{OBSERVATION_TIMEOUT, Shell};
 use crate::clock;
-use crate::request::{NotScheduled, Request, RestartAnswer};
+use crate::request::Request;
 
 /// The channel for the response to a request.
 pub(super) enum Reply {
-    Restart(oneshot::Sender<RestartAnswer>),
-    Reinitialize(oneshot::Sender<Result<(), String>>),
-    Schedule(oneshot::Sender<Result<(), NotScheduled>>),
-    Unschedule(oneshot::Sender<bool>),
+    Operator(oneshot::Sender<Answer>),
     Failsafe(oneshot::Sender<FailsafeAnswer>),
     Seal(oneshot::Sender<Result<SealReport, String>>),
 }
@@ -47,25 +44,25 @@ impl Shell {
                 timeout,
                 reply,
             } => OperatorRequest::Restart {
-                id: self.expect(Reply::Restart(reply)),
+                id: self.expect(Reply::Operator(reply)),
                 role: filters.role,
                 below_version: filters.below_version,
                 pending: filters.pending,
                 timeout,
             },
             Request::ScheduleRestart { restart, reply } => OperatorRequest::ScheduleRestart {
-                id: self.expect(Reply::Schedule(reply)),
+                id: self.expect(Reply::Operator(reply)),
                 restart,
             },
             Request::DeleteScheduledRestart { reply } => OperatorRequest::DeleteScheduledRestart {
-                id: self.expect(Reply::Unschedule(reply)),
+                id: self.expect(Reply::Operator(reply)),
             },
             Request::Reinitialize {
                 force,
                 from_leader,
                 reply,
             } => OperatorRequest::Reinitialize {
-                id: self.expect(Reply::Reinitialize(reply)),
+                id: self.expect(Reply::Operator(reply)),
                 force,
                 from_leader,
             },
@@ -96,37 +93,8 @@ impl Shell {
     }
 
     pub(super) fn reply(&mut self, id: u64, answer: Answer) {
-        match self.replies.waiting.remove(&id) {
-            None => {}
-            Some(Reply::Restart(reply)) => {
-                let _ = reply.send(match answer {
-                    Answer::Done => RestartAnswer::Restarted,
-                    Answer::NotMet => RestartAnswer::ConditionsNotMet,
-                    Answer::Busy(what) => RestartAnswer::Busy(what),
-                    Answer::TimedOut => RestartAnswer::StillStarting,
-                    Answer::Refused(_) | Answer::Failed => RestartAnswer::Failed,
-                });
-            }
-            Some(Reply::Reinitialize(reply)) => {
-                let _ = reply.send(match answer {
-                    Answer::Done => Ok(()),
-                    Answer::Busy(what) => Err(format!("{what} already in progress")),
-                    Answer::Refused(why) => Err(why),
-                    other => Err(format!("{other:?}")),
-                });
-            }
-            Some(Reply::Schedule(reply)) => {
-                let _ = reply.send(match answer {
-                    Answer::Done => Ok(()),
-                    Answer::NotMet => Err(NotScheduled::Already),
-                    _ => Err(NotScheduled::NoAnswer),
-                });
-            }
-            Some(Reply::Unschedule(reply)) => {
-                let _ = reply.send(answer == Answer::Done);
-            }
-            // Answered by an action of its own.
-            Some(Reply::Failsafe(_) | Reply::Seal(_)) => {}
+        if let Some(Reply::Operator(reply)) = self.replies.waiting.remove(&id) {
+            let _ = reply.send(answer);
         }
     }
 }

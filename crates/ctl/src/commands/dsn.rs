@@ -2,6 +2,7 @@ use crate::Failure;
 use crate::clusters::Clusters;
 use crate::context::Context;
 use crate::error::refuse;
+use crate::members::address;
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let target = context.target()?;
@@ -13,11 +14,6 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let clusters = Clusters::read(context, &context.connect()?, &target).await?;
     let member = clusters.find(name.as_deref(), role.as_deref());
     let member = member.ok_or_else(|| Failure::refused("Can not find a suitable member"))?;
-    let connection = member.data.connection().ok_or_else(|| {
-        Failure::refused(format!(
-            "member {} publishes no usable conn_url: look at its log",
-            member.name
-        ))
-    })?;
+    let connection = address(&member)?;
     context.print(format!("host={} port={}", connection.host, connection.port))
 }

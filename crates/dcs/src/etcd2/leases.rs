@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use primacy_model::{Session, Version};
-use rustix::time::{ClockId, clock_gettime};
 
 use super::node::Node;
 
@@ -154,13 +153,6 @@ impl Leases {
         held.find(|held| held.place.is_some_and(|it| it.version == version.0))
             .cloned()
     }
-}
-
-/// Time since boot. It also passes while the host is suspended, like the time to live of a key.
-pub(super) fn boottime() -> Duration {
-    let time = clock_gettime(ClockId::Boottime);
-    let nanoseconds = u32::try_from(time.tv_nsec).unwrap_or_default();
-    Duration::new(time.tv_sec.unsigned_abs(), nanoseconds)
 }
 
 #[cfg(test)]

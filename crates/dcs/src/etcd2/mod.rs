@@ -24,13 +24,13 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use self::api::{KeysApi, Request, Unmet};
-use self::leases::{Held, Leases, boottime};
+use self::leases::{Held, Leases};
 use self::node::{Node, directory};
 use crate::etcd::{Api, EtcdConfig, EtcdError, Pool};
 use crate::http::Repeat;
 use crate::{
     Change, Condition, Credentials, Entry, Outcome, Renewal, Snapshot, Store, StoreError,
-    StoreMember, WatchEvent, Write,
+    StoreMember, WatchEvent, Write, boottime,
 };
 
 const KIND: &str = "etcd";

@@ -34,8 +34,7 @@ const OPERATOR_INTERVENTION: &str = "57";
 impl Server {
     /// Returns the roles whose last login was refused.
     pub(crate) fn refused_logins(&self) -> RefusedLogins {
-        let refused = self.inner.session.refused.lock();
-        *refused
+        *self.inner.session.refused.lock()
     }
 
     /// Tests the logins for as long as it is polled. Calls `changed` when a login is refused, or accepted again.

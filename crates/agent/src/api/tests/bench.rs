@@ -7,7 +7,7 @@ use std::time::Duration;
 use primacy_config::local::{RestApi, ServerTokens, VerifyClient};
 use primacy_config::{HostPort, TimingLimits};
 use primacy_dcs::{ClusterStore, MemoryStore, Store};
-use primacy_ha::{FailsafeAnswer, SealReport};
+use primacy_ha::{Answer as Reply, FailsafeAnswer, SealReport};
 use primacy_model::{Lsn, Problem};
 use primacy_net::{ClientOptions, HttpClient};
 use serde_json::Value;
@@ -21,7 +21,7 @@ use crate::citus::CitusHandle;
 use crate::logging::LogQueue;
 use crate::problems::CheckRequest;
 use crate::published::StatusSnapshot;
-use crate::request::{Request, RestartAnswer};
+use crate::request::Request;
 
 /// Long enough for a busy host.
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -157,22 +157,25 @@ async fn machine(
             }
             Request::Restart { filters, reply, .. } => {
                 let pending = if filters.pending {
-                    RestartAnswer::ConditionsNotMet
+                    Reply::NotMet
                 } else {
-                    RestartAnswer::Restarted
+                    Reply::Done
                 };
                 let _ = reply.send(pending);
             }
             Request::ScheduleRestart { reply, .. } => {
                 let _ = reply.send(if scheduled {
-                    Err(crate::request::NotScheduled::Already)
+                    Reply::NotMet
                 } else {
-                    Ok(())
+                    Reply::Done
                 });
                 scheduled = true;
             }
             Request::DeleteScheduledRestart { reply } => {
-                let _ = reply.send(std::mem::take(&mut scheduled));
+                let _ = reply.send(match std::mem::take(&mut scheduled) {
+                    true => Reply::Done,
+                    false => Reply::NotMet,
+                });
             }
             Request::Reinitialize {
                 force,
@@ -181,9 +184,9 @@ async fn machine(
             } => {
                 let busy = !(force && from_leader);
                 let _ = reply.send(if busy {
-                    Err("restart already in progress".into())
+                    Reply::Busy("restart".into())
                 } else {
-                    Ok(())
+                    Reply::Done
                 });
             }
             Request::Failsafe { leader, reply } => {

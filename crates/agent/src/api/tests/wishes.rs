@@ -1,6 +1,6 @@
 use jiff::Timestamp;
 use primacy_config::SynchronousMode;
-use primacy_ha::PeerReport;
+use primacy_ha::{Answer as Reply, PeerReport};
 use primacy_model::{FailoverRequest, Tags};
 use serde_json::json;
 
@@ -8,7 +8,7 @@ use super::super::answer::Answer;
 use super::super::switchover::{Action, SwitchoverRequest, has_promotable_candidate};
 use super::super::{host, log_line, restart};
 use super::*;
-use crate::request::{RestartAnswer, RestartFilters};
+use crate::request::RestartFilters;
 
 fn now() -> Timestamp {
     "2030-01-01T00:00:00Z".parse().unwrap()
@@ -16,7 +16,7 @@ fn now() -> Timestamp {
 
 fn refusal<T: std::fmt::Debug>(result: Result<T, Answer>) -> (u16, String) {
     match result {
-        Err(Answer::Text { code, text, .. }) => (code, text.into_owned()),
+        Err(Answer::Text { code, text, .. }) => (code, String::from_utf8_lossy(&text).into_owned()),
         other => panic!("{other:?}"),
     }
 }
@@ -444,32 +444,26 @@ fn restart_filters_are_taken() {
 
 #[test]
 fn the_result_of_a_restart_is_reported_in_patronis_words() {
+    let refusal = Some("PostgreSQL exited: no memory");
+    let refused = "restart failed\nPostgreSQL exited: no memory";
+    let busy = Reply::Busy("reinitialize".into());
     let cases = [
-        (RestartAnswer::Restarted, 200, "restarted successfully"),
+        (Reply::Done, None, 200, "restarted successfully"),
         (
-            RestartAnswer::ConditionsNotMet,
+            Reply::NotMet,
+            refusal,
             503,
             "restart conditions are not satisfied",
         ),
-        (
-            RestartAnswer::Busy("reinitialize".into()),
-            503,
-            "reinitialize already in progress",
-        ),
-        (
-            RestartAnswer::StillStarting,
-            503,
-            "postgres is still starting",
-        ),
-        (RestartAnswer::Failed, 503, "restart failed"),
-        (
-            RestartAnswer::Refused("PostgreSQL exited: no memory".into()),
-            503,
-            "restart failed\nPostgreSQL exited: no memory",
-        ),
+        (busy, None, 503, "reinitialize already in progress"),
+        (Reply::TimedOut, None, 503, "postgres is still starting"),
+        (Reply::Failed, None, 503, "restart failed"),
+        (Reply::Failed, refusal, 503, refused),
+        (Reply::Done, refusal, 503, refused),
     ];
-    for (ended, code, text) in cases {
-        assert_eq!(restart::restart_answer(ended), Answer::text(code, text));
+    for (reply, refusal, code, text) in cases {
+        let answer = restart::restart_answer(reply, refusal.map(Into::into));
+        assert_eq!(answer, Answer::text(code, text));
     }
 }
 

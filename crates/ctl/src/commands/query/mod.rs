@@ -4,7 +4,6 @@ mod value;
 
 use std::time::Duration;
 
-use primacy_model::ConnUrl;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -14,7 +13,7 @@ use crate::Failure;
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote, Target};
 use crate::error::refuse;
-use crate::members::RoleFilter;
+use crate::members::{RoleFilter, address};
 use crate::render::write_result;
 use crate::schedule::timestamp;
 
@@ -118,7 +117,7 @@ async fn ask(
         (None, Some(role)) => format!("No connection to role '{role}' is available"),
         (None, None) => "No connection is available".to_owned(),
     };
-    let Some(address) = address(&clusters, question)? else {
+    let Some(member) = clusters.find(question.member.as_deref(), question.role.as_deref()) else {
         return Ok(Err(no_member()));
     };
     let report = |error: QueryError, context: &mut Context| {
@@ -127,7 +126,7 @@ async fn ask(
         }
         Ok(Err(format!("ERROR, SQLSTATE: {}", error.text)))
     };
-    let connection = match Connection::open(&address, login).await {
+    let connection = match Connection::open(&address(&member)?, login).await {
         Ok(connection) => connection,
         Err(error) => return report(error, context),
     };
@@ -146,17 +145,4 @@ async fn ask(
         Ok(false) => Ok(Err(no_member())),
         Err(error) => report(error, context),
     }
-}
-
-fn address(clusters: &Clusters, question: &Question) -> Result<Option<ConnUrl>, Failure> {
-    let Some(member) = clusters.find(question.member.as_deref(), question.role.as_deref()) else {
-        return Ok(None);
-    };
-    let address = member.data.connection().ok_or_else(|| {
-        Failure::refused(format!(
-            "member {} publishes no usable conn_url: look at its log",
-            member.name
-        ))
-    })?;
-    Ok(Some(address))
 }
