@@ -47,6 +47,9 @@ struct Options {
     /// How often each fault is inflicted; the median counts
     #[arg(long, default_value_t = 3)]
     faults: usize,
+    /// The value of primary_silence_timeout in the default table; 0 shows the cost without the fast failover
+    #[arg(long, default_value_t = 1.0)]
+    silence_timeout: f64,
     /// Measure only write outages, this many for each fault; --faults for Patroni and for faults of the store. Needs root
     #[arg(long, default_value_t = 0)]
     outages: usize,
@@ -99,6 +102,7 @@ async fn measure(
         .patroni(members)
         // Equal and as short as both allow; a crashed primary hands over instead of recovering.
         .dynamic("primary_start_timeout", json!(0))
+        .dynamic("primary_silence_timeout", json!(options.silence_timeout))
         .start()
         .await?;
     let mut add = |name: &str, unit, better, value| {
