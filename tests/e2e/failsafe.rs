@@ -62,14 +62,30 @@ async fn store_gone_in_failsafe_mode() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_outage_is_bridged_by_default() -> Result<()> {
-    let cluster = crate::cluster(StoreKind::Etcd3).start().await?;
+    let mut builder = crate::cluster(StoreKind::Etcd3);
+    // The embedded store has no servers of its own that could be killed, so its ports are blocked instead.
+    let is_embedded = crate::store(StoreKind::Etcd3) == StoreKind::Embedded;
+    if is_embedded {
+        builder = builder.on_network();
+    }
+    let cluster = builder.start().await?;
     let writer = cluster.writer().await?;
     let primary = cluster.leader().await?;
     let postmaster = cluster.agents[primary].postmaster_pid();
     wait_listed(&cluster, primary).await?;
-    cluster.store.kill()?;
-    stays(&cluster, &writer, primary).await?;
-    cluster.store.start_again().await?;
+    if is_embedded {
+        for member in 0..cluster.agents.len() {
+            cluster
+                .network()?
+                .cut_off(member, Some(&cluster.store.ports()))?;
+        }
+        stays(&cluster, &writer, primary).await?;
+        cluster.network()?.heal()?;
+    } else {
+        cluster.store.kill()?;
+        stays(&cluster, &writer, primary).await?;
+        cluster.store.start_again().await?;
+    }
     returns(&cluster, primary).await?;
     ensure!(
         cluster.agents[primary].postmaster_pid() == postmaster,

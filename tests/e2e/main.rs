@@ -89,14 +89,17 @@ mod zookeeper;
 
 const EXECUTABLE: &str = env!("CARGO_BIN_EXE_primacy");
 
-/// Returns a builder for three members in synchronous mode. `make test-stores` overrides `store` by setting `PRIMACY_TEST_STORES` to a
-/// section name, such as `consul`.
-fn cluster(store: StoreKind) -> ClusterBuilder {
-    let store = match std::env::var("PRIMACY_TEST_STORES") {
+/// Returns the store to test on. `make test-stores` overrides `usual` by setting `PRIMACY_TEST_STORES` to a section name, such as `consul`.
+fn store(usual: StoreKind) -> StoreKind {
+    match std::env::var("PRIMACY_TEST_STORES") {
         Ok(name) => StoreKind::of_section(&name).expect("PRIMACY_TEST_STORES names a store"),
-        Err(_) => store,
-    };
+        Err(_) => usual,
+    }
+}
+
+/// Returns a builder for three members in synchronous mode.
+fn cluster(usual: StoreKind) -> ClusterBuilder {
     // On a busy machine, the source of a rewind may lose its lease midway. The rewinding member then needs a new copy.
-    TestCluster::builder(store, EXECUTABLE)
+    TestCluster::builder(store(usual), EXECUTABLE)
         .postgresql("remove_data_directory_on_rewind_failure", true.into())
 }
