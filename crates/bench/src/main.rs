@@ -173,7 +173,7 @@ async fn measure(
         time_of_list(&cluster, implementation).await?,
     );
 
-    for fault in outage::FAULTS {
+    for fault in outage::FAULTS.into_iter().filter(|_| options.faults > 0) {
         let outage = outage::median_of(&mut cluster, implementation, fault, options.faults).await?;
         add(
             &format!("write outage: {fault}"),
