@@ -157,7 +157,7 @@ async fn move_to(cluster: &mut TestCluster, store: &Store) -> Result<usize> {
         cluster.agents[member].config.clone_from(&files[member]);
         cluster.start_agent(member)?;
         if member == leader {
-            printed("The new store decides who leads now").await?;
+            printed("The leader lock is in the new store now").await?;
             printed("Now restart the other agents").await?;
         } else {
             let name = &cluster.agents[member].name;

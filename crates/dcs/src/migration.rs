@@ -48,9 +48,9 @@ pub struct Migration {
 /// How far the cluster has moved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// The old store decides who leads. The new one has copies of its keys, and waits for the agent of this primary.
+    /// The leader lock is in the old store. The new one has copies of its keys, and waits for the agent of this primary.
     Copied(MemberName),
-    /// The new store decides who leads.
+    /// The leader lock is in the new store.
     Moved,
     /// Nothing was changed.
     Refused(Obstacle),

@@ -374,7 +374,7 @@ async fn servers_are_found_through_exhibitor() {
     assert!(matches!(known, Ok(Outcome::Done(_))), "{known:?}");
 }
 
-/// `primacy store status` shows who leads, and who is lost.
+/// `primacy store status` shows the leader and the unreachable members.
 async fn members(zookeeper: &Fixed) {
     use StoreMemberState::{Follower, Leader, Silent};
     let states = async || {

@@ -1,6 +1,6 @@
 //! Sends a member's own requests to the other members while its disk is full or hangs. Its agent keeps its leases that way.
 //!
-//! Such a member cannot save a vote, so it does not learn who leads. It asks all members, and only the leader of its own group serves the
+//! Such a member cannot save a vote, so it cannot learn the leader. It asks all members, and only the leader of its own group serves the
 //! request. A change that arrives by two routes is applied once, because both copies have the same id.
 
 use std::sync::atomic::Ordering;

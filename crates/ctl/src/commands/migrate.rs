@@ -207,7 +207,7 @@ impl Move {
             }
             sleep(POLL_INTERVAL).await;
         }
-        context.print("The new store decides who leads now. The old store is closed: an agent that still uses it cannot lead.")
+        context.print("The leader lock is in the new store now. The old store is closed: an agent that still uses it cannot become the leader.")
     }
 
     /// Waits for the other agents, and ends the pause.

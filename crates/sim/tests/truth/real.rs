@@ -293,7 +293,7 @@ impl Session {
     }
 }
 
-const IN_PROGRESS: &str = "under way";
+const IN_PROGRESS: &str = "in progress";
 
 /// Bytes of WAL beside a commit's own: of two servers that were promoted apart, the one with more commits is further,
 /// whatever checkpoints and snapshots of running transactions either has written meanwhile.

@@ -35,7 +35,7 @@ pub(crate) enum Step {
 /// The settled state of all servers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Look {
-    /// `acknowledged`, `waits`, `unanswered`; real ones have a moment of `under way`, which is never recorded.
+    /// `acknowledged`, `waits`, `unanswered`; real ones have a moment of `in progress`, which is never recorded.
     pub(crate) commits: BTreeMap<String, String>,
     /// The servers that are not frozen.
     pub(crate) servers: BTreeMap<String, Seen>,
