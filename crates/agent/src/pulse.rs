@@ -17,15 +17,12 @@ use primacy_model::{Lsn, Member, MemberName, Timeline, Version};
 use primacy_net::{Bytes, HttpClient};
 use primacy_postgres::responds_to_connections;
 use serde_json::{Map, Value, json};
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, sleep_until};
 
 use crate::clock;
 use crate::peers::{responds, route};
 use crate::published::StatusSnapshot;
-
-/// Time between checks while there is no leader to send messages to.
-const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time for the other members to respond. A sealed member has ended its stream by then.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -58,22 +55,23 @@ impl SharedContact {
     }
 }
 
-/// Runs beside the HA loop and reports when the leader does not respond.
+/// Runs beside the HA loop and reports when the leader does not respond. Without a [`leader`], it waits for `needed`.
 pub(crate) async fn watch(
     peers: HttpClient,
     contact: SharedContact,
     published: watch::Receiver<Arc<StatusSnapshot>>,
+    needed: Arc<Notify>,
     events: mpsc::UnboundedSender<Event>,
 ) {
     loop {
         let status = Arc::clone(&published.borrow());
         let timeout = status.global.primary_silence_timeout;
-        let Some(leader) = leader(&status).filter(|_| !timeout.is_zero()) else {
+        let Some(leader) = leader(&status) else {
             let change = contact.lock().suspend();
             if change.is_some_and(|event| events.send(event).is_err()) {
                 return;
             }
-            sleep(IDLE_INTERVAL).await;
+            needed.notified().await;
             continue;
         };
         let interval = Contact::interval(timeout);
@@ -107,10 +105,11 @@ pub(crate) async fn watch(
 }
 
 /// Returns the leader if this member may have to replace it.
-fn leader(status: &StatusSnapshot) -> Option<&Member> {
+pub(crate) fn leader(status: &StatusSnapshot) -> Option<&Member> {
     let view = status.view.as_deref()?;
     let leader = view.leader_member()?;
     let is_needed = status.global.synchronous_mode != SynchronousMode::Off
+        && !status.global.primary_silence_timeout.is_zero()
         && !status.global.pause
         && leader.name != status.name
         && leader.data.seals;

@@ -8,7 +8,7 @@ use primacy_ha::{Event, StandbyWatch};
 use primacy_model::{Cluster, StandbyConnection, State};
 use primacy_net::HttpClient;
 use primacy_postgres::{Error, Server};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::clock;
@@ -49,12 +49,13 @@ impl SharedStandbys {
     }
 }
 
-/// Runs beside the HA loop, and does nothing unless this member is a primary with synchronous standbys.
+/// Runs beside the HA loop. Without a [`watched_cluster`], it waits for `needed`.
 pub(crate) async fn watch(
     server: Server,
     peers: HttpClient,
     shared: SharedStandbys,
     published: watch::Receiver<Arc<StatusSnapshot>>,
+    needed: Arc<Notify>,
     events: mpsc::UnboundedSender<Event>,
 ) {
     let standbys = &shared.0;
@@ -62,10 +63,8 @@ pub(crate) async fn watch(
         shared.wait_until_due().await;
         let status = Arc::clone(&published.borrow());
         let timeout = status.global.standby_silence_timeout;
-        let Some(cluster) = status
-            .view(Instant::now())
-            .filter(|cluster| !timeout.is_zero() && has_synchronous_standbys(&status, cluster))
-        else {
+        let Some(cluster) = watched_cluster(&status) else {
+            needed.notified().await;
             standbys.send_modify(|it| it.reset(clock::now()));
             continue;
         };
@@ -121,10 +120,14 @@ async fn end(
     Ok(())
 }
 
-fn has_synchronous_standbys(status: &StatusSnapshot, cluster: &Cluster) -> bool {
-    status.holds_lock(Instant::now())
+/// Returns the cluster if this member is a primary that must watch its synchronous standbys.
+pub(crate) fn watched_cluster(status: &StatusSnapshot) -> Option<&Cluster> {
+    let cluster = status.view(Instant::now())?;
+    let is_needed = status.holds_lock(Instant::now())
         && status.state == State::Running
         && status.global.synchronous_mode != SynchronousMode::Off
+        && !status.global.standby_silence_timeout.is_zero()
         && !status.global.pause
-        && !cluster.sync.standbys.is_empty()
+        && !cluster.sync.standbys.is_empty();
+    is_needed.then_some(cluster)
 }

@@ -22,7 +22,7 @@ use primacy_model::{MemberData, Observation, PostmasterIdentity, Process, Role};
 use primacy_net::HttpClient;
 use primacy_postgres::{Callback, CallbackRunner, Server, postmaster_death};
 use tokio::signal::unix::Signal;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -104,6 +104,9 @@ struct Outputs {
     journal: Arc<Journal>,
     logging: Logging,
     published: watch::Sender<Arc<StatusSnapshot>>,
+    /// These wake the tasks that only synchronous replication needs. Waiting for `published` would wake them after every event.
+    pulses_needed: Arc<Notify>,
+    standby_watch_needed: Arc<Notify>,
     supervisor: SystemdNotifier,
     announcements: mpsc::UnboundedSender<Announcement>,
     callbacks: CallbackRunner,
@@ -200,17 +203,20 @@ impl Shell {
             parts.published.subscribe(),
             events.clone(),
         ));
+        let (pulses_needed, standby_watch_needed) = (Arc::default(), Arc::default());
         tokio::spawn(silent_standbys::watch(
             parts.server.clone(),
             parts.peers.clone(),
             parts.standbys,
             parts.published.subscribe(),
+            Arc::clone(&standby_watch_needed),
             events.clone(),
         ));
         tokio::spawn(pulse::watch(
             parts.peers.clone(),
             parts.contact,
             parts.published.subscribe(),
+            Arc::clone(&pulses_needed),
             events.clone(),
         ));
         let takeover_method = parts.store.store().takeover_method();
@@ -251,6 +257,8 @@ impl Shell {
                 journal: parts.journal,
                 logging: parts.logging,
                 published: parts.published,
+                pulses_needed,
+                standby_watch_needed,
                 supervisor: parts.supervisor,
                 announcements,
                 callbacks: CallbackRunner::new(),

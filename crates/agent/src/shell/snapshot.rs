@@ -6,8 +6,8 @@ use primacy_ha::Lease;
 use tokio::time::Instant;
 
 use super::Shell;
-use crate::clock;
 use crate::published::StatusSnapshot;
+use crate::{clock, pulse, silent_standbys};
 
 impl Shell {
     pub(super) fn publish(&mut self) {
@@ -62,6 +62,13 @@ impl Shell {
                 failures: self.failures.clone(),
                 diagnosis: Arc::clone(&self.diagnosis),
             }));
+        let status = self.outputs.published.borrow();
+        if pulse::leader(&status).is_some() {
+            self.outputs.pulses_needed.notify_one();
+        }
+        if silent_standbys::watched_cluster(&status).is_some() {
+            self.outputs.standby_watch_needed.notify_one();
+        }
         self.outputs.supervisor.status(self.machine.outcome());
     }
 }
