@@ -1,9 +1,9 @@
-//! Parameters that size shared memory: a standby may not have less than its primary had.
+//! PostgreSQL's parameters: which values reach the server, and the order of restarts for those that size shared memory.
 
 use anyhow::{Result, ensure};
 use primacy_config::parameters::{Managed, is_enforced, is_recovery_parameter, server_parameters};
 use primacy_config::{Effective, TimingLimits};
-use primacy_testkit::{StoreKind, TestCluster, sql, wait_until};
+use primacy_testkit::{StoreKind, TestCluster, programs, sql, wait_until};
 use serde_json::{Value, json};
 
 const PARAMETER: &str = "max_connections";
@@ -139,6 +139,19 @@ async fn rules_accept_what_the_server_accepts() -> Result<()> {
         .iter()
         .filter(|(name, _)| !is_enforced(name) && !is_recovery_parameter(name));
 
+    // Minor releases add parameters that have no rule yet. The agent keeps those that the server lists.
+    let described = std::process::Command::new(programs::postgresql_bin_dir()?.join("postgres"))
+        .arg("--describe-config")
+        .output()?;
+    let known: Vec<String> = String::from_utf8(described.stdout)?
+        .lines()
+        .filter_map(|line| Some(line.split_once('\t')?.0.to_owned()))
+        .collect();
+    let managed = Managed {
+        known_to_server: Some(&known),
+        ..Managed::default()
+    };
+
     let longest = settings.clone().map(|(_, values)| values.len()).max();
     for round in 0..longest.unwrap_or_default() {
         let given: serde_json::Map<String, Value> = settings
@@ -158,7 +171,7 @@ async fn rules_accept_what_the_server_accepts() -> Result<()> {
             },
         });
         let effective = Effective::build(&member, &serde_json::Map::new(), TimingLimits::PATRONI)?;
-        let written = server_parameters(&effective, version, None, &Managed::default());
+        let written = server_parameters(&effective, version, None, &managed);
         for (name, value) in &given {
             ensure!(
                 written.conf.get(name).map(String::as_str) == value.as_str(),
@@ -168,6 +181,27 @@ async fn rules_accept_what_the_server_accepts() -> Result<()> {
             );
         }
     }
+    cluster.pass();
+    Ok(())
+}
+
+/// A security release added this parameter to versions 13 to 16, and `postgres --describe-config` does not list it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_parameter_of_a_minor_release_applies_from_the_first_start() -> Result<()> {
+    const NAME: &str = "restrict_nonsystem_relation_kind";
+    let cluster = crate::cluster(StoreKind::Embedded)
+        .members(1)
+        .dynamic("synchronous_mode", false.into())
+        .merge_dynamic(
+            "postgresql",
+            &json!({"parameters": {NAME: "foreign-table"}}),
+        )
+        .start()
+        .await?;
+    let agent = &cluster.agents[0];
+    let value = sql::text(agent.postgres_port, &format!("show {NAME}")).await?;
+    ensure!(value == "foreign-table", "{NAME} is {value:?}");
+    ensure!(!agent.log().contains("Removing unexpected parameter"));
     cluster.pass();
     Ok(())
 }

@@ -82,8 +82,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let unseen = configuration.server_settings(None, Role::Uninitialized, Managed::default());
     settings::check_pgpass(&unseen)?;
     let server = Server::new(unseen);
-    let major = server.check(within(CHECK_TIMEOUT)).await?;
-    let version = major * 10_000;
+    let version = server.check(within(CHECK_TIMEOUT)).await?;
     configuration.know(server.known_parameters(within(CHECK_TIMEOUT)).await?);
     server.replace_settings(configuration.server_settings(
         Some(version),

@@ -8,10 +8,9 @@ use primacy_model::Lsn;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use crate::command::Run;
 use crate::promoting::blocking_sessions;
 use crate::server_log::collected_lines;
-use crate::{Error, OperationLimit, Server};
+use crate::{Error, Server};
 
 /// The facts about a running server.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -145,21 +144,10 @@ impl Server {
     /// Finds out whether a later minor release is installed than `running`, which is a `server_version_num`.
     pub async fn look_for_update(&self, running: u32, deadline: Instant) -> Result<(), Error> {
         let postmaster = self.last_postmaster();
-        let program = Run::new(self.settings().binary("postgres")).arg("--version");
-        let output = program
-            .c_locale()
-            .quiet()
-            .success(&OperationLimit::deadline(deadline))
-            .await?;
-        let (major, minor) = (running / 10_000, running % 10_000);
-        let prefix = format!("{major}.");
-        let installed = output
-            .stdout
-            .split_whitespace()
-            .find_map(|word| word.strip_prefix(&prefix)?.parse::<u32>().ok());
-        let update = installed
-            .filter(|it| *it > minor)
-            .map(|it| (format!("{major}.{minor}"), format!("{major}.{it}")));
+        let installed = self.binaries_release(deadline).await?;
+        let name = |release: u32| format!("{}.{}", release / 10_000, release % 10_000);
+        let is_update = installed > running && installed / 10_000 == running / 10_000;
+        let update = is_update.then(|| (name(running), name(installed)));
         self.memory(|memory| memory.update = postmaster.zip(update));
         Ok(())
     }

@@ -6,10 +6,15 @@ use crate::command::Run;
 use crate::{Error, MAX_MAJOR, MIN_MAJOR, OperationLimit, Server};
 
 impl Server {
-    /// Major version of the installed binaries (`postgres --version`).
+    /// Returns the major version of the installed binaries.
+    pub async fn binaries_version(&self, deadline: Instant) -> Result<u32, Error> {
+        Ok(self.binaries_release(deadline).await? / 10_000)
+    }
+
+    /// Returns the release of the installed binaries (`postgres --version`), in the format of `server_version_num`.
     ///
     /// Errors: [`Error::UnsupportedVersion`], or the binary is missing.
-    pub async fn binaries_version(&self, deadline: Instant) -> Result<u32, Error> {
+    pub(crate) async fn binaries_release(&self, deadline: Instant) -> Result<u32, Error> {
         let binary = self.settings().binary("postgres");
         let until = OperationLimit::deadline(deadline);
         let output = Run::new(&binary)
@@ -18,7 +23,8 @@ impl Server {
             .quiet()
             .success(&until)
             .await?;
-        supported(&output.stdout, binary)
+        let major = supported(&output.stdout, binary)?;
+        Ok(major * 10_000 + parse_minor(&output.stdout, major))
     }
 
     /// Names of all parameters that the installed server knows (`postgres --describe-config`).
@@ -51,12 +57,13 @@ impl Server {
         .await
     }
 
-    /// Checks that the agent can manage the server, and returns the major version of the binaries. Fails if binaries are missing, a version
-    /// is unsupported or mismatched, the agent runs as root, or the data directory is not writable.
+    /// Checks that the agent can manage the server, and returns the `server_version_num` of the binaries. Fails if binaries are missing, a
+    /// version is unsupported or mismatched, the agent runs as root, or the data directory is not writable.
     pub async fn check(&self, deadline: Instant) -> Result<u32, Error> {
         self.refuse_root()?;
         let data = self.data_version(deadline).await?;
-        let binaries = self.binaries_version(deadline).await?;
+        let release = self.binaries_release(deadline).await?;
+        let binaries = release / 10_000;
         let data_dir = self.settings().data_dir.clone();
         if let Some(data) = data.filter(|data| *data != binaries) {
             return Err(Error::Configuration(format!(
@@ -69,7 +76,7 @@ impl Server {
             writable(&data_dir)
         })
         .await?;
-        Ok(binaries)
+        Ok(release)
     }
 
     pub(crate) fn refuse_root(&self) -> Result<(), Error> {
@@ -122,6 +129,14 @@ pub(crate) fn parse_major(text: &str) -> Option<u32> {
     digits.parse().ok()
 }
 
+/// Returns 0 for versions such as `18beta1`.
+fn parse_minor(text: &str, major: u32) -> u32 {
+    let prefix = format!("{major}.");
+    let mut words = text.split_whitespace();
+    let minor = words.find_map(|word| word.strip_prefix(&prefix)?.parse::<u8>().ok());
+    minor.map_or(0, u32::from)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -140,6 +155,13 @@ mod tests {
         ] {
             assert_eq!(parse_major(text), major, "{text:?}");
         }
+    }
+
+    #[test]
+    fn minor_releases() {
+        let debian = "postgres (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n";
+        assert_eq!(parse_minor(debian, 15), 18);
+        assert_eq!(parse_minor("postgres (PostgreSQL) 18beta1\n", 18), 0);
     }
 
     #[test]

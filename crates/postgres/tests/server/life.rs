@@ -20,7 +20,7 @@ server_test!(life, a_server_from_initdb_to_the_end, {
     let scratch = Scratch::new();
     let node = scratch.node("pg1");
     assert_eq!(
-        node.server.check(soon()).await.unwrap(),
+        node.server.check(soon()).await.unwrap() / 10_000,
         node.server.binaries_version(soon()).await.unwrap()
     );
     let seen = node.observe().await;
