@@ -22,7 +22,7 @@ fn ttl(store: StoreKind) -> u64 {
 /// The watchdog is armed before promotion, pinged only on renewals, and stopped on pause or shutdown. If the agent is killed, it fires
 /// before the lease expires. A member without a usable device does not lead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_required_watchdog_decides_who_leads() -> Result<()> {
+async fn only_a_member_with_its_required_watchdog_leads() -> Result<()> {
     let builder = crate::cluster(StoreKind::Embedded);
     let ttl = ttl(builder.store());
     let mut cluster = builder
