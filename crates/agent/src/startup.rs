@@ -82,8 +82,11 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let unseen = configuration.server_settings(None, Role::Uninitialized, Managed::default());
     settings::check_pgpass(&unseen)?;
     let server = Server::new(unseen);
-    let version = server.check(within(CHECK_TIMEOUT)).await?;
-    configuration.know(server.known_parameters(within(CHECK_TIMEOUT)).await?);
+    // Each runs `postgres`, which takes much of the time until the REST API responds.
+    let deadline = within(CHECK_TIMEOUT);
+    let (version, known) = tokio::join!(server.check(deadline), server.known_parameters(deadline));
+    let version = version?;
+    configuration.know(known?);
     server.replace_settings(configuration.server_settings(
         Some(version),
         Role::Uninitialized,
