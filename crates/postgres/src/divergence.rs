@@ -111,11 +111,34 @@ impl Server {
                 Err(_) => replayed = in_recovery.then_some(lsn),
             }
         }
+        let recorded = self.recorded_position(deadline).await?;
+        // The control file of a running standby lags behind what it has replayed.
+        let Some(lsn) = replayed.filter(|lsn| *lsn > recorded.lsn) else {
+            return Some(recorded);
+        };
+        let later = self.local_history(recorded.timeline.next(), deadline);
+        if later.await.ok()?.is_none() {
+            return Some(LocalPosition {
+                timeline: recorded.timeline,
+                lsn,
+                in_recovery: true,
+            });
+        }
+        // Its timeline may lag too. A CHECKPOINT that has no restartpoint to make, as the second one, brings the file up to date.
+        for _ in 0..2 {
+            self.checkpoint(deadline).await.ok()?;
+        }
+        let recorded = self.recorded_position(deadline).await;
+        recorded.filter(|recorded| recorded.lsn >= lsn)
+    }
+
+    /// Returns the end of the WAL according to the control file, or `None` if the server is a running or crashed primary.
+    async fn recorded_position(&self, deadline: Instant) -> Option<LocalPosition> {
         let control = self.control_file(deadline).await.ok()?.data;
         let standby = control
             .min_recovery_timeline
             .filter(|_| control.min_recovery_lsn != Lsn::ZERO);
-        let position = match (control.state, standby) {
+        Some(match (control.state, standby) {
             (
                 ControlState::ShutDownInRecovery | ControlState::InArchiveRecovery,
                 Some(timeline),
@@ -136,15 +159,6 @@ impl Server {
                 in_recovery: false,
             },
             _ => return None,
-        };
-        // The control file of a running standby lags behind what it has replayed.
-        Some(match replayed {
-            Some(lsn) if lsn > position.lsn => LocalPosition {
-                lsn,
-                in_recovery: true,
-                ..position
-            },
-            _ => position,
         })
     }
 

@@ -604,3 +604,39 @@ server_test!(
         assert!(position.in_recovery);
     }
 );
+
+server_test!(
+    rewinding,
+    a_standby_without_local_replication_sessions_is_judged_on_the_timeline_that_it_replays,
+    {
+        let scratch = Scratch::new();
+        let old = scratch.primary("pg1").await;
+        let new = scratch.standby("pg2", &old).await;
+        let standby = scratch.standby("pg3", &new).await;
+        let mut settings = (*standby.server.settings()).clone();
+        settings.local_replication = LocalAddress::Unix(scratch.path("elsewhere"));
+        standby.server.replace_settings(settings);
+
+        new.server.promote(soon()).await.unwrap();
+        new.until_primary().await;
+        new.sql("CREATE TABLE t ()");
+        let created = "SELECT count(*) FROM pg_class WHERE relname = 't'";
+        standby
+            .until("the table", |_| standby.sql(created) == "1")
+            .await;
+
+        // The control file still names timeline 1.
+        let deadline = soon();
+        let verdict = loop {
+            let verdict = standby
+                .server
+                .check_divergence(&new.conninfo(), soon())
+                .await;
+            if verdict != Divergence::Undecided || Instant::now() > deadline {
+                break verdict;
+            }
+            sleep(Duration::from_millis(50)).await;
+        };
+        assert_eq!(verdict, Divergence::Same);
+    }
+);
