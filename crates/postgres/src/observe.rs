@@ -169,12 +169,16 @@ impl Server {
         if known.is_some() {
             return known;
         }
-        match self.local_identity(deadline).await {
+        let identity = self.local_identity(deadline).await;
+        let failed = identity.is_err();
+        let warned = self.memory(|it| std::mem::replace(&mut it.replay_timeline_unknown, failed));
+        match identity {
             Ok(identity) => {
                 let replayed = (run.clone(), position, identity.timeline);
                 self.memory(|memory| memory.replayed = Some(replayed));
                 Some(identity.timeline)
             }
+            Err(_) if warned => None,
             Err(error) => {
                 tracing::warn!(
                     "{error}; without a replication session, the timeline of this standby is unknown"

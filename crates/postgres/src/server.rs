@@ -55,6 +55,8 @@ pub(crate) struct Memory {
     pub(crate) major: Option<u32>,
     /// Cache of the replay timeline: postmaster start time, WAL position, and timeline.
     pub(crate) replayed: Option<(String, Lsn, Timeline)>,
+    /// The last attempt to read the replay timeline failed, and the log says so.
+    pub(crate) replay_timeline_unknown: bool,
     /// The last output of pg_controldata.
     pub(crate) control: Option<(ControlSource, ControlFile)>,
     /// This agent has begun to create a cluster in the data directory.
