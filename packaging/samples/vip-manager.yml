@@ -3,13 +3,15 @@
 # A standby leader gets the address too, unless you set `trigger-key: /primary`.
 #
 # While the agent does not respond, vip-manager 3.0.0 keeps the address, even if another member leads. Stop it together with the agent, and
-# use SIGINT, the only signal that makes it release the address. Add this drop-in to vip-manager.service:
+# use SIGINT, the only signal that makes it release the address. It may hang after the release, which delays the stop of the agent until
+# TimeoutStopSec. Add this drop-in to vip-manager.service:
 #
 #     [Unit]
 #     BindsTo=primacy.service
 #     After=primacy.service
 #     [Service]
 #     KillSignal=SIGINT
+#     TimeoutStopSec=5
 dcs-type: patroni
 dcs-endpoints: http://127.0.0.1:8008/
 trigger-key: /leader

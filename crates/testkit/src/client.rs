@@ -5,13 +5,12 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 
 use crate::processes;
 use crate::scratch::Scratch;
-use crate::wait::wait_until;
 
 /// A client process. It is killed when this value or the scratch directory is dropped.
 #[derive(Debug)]
@@ -34,17 +33,8 @@ impl Client {
         Ok(Self { process, log })
     }
 
-    /// Sends `signal` and waits up to 30 seconds for the process to exit.
-    pub async fn stop(mut self, signal: Signal) -> Result<()> {
-        let pid = Pid::from_raw(i32::try_from(self.process.id())?);
-        processes::signal(pid, signal);
-        let log = self.log.clone();
-        wait_until("a client to end", Duration::from_secs(30), async || {
-            ensure!(!processes::alive(pid), "it runs on: {}", log.display());
-            Ok(())
-        })
-        .await?;
-        self.process.wait()?;
+    pub fn signal(&self, signal: Signal) -> Result<()> {
+        processes::signal(Pid::from_raw(i32::try_from(self.process.id())?), signal);
         Ok(())
     }
 

@@ -90,7 +90,7 @@ async fn follows_the_primary(
     let clients: Result<Vec<Client>> = (0..cluster.agents.len())
         .map(|member| client(&cluster, member))
         .collect();
-    let mut clients = clients?;
+    let clients = clients?;
 
     let first = cluster.leader().await?;
     wait_address(&cluster, first, &clients).await?;
@@ -102,21 +102,15 @@ async fn follows_the_primary(
     wait_address(&cluster, second, &clients).await?;
     cluster.agents[second].kill_node().await?;
     if lost == Lost::Machine {
-        clients.remove(second).stop(Signal::SIGINT).await?;
+        release_address(&cluster, second, &clients[second]).await?;
     }
     let third = cluster.wait_new_leader(second).await?;
     wait_address(&cluster, third, &clients).await?;
 
     cluster.start_agent(second)?;
     cluster.wait_healthy().await?;
-    // vip-manager releases the address only on SIGINT, which also stops keepalived.
-    for client in clients {
-        client.stop(Signal::SIGINT).await?;
-    }
-    let address = cluster.network()?.free_address();
-    for (member, agent) in cluster.agents.iter().enumerate() {
-        let left = has_address(&cluster, member, address).await?;
-        ensure!(!left, "the address was left behind on {}", agent.name);
+    for (member, client) in clients.iter().enumerate() {
+        release_address(&cluster, member, client).await?;
     }
     let ledger = TestCluster::collect([writer]).await?;
     cluster.finish(ledger).await
@@ -160,6 +154,20 @@ async fn wait_address(cluster: &TestCluster, member: usize, clients: &[Client]) 
             logs()
         )
     })
+}
+
+/// Sends SIGINT, the only signal on which vip-manager releases the address, and waits for the release. It does not wait for the exit:
+/// vip-manager 3.0.0 hangs after the release if the signal arrives during a request to the agent.
+async fn release_address(cluster: &TestCluster, member: usize, client: &Client) -> Result<()> {
+    client.signal(Signal::SIGINT)?;
+    let address = cluster.network()?.free_address();
+    let what = format!("{} to release the address", cluster.agents[member].name);
+    wait_until(&what, Duration::from_secs(30), async || {
+        let there = has_address(cluster, member, address).await?;
+        ensure!(!there, "the client says:\n{}", client.log());
+        Ok(())
+    })
+    .await
 }
 
 async fn has_address(cluster: &TestCluster, member: usize, address: Ipv4Addr) -> Result<bool> {
