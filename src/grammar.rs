@@ -43,7 +43,7 @@ pub(crate) fn primacy() -> Command {
         .subcommand(agent("agent"))
         .subcommand(witness("witness"))
         .subcommand(demo())
-        .subcommands(primacy_ctl::subcommands(Program::Primacy))
+        .subcommands(primacy_ctl::subcommands(Program::Primacy, |_| true))
         .subcommand(explain())
         .subcommand(completions())
         .subcommand(man())

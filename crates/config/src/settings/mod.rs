@@ -6,7 +6,7 @@ mod page;
 mod table;
 
 use std::collections::HashMap;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 use serde_json::Value;
 
@@ -223,22 +223,40 @@ pub(crate) fn summary(key: &str) -> Option<&'static str> {
     (!sentence.is_empty()).then_some(sentence)
 }
 
-/// Returns the default values of the settings directly below a section.
+/// Returns the default values of the settings directly below a section. They are parsed on first use, since a command needs few of them.
 pub(crate) fn defaults_of(section: &str) -> &'static Map {
-    static DEFAULTS: LazyLock<HashMap<&str, Map>> = LazyLock::new(|| {
-        let mut defaults: HashMap<&str, Map> = HashMap::new();
+    static SECTIONS: LazyLock<HashMap<&str, Defaults>> = LazyLock::new(|| {
+        let mut sections: HashMap<&str, Defaults> = HashMap::new();
         for entry in all() {
-            let (section, name) = entry.key.rsplit_once('.').unwrap_or(("", &entry.key));
-            if let Default::Is(text) = entry.setting.default
-                && let Ok(value) = yaml::parse("default", text)
-            {
-                let section = defaults.entry(section).or_default();
-                section.insert(name.to_owned(), value);
+            if let Default::Is(text) = entry.setting.default {
+                let (section, name) = entry.key.rsplit_once('.').unwrap_or(("", &entry.key));
+                sections
+                    .entry(section)
+                    .or_default()
+                    .texts
+                    .push((name, text));
             }
         }
-        defaults
+        sections
     });
-    DEFAULTS.get(section).unwrap_or(empty())
+    SECTIONS.get(section).map_or(empty(), Defaults::values)
+}
+
+/// The default values of one section.
+#[derive(Default)]
+struct Defaults {
+    /// Each setting's name and its value as YAML.
+    texts: Vec<(&'static str, &'static str)>,
+    values: OnceLock<Map>,
+}
+
+impl Defaults {
+    fn values(&self) -> &Map {
+        let parse =
+            |&(name, text): &(&str, &str)| Some((name.into(), yaml::parse("default", text).ok()?));
+        self.values
+            .get_or_init(|| self.texts.iter().filter_map(parse).collect())
+    }
 }
 
 /// Returns the default value of a setting, if it has a fixed one.

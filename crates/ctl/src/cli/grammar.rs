@@ -128,7 +128,11 @@ pub fn is_command(name: &str) -> bool {
 
 /// The whole command line of a program.
 pub fn command(program: Program) -> Command {
-    let command = Command::new(program.name())
+    without_subcommands(program).subcommands(subcommands(program, |_| true))
+}
+
+pub(super) fn without_subcommands(program: Program) -> Command {
+    Command::new(program.name())
         .bin_name(program.name())
         .override_usage(format!("{} [OPTIONS] COMMAND [ARGS]...", program.name()))
         .help_template(format!("{HELP}\nCommands:\n{{subcommands}}\n"))
@@ -139,20 +143,22 @@ pub fn command(program: Program) -> Command {
         .subcommand_value_name("COMMAND")
         .about("Manage a cluster of PostgreSQL servers")
         .args(configuration_options())
-        .arg(help_option());
-    command.subcommands(subcommands(program))
+        .arg(help_option())
 }
 
-/// Returns the subcommands. For `primacy`, each also accepts the [`configuration_options`].
-pub fn subcommands(program: Program) -> Vec<Command> {
+/// Returns the subcommands. Only the `wanted` ones have their options, for `primacy` including the [`configuration_options`].
+pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Command> {
     SUMMARIES
         .iter()
         .filter(|Summary(name, ..)| {
             program == Program::Primacy || ![CHECK, DRILL, STORE, TOP, WHY].contains(name)
         })
         .map(|Summary(name, usage, about)| {
-            let command = Command::new(*name)
-                .about(*about)
+            let command = Command::new(*name).about(*about);
+            if !wanted(name) {
+                return command;
+            }
+            let command = command
                 .override_usage(format!("{} {name} {usage}", program.name()))
                 .help_template(HELP)
                 .disable_help_flag(true)

@@ -12,7 +12,7 @@ use crate::Failure;
 use crate::render::Format;
 
 pub use grammar::{Program, command, configuration_options, is_command, subcommands};
-use grammar::{ROLES, usage};
+use grammar::{ROLES, usage, without_subcommands};
 use itertools::Itertools;
 
 /// A parsed command line.
@@ -37,7 +37,9 @@ pub(crate) enum Reading {
 
 /// Reads a command line, without the program's own name.
 pub(crate) fn read(program: Program, arguments: Vec<OsString>) -> Result<Reading, Failure> {
-    let mut command = command(program);
+    // Building the options of all subcommands would take a quarter of the CPU time of `list`.
+    let named = subcommands(program, |name| arguments.iter().any(|word| word == name));
+    let mut command = without_subcommands(program).subcommands(named);
     if arguments.is_empty() {
         return Ok(Reading::Help {
             text: command.render_help().to_string(),

@@ -12,7 +12,7 @@ pub fn problem_lines(problems: &[Problem]) -> Vec<String> {
         .unwrap_or_default();
     let line = |problem: &Problem| {
         let since = problem.since.map(|at| {
-            at.to_zoned(TimeZone::system())
+            at.to_zoned(local_time_zone())
                 .strftime(" since %F %H:%M")
                 .to_string()
         });
@@ -24,4 +24,15 @@ pub fn problem_lines(problems: &[Problem]) -> Vec<String> {
         )
     };
     problems.iter().map(line).collect()
+}
+
+/// Reads the zone's file directly if possible. [`TimeZone::system`] first lists all zones, which would slow `list` down by a sixth.
+fn local_time_zone() -> TimeZone {
+    if std::env::var_os("TZ").is_none()
+        && let Ok(data) = std::fs::read("/etc/localtime")
+        && let Ok(zone) = TimeZone::tzif("Local", &data)
+    {
+        return zone;
+    }
+    TimeZone::system()
 }
