@@ -679,19 +679,24 @@ impl TestCluster {
         .await
     }
 
-    /// The member that the store lists as synchronous standby.
+    /// Waits until the store lists a synchronous standby, and returns it. There is none while the leader replaces one with another.
     pub async fn synchronous_standby(&self) -> Result<usize> {
-        let document = self.agents[self.leader().await?].get("/cluster").await?;
-        let is_standby = |agent: &Agent| {
-            let members = document["members"].as_array().into_iter().flatten();
-            members
-                .into_iter()
-                .any(|member| member["name"] == *agent.name && member["role"] == "sync_standby")
-        };
-        self.agents
-            .iter()
-            .position(is_standby)
-            .with_context(|| format!("no synchronous standby in {document}"))
+        wait_until(
+            "a synchronous standby",
+            self.timing.recovery(),
+            async || {
+                let document = self.agents[self.leader().await?].get("/cluster").await?;
+                let is_standby = |agent: &Agent| {
+                    let mut members = document["members"].as_array().into_iter().flatten();
+                    members.any(|member| {
+                        member["name"] == *agent.name && member["role"] == "sync_standby"
+                    })
+                };
+                let standby = self.agents.iter().position(is_standby);
+                standby.with_context(|| format!("none in {document}"))
+            },
+        )
+        .await
     }
 
     /// Kills a majority of the store's members, without touching the leader's agent or any server.
