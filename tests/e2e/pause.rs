@@ -78,12 +78,8 @@ async fn maintenance_by_hand() -> Result<()> {
         "the server was restarted"
     );
 
-    // Only the synchronous standby can take over. Retry, because the restarted agent reports as primary only after it has adopted its
-    // lease.
-    let new = wait_until("a synchronous standby", cluster.timing.failover(), || {
-        cluster.synchronous_standby()
-    })
-    .await?;
+    // Only the synchronous standby can take over.
+    let new = cluster.synchronous_standby().await?;
     let name = cluster.agents[new].name.clone();
     cluster
         .control_ok(&["switchover", SCOPE, "--candidate", &name, "--force"])
