@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use primacy_net::SrvResolver;
+use primacy_testkit::consul::CATALOG_TIMEOUT;
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::store::Store;
 use primacy_testkit::{StoreKind, TestCluster, wait_until};
@@ -49,7 +50,7 @@ async fn wait_for(cluster: &TestCluster, role: &str, members: &[usize]) -> Resul
         .map(|member| cluster.agents[*member].postgres_port)
         .collect();
     expected.sort_unstable();
-    wait_until(&name, cluster.timing.failover(), async || {
+    wait_until(&name, CATALOG_TIMEOUT, async || {
         let deadline = Instant::now() + Duration::from_secs(3);
         let found = resolver.lookup(&name, deadline).await;
         let found = found.context("Consul's DNS does not respond")?;

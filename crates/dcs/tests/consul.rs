@@ -9,7 +9,7 @@ use primacy_config::{DcsSection, Secret};
 use primacy_dcs::conformance::{self, Fixture};
 use primacy_dcs::{Change, Condition, Consul, Credentials, Service, Store, StoreError, Write};
 use primacy_net::{Bytes, ClientOptions, HeaderMap, HeaderName, HttpClient, Method};
-use primacy_testkit::consul::ConsulCluster;
+use primacy_testkit::consul::{CATALOG_TIMEOUT, ConsulCluster};
 use primacy_testkit::relay::{self, relay};
 use primacy_testkit::{http, wait_until};
 use serde_json::{Value, json};
@@ -336,7 +336,7 @@ async fn services_are_found() {
     for role in ["replica", "primary"] {
         service.tags = vec![role.into()];
         services.register(&service, soon()).await.unwrap();
-        wait_until(role, Duration::from_secs(20), async || {
+        wait_until(role, CATALOG_TIMEOUT, async || {
             anyhow::ensure!(tags().await? == [Some(role.to_owned())]);
             Ok(())
         })
@@ -346,7 +346,7 @@ async fn services_are_found() {
     for _ in 0..2 {
         services.deregister(&service.id, soon()).await.unwrap();
     }
-    wait_until("the service to go", Duration::from_secs(20), async || {
+    wait_until("the service to go", CATALOG_TIMEOUT, async || {
         anyhow::ensure!(tags().await?.is_empty());
         Ok(())
     })

@@ -24,6 +24,12 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Maximum time for the catalog to show the state of a service.
+///
+/// A Consul agent suspends its synchronization with the servers while it registers a service. If a full synchronization is due at that
+/// moment, the agent publishes no results of checks for 15 to 30 s. Full synchronizations are frequent just after the agent starts.
+pub const CATALOG_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Three Consul servers, plus a client agent if there is no test network. Dropping the cluster removes its processes and data.
 #[derive(Debug)]
 pub struct ConsulCluster {
