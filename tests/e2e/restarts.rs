@@ -77,9 +77,20 @@ async fn restarts_and_switchovers_happen_when_they_are_due() -> Result<()> {
 /// PostgreSQL accepts some values on reload but cannot start with them. Such a value must not take any server down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_value_that_postgresql_cannot_start_with_stops_no_member() -> Result<()> {
-    let cluster = crate::cluster(StoreKind::Embedded).start().await?;
+    let mut cluster = crate::cluster(StoreKind::Embedded).start().await?;
     let writer = cluster.writer().await?;
     let leader = cluster.leader().await?;
+    // One server was started by another program, such as Patroni.
+    let adopted = cluster.others(leader)[0];
+    cluster.agents[adopted].sigkill().await?;
+    std::fs::remove_file(
+        cluster.agents[adopted]
+            .data_dir()
+            .join("primacy.working_settings"),
+    )?;
+    cluster.start_agent(adopted)?;
+    cluster.wait_healthy().await?;
+
     let body = json!({ "postgresql": { "parameters": { "shared_preload_libraries": "nosuch" } } });
     let answer = cluster.agents[leader]
         .send("PATCH", "/config", &body)
@@ -108,8 +119,18 @@ async fn a_value_that_postgresql_cannot_start_with_stops_no_member() -> Result<(
     ensure!(cluster.wait_healthy().await? == leader, "the lead moved");
 
     // Nor does a crash leave a member without its server.
+    cluster.agents[adopted].sigkill_postmaster()?;
+    cluster.wait_healthy().await?;
     cluster.agents[leader].sigkill_postmaster()?;
     writer.wait_progress(cluster.timing.failover()).await?;
+    let leader = cluster.wait_healthy().await?;
+
+    // Nor does a failover, after which the former primary needs crash recovery and a rewind.
+    wait_published(&cluster, leader).await?;
+    ensure!(cluster.wait_healthy().await? == leader, "the lead moved");
+    cluster.agents[leader].kill_node().await?;
+    cluster.wait_new_leader(leader).await?;
+    cluster.start_agent(leader)?;
     cluster.wait_healthy().await?;
     let ledger = TestCluster::collect([writer]).await?;
     cluster.finish(ledger).await

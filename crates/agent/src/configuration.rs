@@ -226,6 +226,7 @@ pub(crate) async fn apply_to_running(
     always_reload: bool,
     deadline: Instant,
 ) -> Result<PendingRestartReasons, primacy_postgres::Error> {
+    server.remember_first_working_settings(deadline).await;
     if server.write_files(None, deadline).await? || always_reload {
         server.reload(deadline).await?;
         // The postmaster reloads asynchronously and does not signal completion.

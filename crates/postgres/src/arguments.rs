@@ -14,6 +14,13 @@ pub struct RaisedParameter {
     pub configured: String,
 }
 
+impl RaisedParameter {
+    /// Returns the argument of `postgres` that sets the value in effect.
+    pub(crate) fn argument(&self) -> String {
+        format!("--{}={}", self.name, self.control)
+    }
+}
+
 /// Returns the postmaster's arguments, followed by the paths that the agent relies on. Configuration files may name other paths, but the
 /// command line takes precedence, even over `postgresql.auto.conf`.
 ///
@@ -42,7 +49,7 @@ pub(crate) fn arguments(
     for parameter in raised {
         let given = |(name, _): &(String, String)| *name == parameter.name;
         if !settings.command_line.iter().any(given) {
-            arguments.push(format!("--{}={}", parameter.name, parameter.control).into());
+            arguments.push(parameter.argument().into());
         }
     }
     let mut place = |name: &str, path: &OsStr| {

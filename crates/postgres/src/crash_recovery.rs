@@ -3,11 +3,13 @@
 use std::path::Path;
 
 use crate::command::Run;
-use crate::{Error, OperationLimit, Server, files, postmaster, read_lossy};
+use crate::{
+    CommandError, Error, OperationLimit, RaisedParameter, Server, files, read_lossy, stale_lock,
+};
 
 impl Server {
     /// Removes the signal files and runs crash recovery in single-user mode, which ends with a clean shutdown. Keeps all WAL: pg_rewind
-    /// needs it back to the last checkpoint before the divergence.
+    /// needs it back to the last checkpoint before the divergence. Like a start, it falls back to the settings of the last start.
     pub async fn crash_recovery(&self, until: OperationLimit) -> Result<(), Error> {
         self.refuse_root()?;
         if self.process(until.deadline).await?.is_alive() {
@@ -16,6 +18,26 @@ impl Server {
             ));
         }
         self.kill_leftovers(until.deadline).await?;
+        let error = match self.run_single_user(&[], &until).await {
+            Err(error @ Error::Command(CommandError::Failed { .. })) => error,
+            result => return result,
+        };
+        let older = self.changed_since_last_start(until.deadline).await;
+        if older.is_empty() {
+            return Err(error);
+        }
+        tracing::warn!(
+            "crash recovery failed, and is repeated with the settings of the last start: {error}"
+        );
+        self.run_single_user(&older, &until).await
+    }
+
+    /// Runs the single-user backend. These parameters have older values than configured.
+    async fn run_single_user(
+        &self,
+        older: &[RaisedParameter],
+        until: &OperationLimit,
+    ) -> Result<(), Error> {
         let settings = self.settings();
         let keep_wal = match self.binaries_version(until.deadline).await? {
             ..13 => "wal_keep_segments=1000000000",
@@ -29,7 +51,7 @@ impl Server {
                 }
                 Ok((
                     postmaster_options(&data_dir),
-                    postmaster::stale_pid(&data_dir),
+                    stale_lock::in_pid_file(&data_dir),
                 ))
             })
             .await?;
@@ -48,12 +70,13 @@ impl Server {
             .args(["--single", "-D"])
             .arg(&settings.data_dir)
             .args(options)
+            .args(older.iter().map(RaisedParameter::argument))
             // The configuration file may name the directory from which the data was moved.
             .arg("-c")
             .arg(format!("data_directory={}", settings.data_dir.display()))
             .args(["-c", keep_wal, "template1"])
             .c_locale()
-            .success(&until)
+            .success(until)
             .await?;
         Ok(())
     }

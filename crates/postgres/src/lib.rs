@@ -45,6 +45,7 @@ mod session;
 mod settings;
 mod slot_files;
 mod slots;
+mod stale_lock;
 mod standbys;
 mod start;
 mod stop;

@@ -127,17 +127,9 @@ pub(crate) fn current_state(last: Option<PostmasterIdentity>) -> Process {
     }
 }
 
-/// Returns the PID in `postmaster.pid` if it no longer belongs to a postmaster of this directory. Pass it as `PG_GRANDPARENT_PID`: the PID
-/// may belong to another process or to a zombie, and PostgreSQL would mistake either for a live postmaster.
-pub(crate) fn stale_pid(data_dir: &Path) -> Option<i32> {
-    let text = read_lossy(data_dir.join("postmaster.pid")).ok()?;
-    let file = parse_pid_file(&text)?;
-    matches!(identify(&file, data_dir), Ok(None)).then_some(file.pid)
-}
-
 /// Returns the process that the PID file names, if that process wrote the file. Start times prove this unless the clock was changed. The
 /// working directory and the creator of the shared memory do not depend on the clock.
-fn identify(file: &PidFile, data_dir: &Path) -> io::Result<Option<PostmasterIdentity>> {
+pub(crate) fn identify(file: &PidFile, data_dir: &Path) -> io::Result<Option<PostmasterIdentity>> {
     let (pid, own) = (file.pid, std::process::id() as i32);
     let Some(start_ticks) = start_ticks(pid) else {
         return Ok(None);

@@ -127,6 +127,7 @@ impl Server {
             )));
         }
         let changed_modes = changed_modes?.changed;
+        self.load_working_settings(until.deadline).await;
         self.keep_unarchived_wal(&until).await?;
         self.archive_before_rewind(&source.conninfo, &until).await;
         if let Err(error) = self.mark_begun(Unfinished::Rewind, until.deadline).await {

@@ -14,6 +14,7 @@ use crate::listening::{self, ActiveListenSettings};
 use crate::postmaster::ListenAddresses;
 use crate::server_log::StartLog;
 use crate::settings::{LoginRole, Settings};
+use crate::working_settings::WorkingSettings;
 use crate::{Error, postmaster};
 
 /// Maximum concurrent disk operations. A hung disk blocks at most this many threads; further operations fail at their deadline.
@@ -69,6 +70,8 @@ pub(crate) struct Memory {
     pub(crate) start_log: Option<(PostmasterIdentity, StartLog)>,
     /// The postmaster whose settings are in the file of working settings.
     pub(crate) remembered: Option<PostmasterIdentity>,
+    /// The content of that file. It outlasts a rewind or a new copy of the data directory.
+    pub(crate) working_settings: Option<WorkingSettings>,
     /// A postmaster that is older than the installed programs: its release, and theirs.
     pub(crate) update: Option<(PostmasterIdentity, (String, String))>,
     /// When WAL files were last lost for the archive, and their names.

@@ -448,10 +448,13 @@ impl Server {
         let arguments = arguments(&settings, raised, bootstrap);
         let data_dir = settings.data_dir.clone();
         let file = settings.server_log.clone();
-        let (stale, log, stderr) = self
+        let older_port = listens_with(raised).and_then(|listens| listens.port);
+        let stale = self
+            .stale_pid(older_port.unwrap_or(settings.port), deadline)
+            .await?;
+        let (log, stderr) = self
             .disk("opening PostgreSQL's log", deadline, move || {
-                let (log, stderr) = StartLog::open(&data_dir, file.as_deref())?;
-                Ok((postmaster::stale_pid(&data_dir), log, stderr))
+                StartLog::open(&data_dir, file.as_deref())
             })
             .await?;
 

@@ -24,6 +24,7 @@ impl Server {
     pub async fn wipe_data_directory(&self, deadline: Instant) -> Result<(), Error> {
         self.memory(|memory| memory.recovery = None);
         self.close_session(deadline).await;
+        self.load_working_settings(deadline).await;
         let (last, places) = self.memory(|memory| (memory.postmaster, memory.places.clone()));
         self.in_data_dir("removing the data directory", deadline, move |data_dir| {
             refuse_while_used(data_dir, last)?;

@@ -29,8 +29,8 @@ pub(crate) fn set_start_error(error: Option<String>) {
     *START_ERROR.lock() = error;
 }
 
-#[derive(Debug, Deserialize, Serialize)]
-struct WorkingSettings {
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct WorkingSettings {
     format: u32,
     /// A copy of the data directory contains the file of another member.
     member: String,
@@ -58,6 +58,15 @@ impl Server {
             Err(error) => tracing::warn!(
                 "the settings with which PostgreSQL runs could not be remembered, so it cannot fall back to them: {error}"
             ),
+        }
+    }
+
+    /// Remembers the settings of a server that this agent has adopted, or that did not respond just after its start. Existing settings stay:
+    /// since the start, a reload may have set TLS parameters that do not work.
+    pub async fn remember_first_working_settings(&self, deadline: Instant) {
+        let is_bootstrapping = self.memory(|memory| memory.bootstrap.is_some());
+        if !is_bootstrapping && self.load_working_settings(deadline).await.is_none() {
+            self.remember_working_settings(deadline).await;
         }
     }
 
@@ -92,9 +101,9 @@ impl Server {
         self.keep_file(FILE, text, deadline).await
     }
 
-    /// Returns the parameters that have changed since the last successful start, with their values at that time. None, if
-    /// there was no such start, or if PostgreSQL cannot read its files: older values would not help.
-    pub(crate) async fn changed_since_last_start(&self, deadline: Instant) -> Vec<RaisedParameter> {
+    /// Returns this member's settings of the last start, and keeps them in memory. Call it before pg_rewind or a new copy replaces the file
+    /// with that of another member.
+    pub(crate) async fn load_working_settings(&self, deadline: Instant) -> Option<WorkingSettings> {
         let settings = self.settings();
         let data_dir = settings.data_dir.clone();
         let read = self.disk(
@@ -103,7 +112,18 @@ impl Server {
             move || Ok(read(&data_dir)),
         );
         let working = read.await.ok().flatten();
-        let Some(working) = working.filter(|working| working.member == settings.name) else {
+        let own = working.filter(|working| working.member == settings.name);
+        self.memory(|memory| {
+            memory.working_settings = own.or(memory.working_settings.take());
+            memory.working_settings.clone()
+        })
+    }
+
+    /// Returns the parameters that have changed since the last successful start, with their values at that time. None, if
+    /// there was no such start, or if PostgreSQL cannot read its files: older values would not help.
+    pub(crate) async fn changed_since_last_start(&self, deadline: Instant) -> Vec<RaisedParameter> {
+        let settings = self.settings();
+        let Some(working) = self.load_working_settings(deadline).await else {
             return Vec::new();
         };
         let mut changed = Vec::new();

@@ -8,7 +8,7 @@ use nix::unistd::Pid;
 use primacy_model::{ControlState, DataDirectory, Process, Readiness, Timeline};
 use primacy_postgres::{
     Error, LocalAddress, ObserveOptions, Server, Settings, StartRequest, StartedState, StopEvent,
-    StopMode, StopRequest, Stopped, WalMarker, postmaster_death, relay_server_log,
+    StopMode, StopRequest, Stopped, WalMarker, kill_now, postmaster_death, relay_server_log,
     relay_server_log_by, start_error,
 };
 use tokio::sync::mpsc;
@@ -585,6 +585,59 @@ server_test!(
         assert_eq!(start_error(), None);
     }
 );
+
+server_test!(
+    life,
+    a_killed_postmaster_that_is_not_reaped_blocks_no_start,
+    {
+        // Killed postmasters stay zombies, as in a container whose first process reaps no orphans.
+        nix::sys::prctl::set_child_subreaper(true).unwrap();
+        let scratch = Scratch::new();
+        let node = scratch.primary("pg1").await;
+        let crash = async || {
+            let postmaster = node.observe().await.process.postmaster().unwrap();
+            kill_now(postmaster).unwrap();
+            postmaster_death(postmaster).await;
+        };
+        crash().await;
+        node.start(None).await;
+
+        // Crash recovery removes `postmaster.pid`, but not the lock file of the socket.
+        crash().await;
+        node.server.crash_recovery(until()).await.unwrap();
+        node.start(None).await;
+
+        // So does a start that fails before the fallback.
+        node.server.remember_working_settings(soon()).await;
+        node.sql("ALTER SYSTEM SET shared_preload_libraries = 'nosuch'");
+        crash().await;
+        assert_eq!(node.start(None).await.state, StartedState::Ready);
+    }
+);
+
+server_test!(life, the_socket_of_another_server_is_not_taken, {
+    let scratch = Scratch::new();
+    let owner = scratch.primary("pg1").await;
+    let node = scratch.node("pg2");
+    node.server.initdb(&[], until()).await.unwrap();
+    let mut settings = (*node.server.settings()).clone();
+    settings.port = owner.server.settings().port;
+    settings.command_line = vec![
+        ("port".into(), settings.port.to_string()),
+        ("listen_addresses".into(), String::new()),
+    ];
+    // The readiness check must not reach the other server.
+    settings.local = LocalAddress::Unix(scratch.path("nowhere"));
+    node.server.replace_settings(settings);
+    match node.server.start(StartRequest::default()).await {
+        Err(Error::Exited { detail }) => assert!(detail.contains("lock file"), "{detail}"),
+        other => panic!("{other:?}"),
+    }
+    assert_eq!(
+        owner.sql("SHOW data_directory"),
+        owner.data_dir.display().to_string()
+    );
+});
 
 server_test!(
     life,

@@ -26,6 +26,47 @@ async fn crashed_and_succeeded(scratch: &Scratch) -> (Node, Node) {
     (old, new)
 }
 
+server_test!(
+    rewinding,
+    a_value_that_postgresql_cannot_start_with_does_not_prevent_the_return,
+    {
+        let scratch = Scratch::new();
+        let (old, new) = crashed_and_succeeded(&scratch).await;
+        let mut settings = (*old.server.settings()).clone();
+        let name = "shared_preload_libraries";
+        settings.parameters.insert(name.into(), "nosuch".into());
+        let restart_agent = || Node {
+            server: Server::new(settings.clone()),
+            data_dir: old.data_dir.clone(),
+        };
+
+        let rewound = restart_agent();
+        rewound.server.write_files(None, soon()).await.unwrap();
+        let source = RewindSource {
+            conninfo: new.conninfo(),
+            checkpoint_confirmed: true,
+        };
+        let outcome = rewound.server.rewind(&source, until()).await.unwrap();
+        assert_eq!(outcome, RewindOutcome::Rewound);
+        assert_eq!(rewound.start(Some(&new)).await.raised[0].name, name);
+        rewound.server.remember_working_settings(soon()).await;
+        rewound.stop(StopMode::Fast).await;
+
+        let copied = restart_agent();
+        copied.server.wipe_data_directory(soon()).await.unwrap();
+        let request = ReplicaRequest {
+            source: Some(new.conninfo()),
+            ..ReplicaRequest::default()
+        };
+        copied
+            .server
+            .create_replica(request, until())
+            .await
+            .unwrap();
+        assert_eq!(copied.start(Some(&new)).await.raised[0].name, name);
+    }
+);
+
 server_test!(rewinding, an_old_primary_that_ran_on_is_rewound, {
     let scratch = Scratch::new();
     let old = scratch.primary("pg1").await;
