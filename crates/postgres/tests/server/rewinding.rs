@@ -40,8 +40,12 @@ server_test!(
             data_dir: old.data_dir.clone(),
         };
 
+        // Each step has a new agent, so that it cannot rely on the settings that an earlier step has read.
+        let recovered = restart_agent();
+        recovered.server.write_files(None, soon()).await.unwrap();
+        recovered.server.crash_recovery(until()).await.unwrap();
+
         let rewound = restart_agent();
-        rewound.server.write_files(None, soon()).await.unwrap();
         let source = RewindSource {
             conninfo: new.conninfo(),
             checkpoint_confirmed: true,
