@@ -21,6 +21,7 @@ macro_rules! on_both_stores {
     };
 }
 
+mod archive;
 mod auxiliary;
 mod bad_input;
 mod bootstrap;
@@ -54,11 +55,13 @@ mod mixed_matrix;
 mod mixed_pause;
 mod mixed_schedule;
 mod mixed_tags;
+mod opening;
 mod packaging;
 mod parameters;
 mod partition;
 mod pause;
 mod problems;
+mod procedures;
 mod promotion;
 mod quorum_change;
 mod quorum_loss;

@@ -6,7 +6,7 @@ use itertools::Itertools;
 use primacy_ha::citus::CitusEvent;
 use primacy_ha::{
     DemotionMode, Job, JobProgress, JobReport, Lease, LogicalSlot, PROMOTION_WAKE_INTERVAL, Source,
-    StopMode, StopReason, Upstream, ends_promotion_blockers,
+    StartOptions, StopMode, StopReason, Upstream, ends_promotion_blockers,
 };
 use primacy_model::{ControlData, ControlState, CustomBootstrap, Lsn, PendingRestart, chain};
 use primacy_postgres as postgres;
@@ -50,6 +50,7 @@ const WAKE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct JobContext {
     /// A promotion may give up on an archive that does not respond.
     pub(crate) may_skip_archive: bool,
+    pub(crate) start_options: StartOptions,
     pub(crate) server: Server,
     pub(crate) cancel: CancellationToken,
     pub(crate) progress: mpsc::UnboundedSender<JobProgress>,
@@ -130,6 +131,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
             let has_diverged = match server.check_divergence(&primary, deadline).await {
                 Divergence::Diverged => Some(true),
                 Divergence::Same => Some(false),
+                Divergence::SameToEnd => return Ok(JobReport::SameToEnd),
                 Divergence::Undecided => None,
             };
             let deadline = within(COMPARISON_TIMEOUT);
@@ -199,16 +201,6 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
                 // Not fatal: the other site may have received the segment by streaming.
                 tracing::error!(
                     "the segment of the shutdown checkpoint could not be archived: {}",
-                    chain(&error)
-                );
-            }
-            // After a demotion, the agent itself starts the server as a standby.
-            let deadline = within(context.retry_timeout);
-            if *reason == StopReason::Shutdown
-                && let Err(error) = server.leave_read_only(deadline).await
-            {
-                tracing::warn!(
-                    "if PostgreSQL is started without its agent, it accepts writes: {}",
                     chain(&error)
                 );
             }
@@ -283,9 +275,13 @@ async fn create_replica(
 
 async fn start(
     context: &JobContext,
-    recovery: Option<RecoveryTarget>,
+    mut recovery: Option<RecoveryTarget>,
     timeout: Option<Duration>,
 ) -> Result<Started, postgres::Error> {
+    let options = context.start_options;
+    if options.skips_archive {
+        recovery = recovery.map(without_archive);
+    }
     let left = context
         .server
         .kill_leftovers(within(context.retry_timeout))
@@ -296,6 +292,8 @@ async fn start(
     let (sender, mut spawned) = mpsc::unbounded_channel();
     let request = StartRequest {
         recovery,
+        leader_timeline: options.leader_timeline,
+        keeps_restore: options.keeps_restore,
         timeout,
         cancel: context.cancel.clone(),
         spawned: Some(sender),
@@ -410,8 +408,12 @@ async fn promote(context: &JobContext, job: &Job) -> Result<JobReport, postgres:
     if context.cancel.is_cancelled() {
         return Ok(JobReport::Cancelled);
     }
-    let by = within(RESUME_TIMEOUT);
-    match server.resume_paused_replay(by).await {
+    let resumed = match context.start_options.keeps_restore {
+        // Resuming would promote a restore before the lease is checked. The promotion itself ends that pause.
+        true => Ok(false),
+        false => server.resume_paused_replay(within(RESUME_TIMEOUT)).await,
+    };
+    match resumed {
         Ok(true) => tracing::warn!("replay was paused: resumed it for the promotion"),
         Ok(false) => {}
         // The promotion can still succeed.
@@ -459,12 +461,15 @@ async fn restart_without_archive(
         events: None,
     };
     context.server.stop(request).await?;
-    let mut target = context.recovery_target(&Upstream::Nobody);
-    target
-        .settings
-        .insert("restore_command".into(), String::new());
+    let target = without_archive(context.recovery_target(&Upstream::Nobody));
     start(context, Some(target), Some(context.retry_timeout)).await?;
     Ok(JobReport::Cancelled)
+}
+
+fn without_archive(mut target: RecoveryTarget) -> RecoveryTarget {
+    let settings = &mut target.settings;
+    settings.insert("restore_command".into(), String::new());
+    target
 }
 
 /// Wakes PostgreSQL, and ends what blocks the promotion, until it has ended or the leader lock is lost.
@@ -532,6 +537,7 @@ mod tests {
         let context = JobContext {
             is_optional: false,
             may_skip_archive: false,
+            start_options: StartOptions::default(),
             server: Server::new(settings),
             cancel: CancellationToken::new(),
             progress,

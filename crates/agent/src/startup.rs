@@ -200,7 +200,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     );
     tokio::spawn(server.clone().archive_kept_wal_forever());
     tokio::spawn(monitor.run(check_queue));
-    let (stopped, last_status) = (server.clone(), published.subscribe());
+    let last_status = published.subscribe();
     let parts = Parts {
         machine,
         store,
@@ -223,15 +223,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let (mut shell, events) = Shell::new(parts);
     shell.serve(api);
     let (exit, logging) = shell.run(events, request_queue, signals).await;
-    // An unfinished demotion may already have stopped the server. Skip this in a pause, where the operator decides, and after a failure,
-    // because the agent may not manage this cluster at all.
     let is_paused = last_status.borrow().global.pause;
-    if exit.code == 0
-        && !is_paused
-        && let Err(error) = stopped.leave_read_only(within(CHECK_TIMEOUT)).await
-    {
-        tracing::warn!("if PostgreSQL is started without its agent, it may accept writes: {error}");
-    }
     if let DcsSection::Raft(section) = &config.dcs {
         problems::warn_of_lost_majority(section, is_paused).await;
     }

@@ -19,6 +19,7 @@ pub(crate) struct StepContext {
     pub(crate) server: Server,
     pub(crate) name: MemberName,
     pub(crate) loop_wait: Duration,
+    pub(crate) retry_timeout: Duration,
     pub(crate) recovery: RecoveryContext,
     pub(crate) keep_timelines: usize,
     pub(crate) in_recovery: bool,
@@ -43,8 +44,13 @@ pub(crate) async fn perform(
         LocalStep::ForgetBootstrap => {
             from_server(context.server.mark_bootstrap_finished(deadline).await)
         }
-        // A reload interrupts PostgreSQL's wait between two connection attempts.
-        LocalStep::Reconnect => from_server(context.server.reload(deadline).await),
+        LocalStep::Reconnect => from_server(
+            context
+                .server
+                .reconnect(context.retry_timeout, deadline)
+                .await,
+        ),
+        LocalStep::LeaveReadOnly => from_server(context.server.leave_read_only(deadline).await),
         LocalStep::ResumeReplay => from_server(context.server.resume_replay(deadline).await),
         LocalStep::AbandonBootstrap => from_server(abandon(&context.server, deadline).await),
         LocalStep::ActivateWatchdog { timeout } => {
@@ -223,6 +229,7 @@ mod tests {
             server: Server::new(Settings::new("pg1", "demo", directory.path())),
             name,
             loop_wait: SOON,
+            retry_timeout: SOON,
             recovery: RecoveryContext {
                 member: "pg1".into(),
                 use_slots: true,

@@ -2,7 +2,7 @@
 
 use primacy_model::Process;
 
-use crate::decision::{Decision, Step};
+use crate::decision::{Decision, Exit, Step};
 use crate::leader::{demotion, repair};
 use crate::lease::state::Lease;
 use crate::lease::{lost_lease, promotion_without_lock, unreachable_store};
@@ -12,9 +12,9 @@ use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::seal::{rules as seal, two_writes};
 use crate::server::data::{data_directory, system_identifier};
-use crate::server::{failed_start, hang, in_flight, process_absent, starting};
+use crate::server::{failed_start, hang, in_flight, process_absent, read_only, starting};
 use crate::situation::{Situation, StoreView};
-use crate::{bootstrap, failsafe, follow, leader, operation, race};
+use crate::{bootstrap, failsafe, follow, leader, operation, promotion, race};
 
 /// Returns the next step and its reasons.
 pub fn decide(situation: &Situation<'_>) -> Decision {
@@ -33,7 +33,13 @@ pub fn decide(situation: &Situation<'_>) -> Decision {
 
 fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
     if let Some(shutdown) = &s.memory.shutdown {
-        return shutdown::decide(s, shutdown, why);
+        return Ok(match shutdown::decide(s, shutdown, why)? {
+            // After a failure, the agent may not manage this cluster at all.
+            exit @ Step::Exit(Exit { code: 0, .. }) => {
+                read_only::before_exit(s, why).unwrap_or(exit)
+            }
+            step => step,
+        });
     }
     let cluster = match s.store {
         StoreView::Seen(cluster) => cluster,
@@ -120,6 +126,9 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
         && !s.is_primary()
         && let Some(step) = seal::decide(s, cluster, why)
     {
+        return Ok(step);
+    }
+    if owner && let Some(step) = promotion::give_up(s, cluster, why)? {
         return Ok(step);
     }
     let step = if !s.server.process.is_alive() {

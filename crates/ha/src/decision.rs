@@ -111,8 +111,10 @@ pub enum LocalStep {
     ChangeSlots(Vec<SlotChange>),
     /// Change the upstream of the running standby.
     Follow(Upstream),
-    /// Have the standby connect to its upstream now.
+    /// Have the standby connect to its upstream now, and end an attempt that has taken `retry_timeout`.
     Reconnect,
+    /// Make the next start of the stopped primary read-only, unless an agent performs it.
+    LeaveReadOnly,
     /// Resume a replay that PostgreSQL paused.
     ResumeReplay,
     /// Open the watchdog device, with this timeout.

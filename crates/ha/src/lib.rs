@@ -64,7 +64,7 @@ pub use seal::{
     Contact, FollowedLeader, Pulse, Seal, SealAnswers, SealCounts, SealProgress, SealReport,
     SealRequest, Silence, SilentStandby, StandbyWatch, TakeOver,
 };
-pub use server::state::{JobInFlight, StartProgress};
+pub use server::state::{JobInFlight, StartOptions, StartProgress};
 pub use situation::{Local, Memory, Situation, StoreView};
 pub use slots::state::SlotsProgress;
 pub use slots::{LogicalSlot, LogicalSlotChange, SlotChange, shares_slot, unknown_slots};

@@ -418,6 +418,11 @@ rules! {
         reason: "The device must reset a frozen host before another member leads.",
         remedy: "None.",
     }
+    LeaderPromotionFailed = "leader.promotion-failed" {
+        condition: "A replica gives up the leader lock if its promotion has failed three times and another member can lead.",
+        reason: "The cause may be on this host only.",
+        remedy: "Correct what PostgreSQL's log names.",
+    }
     LeaderPrePromoteFailed = "leader.pre-promote-failed" {
         condition: "A replica gives up the leader lock for one `ttl` if its `pre_promote` script fails.",
         reason: "The script forbids the promotion, and another member gets the opportunity to lead.",
@@ -476,9 +481,16 @@ rules! {
         remedy: "None: the member compares its WAL with the new leader's and follows it.",
     }
     FollowReconnect = "follow.reconnect" {
-        condition: "A standby without a connection to its upstream connects again as soon as the upstream runs.",
-        reason: "PostgreSQL alone would wait for `wal_retrieve_retry_interval`, and commits would wait for the standby.",
+        condition: "A standby without a connection to its upstream connects again as soon as the upstream runs. A login that \
+                    takes `retry_timeout` is ended first.",
+        reason: "PostgreSQL alone would wait for `wal_retrieve_retry_interval`, or two hours for a host that was reset. Commits would \
+                 wait for the standby.",
         remedy: "If the connection fails each time, PostgreSQL's log on the standby contains the reason.",
+    }
+    FollowOpening = "follow.opening" {
+        condition: "A standby that accepts no connections yet is compared with the leader by its files, and gets its upstream.",
+        reason: "It may need WAL first: the end of a base backup, or of a transaction with more than 64 subtransactions.",
+        remedy: "If this lasts, end such a transaction on the primary. PostgreSQL's log on the standby shows what it waits for.",
     }
     FollowUpstream = "follow.upstream" {
         condition: "A standby streams from the leader, or from the member in its `replicatefrom` tag.",
@@ -487,7 +499,8 @@ rules! {
     }
     FollowRestart = "follow.restart" {
         condition: "A standby restarts if PostgreSQL cannot change its upstream while it runs.",
-        reason: "PostgreSQL 12 reads `primary_conninfo`, and PostgreSQL 13 `restore_command`, only when it starts.",
+        reason: "PostgreSQL 12 reads `primary_conninfo`, and PostgreSQL 13 `restore_command`, only when it starts. So does every \
+                 version with the fixed timeline that avoids a foreign one in the archive.",
         remedy: "None.",
     }
     FollowResumeReplay = "follow.resume-replay" {
@@ -601,6 +614,12 @@ rules! {
         condition: "If PostgreSQL does not start, a leader releases the lock, and the start is repeated after `loop_wait`.",
         reason: "Another member gets the opportunity to lead.",
         remedy: "The PostgreSQL log states why the server does not start.",
+    }
+    StartWithoutArchive = "start.without-archive" {
+        condition: "If PostgreSQL exits during a failover, it is started without `restore_command`: at once if it has streamed the \
+                    leader's WAL, or else after two promotions.",
+        reason: "A damaged file in the archive, or a command that exits with more than 125, ends PostgreSQL in every attempt.",
+        remedy: "PostgreSQL's log names the file or the command. Repair the archive, or make a new base backup.",
     }
     StartLockLost = "start.lock-lost" {
         condition: "The start or the promotion of a primary is cancelled if the leader lock is lost.",
@@ -871,6 +890,11 @@ rules! {
         reason: "Nothing would supervise the server.",
         remedy: "To keep PostgreSQL running, run `primacy pause` before.",
     }
+    AgentReadOnly = "agent.read-only" {
+        condition: "An agent that stops a primary leaves `standby.signal` if another member may lead.",
+        reason: "A start by `pg_ctl`, or by a service of the distribution, would create a second primary.",
+        remedy: "To use the server without its agent, as `pg_upgrade` does, delete the file while the server is stopped.",
+    }
     AgentStopFailed = "agent.stop-failed" {
         condition: "If PostgreSQL cannot be stopped when an agent shuts down, the leader key is left to expire.",
         reason: "The server may still accept writes, so no other member may lead yet.",
@@ -880,6 +904,17 @@ rules! {
         condition: "A new primary completes `/history` with its timeline.",
         reason: "Former primaries recognize by it that the cluster has moved on.",
         remedy: "None.",
+    }
+
+    RestoreKept = "restore.kept" {
+        condition: "Data with `recovery.signal` and a recovery target pauses at the target, and is promoted there if it wins the race.",
+        reason: "A standby would replay the changes that the restore is meant to undo.",
+        remedy: "If the store still has the keys from before the restore, run `primacy failover --candidate MEMBER`.",
+    }
+    RestoreFollows = "restore.follows" {
+        condition: "A restore becomes a replica if another member leads and the cluster is not paused.",
+        reason: "Tools restore replicas in the same way.",
+        remedy: "To return the cluster to the target, stop all other members before you start this one.",
     }
 
     NewStoreStandby = "new-store.standby" {

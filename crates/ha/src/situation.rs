@@ -3,8 +3,8 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use primacy_config::{GlobalConfig, SynchronousMode, Watchdog};
 use primacy_model::{
-    Cluster, Member, MemberName, Observation, PendingRestart, Role, ScheduledRestart, State, Tags,
-    TakeoverMethod, Timeline, WalStatus,
+    Cluster, Member, MemberName, Observation, PendingRestart, Process, Readiness, Role,
+    ScheduledRestart, State, Tags, TakeoverMethod, Timeline, WalStatus,
 };
 
 use crate::bootstrap::state::BootstrapPhase;
@@ -189,6 +189,13 @@ impl Memory {
         is_requested && !server.wal.as_ref().is_some_and(WalStatus::is_primary)
     }
 
+    pub(crate) fn is_closed_standby(&self, server: &Observation) -> bool {
+        matches!(server.process, Process::Running(_))
+            && server.readiness == Readiness::Rejecting
+            && server.recovery_signal
+            && !self.role.accepts_writes()
+    }
+
     /// Returns why this member may not be a candidate, regardless of its WAL position. An operator's choice overrides this, because the
     /// member may have the last copy of the data.
     pub(crate) fn disqualification(&self) -> Option<(Rule, String)> {
@@ -205,8 +212,12 @@ impl Memory {
     /// Why the rows of this server may differ from the leader's.
     pub fn may_have_diverged(&self) -> Option<(Rule, String)> {
         if let Some((timeline, at)) = self.divergence.left_history {
-            let text =
+            let mut text =
                 format!("the cluster left timeline {timeline} at {at}, but my WAL continues on it");
+            if timeline == Timeline(1) && self.divergence.former_primary {
+                text +=
+                    " (if pg_upgrade has created this data, choose it with `failover --candidate`)";
+            }
             return Some((Rule::RaceDiverged, text));
         }
         if let Some(name) = &self.divergence.superseded_by {
@@ -246,6 +257,11 @@ impl<'a> Situation<'a> {
             Some(wal) => wal.is_primary(),
             None => self.server.process.is_alive() && self.memory.role.accepts_writes(),
         }
+    }
+
+    /// Returns whether the server is a standby that runs and accepts no connections. It may need WAL from its upstream first.
+    pub(crate) fn is_closed_standby(&self) -> bool {
+        self.memory.is_closed_standby(self.server)
     }
 
     /// Returns whether the server may still become a primary, because it is unresponsive or being promoted. The lock must then be kept

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::{
-    FailoverRequest, History, Lsn, Member, MemberName, Problem, Status, SyncState,
+    FailoverRequest, History, HistoryEntry, Lsn, Member, MemberName, Problem, Status, SyncState,
     SystemIdentifier, Timeline,
 };
 
@@ -134,16 +134,33 @@ impl Cluster {
         timeline: Option<Timeline>,
         position: Lsn,
     ) -> Option<(Timeline, Lsn)> {
-        let entries = &self.history.as_ref()?.entries;
-        let left = entries
+        let left = self
+            .own_history()
             .iter()
             .find(|entry| Some(entry.timeline) == timeline)?;
         (left.switch_lsn < position).then_some((left.timeline, left.switch_lsn))
     }
 
-    /// The cluster's timeline by its history; `None` when the history is unknown.
+    /// Returns the cluster's timeline by its history, or `None` if the history is unknown or may describe other data. An operator deletes
+    /// `/initialize` to admit other data.
     pub fn timeline(&self) -> Option<Timeline> {
-        self.history.as_ref().map(History::cluster_timeline)
+        let history = self.history.as_ref()?;
+        let is_own = history.entries.is_empty() || !self.own_history().is_empty();
+        (is_own && self.initialize != Initialize::Absent).then(|| history.cluster_timeline())
+    }
+
+    /// Returns the entries of `/history` without those that are older than the data. `pg_upgrade` and `initdb` begin at timeline 1 again,
+    /// and Patroni's procedures leave the key in place.
+    pub fn own_history(&self) -> &[HistoryEntry] {
+        let entries = self.history.as_ref().map_or(&[][..], |it| &it.entries);
+        let identifier = self.initialize.system_identifier();
+        let created_at = identifier.and_then(SystemIdentifier::created_at);
+        let is_older = |entry: &HistoryEntry| {
+            let time = entry.timestamp.as_ref().and_then(|it| it.parse().ok());
+            time.is_some() && time < created_at
+        };
+        let foreign = entries.iter().rposition(is_older);
+        &entries[foreign.map_or(0, |last| last + 1)..]
     }
 }
 
@@ -169,6 +186,31 @@ mod tests {
             Cluster::default().left_timeline_before(Some(Timeline(1)), Lsn(9)),
             None
         );
+    }
+
+    #[test]
+    fn history_from_before_the_data_does_not_count() {
+        // The data was created on 2026-11-20.
+        let cluster = |first: &str, second: &str| Cluster {
+            initialize: Initialize::parse("7710395762296189624"),
+            history: History::from_json(&format!(
+                r#"[[1,100,"r"],[2,200,"r","{first}T08:00:00.000000+01:00","a"],[3,300,"r","{second}T08:00:00+00:00","b"]]"#
+            )),
+            ..Cluster::default()
+        };
+        let verdict = |cluster: Cluster| {
+            let left = cluster.left_timeline_before(Some(Timeline(1)), Lsn(900));
+            (left.is_some(), cluster.timeline())
+        };
+        let own = cluster("2026-11-22", "2026-11-23");
+        assert_eq!(verdict(own.clone()), (true, Some(Timeline(4))));
+        assert_eq!(verdict(cluster("2026-11-01", "2026-11-02")), (false, None));
+        assert_eq!(
+            verdict(cluster("2026-11-01", "2026-11-23")),
+            (false, Some(Timeline(4)))
+        );
+        let initialize = Initialize::Absent;
+        assert_eq!(verdict(Cluster { initialize, ..own }), (true, None));
     }
 
     #[test]

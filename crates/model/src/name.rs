@@ -150,6 +150,12 @@ impl SystemIdentifier {
         valid.then(|| SystemIdentifier(text.to_owned()))
     }
 
+    /// Returns when `initdb` created the data. PostgreSQL stores that second in the upper half of the identifier.
+    pub fn created_at(&self) -> Option<jiff::Timestamp> {
+        let seconds = self.0.parse::<u64>().ok()? >> 32;
+        jiff::Timestamp::from_second(seconds.try_into().ok()?).ok()
+    }
+
     pub fn as_str(&self) -> &str {
         &self.0
     }

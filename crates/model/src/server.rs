@@ -21,6 +21,8 @@ pub struct Observation {
     pub control: Option<ControlData>,
     /// `standby.signal` or `recovery.signal` exists, so the server would start in recovery.
     pub recovery_signal: bool,
+    /// The data is a point-in-time restore: it has `recovery.signal` and a recovery target.
+    pub restore: bool,
     /// `backup_label` is there: a base backup that has not reached consistency.
     pub backup_label: bool,
     /// An agent started a bootstrap in this directory and has not marked it as finished.
@@ -135,6 +137,8 @@ pub struct WalStatus {
     pub receiver: Option<WalReceiver>,
     /// Recovery without a walreceiver: the timeline that is replayed.
     pub replay_timeline: Option<Timeline>,
+    /// Recovery: `recovery_target_timeline`, if it is a number. The server cannot follow a later timeline without a restart.
+    pub fixed_timeline: Option<Timeline>,
     /// `restore_command` is set.
     pub restore_command: bool,
     pub synchronous_commit: String,

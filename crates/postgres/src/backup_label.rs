@@ -5,6 +5,11 @@
 
 use std::path::Path;
 
+use primacy_model::Timeline;
+
+use crate::divergence::LocalPosition;
+use crate::read_lossy;
+
 /// Returns whether the directory contains a base backup. Before version 15, a primary has the same file during an exclusive backup of itself,
 /// and keeps it if it crashes. Unlike a restored copy, it also has its `postmaster.pid`.
 pub(crate) fn is_backup(data_dir: &Path) -> bool {
@@ -44,4 +49,17 @@ mod tests {
             );
         }
     }
+}
+
+/// Returns where the recovery of a base backup begins, from the line `START WAL LOCATION: 0/2000028 (file 000000010000000000000002)`.
+pub(crate) fn start_of_backup(data_dir: &Path) -> Option<LocalPosition> {
+    let label = read_lossy(data_dir.join("backup_label")).ok()?;
+    let (lsn, file) = label
+        .strip_prefix("START WAL LOCATION: ")?
+        .split_once(" (file ")?;
+    is_backup(data_dir).then_some(LocalPosition {
+        timeline: Timeline(u32::from_str_radix(file.get(..8)?, 16).ok()?),
+        lsn: lsn.parse().ok()?,
+        in_recovery: true,
+    })
 }

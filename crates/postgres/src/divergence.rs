@@ -1,16 +1,23 @@
 //! Finds out whether the local WAL is part of a primary's history.
 
-use primacy_model::{ControlState, Lsn, Process, Timeline};
+use std::path::Path;
+use std::time::Duration;
+
+use primacy_model::{ControlState, Lsn, PostmasterIdentity, Process, Readiness, Timeline};
 use tokio::time::Instant;
 
+use crate::backup_label::start_of_backup;
 use crate::connection::Connection;
 use crate::conninfo::Conninfo;
 use crate::history::{HistoryLine, parse_history};
+use crate::session::readiness;
 use crate::walsender_client::WalsenderClient;
 use crate::{Error, Server};
 
 /// The timeline that initdb creates. It has no history file.
 const FIRST_TIMELINE: Timeline = Timeline(1);
+/// Maximum time to read the WAL that a standby has not replayed. It covers about a gigabyte, and a later attempt has less left to read.
+const WAL_READ_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Where this server's WAL ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,8 +34,10 @@ pub struct LocalPosition {
 pub enum Divergence {
     /// The server must be rewound or reinitialized.
     Diverged,
-    /// The server can follow the primary.
+    /// The server can follow the primary. A stopped standby may have more WAL than was compared.
     Same,
+    /// All WAL in the files of a standby that accepts no connections is the primary's.
+    SameToEnd,
     /// Unknown at present; retry later.
     Undecided,
 }
@@ -197,16 +206,70 @@ impl Server {
 
     /// Compares this server with a primary.
     pub async fn check_divergence(&self, primary: &Conninfo, deadline: Instant) -> Divergence {
-        let Some(local) = self.local_position(deadline).await else {
-            return Divergence::Undecided;
-        };
-        match self.compare(local, primary, deadline).await {
-            Ok(divergence) => divergence,
-            Err(error) => {
-                tracing::warn!("cannot compare timelines: {error}");
-                Divergence::Undecided
+        let compared = async {
+            let postmaster = self.process(deadline).await?.postmaster();
+            if postmaster.is_none()
+                || readiness(&self.settings(), deadline).await != Readiness::Accepting
+            {
+                return self.compare_files(postmaster, primary, deadline).await;
             }
+            match self.local_position(deadline).await {
+                Some(local) => self.compare(local, primary, deadline).await,
+                None => Ok(Divergence::Undecided),
+            }
+        };
+        compared.await.unwrap_or_else(|error| {
+            tracing::warn!("cannot compare timelines: {error}");
+            Divergence::Undecided
+        })
+    }
+
+    /// Compares a server that is stopped, or that runs and accepts no connections. Such a standby may need WAL from the primary before
+    /// it accepts any.
+    async fn compare_files(
+        &self,
+        postmaster: Option<PostmasterIdentity>,
+        primary: &Conninfo,
+        deadline: Instant,
+    ) -> Result<Divergence, Error> {
+        if postmaster.is_some_and(|postmaster| self.receives_wal(postmaster)) {
+            return Ok(Divergence::Undecided);
         }
+        let is_running = postmaster.is_some();
+        let recorded = self.recorded_position(deadline).await;
+        let label = |data_dir: &Path| Ok(start_of_backup(data_dir));
+        let backup = self.in_data_dir("reading backup_label", deadline, label);
+        let Some(start) = recorded.or(backup.await?) else {
+            return Ok(Divergence::Undecided);
+        };
+        let at_start = self.compare(start, primary, deadline).await?;
+        // pg_rewind cannot work on a base backup that has never run, and the start of a backup is no position of its data.
+        let otherwise = match (recorded, at_start) {
+            (Some(_), Divergence::Same) if is_running => Divergence::Undecided,
+            (None, _) if !is_running || at_start == Divergence::Same => Divergence::Undecided,
+            _ => at_start,
+        };
+        if at_start != Divergence::Same {
+            return Ok(otherwise);
+        }
+        let limit = deadline.min(Instant::now() + WAL_READ_TIMEOUT);
+        let end = match self.end_of_wal(start, limit).await {
+            Ok(end) => end,
+            Err(error) => {
+                tracing::info!("{error}");
+                return Ok(otherwise);
+            }
+        };
+        let at_end = match end.position == start {
+            true => at_start,
+            false => self.compare(end.position, primary, deadline).await?,
+        };
+        Ok(match at_end {
+            Divergence::Same => Divergence::SameToEnd,
+            // pg_rewind sees only WAL that was replayed, so a stopped standby must run first.
+            Divergence::Diverged if is_running && end.is_reached => Divergence::Diverged,
+            _ => otherwise,
+        })
     }
 
     pub(crate) async fn compare(

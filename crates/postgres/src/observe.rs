@@ -16,7 +16,7 @@ use crate::copy_marker;
 use crate::postmaster::ListenAddresses;
 use crate::unfinished::Unfinished;
 use crate::wal_marker::WalMarker;
-use crate::{Error, Server, postmaster, promoting, read_only, session};
+use crate::{Error, Server, postmaster, promoting, read_only, restore, session};
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ObserveOptions {
@@ -31,6 +31,7 @@ struct Files {
     process: Process,
     listens: Option<ListenAddresses>,
     recovery_signal: bool,
+    archive_recovery: bool,
     /// The agent wrote `standby.signal` when it stopped a primary.
     left_read_only: bool,
     backup_label: bool,
@@ -69,6 +70,7 @@ impl Server {
                 process: self.last_process(),
                 listens: None,
                 recovery_signal: false,
+                archive_recovery: false,
                 left_read_only: false,
                 backup_label: false,
                 unfinished_bootstrap: false,
@@ -95,6 +97,13 @@ impl Server {
             former_primary: files.former_primary,
             ..Observation::default()
         };
+        // A custom bootstrap has recovery settings of its own.
+        if observation.data_directory == DataDirectory::Valid && !files.unfinished_bootstrap {
+            let postmaster = files.process.postmaster();
+            observation.restore = self
+                .observe_restore(files.archive_recovery, postmaster, deadline)
+                .await;
+        }
         if let Process::Running(_) = observation.process {
             match self
                 .wal_status(options, observation.major_version, deadline)
@@ -151,6 +160,7 @@ impl Server {
         let identifier = json["system_identifier"].as_str();
         let identifier = identifier.and_then(primacy_model::SystemIdentifier::parse);
         let mut status = parse_status(&json);
+        self.memory(|memory| memory.fixed_timeline = status.fixed_timeline);
         if status.timeline_in_use().is_none() {
             status.replay_timeline = self.replayed_timeline(&status, deadline).await;
         }
@@ -213,6 +223,7 @@ fn read_files(data_dir: &Path, last: Option<PostmasterIdentity>) -> Files {
         recovery_signal: ["standby.signal", "recovery.signal"]
             .iter()
             .any(|name| data_dir.join(name).exists()),
+        archive_recovery: restore::is_archive_recovery(data_dir),
         left_read_only: read_only::is_left(data_dir),
         backup_label: is_backup(data_dir),
         unfinished_bootstrap: Unfinished::Bootstrap.is_marked(data_dir),
@@ -316,6 +327,7 @@ fn status_query(major: u32, slots: bool) -> String {
          'receiver', (SELECT row_to_json(w) FROM (SELECT status, received_tli, \
              {written}::text AS written, latest_end_lsn::text, sender_host, sender_port, slot_name, \
              conninfo FROM pg_stat_get_wal_receiver() WHERE pid IS NOT NULL) w), \
+         'target_timeline', CASE WHEN r.recovery THEN current_setting('recovery_target_timeline') END, \
          'restore_command', current_setting('restore_command'), \
          'synchronous_commit', CASE WHEN EXISTS ({own_synchronous_commit}) THEN 'on' \
              ELSE current_setting('synchronous_commit') END, \
@@ -350,6 +362,10 @@ pub(crate) fn parse_status(json: &Value) -> WalStatus {
         replayed_timestamp_text: json["replayed_text"].as_str().map(str::to_owned),
         receiver: receiver.map(parse_receiver),
         replay_timeline: None,
+        fixed_timeline: text(&json["target_timeline"])
+            .parse()
+            .ok()
+            .and_then(Timeline::known),
         restore_command: !text(&json["restore_command"]).is_empty(),
         synchronous_commit: text(&json["synchronous_commit"]),
         synchronous_standby_names: text(&json["synchronous_standby_names"]),

@@ -388,6 +388,18 @@ pub(crate) fn startup_process(postmaster: i32, settings: &Settings) -> Option<St
     })
 }
 
+/// Returns the WAL receiver with its activity, which is empty until it streams, and without `update_process_title`.
+pub(crate) fn wal_receiver(
+    postmaster: i32,
+    settings: &Settings,
+) -> Option<(PostmasterIdentity, String)> {
+    let mut children = children(postmaster, settings).into_iter();
+    children.find_map(|(identity, title)| {
+        let activity = title.strip_prefix("walreceiver")?.trim().to_owned();
+        is_auxiliary(&title).then_some((identity, activity))
+    })
+}
+
 /// Returns the living children of the postmaster with their titles, which are empty if they are not PostgreSQL's.
 fn children(postmaster: i32, settings: &Settings) -> Vec<(PostmasterIdentity, String)> {
     let configured = settings.parameters.get("cluster_name");

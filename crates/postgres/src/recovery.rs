@@ -3,6 +3,7 @@
 use indexmap::IndexMap;
 
 use crate::conninfo::Conninfo;
+use crate::foreign_timeline::TARGET_TIMELINE;
 use crate::settings::Settings;
 
 /// The recovery parameters of version 12 and later.
@@ -24,8 +25,8 @@ pub(crate) const RECOVERY_GUCS: &[&str] = &[
     "restore_command",
 ];
 
-/// Recovery targets that are explicitly set to an empty value on a standby.
-const EMPTY_TARGETS: &[&str] = &[
+/// The parameters that end a recovery early. A standby has an explicit empty value for each.
+pub(crate) const TARGETS: &[&str] = &[
     "recovery_target",
     "recovery_target_lsn",
     "recovery_target_name",
@@ -59,8 +60,9 @@ pub(crate) fn standby_settings(
     for (name, value) in &target.settings {
         insert(&mut wanted, name, value, major);
     }
-    wanted.insert("recovery_target_timeline".into(), "latest".into());
-    for name in EMPTY_TARGETS {
+    let timeline = wanted.entry(TARGET_TIMELINE.into());
+    timeline.or_insert_with(|| "latest".into());
+    for name in TARGETS {
         wanted.insert((*name).into(), String::new());
     }
     // Written even if they are empty: an included file may set them.

@@ -11,12 +11,12 @@
 
 use std::time::Duration;
 
-use primacy_model::{PostmasterIdentity, Readiness};
-use rustix::process::Signal;
+use primacy_model::Readiness;
 use tokio::time::{Instant, sleep};
 
 use crate::session::readiness;
-use crate::{Error, RecoveryTarget, Server, postmaster};
+use crate::wal_receiver::end_receiver;
+use crate::{Error, RecoveryTarget, Server};
 
 /// Time between checks of the processes.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -36,7 +36,8 @@ impl Server {
         target: &RecoveryTarget,
         deadline: Instant,
     ) -> Result<(), Error> {
-        self.write_files(Some(target), deadline).await?;
+        let target = self.on_fixed_timeline(target);
+        self.write_files(Some(&target), deadline).await?;
         self.reload(deadline).await?;
         let late = || Error::deadline("the end of the WAL stream".to_owned());
         while readiness(&self.settings(), deadline).await == Readiness::NoAnswer {
@@ -55,7 +56,7 @@ impl Server {
             let has_read_settings =
                 row.get(1) == Some("t") || replayed.get_or_insert(position.clone()) != &position;
             match row.get(0).and_then(|pid| pid.parse().ok()) {
-                Some(pid) => end_process(pid)?,
+                Some(pid) => end_receiver(pid)?,
                 None if has_read_settings => return Ok(()),
                 None => {}
             }
@@ -65,14 +66,4 @@ impl Server {
             sleep(POLL_INTERVAL).await;
         }
     }
-}
-
-fn end_process(pid: i32) -> Result<(), Error> {
-    let Some(start_ticks) = postmaster::start_ticks(pid) else {
-        return Ok(());
-    };
-    let receiver = PostmasterIdentity { pid, start_ticks };
-    postmaster::signal(receiver, Signal::TERM)
-        .map(drop)
-        .map_err(|error| Error::NotPossible(format!("cannot end the WAL receiver {pid}: {error}")))
 }

@@ -15,7 +15,7 @@ use crate::postmaster::ListenAddresses;
 use crate::server_log::StartLog;
 use crate::settings::{LoginRole, Settings};
 use crate::working_settings::WorkingSettings;
-use crate::{Error, postmaster};
+use crate::{Error, postmaster, stale_lock};
 
 /// Maximum concurrent disk operations. A hung disk blocks at most this many threads; further operations fail at their deadline.
 const DISK_THREADS: usize = 8;
@@ -42,6 +42,10 @@ pub(crate) struct Inner {
 pub(crate) struct Memory {
     /// Recovery settings last written to the configuration file; `None` when this agent wrote none yet.
     pub(crate) recovery: Option<IndexMap<String, String>>,
+    /// The timeline that the standby follows instead of the latest one.
+    pub(crate) fixed_timeline: Option<Timeline>,
+    /// `recovery` has the settings of a restore. They were read while this postmaster ran, or none.
+    pub(crate) restore: Option<Option<PostmasterIdentity>>,
     /// Directories outside of the data directory that the current copy fills, and that were empty before it.
     pub(crate) places: Vec<PathBuf>,
     /// Overrides of the configured parameters; `None` removes a parameter.
@@ -240,12 +244,17 @@ impl Server {
         }
     }
 
-    /// Kills orphaned backends, which could still commit. Returns their number.
+    /// Kills orphaned backends, which could still commit, and returns their number. Also removes a `postmaster.pid` that a power loss
+    /// has damaged.
     pub async fn kill_leftovers(&self, deadline: Instant) -> Result<usize, Error> {
         let last = self.memory(|memory| memory.postmaster);
         self.in_data_dir("looking for leftover backends", deadline, move |data_dir| {
             match postmaster::find(data_dir, last) {
-                Ok(Process::Absent) => Ok(postmaster::kill_leftovers(data_dir)),
+                Ok(Process::Absent) => {
+                    let killed = postmaster::kill_leftovers(data_dir);
+                    stale_lock::remove_if_damaged(&data_dir.join("postmaster.pid"));
+                    Ok(killed)
+                }
                 Ok(_) => Ok(0),
                 Err(source) => Err(Error::file("read", data_dir.join("postmaster.pid"))(source)),
             }

@@ -2,13 +2,19 @@
 //!
 //! PostgreSQL does not start while the PID in `postmaster.pid`, or in the lock file of a socket, exists. That PID may belong to a zombie, or
 //! to another process by now. PostgreSQL ignores the one PID in the environment variable `PG_GRANDPARENT_PID`.
+//!
+//! After a power loss, a lock file may be empty or contain zeros. PostgreSQL never starts with such a file.
 
 use std::path::Path;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::postmaster::{identify, parse_pid_file};
 use crate::{Error, Server, read_lossy};
+
+/// Minimum age of a damaged lock file. A starting postmaster creates the file empty, and fills it at once.
+const DAMAGED_MIN_AGE: Duration = Duration::from_secs(5);
 
 impl Server {
     /// Returns the PID that a postmaster must ignore to start on this port. The configuration files must be written already.
@@ -23,11 +29,13 @@ impl Server {
         let data_dir = self.settings().data_dir.clone();
         self.disk("reading lock files", deadline, move || {
             // Crash recovery, pg_rewind, and a failed start remove only `postmaster.pid`.
-            let in_socket_lock = |directory: &str| {
+            let locks = directories.split(',').map(|directory| {
                 let directory = data_dir.join(directory.trim().trim_matches('"'));
-                in_socket_lock(&directory.join(format!(".s.PGSQL.{port}.lock")), &data_dir)
-            };
-            Ok(in_pid_file(&data_dir).or_else(|| directories.split(',').find_map(in_socket_lock)))
+                directory.join(format!(".s.PGSQL.{port}.lock"))
+            });
+            locks.clone().for_each(|lock| remove_if_damaged(&lock));
+            let mut stale = locks.filter_map(|lock| in_socket_lock(&lock, &data_dir));
+            Ok(in_pid_file(&data_dir).or_else(|| stale.next()))
         })
         .await
     }
@@ -49,4 +57,21 @@ fn in_socket_lock(lock: &Path, data_dir: &Path) -> Option<i32> {
 fn stale(text: &str, data_dir: &Path) -> Option<i32> {
     let file = parse_pid_file(text)?;
     matches!(identify(&file, data_dir), Ok(None)).then_some(file.pid)
+}
+
+/// Removes a lock file that names no process. The start reports a file that cannot be removed.
+pub(crate) fn remove_if_damaged(lock: &Path) {
+    let is_damaged = read_lossy(lock).is_ok_and(|text| parse_pid_file(&text).is_none());
+    let modified = std::fs::metadata(lock).and_then(|file| file.modified());
+    // After a reboot, the clock may be behind the file.
+    let age = modified.map(|at| at.elapsed().unwrap_or_else(|ahead| ahead.duration()));
+    if is_damaged
+        && age.is_ok_and(|age| age >= DAMAGED_MIN_AGE)
+        && std::fs::remove_file(lock).is_ok()
+    {
+        tracing::warn!(
+            "removed the lock file {}, which named no process",
+            lock.display()
+        );
+    }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 use itertools::Itertools;
-use primacy_model::{PostmasterIdentity, Process, Readiness};
+use primacy_model::{PostmasterIdentity, Process, Readiness, Timeline};
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{ChildStdin, Command};
@@ -55,9 +55,14 @@ const SPAWN: &str = r#"exec 3<&0
 pub struct StartRequest {
     /// Start as a standby of this target. With `None`, the server starts as a primary unless the data directory has a signal file.
     pub recovery: Option<RecoveryTarget>,
+    /// The timeline of the cluster's primary. A standby follows no later one.
+    pub leader_timeline: Option<Timeline>,
+    /// If the data is a restore, recover it up to its target instead of making it a standby.
+    pub keeps_restore: bool,
     /// Maximum time to become ready before the start fails. `None` waits for `pg_ctl_timeout` and then reports `StillStarting`.
     pub timeout: Option<Duration>,
-    /// Cancels the wait, and also the start if the postmaster has not been spawned yet.
+    /// Cancels the wait, and also the start if the postmaster has not been spawned yet. For a standby without `timeout`, a cancelled
+    /// wait reports `StillStarting`.
     pub cancel: CancellationToken,
     /// Receives the identity of the process before it executes `postgres`.
     pub spawned: Option<UnboundedSender<Spawning>>,
@@ -129,6 +134,10 @@ impl Server {
     /// Starts the server with its configuration, or with the settings of its last start if PostgreSQL refuses the new ones.
     async fn start_stopped(&self, request: &StartRequest) -> Result<Started, Error> {
         set_start_error(None);
+        let request = &StartRequest {
+            recovery: self.recovery_for(request).await?,
+            ..request.clone()
+        };
         let error = match self.launch(request, &[]).await {
             Ok(started) => return Ok(started),
             Err(error) => error,
@@ -168,6 +177,21 @@ impl Server {
                 Err(error)
             }
         }
+    }
+
+    /// Returns what the server follows. A restore follows nothing, and keeps its own recovery settings.
+    async fn recovery_for(&self, request: &StartRequest) -> Result<Option<RecoveryTarget>, Error> {
+        let Some(target) = &request.recovery else {
+            return Ok(None);
+        };
+        let deadline = Instant::now() + PREPARE_TIMEOUT;
+        if request.keeps_restore && self.adopt_restore(None, deadline).await? {
+            return Ok(None);
+        }
+        self.memory(|memory| memory.restore = None);
+        self.choose_timeline(target, request.leader_timeline, deadline)
+            .await?;
+        Ok(Some(self.on_fixed_timeline(target)))
     }
 
     /// Starts the server. These parameters have older values than configured.
@@ -246,6 +270,9 @@ impl Server {
             }
             tokio::select! {
                 () = request.cancel.cancelled() => {
+                    if request.recovery.is_some() && request.timeout.is_none() {
+                        return Ok(StartedState::StillStarting);
+                    }
                     return Err(Error::Cancelled { what: "waiting for PostgreSQL to start".into() });
                 }
                 () = sleep(POLL_INTERVAL) => {}

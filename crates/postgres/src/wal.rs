@@ -1,5 +1,6 @@
 //! Reading WAL with pg_waldump.
 
+mod end;
 mod streaming;
 
 use primacy_model::{Lsn, Timeline};
@@ -37,6 +38,20 @@ impl Server {
         timeline: Timeline,
         deadline: Instant,
     ) -> Result<ValidWal, Error> {
+        Ok(match self.read_wal(start, end, timeline, deadline).await? {
+            None => ValidWal::All,
+            Some(errors) => last_valid(&errors).map_or(ValidWal::Nothing, ValidWal::UpTo),
+        })
+    }
+
+    /// Reads the local WAL between `start` and `end`. Returns pg_waldump's error if it cannot read all of it.
+    async fn read_wal(
+        &self,
+        start: Lsn,
+        end: Lsn,
+        timeline: Timeline,
+        deadline: Instant,
+    ) -> Result<Option<String>, Error> {
         let settings = self.settings();
         // `-z` prints statistics instead of the many records.
         let output = Run::new(settings.binary("pg_waldump"))
@@ -55,10 +70,7 @@ impl Server {
             .quiet()
             .output(&OperationLimit::deadline(deadline))
             .await?;
-        Ok(match output.status.success() {
-            true => ValidWal::All,
-            false => last_valid(&output.stderr).map_or(ValidWal::Nothing, ValidWal::UpTo),
-        })
+        Ok((!output.status.success()).then_some(output.stderr))
     }
 
     /// The position that a replica must have to hold everything up to a shutdown checkpoint: the checkpoint,

@@ -114,13 +114,15 @@ impl World {
             Job::CheckDivergence { source, .. } => {
                 let delay = self.millis(10, 200);
                 self.later(run, delay, move |world| {
-                    let found = World::node_of(&source.connection.host)
-                        .and_then(|leader| world.diverged(node, leader));
+                    let leader = World::node_of(&source.connection.host);
+                    let report = leader.map_or(JobReport::Compared(None), |leader| {
+                        world.compare(node, leader)
+                    });
                     let server = &mut world.servers[node];
-                    if found == Some(true) && server.full == 0 {
+                    if report == JobReport::Compared(Some(true)) && server.full == 0 {
                         server.disk.diverged = true;
                     }
-                    world.done(run, JobReport::Compared(found));
+                    world.done(run, report);
                 });
             }
             Job::Rewind { source, .. } => {
@@ -215,11 +217,11 @@ impl World {
                     pending_restart: None,
                 },
             ),
-            _ if self.is_cancelled(run) => {
+            _ if self.is_cancelled(run) && !self.has_standby_signal(node) => {
                 self.stop_server(node, false);
                 self.done(run, JobReport::Cancelled);
             }
-            _ if self.now() >= until => self.done(
+            _ if self.now() >= until || self.is_cancelled(run) => self.done(
                 run,
                 JobReport::Started {
                     ready: false,

@@ -10,12 +10,13 @@ use tokio::time::Instant;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Conditions that every switchover, restart, or busy minute causes for a moment. They are problems only if they last.
-const TRANSIENT: [ProblemKind; 9] = [
+const TRANSIENT: [ProblemKind; 10] = [
     ProblemKind::NoLeader,
     ProblemKind::NoCandidate,
     ProblemKind::NotPromoted,
     ProblemKind::StoreMemberSilent,
     ProblemKind::NotStreaming,
+    ProblemKind::NotOpen,
     ProblemKind::Diverged,
     ProblemKind::ReplayDelayed,
     ProblemKind::SlotRetainsWal,

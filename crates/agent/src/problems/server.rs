@@ -5,7 +5,7 @@ use std::time::Duration;
 use primacy_config::GucMap;
 use primacy_config::problems::{archive_unset, no_rewind};
 use primacy_config::scalar::same_setting;
-use primacy_model::{Problem, ProblemKind, readable_size};
+use primacy_model::{Problem, ProblemKind, Readiness, State, readable_size};
 use primacy_postgres::{DiskSpace, LoginRole, Server, Settings, Survey, is_recovery_guc};
 use tokio::time::Instant;
 
@@ -33,6 +33,7 @@ pub(super) fn problems(
     };
     findings.process(server, disk);
     findings.logins(server);
+    findings.recovery();
     findings.archive(server, survey);
     if let Some(survey) = survey {
         findings.files(&server.settings(), survey);
@@ -158,6 +159,30 @@ impl Findings<'_> {
         }
         if let Some((running, installed)) = server.pending_update() {
             self.report(ProblemKind::Outdated, format!("PostgreSQL {running} runs on {name}, {installed} is installed. Restart the replicas, switch over, then restart the former leader"));
+        }
+    }
+
+    fn recovery(&mut self) {
+        let Self { status, name, .. } = *self;
+        let observed = &status.observation;
+        if status.state == State::Starting
+            && observed.readiness == Readiness::Rejecting
+            && observed.recovery_signal
+        {
+            let cause = match observed.backup_label {
+                true => "it needs the WAL from the start of its base backup or rewind",
+                false => {
+                    "it replays WAL, or waits for the end of a base backup or of a transaction with more than 64 subtransactions"
+                }
+            };
+            self.report(
+                ProblemKind::NotOpen,
+                format!("PostgreSQL on {name} accepts no connections yet: {cause}"),
+            );
+        }
+        let fixed = observed.wal.as_ref().and_then(|wal| wal.fixed_timeline);
+        if let Some(timeline) = fixed.filter(|_| !observed.restore && !status.may_have_diverged) {
+            self.report(ProblemKind::ForeignTimeline, format!("{name} stays on timeline {timeline}, because the archive or its pg_wal has {:08X}.history of another server. Move the files of later timelines away, then restart {name}", timeline.next().0));
         }
     }
 

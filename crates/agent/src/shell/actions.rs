@@ -279,6 +279,7 @@ impl Shell {
             server: self.postgres.server.clone(),
             name: self.configuration.effective().local.name.clone(),
             loop_wait: global.loop_wait,
+            retry_timeout: global.retry_timeout,
             recovery: self.recovery_context(),
             keep_timelines: global.max_timelines_history,
             in_recovery: self
@@ -349,6 +350,11 @@ impl Shell {
             coordinator: self.coordinator(),
             fence: self.guards.fencing.registration(),
             may_skip_archive: self.machine.may_skip_archive(),
+            start_options: self
+                .machine
+                .job()
+                .map(|it| it.start_options)
+                .unwrap_or_default(),
             is_optional: self.machine.job().is_some_and(|it| it.is_optional),
         };
         self.take_settings(self.settings(job_role(&job)));

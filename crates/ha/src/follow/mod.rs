@@ -8,7 +8,7 @@ pub(crate) mod upstream;
 
 use std::time::Duration;
 
-use primacy_model::{Cluster, Process, State};
+use primacy_model::{Cluster, Process, Role, State, Timeline};
 
 use self::upstream::reachable;
 use crate::decision::{DemotionMode, Job, LocalStep, LogLevel, Step, Upstream};
@@ -17,6 +17,7 @@ use crate::lease::state::Lease;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rewind::state::RewindState;
 use crate::rules::Rule;
+use crate::server::restore;
 use crate::situation::Situation;
 use crate::{operation, rewind, slots};
 
@@ -27,6 +28,9 @@ const RECEIVER_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time between two attempts to connect to the upstream at once. PostgreSQL tries by itself as well.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Time between observations of a standby that accepts no connections yet.
+const OPENING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Decides the next step while another member holds the lock.
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<Step> {
@@ -58,6 +62,9 @@ fn may_follow_in_pause(s: &Situation<'_>) -> bool {
 
 /// Decides the next step of a standby, with or without a leader.
 pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
+    if let Some(step) = restore::while_running(s, cluster, why) {
+        return step;
+    }
     if let Some(step) = set_apart(s, cluster, why) {
         return step;
     }
@@ -68,6 +75,8 @@ pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Rea
     }
     if let Some(wal) = s.wal()
         && wal.replay_paused
+        // Resuming would end the recovery of a restore, and make it a primary.
+        && !s.server.restore
         && !s.global.pause
         && s.server.major_version.is_some_and(|major| major >= 14)
     {
@@ -107,6 +116,14 @@ pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Rea
             "the local WAL has diverged and cannot be repaired automatically; run `reinit` for this member",
         );
         return Step::Wait;
+    }
+    if s.is_closed_standby() && !cluster.is_unlocked() {
+        why.record(
+            Rule::FollowOpening,
+            "PostgreSQL has not replayed enough WAL to accept connections",
+        );
+        why.summary("PostgreSQL is still starting up, waiting");
+        return Step::WaitUntil(s.now + OPENING_INTERVAL);
     }
     why.summary(match cluster.leader_name() {
         Some(leader) => {
@@ -173,7 +190,9 @@ fn point_at(
     let Process::Running(identity) = s.server.process else {
         return None;
     };
-    s.wal()?;
+    if s.wal().is_none() && !s.is_closed_standby() {
+        return None;
+    }
     // When a leader retakes the lock, the leader key may appear before its member key.
     let unpublished =
         cluster.leader_member().is_none() && !s.local.tags.nostream() && !s.has_diverged();
@@ -184,7 +203,9 @@ fn point_at(
         // Keeping the upstream while no member leads is harmless, and the standby still gets WAL from a primary that lost the store.
         return None;
     }
-    if s.memory.follow.needs_restart.as_ref() == Some(upstream) {
+    if s.memory.follow.needs_restart.as_ref() == Some(upstream)
+        || is_on_ended_timeline(s, cluster, upstream)
+    {
         why.record(
             Rule::FollowRestart,
             "the change of upstream needs a restart",
@@ -212,26 +233,49 @@ fn point_at(
     Some(Step::Local(LocalStep::Follow(upstream.clone())))
 }
 
+/// Returns whether the standby was started on a fixed timeline, and the primary has a later one.
+fn is_on_ended_timeline(s: &Situation<'_>, cluster: &Cluster, upstream: &Upstream) -> bool {
+    let fixed = s.wal().and_then(|wal| wal.fixed_timeline);
+    matches!(upstream, Upstream::Member { .. })
+        && fixed.is_some()
+        && fixed < primary_timeline(cluster)
+}
+
+/// Returns the timeline that the leader publishes, if the leader is a primary.
+pub(crate) fn primary_timeline(cluster: &Cluster) -> Option<Timeline> {
+    let leader = &cluster.leader_member()?.data;
+    leader
+        .timeline
+        .filter(|_| leader.role == Some(Role::Primary))
+}
+
 /// After a lost connection, PostgreSQL waits for `wal_retrieve_retry_interval`, 5 s by default, before it connects again. The
 /// upstream may be back earlier.
 fn reconnect(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
-    let (Upstream::Member { name, .. }, server) = s.memory.follow.configured.as_ref()? else {
-        return None;
+    let (upstream, server) = s.memory.follow.configured.as_ref()?;
+    let (name, reason) = match upstream {
+        Upstream::Member { name, .. }
+            if cluster.member(name)?.data.state == Some(State::Running) =>
+        {
+            (
+                name.to_string(),
+                format!("no WAL arrives, and {name} is running"),
+            )
+        }
+        Upstream::Remote(remote) if remote.connection.is_some() => {
+            (upstream.to_string(), "no WAL arrives".into())
+        }
+        _ => return None,
     };
-    let upstream = cluster.member(name)?;
     let tried_at = s.memory.follow.reconnected_at;
     if rewind::receives(s)
         || s.wal()?.receiver.is_some()
         || s.server.process != Process::Running(*server)
-        || upstream.data.state != Some(State::Running)
         || tried_at.is_some_and(|at| s.now.since(at) < RECONNECT_INTERVAL)
     {
         return None;
     }
-    why.record(
-        Rule::FollowReconnect,
-        format!("no WAL arrives, and {name} is running"),
-    );
+    why.record(Rule::FollowReconnect, reason);
     why.summary(format!("connecting to {name} again"));
     Some(Step::Local(LocalStep::Reconnect))
 }

@@ -29,6 +29,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         None => timeline == Timeline(1),
         Some(last) => {
             last.timeline.next() == timeline
+                && !cluster.own_history().is_empty()
                 && last.timestamp.is_some()
                 && last.new_leader.is_some()
         }

@@ -22,6 +22,10 @@ pub struct Demotion {
 pub struct PromotionProgress {
     /// When `pre_promote` last failed.
     pub pre_promote_failed_at: Option<Moment>,
+    /// Promotions that were requested since the server was last a primary, or last streamed from one.
+    pub attempts: u32,
+    /// Whether the standby has the leader's WAL without its archive. `None` if it has no `restore_command`.
+    pub archive_is_optional: Option<bool>,
     /// The timeline whose first checkpoint is complete.
     pub checkpoint_done: Option<Timeline>,
     /// The first checkpoint of the timeline is running in the background.

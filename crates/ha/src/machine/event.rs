@@ -165,6 +165,8 @@ pub enum JobReport {
     },
     /// Whether the local WAL has diverged from the leader's, or `None` if the comparison was not possible.
     Compared(Option<bool>),
+    /// All WAL in the files of a standby that accepts no connections is the leader's, also what it has not replayed.
+    SameToEnd,
     /// pg_rewind could not be run now.
     RewindLater(String),
     /// pg_rewind failed permanently.

@@ -147,6 +147,8 @@ impl Machine {
                 memory.rewind = RewindState::Initial;
                 memory.follow.configured = None;
                 memory.promotion.pre_promote_failed_at = None;
+                memory.promotion.attempts = 0;
+                memory.promotion.archive_is_optional = None;
             }
             let wants_sync = self.global.synchronous_mode != SynchronousMode::Off;
             if wants_sync && wal.is_primary() && memory.sync.managed.is_none() {
@@ -249,7 +251,9 @@ impl Machine {
             .is_some_and(|with| answers_for(with, &key));
         let Some(wal) = wal else {
             // In pause, keep the rewind state, which also shows why the server was stopped.
-            let at_rest = job.is_none() && !self.server.process.is_alive() && !self.global.pause;
+            let is_stopped = !self.server.process.is_alive() && !self.global.pause;
+            let at_rest =
+                job.is_none() && (is_stopped || self.memory.is_closed_standby(&self.server));
             if at_rest && self.is_copy_of(&key) {
                 self.compared_with = Some(key);
             } else if at_rest && !compared {
@@ -260,6 +264,7 @@ impl Machine {
         if self.streams_from(leader, wal) {
             self.compared_with = Some(key);
             self.compared_at = Some(now);
+            self.memory.promotion.attempts = 0;
             self.memory.divergence.former_primary = false;
             if matches!(
                 self.memory.rewind,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use jiff::Timestamp;
 use primacy_config::SynchronousMode;
 use primacy_model::{ControlState, Process, Role, State};
 
@@ -16,7 +17,7 @@ use crate::operation::state::PendingOperation;
 use crate::rewind::state::RewindState;
 use crate::server::state::JobInFlight;
 use crate::time::Moment;
-use crate::{bootstrap, replication};
+use crate::{bootstrap, promotion, replication, server};
 
 /// Time between two log lines about a step that fails in the same way every second.
 const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(600);
@@ -157,6 +158,7 @@ impl Machine {
                 self.memory.promotion.history_failed_at = (!done).then_some(now);
             }
             Step::Local(LocalStep::Reconnect) => self.memory.follow.reconnected_at = Some(now),
+            Step::Local(LocalStep::LeaveReadOnly) => self.memory.start.left_read_only = true,
             Step::Local(LocalStep::Seal(version)) => {
                 if let Some(seal) = &mut self.memory.seal.seal {
                     seal.is_effective = done && seal.version == version;
@@ -197,6 +199,9 @@ impl Machine {
             (&job, &self.memory.operation),
             (Job::Restart { .. }, Some(PendingOperation::Restart { .. }))
         );
+        // The options do not depend on the time of day.
+        let start_options =
+            server::start_options(&self.situation(None, now, Timestamp::UNIX_EPOCH));
         let memory = &mut self.memory;
         match &job {
             Job::Bootstrap => {
@@ -245,6 +250,7 @@ impl Machine {
             job: job.clone(),
             since: now,
             is_optional,
+            start_options,
             cancelling: false,
             no_backends: false,
             shutdown_lsn: None,
@@ -312,8 +318,12 @@ impl Machine {
             Job::CopyLogicalSlots { .. } => self.slots_copied(&job, report, now, actions),
             Job::CrashRecovery => self.memory.start.crash_recovery_tried = true,
             Job::CheckDivergence { .. } => {
-                self.memory.divergence.former_primary &= report != JobReport::Compared(Some(false));
+                self.memory.divergence.former_primary &= !matches!(
+                    report,
+                    JobReport::Compared(Some(false)) | JobReport::SameToEnd
+                );
                 self.memory.rewind = match (report, self.memory.rewind) {
+                    (JobReport::SameToEnd, _) => RewindState::NotNeeded,
                     (JobReport::Compared(Some(true)), _) => RewindState::Needed,
                     (JobReport::Compared(Some(false)), _) if self.is_standby_at_rest() => {
                         RewindState::AwaitingReplay
@@ -355,12 +365,17 @@ impl Machine {
             }
             Job::Promote => match report {
                 JobReport::Done => {
+                    self.memory.promotion.attempts += 1;
                     self.memory.role = Role::Promoted;
                     self.memory.rewind = RewindState::Initial;
                     actions.push(Action::Callback(CallbackEvent::OnRoleChange, Role::Primary));
                 }
                 JobReport::PrePromoteFailed => {
                     self.memory.promotion.pre_promote_failed_at = Some(now)
+                }
+                JobReport::Failed(_) => {
+                    self.memory.promotion.attempts += 1;
+                    self.retry_later(now);
                 }
                 _ => self.retry_later(now),
             },
@@ -487,6 +502,9 @@ impl Machine {
         match reason {
             StopReason::Demotion(mode) => {
                 self.memory.role = Role::Demoted;
+                // If this member wins the next race too, it tries once more.
+                let attempts = &mut self.memory.promotion.attempts;
+                *attempts = (*attempts).min(promotion::MAX_ATTEMPTS - 1);
                 if let Some(demotion) = &mut self.memory.demotion {
                     demotion.stopped = true;
                     demotion.shutdown_lsn = shutdown_lsn;

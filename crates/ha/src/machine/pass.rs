@@ -240,6 +240,7 @@ impl Machine {
         self.restore_seal(now);
         self.note_leader_timeline(now);
         self.note_followed_leader();
+        self.note_need_for_archive();
         let promise = self.memory.failsafe.promise.as_ref();
         let promised = self
             .view

@@ -168,7 +168,9 @@ impl Machine {
             JobReport::Compared(Some(true)) => {
                 "the local WAL has diverged from the leader's".into()
             }
-            JobReport::Compared(Some(false)) => "the local WAL is part of the leader's".into(),
+            JobReport::Compared(Some(false)) | JobReport::SameToEnd => {
+                "the local WAL is part of the leader's".into()
+            }
             JobReport::Compared(None) => "the comparison could not be made".into(),
             JobReport::RewindLater(reason) => format!("not now: {reason}"),
             JobReport::PrePromoteFailed => "pre_promote forbade it".into(),

@@ -4,8 +4,8 @@
 //! a leader that lacks its commits would have them rewound. Therefore:
 //!
 //! - A running primary takes the leader lock at once.
-//! - A stopped primary waits for `ttl`, so that the agent of a running primary can take the lock first. So does every member of a
-//!   standby cluster.
+//! - A stopped primary waits for `ttl`, so that the agent of a running primary can take the lock first. So do a point-in-time restore,
+//!   and every member of a standby cluster.
 //! - Data that a standby used last never leads by itself. An operator can choose that member with `failover --candidate`.
 
 use primacy_model::{Cluster, Lsn, MemberName, Role};
@@ -14,12 +14,14 @@ use super::state::RACE_INTERVAL;
 use crate::decision::{LogLevel, Step, StoreStep};
 use crate::reasons::Reasons;
 use crate::rules::Rule;
+use crate::server::restore;
 use crate::situation::Situation;
 use crate::time::Moment;
 
 /// Returns whether this member's data is a standby's that may not lead by itself.
 pub(crate) fn needs_operator(s: &Situation<'_>) -> bool {
-    let is_standby = !s.is_primary() && !s.memory.divergence.former_primary;
+    let is_standby =
+        !s.is_primary() && !s.memory.divergence.former_primary && !restore::is_restore(s);
     is_standby && s.global.standby_cluster.is_none() && !s.memory.race.is_operator_candidate
 }
 

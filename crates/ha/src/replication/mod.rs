@@ -549,12 +549,18 @@ fn wanted(s: &Situation<'_>, cluster: &Cluster) -> Vec<MemberName> {
             })?;
             Some((member, sender, position(&wal.synchronous_commit, sender)?))
         })
-        .filter(|(member, ..)| {
-            member.data.state == Some(State::Running)
-                && !member.data.tags.nosync()
-                && !is_ambiguous(s, wal, &member.name)
-        })
+        .filter(|(member, ..)| !member.data.tags.nosync() && !is_ambiguous(s, wal, &member.name))
         .collect();
+    // A standby may accept connections only after a transaction has ended. In strict mode, its commit waits for that very standby.
+    let is_in = |member: &Member, state| member.data.state == Some(state);
+    let is_any_running = candidates
+        .iter()
+        .any(|(member, ..)| is_in(member, State::Running));
+    let state = match s.global.synchronous_mode_strict && !is_any_running {
+        true => State::Starting,
+        false => State::Running,
+    };
+    candidates.retain(|(member, ..)| is_in(member, state));
     let eligible: BTreeSet<&str> = candidates.iter().map(|(m, ..)| m.name.as_str()).collect();
     candidates.retain(|(member, ..)| !cascades_from(member, cluster, &eligible));
     candidates.sort_by(|(a, sender_a, lsn_a), (b, sender_b, lsn_b)| {

@@ -1,5 +1,7 @@
 //! Rules that cannot wait for the running job to finish. The heartbeat renews the lease meanwhile.
 
+use std::time::Duration;
+
 use primacy_model::{Cluster, Role};
 
 use super::hang;
@@ -10,7 +12,12 @@ use crate::operation::state::PendingOperation;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
-use crate::switchover;
+use crate::{follow, switchover};
+
+/// Maximum time to wait for a standby that starts without the upstream that it should have. Most starts take a tenth of it.
+const WRONG_UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time between observations of such a standby.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn decide(
     s: &Situation<'_>,
@@ -107,6 +114,24 @@ pub(crate) fn decide(
             Rule::OperatorReinitialize,
             "an operator asked to reinitialize at once",
         );
+        return Ok(Step::CancelJob);
+    }
+
+    if let Job::Start { upstream } = &job.job
+        && !cluster.is_led_by(s.me())
+        && !job.start_options.keeps_restore
+        && follow::primary_timeline(cluster).is_some()
+        && follow::upstream(s, cluster) != *upstream
+    {
+        let end = job.since + WRONG_UPSTREAM_TIMEOUT;
+        if s.now < end || !s.is_closed_standby() {
+            return Ok(Step::WaitUntil(end.max(s.now + RECHECK_INTERVAL)));
+        }
+        why.record(
+            Rule::FollowOpening,
+            format!("PostgreSQL follows {upstream} and accepts no connections: it may need the leader's WAL first"),
+        );
+        // That ends only the wait. The server keeps starting.
         return Ok(Step::CancelJob);
     }
 

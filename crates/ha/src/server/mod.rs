@@ -3,7 +3,9 @@
 pub(crate) mod data;
 pub(crate) mod hang;
 pub(crate) mod in_flight;
+pub(crate) mod read_only;
 pub(crate) mod recover;
+pub(crate) mod restore;
 pub(crate) mod starting;
 pub(crate) mod state;
 #[cfg(test)]
@@ -11,19 +13,34 @@ mod tests;
 
 use primacy_model::{Cluster, Role};
 
+use self::state::StartOptions;
 use crate::decision::{Step, StoreStep};
 use crate::lease::fence;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rewind::state::RewindState;
 use crate::rules::Rule;
-use crate::situation::Situation;
-use crate::watchdog;
+use crate::situation::{Situation, StoreView};
+use crate::{follow, promotion, watchdog};
 
 /// Why this member may not lead, as far as its server, fence, and watchdog are concerned.
 pub(crate) fn limitation_of_self(s: &Situation<'_>) -> Option<String> {
     hang::failover_limitation(s)
         .or_else(|| fence::failover_limitation(s).map(str::to_owned))
         .or_else(|| watchdog::failover_limitation(s))
+}
+
+pub(crate) fn start_options(s: &Situation<'_>) -> StartOptions {
+    let StoreView::Seen(cluster) = s.store else {
+        return StartOptions {
+            keeps_restore: restore::is_restore(s),
+            ..StartOptions::default()
+        };
+    };
+    StartOptions {
+        leader_timeline: follow::primary_timeline(cluster).filter(|_| !cluster.is_led_by(s.me())),
+        keeps_restore: restore::is_kept(s, cluster),
+        skips_archive: promotion::reason_to_skip_archive(s, cluster).is_some(),
+    }
 }
 
 /// Handles a failed start. A leader releases the lock, and any member retries after `loop_wait`.

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use primacy_model::{Cluster, ControlState, Role, State};
 
-use crate::decision::{DemotionMode, Job, Step, Upstream};
+use super::restore;
+use crate::decision::{DemotionMode, Job, LogLevel, Step, Upstream};
 use crate::leader::demotion::demote;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
-use crate::{follow, rewind, switchover};
+use crate::{follow, promotion, rewind, switchover};
 
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<Step> {
     let leads = cluster.is_led_by(s.me()) && s.lease.is_held(s.now);
@@ -30,6 +31,18 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         why.summary("waiting: the control file cannot be read");
         return Ok(Step::Wait);
     };
+    if let Some(step) = restore::start(s, cluster, why) {
+        return Ok(step);
+    }
+    if let Some(reason) = promotion::reason_to_skip_archive(s, cluster) {
+        why.record_and_log(
+            Rule::StartWithoutArchive,
+            LogLevel::Error,
+            format!(
+                "{reason}: starting without restore_command. PostgreSQL's log names the file or the command that failed; repair the archive, or make a new base backup"
+            ),
+        );
+    }
     let died_as_primary = control.state.is_a_primarys()
         && s.memory.state == State::Crashed
         && s.memory.role == Role::Primary

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_model::Lsn;
+use primacy_model::{Lsn, Timeline};
 
 use crate::decision::Job;
 use crate::time::Moment;
@@ -14,6 +14,7 @@ pub struct JobInFlight {
     pub since: Moment,
     /// A restart that an operator or a schedule requested. The server can run without it, so it may be refused.
     pub is_optional: bool,
+    pub start_options: StartOptions,
     /// Cancellation was requested.
     pub cancelling: bool,
     /// During a stop: no client backend is left that could acknowledge a commit.
@@ -39,4 +40,17 @@ pub struct StartProgress {
     pub crash_recovery_tried: bool,
     /// The data directory is a new copy that has not been started.
     pub copied: bool,
+    /// The agent is about to exit, and has tried to make the next start of its stopped primary read-only.
+    pub left_read_only: bool,
+}
+
+/// What every start of a standby must observe, whichever job it is part of.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StartOptions {
+    /// The timeline of the cluster's primary. The archive may have later ones that are not the cluster's.
+    pub leader_timeline: Option<Timeline>,
+    /// Recover a restore up to its target instead of making it a standby.
+    pub keeps_restore: bool,
+    /// Start without `restore_command`.
+    pub skips_archive: bool,
 }

@@ -208,6 +208,7 @@ impl World {
 
     pub(crate) fn job(mut self, job: Job) -> World {
         self.job = Some(JobInFlight {
+            start_options: Default::default(),
             is_optional: false,
             job,
             since: NOW - Duration::from_secs(5),

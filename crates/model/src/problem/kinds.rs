@@ -94,6 +94,8 @@ kinds! {
 
     NotStreaming "replica.not-streaming" Warning: "A standby receives no WAL from its upstream."
         => "The text contains the upstream's error and the remedy.";
+    NotOpen "replica.not-open" Warning: "A standby runs and accepts no connections, because it has not replayed enough WAL."
+        => "The text names what it waits for. If its WAL position does not advance, read PostgreSQL's log.";
     CannotFollow "replica.cannot-follow" Critical: "A member cannot connect for replication to another one that may become the leader. Only `check` reports it."
         => "Permit the connection in `postgresql.pg_hba` of the other member, and in the firewall.";
     Diverged "replica.diverged" Warning: "A standby may have rows that the leader does not have. It serves no reads and cannot take over."
@@ -118,6 +120,8 @@ kinds! {
         => "PostgreSQL's log contains the output of the command.";
     ArchiveGap "archive.gap" Warning: "WAL of a former primary is in no archive. It is reported for a day, or until the agent restarts."
         => "Take a new base backup.";
+    ForeignTimeline "archive.foreign-timeline" Warning: "The archive has a later timeline than the cluster, such as that of a test restore. Standbys avoid it, but restart after each failover, and a restore would follow it."
+        => "Move the files of that timeline out of the archive and out of each `pg_wal`, then restart the standbys. Turn `archive_mode` off for test restores.";
 
     Overridden "config.overridden" Warning: "`ALTER SYSTEM` takes precedence over a configured parameter."
         => "Run `ALTER SYSTEM RESET` on that member, then `primacy reload`.";

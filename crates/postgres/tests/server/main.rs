@@ -7,6 +7,7 @@ mod following;
 mod hanging;
 mod life;
 mod names;
+mod recovering;
 mod rewinding;
 mod scratch;
 mod watching;

@@ -33,8 +33,8 @@ impl World {
             LocalStep::Follow(upstream) => {
                 let delay = self.millis(5, 100);
                 self.agent_after(task, delay, move |world| {
-                    let outcome = if !world.servers[node].answers() {
-                        StepOutcome::Failed("the server does not answer".into())
+                    let outcome = if world.servers[node].running.is_none() {
+                        StepOutcome::Failed("the server does not run".into())
                     } else if !world.has_standby_signal(node) {
                         StepOutcome::NeedsRestart
                     } else {
@@ -53,6 +53,7 @@ impl World {
             }
             LocalStep::ChangeSlots(_)
             | LocalStep::ActivateWatchdog { .. }
+            | LocalStep::LeaveReadOnly
             | LocalStep::ResumeReplay => {
                 let delay = self.millis(1, 20);
                 self.agent_after(task, delay, move |world| {

@@ -1,5 +1,6 @@
 //! What an agent observes of a server, and comparisons of WAL.
 
+use primacy_ha::JobReport;
 use primacy_model::{
     ControlData, ControlState, DataDirectory, Lsn, Observation, Process, Readiness,
     SystemIdentifier, WalReceiver, WalSender, WalStatus,
@@ -168,6 +169,27 @@ impl World {
                     .history
                     .contains(theirs.branch, theirs.flushed, branch, position),
         )
+    }
+
+    /// Models `Server::check_divergence`. A standby that accepts no connections is also compared by the end of its files, unless reading them
+    /// takes too long.
+    pub(crate) fn compare(&mut self, node: NodeId, leader: NodeId) -> JobReport {
+        let found = self.diverged(node, leader);
+        if self.servers[node].answers() || found != Some(false) {
+            return JobReport::Compared(found);
+        }
+        let is_read = !self.chance(200);
+        let (server, theirs) = (&self.servers[node], &self.servers[leader].disk);
+        let (mine, running) = (&server.disk, server.running.as_ref());
+        let is_same =
+            self.history
+                .contains(theirs.branch, theirs.flushed, mine.branch, mine.flushed);
+        match running {
+            Some(running) if running.receiver.is_some() || !is_read => JobReport::Compared(None),
+            _ if is_read && is_same => JobReport::SameToEnd,
+            Some(_) => JobReport::Compared(Some(true)),
+            None => JobReport::Compared(found),
+        }
     }
 
     /// Returns the known end of the WAL and whether the server was a standby (`Server::local_position`), or `None` for a crashed primary.

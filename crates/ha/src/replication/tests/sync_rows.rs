@@ -117,6 +117,21 @@ fn sync_strict_accepts_a_returning_member_of_sync_at_once() {
     assert_eq!(strict(world).step(), Step::Wait);
 }
 
+/// The standby may accept connections only after a commit that waits for it.
+#[test]
+fn sync_strict_uses_a_starting_standby_if_there_is_no_other() {
+    let with_senders = |senders: &[(&str, &str)]| {
+        let world = World::of("pg1")
+            .sync("pg1", &[])
+            .names(PLACEHOLDER, senders);
+        world.with(|w| w.cluster.members[1].data.state = Some(primacy_model::State::Starting))
+    };
+    let (alone, both) = ([("pg2", "async")], [("pg2", "async"), ("pg3", "async")]);
+    assert_eq!(names(strict(with_senders(&alone)).step()), "pg2");
+    assert_eq!(names(strict(with_senders(&both)).step()), "pg3");
+    assert_eq!(names(with_senders(&alone).step()), "");
+}
+
 #[test]
 fn sync_strict_in_quorum_mode() {
     for (voters, quorum_of, expected) in [

@@ -1,3 +1,4 @@
 mod hang;
 mod in_flight;
 mod recover;
+mod stuck;

@@ -1,0 +1,120 @@
+//! Keeps a standby away from timelines that do not belong to its cluster.
+//!
+//! A test restore that is promoted with the cluster's `archive_command` leaves a history file in the archive. With
+//! `recovery_target_timeline = latest`, PostgreSQL then follows that timeline, or does not start if it has passed the fork. So the agent
+//! names a timeline in that case. The standby keeps its `restore_command`: a promotion must see the foreign timeline to choose another number.
+
+use std::time::Duration;
+
+use primacy_model::{Lsn, Timeline};
+use tokio::time::Instant;
+
+use crate::archive::run_command;
+use crate::history::{HistoryLine, parse_history};
+use crate::{Error, OperationLimit, RecoveryTarget, Server, read_lossy};
+
+pub(crate) const TARGET_TIMELINE: &str = "recovery_target_timeline";
+
+/// Maximum time to ask the archive for history files. An archive that does not respond must not prevent the start.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Server {
+    /// Chooses the timeline of a standby that is about to start, if it must not be the latest. `leaders` is the timeline of the primary.
+    pub(crate) async fn choose_timeline(
+        &self,
+        target: &RecoveryTarget,
+        leaders: Option<Timeline>,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let control = self.control_file(deadline).await?.data;
+        let own = control
+            .checkpoint_timeline
+            .max(control.min_recovery_timeline);
+        let own = own.unwrap_or(Timeline(1));
+        let position = control
+            .min_recovery_lsn
+            .max(Lsn(control.checkpoint_lsn.0 + 1));
+        let later = self.later_timelines(own, target).await;
+        let can_follow = |(timeline, history): &&(Timeline, Vec<HistoryLine>)| {
+            let continues =
+                |line: &HistoryLine| line.timeline == own && line.switch_lsn >= position;
+            leaders.is_none_or(|leaders| *timeline <= leaders) && history.iter().any(continues)
+        };
+        let chosen = later.iter().rfind(can_follow).map_or(own, |it| it.0);
+        let latest = later.last().map_or(own, |it| it.0);
+        if chosen != latest {
+            tracing::warn!(
+                "{} describes a timeline that this standby cannot follow, or that the leader does not have: starting on timeline {chosen}",
+                history_file(latest)
+            );
+        }
+        self.memory(|memory| memory.fixed_timeline = (chosen != latest).then_some(chosen));
+        Ok(())
+    }
+
+    /// Adds the timeline that the server was started with, because it can change only with a restart.
+    pub(crate) fn on_fixed_timeline(&self, target: &RecoveryTarget) -> RecoveryTarget {
+        let mut target = target.clone();
+        if let Some(timeline) = self.memory(|memory| memory.fixed_timeline) {
+            let settings = &mut target.settings;
+            settings.insert(TARGET_TIMELINE.into(), timeline.to_string());
+        }
+        target
+    }
+
+    /// Returns the name of the latest history file in the archive or in `pg_wal` that belongs to a later timeline than this one.
+    pub async fn later_history_file(&self, timeline: Timeline) -> Option<String> {
+        let standby = RecoveryTarget::default();
+        let later = self.later_timelines(timeline, &standby).await;
+        later.last().map(|(timeline, _)| history_file(*timeline))
+    }
+
+    /// Returns the timelines after `own` with their histories. Like PostgreSQL, it stops at the first number that has no file.
+    async fn later_timelines(
+        &self,
+        own: Timeline,
+        target: &RecoveryTarget,
+    ) -> Vec<(Timeline, Vec<HistoryLine>)> {
+        let settings = self.settings();
+        let command = [&target.settings, &settings.recovery_conf]
+            .into_iter()
+            .find_map(|settings| settings.get("restore_command"))
+            .filter(|command| !command.is_empty());
+        let deadline = Instant::now() + SEARCH_TIMEOUT;
+        let mut found = Vec::new();
+        let mut timeline = own.next();
+        loop {
+            let history = match (self.local_history(timeline, deadline).await, command) {
+                (Ok(Some((history, _))), _) => Some(history),
+                (_, Some(command)) => self.archived_history(timeline, command, deadline).await,
+                (_, None) => None,
+            };
+            let Some(history) = history else { return found };
+            found.push((timeline, history));
+            timeline = timeline.next();
+        }
+    }
+
+    /// Fetches a history file without leaving it in `pg_wal`, where PostgreSQL would find it. A damaged file has no lines.
+    async fn archived_history(
+        &self,
+        timeline: Timeline,
+        command: &str,
+        deadline: Instant,
+    ) -> Option<Vec<HistoryLine>> {
+        let create = || Ok(tempfile::tempdir().ok());
+        let directory = self.disk("creating a temporary directory", deadline, create);
+        let directory = directory.await.ok()??;
+        let (name, until) = (history_file(timeline), OperationLimit::deadline(deadline));
+        let data_dir = &self.settings().data_dir;
+        let fetched = run_command(command, &name, data_dir, directory.path(), &until).await;
+        let read = move || Ok(read_lossy(directory.path().join(name)).ok());
+        let text = self.disk("reading a history file", deadline, read).await;
+        fetched.ok()?;
+        Some(parse_history(&text.ok()??).unwrap_or_default())
+    }
+}
+
+fn history_file(timeline: Timeline) -> String {
+    format!("{:08X}.history", timeline.0)
+}
