@@ -2,7 +2,7 @@
 
 CARGO := scripts/cargo.sh
 
-.PHONY: help setup build deb demo test test-container test-deb test-stores test-versions test-all fuzz sim sim-mutants bench docs fmt lint
+.PHONY: help setup build deb demo test test-container test-deb test-patroni test-stores test-versions test-all fuzz sim sim-mutants bench docs fmt lint
 
 help:
 	@echo 'make demo      a three-node cluster that survives losing its primary'
@@ -14,7 +14,8 @@ help:
 	@echo 'make test-deb  install that package in a Debian of its own, and run a cluster from it (as root)'
 	@echo 'make test-container  build the container image, and run a cluster from it (as root)'
 	@echo 'make test-stores  failures, switchovers, and mixed clusters on every store, and the faults of each'
-	@echo 'make test-all  make test and the four above, then examples in the documentation and the long tests'
+	@echo 'make test-patroni  the acceptance suite of Patroni (as root): STORE=consul FEATURES=patroni_api EXECUTABLE=FILE'
+	@echo 'make test-all  make test and the five above, then examples in the documentation and the long tests'
 	@echo 'make sim       simulate clusters by the hour: make sim ARGS="--hours 1000"'
 	@echo 'make sim-mutants    break rules on purpose, one at a time, and have the simulator find each'
 	@echo 'make fuzz      spoiled inputs for every parser of what comes from outside'
@@ -63,6 +64,13 @@ test-stores:
 	@scripts/setup.sh --with-tests
 	@scripts/test-stores.py $(PARTS)
 
+# See docs/develop/testing.md. With EXECUTABLE, nothing is built.
+STORE ?= etcd3
+test-patroni: $(if $(EXECUTABLE),,build)
+	@scripts/setup.sh --with-tests
+	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; $$as_root env PRIMACY_TEST_PG_BIN="$$PRIMACY_TEST_PG_BIN" \
+	    scripts/test-patroni.py --store $(STORE) $(ARGS) "$(or $(EXECUTABLE),$${CARGO_TARGET_DIR:-target}/debug/primacy)" $(FEATURES)
+
 # Builds as the calling user, and tests as root.
 test-deb:
 	@scripts/setup.sh --with-tests
@@ -74,7 +82,7 @@ test-container:
 	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; PATH="$$PATH:$$HOME/.cargo/bin"; \
 	    $$as_root scripts/test-container.sh "$$(rustc --print sysroot)" "$${CARGO_HOME:-$$HOME/.cargo}/registry"
 
-test-all: test test-stores test-versions test-deb test-container
+test-all: test test-patroni test-stores test-versions test-deb test-container
 	$(CARGO) test --workspace --locked --doc
 	$(CARGO) nextest run --workspace --exclude primacy --locked --run-ignored only --no-tests pass
 
