@@ -2,7 +2,7 @@
 
 CARGO := scripts/cargo.sh
 
-.PHONY: help setup build deb demo test test-container test-deb test-patroni test-stores test-versions test-all fuzz sim sim-mutants bench docs fmt lint
+.PHONY: help setup build deb demo test test-container test-deb test-patroni test-stores test-versions test-all fuzz sim sim-mutants bench docs fmt lint lint-scripts
 
 help:
 	@echo 'make demo      a three-node cluster that survives losing its primary'
@@ -116,6 +116,17 @@ docs:
 fmt:
 	$(CARGO) fmt --all
 
-lint:
+lint: lint-scripts
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --locked -- --deny warnings
+
+# These scripts are older than their linters. Add none.
+UNLINTED := cargo.sh deb.sh debian-root.sh manual-stand-in.py manual.py mirror.sh pg-root.sh program.sh setup.sh sim-mutants.sh \
+    test-container.sh test-deb.sh test-stores.py units.sh
+LINTED := $(filter-out $(addprefix scripts/,$(UNLINTED)),$(wildcard scripts/*))
+lint-scripts:
+	@scripts/setup.sh --with-linters
+	shellcheck $(filter %.sh,$(LINTED))
+	$$(scripts/linters.sh)/ruff check --no-cache --line-length 140 --select ANN,B,E,F,I,UP --target-version py311 $(filter %.py,$(LINTED))
+	$$(scripts/linters.sh)/ruff format --no-cache --line-length 140 --diff $(filter %.py,$(LINTED))
+	$$(scripts/linters.sh)/mypy --strict --cache-dir /dev/null $(filter %.py,$(LINTED))

@@ -39,6 +39,9 @@ if [[ ${1:-} == --with-tests ]]; then
         "file /usr/share/java/zookeeper.jar libzookeeper-java"
     )
 fi
+if [[ ${1:-} == --with-linters ]]; then
+    needed+=("command shellcheck shellcheck")
+fi
 if [[ ${1:-} == --with-containers ]]; then
     needed+=(
         "command debootstrap debootstrap"
@@ -112,6 +115,9 @@ if [[ ${1:-} == --with-tests ]]; then
     scripts/program.sh vip-manager >/dev/null
     # Only the Kubernetes tests need this.
     scripts/program.sh kube-apiserver >/dev/null || true
+fi
+if [[ ${1:-} == --with-linters ]]; then
+    scripts/linters.sh >/dev/null
 fi
 
 wanted=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
