@@ -30,6 +30,7 @@ async fn witness(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let read = move || WitnessConfig::from_local(layers::load(path.as_deref(), &environment)?);
     let mut config = read().context("the configuration cannot be used")?;
     let logging = Logging::install(&config.log, umask)?;
+    tracing::info!("primacy {} runs as a witness", env!("CARGO_PKG_VERSION"));
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }

@@ -46,6 +46,7 @@ pub(crate) fn data(
         state: Some(memory.state),
         role: Some(memory.role),
         version: Some(PATRONI_VERSION.to_owned()),
+        release: Some(env!("CARGO_PKG_VERSION").to_owned()),
         tags: tags(local, memory),
         pending_restart: memory.pending_restart.clone(),
         scheduled_restart: memory.scheduled_restart.clone(),

@@ -36,8 +36,10 @@ pub struct MemberData {
     pub state: Option<State>,
     /// The server's role according to its agent.
     pub role: Option<Role>,
-    /// The agent's version, dotted digits.
+    /// The version of Patroni that the agent is, or is compatible with, as dotted digits. Patroni's tools depend on it.
     pub version: Option<String>,
+    /// The version of Primacy. Patroni and release 0.1.0 ignore the field, and do not publish it.
+    pub release: Option<String>,
     /// Effective tags.
     pub tags: Tags,
     /// WAL position. Absent if the server could not be queried or a job is running.
@@ -185,6 +187,7 @@ impl MemberData {
             state: text("state").and_then(|text| State::parse(&text)),
             role: text("role").and_then(|text| Role::parse(&text)),
             version: text("version"),
+            release: text("release"),
             fence: text("fence"),
             withdrawn: text("withdrawn"),
             replication_state: text("replication_state").and_then(|text| match text.as_str() {
@@ -294,6 +297,7 @@ impl MemberData {
                 .as_ref()
                 .map(ScheduledRestart::to_json),
         );
+        put("release", self.release.as_ref().map(|it| json!(it)));
         put("fence", self.fence.as_ref().map(|fence| json!(fence)));
         put("hang", (!self.hang.is_empty()).then(|| json!(self.hang)));
         put(

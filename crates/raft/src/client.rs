@@ -9,19 +9,19 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use primacy_dcs::watch::{self, Events};
-use primacy_dcs::{Store, StoreMember, StoreMemberState, WatchEvent};
+use primacy_dcs::{Store, StoreMember, WatchEvent};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::command::Answer;
-use crate::config::node_id;
 use crate::disk::PersistentState;
 use crate::faults::Faults;
 use crate::handshake::{Identity, Link};
 use crate::join::without_replaced;
 use crate::members::{MemberChange, Membership, everyone, votes};
 use crate::message::{Body, Call, Question, Reply, Request, Response};
+use crate::overview::Overview;
 use crate::peers::{AskError, Lane, Peers};
 use crate::recovery::{self, Remains};
 use crate::server::KEEPALIVE_INTERVAL;
@@ -138,6 +138,11 @@ impl RaftClient {
             }
             sleep(RETRY_DELAY).await;
         }
+    }
+
+    /// Asks each member for its state and release.
+    pub async fn overview(&self, deadline: Instant) -> Overview {
+        Overview::of(self.outside.standings(deadline).await.0)
     }
 
     /// Finds out what is left after the loss of a majority.
@@ -264,26 +269,6 @@ impl Outside {
     }
 }
 
-/// Derives each member's role. The leader is the node in the newest committed vote.
-fn states(standings: Vec<(String, Option<PersistentState>)>) -> Vec<StoreMember> {
-    let votes = standings
-        .iter()
-        .filter_map(|(_, standing)| standing.as_ref()?.vote);
-    let confirmed = votes.filter(|vote| vote.committed);
-    let leader = confirmed.map(|vote| (vote.leader_id.term, vote.leader_id.node_id));
-    let leader = leader.max().map(|(_, node)| node);
-    let member = |(address, standing): (String, Option<PersistentState>)| StoreMember {
-        state: match standing {
-            None => StoreMemberState::Silent,
-            Some(standing) if standing.recovering.is_some() => StoreMemberState::CatchingUp,
-            Some(_) if leader == Some(node_id(&address)) => StoreMemberState::Leader,
-            Some(_) => StoreMemberState::Follower,
-        },
-        address,
-    };
-    standings.into_iter().map(member).collect()
-}
-
 impl Outside {
     /// Requests the persistent state of each member. Also returns the newest membership that any of them knows.
     async fn standings(
@@ -330,7 +315,7 @@ impl Outside {
 #[async_trait]
 impl Route for RaftClient {
     async fn members(&self, deadline: Instant) -> Vec<StoreMember> {
-        states(self.outside.standings(deadline).await.0)
+        self.overview(deadline).await.majority.members
     }
 
     async fn attempt(&self, body: Body, deadline: Instant) -> Result<Reply, AskError> {

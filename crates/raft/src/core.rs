@@ -198,6 +198,8 @@ impl Core {
             applied: incarnation.replica.applied(),
             replaced: incarnation.replica.read(|state| state.replaced.clone()),
             level: self.identity.level,
+            group_level: incarnation.replica.read(|state| state.level),
+            release: Some(env!("CARGO_PKG_VERSION").into()),
             ..incarnation.disk.standing()?
         })
     }

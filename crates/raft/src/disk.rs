@@ -85,6 +85,12 @@ pub(crate) struct PersistentState {
     /// The member's feature level; see [`crate::level`].
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) level: u32,
+    /// The feature level that the group has recorded, as far as this member has applied the log.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) group_level: u32,
+    /// The version of the member's executable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) release: Option<String>,
     /// The last membership in the log, committed or not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) membership: Option<Membership>,

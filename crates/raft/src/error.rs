@@ -21,8 +21,8 @@ pub enum RaftError {
     InUse { path: PathBuf },
     /// The file was written by another release, or is not a store file.
     #[error(
-        "{path} has format {found}, this release reads format {expected}: start the release that wrote it, or \
-             move the file away to let the member rejoin without data"
+        "{path} has format {found}, this release reads format {expected}: install the release that wrote it, and keep the file. \
+             An older release cannot rejoin an upgraded store, with or without a file"
     )]
     Format {
         path: PathBuf,

@@ -54,6 +54,7 @@ mod members;
 mod message;
 mod network;
 mod node;
+mod overview;
 mod peers;
 mod recovery;
 mod reign;
@@ -71,6 +72,7 @@ pub use config::{RaftConfig, node_id};
 pub use error::RaftError;
 pub use members::MemberChange;
 pub use node::{NodeStatus, RaftNode};
+pub use overview::Overview;
 pub use recovery::Remains;
 
 #[cfg(test)]

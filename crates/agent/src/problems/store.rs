@@ -6,7 +6,7 @@ use primacy_config::DcsSection;
 use primacy_config::local::RaftSection;
 use primacy_dcs::{Majority, Store};
 use primacy_model::{Problem, ProblemKind, Role};
-use primacy_raft::RaftClient;
+use primacy_raft::{Overview, RaftClient};
 use tokio::time::Instant;
 
 use crate::published::StatusSnapshot;
@@ -21,16 +21,16 @@ pub(super) async fn problems(
     store: &dyn Store,
 ) -> (Vec<Problem>, Option<Majority>) {
     let mut found = store.problems();
-    let majority = match status.failures.store.is_some() || matches!(section, DcsSection::Raft(_)) {
-        true => majority(section, store).await,
+    let overview = match status.failures.store.is_some() || matches!(section, DcsSection::Raft(_)) {
+        true => overview(section, store).await,
         false => None,
     };
     match &status.failures.store {
-        None => found.extend(majority.iter().flat_map(Majority::problems)),
+        None => found.extend(overview.iter().flat_map(Overview::problems)),
         Some((since, error)) => {
-            let mut problem = majority
+            let mut problem = overview
                 .as_ref()
-                .and_then(Majority::loss)
+                .and_then(Overview::loss)
                 .unwrap_or_else(|| {
                     let text = format!(
                         "DCS is not accessible for {} s ({error})",
@@ -42,28 +42,34 @@ pub(super) async fn problems(
             found.push(problem);
         }
     }
-    (found, majority)
+    (found, overview.map(|it| it.majority))
 }
 
 /// Returns why the store cannot be used, which has just failed with `error`.
 pub(crate) async fn unreachable(section: &DcsSection, store: &dyn Store, error: &str) -> String {
-    let majority = majority(section, store)
+    let overview = overview(section, store)
         .await
-        .filter(|it| it.responding() > 0);
-    match majority.and_then(|it| it.loss()) {
+        .filter(|it| it.majority.responding() > 0);
+    match overview.and_then(|it| it.loss()) {
         Some(problem) => format!("{error}; {problem}"),
         None => error.to_owned(),
     }
 }
 
-async fn majority(section: &DcsSection, store: &dyn Store) -> Option<Majority> {
+async fn overview(section: &DcsSection, store: &dyn Store) -> Option<Overview> {
     match section {
-        DcsSection::Raft(raft) => embedded_majority(raft).await,
-        _ => Majority::of(store, Instant::now() + RESPONSE_TIMEOUT).await,
+        DcsSection::Raft(raft) => embedded_overview(raft).await,
+        _ => Majority::of(store, Instant::now() + RESPONSE_TIMEOUT)
+            .await
+            .map(Overview::from),
     }
 }
 
 pub(super) async fn embedded_majority(section: &RaftSection) -> Option<Majority> {
+    Some(embedded_overview(section).await?.majority)
+}
+
+async fn embedded_overview(section: &RaftSection) -> Option<Overview> {
     let (config, deadline) = (section.into(), Instant::now() + RESPONSE_TIMEOUT);
     // A new client reads the certificates, from a disk that may hang.
     let client = tokio::task::spawn_blocking(move || RaftClient::new(&config));
@@ -72,7 +78,7 @@ pub(super) async fn embedded_majority(section: &RaftSection) -> Option<Majority>
         .ok()?
         .ok()?
         .ok()?;
-    Majority::of(client.store().as_ref(), deadline).await
+    Some(client.overview(deadline).await)
 }
 
 fn consequence(status: &StatusSnapshot) -> String {

@@ -8,7 +8,7 @@ use itertools::Itertools;
 use primacy_config::{DcsSection, HostPort};
 use primacy_dcs::{Majority, StoreMemberState};
 use primacy_model::chain;
-use primacy_raft::{Backup, MemberChange, RaftClient, Remains};
+use primacy_raft::{Backup, MemberChange, Overview, RaftClient, Remains};
 use tokio::time::Instant;
 
 use super::migrate;
@@ -186,18 +186,21 @@ async fn change_members(
 async fn status(context: &mut Context) -> Result<(), Failure> {
     let format = context.options.format()?;
     let store = context.connect()?.store;
-    let members = store.members(Instant::now() + STATUS_TIMEOUT).await?;
-    let kind = store.kind();
-    if members.is_empty() {
+    let (kind, deadline) = (store.kind(), Instant::now() + STATUS_TIMEOUT);
+    let overview = match kind {
+        "raft" => embedded(context)?.overview(deadline).await,
+        _ => Overview::from(Majority {
+            members: store.members(deadline).await?,
+            is_embedded: false,
+        }),
+    };
+    let majority = &overview.majority;
+    if majority.members.is_empty() {
         refuse!("{kind} does not show its members to this user");
     }
     context
         .console
-        .write(&render::store_members(kind, &members, format))?;
-    let majority = Majority {
-        members,
-        is_embedded: kind == "raft",
-    };
+        .write(&render::store_members(kind, &overview, format))?;
     let (deciding, needed) = (majority.responding(), majority.needed());
     let total = majority.members.len();
     let missing = majority
@@ -206,10 +209,13 @@ async fn status(context: &mut Context) -> Result<(), Failure> {
         .filter(|member| member.state == StoreMemberState::Silent)
         .map(|member| member.address.as_str())
         .join(", ");
-    let missing = match missing.as_str() {
+    let mut missing = match missing.as_str() {
         "" => String::new(),
         missing => format!("; no response from {missing}"),
     };
+    if let Some(upgrade) = overview.needed_upgrade() {
+        missing += &format!("; {upgrade}");
+    }
     if deciding < needed {
         refuse!(
             "{deciding} of {total} members of the store can decide, {needed} are needed{missing}. No failover is possible until \

@@ -38,7 +38,7 @@ pub fn member_table(scope: &str, view: View<'_>, extended: bool, style: Style) -
     };
     let documents: Vec<(Option<u32>, Map<String, Value>)> = groups
         .into_iter()
-        .map(|(group, cluster)| (group, cluster_document(cluster, scope)))
+        .map(|(group, cluster)| (group, document(cluster, scope)))
         .collect();
     let format = match style {
         Style::List(format) => format,
@@ -68,6 +68,17 @@ pub fn member_table(scope: &str, view: View<'_>, extended: bool, style: Style) -
         }
     }
     text
+}
+
+/// Returns the document of `GET /cluster`, with each member's release.
+fn document(cluster: &Cluster, scope: &str) -> Map<String, Value> {
+    let mut document = cluster_document(cluster, scope);
+    let listed = document.get_mut("members").and_then(Value::as_array_mut);
+    for listed in listed.into_iter().flatten() {
+        let member = cluster.members.iter().find(|it| listed["name"] == *it.name);
+        listed["release"] = json!(member.and_then(|it| it.data.release.as_ref()));
+    }
+    document
 }
 
 fn title(scope: &str, view: View<'_>) -> String {
@@ -183,6 +194,7 @@ fn columns(
         .extend((any("Fence") && (extended || has_fence_problem)).then_some(Column::left("Fence")));
     columns.extend(any("Hang").then_some(Column::left("Hang")));
     columns.extend(any("Refused logins").then_some(Column::left("Refused logins")));
+    columns.extend((extended && any("Release")).then_some(Column::left("Release")));
     columns
 }
 
@@ -290,6 +302,7 @@ fn row(member: &Map<String, Value>, with_port: bool, style: Style) -> Map<String
     put("Fence", json!(text(member, "fence")));
     put("Hang", json!(names(member, "hang")));
     put("Refused logins", json!(names(member, "refused_logins")));
+    put("Release", json!(text(member, "release")));
     row
 }
 

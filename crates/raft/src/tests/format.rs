@@ -132,6 +132,44 @@ async fn new_features_wait_for_the_last_old_member() {
     );
 }
 
+/// An operator goes back to the old release on one host: with a backup of its file, or without a file.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_release_in_an_upgraded_group_is_named() {
+    let mut group = TestGroup::started(3).await;
+    group.wait_for_level().await;
+    let overview = group.client().overview(soon()).await;
+    assert_eq!(overview.needed_upgrade(), None);
+    assert_eq!(
+        overview.releases[&group.addrs[2]],
+        env!("CARGO_PKG_VERSION")
+    );
+    let upgrade = format!(
+        "{} runs an older release than the store needs: upgrade it",
+        group.addrs[2]
+    );
+    for has_file in [true, false] {
+        group.stop(2).await;
+        if !has_file {
+            super::group::wipe(&group, 2);
+        }
+        let mut config = group.config(2);
+        config.level = 0;
+        group.nodes[2] = Some(crate::RaftNode::start(config).await.unwrap());
+        let problems = group.client().overview(soon()).await.problems();
+        let texts: Vec<&str> = problems.iter().map(|it| it.text.as_str()).collect();
+        assert_eq!(
+            texts,
+            [format!("the embedded store is incomplete: {upgrade}")]
+        );
+    }
+    group.stop(1).await;
+    let loss = group.client().overview(soon()).await.loss().unwrap();
+    assert!(
+        loss.text.contains(&group.addrs[1]) && loss.text.ends_with(&upgrade),
+        "{loss}"
+    );
+}
+
 /// Otherwise the lost host would block all membership changes forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_that_was_lost_before_the_upgrade_can_be_removed() {

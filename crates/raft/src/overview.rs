@@ -1,0 +1,111 @@
+//! The members of the group as a client sees them: their roles and releases.
+
+use std::collections::BTreeMap;
+
+use primacy_dcs::{Majority, StoreMember, StoreMemberState};
+use primacy_model::{Problem, ProblemKind};
+
+use crate::config::node_id;
+use crate::disk::PersistentState;
+
+/// The only release whose members do not report their release.
+const FIRST_RELEASE: &str = "0.1.0";
+
+/// The members of a store at one time.
+#[derive(Clone, Debug)]
+pub struct Overview {
+    pub majority: Majority,
+    /// The release of each responding member of the embedded store, by its address.
+    pub releases: BTreeMap<String, String>,
+    /// The members that never catch up, because their release cannot apply the group's log.
+    outdated: Vec<String>,
+}
+
+/// For other stores than the embedded one, whose releases are not known.
+impl From<Majority> for Overview {
+    fn from(majority: Majority) -> Self {
+        Overview {
+            majority,
+            releases: BTreeMap::new(),
+            outdated: Vec::new(),
+        }
+    }
+}
+
+impl Overview {
+    /// Derives each member's role from the responses to a probe. The leader is the node in the newest committed vote.
+    pub(crate) fn of(standings: Vec<(String, Option<PersistentState>)>) -> Self {
+        let responses = || standings.iter().filter_map(|it| it.1.as_ref());
+        let votes = responses().filter_map(|standing| standing.vote);
+        let confirmed = votes.filter(|vote| vote.committed);
+        let leader = confirmed.map(|vote| (vote.leader_id.term, vote.leader_id.node_id));
+        let leader = leader.max().map(|(_, node)| node);
+        let group_level = responses().map(|it| it.group_level).max().unwrap_or(0);
+
+        let (mut members, mut releases, mut outdated) = (Vec::new(), BTreeMap::new(), Vec::new());
+        for (address, standing) in standings {
+            let state = match &standing {
+                None => StoreMemberState::Silent,
+                Some(standing) if standing.level < group_level => {
+                    outdated.push(address.clone());
+                    StoreMemberState::CatchingUp
+                }
+                Some(standing) if standing.recovering.is_some() => StoreMemberState::CatchingUp,
+                Some(_) if leader == Some(node_id(&address)) => StoreMemberState::Leader,
+                Some(_) => StoreMemberState::Follower,
+            };
+            if let Some(standing) = standing {
+                let release = standing.release.unwrap_or_else(|| FIRST_RELEASE.into());
+                releases.insert(address.clone(), release);
+            }
+            members.push(StoreMember { address, state });
+        }
+        Overview {
+            majority: Majority {
+                members,
+                is_embedded: true,
+            },
+            releases,
+            outdated,
+        }
+    }
+
+    /// Returns which members must be upgraded before they can take part, if any.
+    pub fn needed_upgrade(&self) -> Option<String> {
+        let (runs, them) = match self.outdated.len() {
+            0 => return None,
+            1 => ("runs", "it"),
+            _ => ("run", "them"),
+        };
+        let members = self.outdated.join(", ");
+        Some(format!(
+            "{members} {runs} an older release than the store needs: upgrade {them}"
+        ))
+    }
+
+    /// Like [`Majority::problems`], with the remedy for outdated members.
+    pub fn problems(&self) -> Vec<Problem> {
+        let problems = self.majority.problems().into_iter();
+        let explained = |problem: Problem| match problem.is(ProblemKind::StoreMemberSilent) {
+            true => self.with_upgrade(problem, "is incomplete"),
+            false => problem,
+        };
+        problems.map(explained).collect()
+    }
+
+    /// Like [`Majority::loss`], with the remedy for outdated members.
+    pub fn loss(&self) -> Option<Problem> {
+        Some(self.with_upgrade(self.majority.loss()?, "has no majority"))
+    }
+
+    fn with_upgrade(&self, mut problem: Problem, condition: &str) -> Problem {
+        if let Some(upgrade) = self.needed_upgrade() {
+            let missing = self.majority.members.len() - self.majority.responding();
+            problem.text = match missing == self.outdated.len() {
+                true => format!("the embedded store {condition}: {upgrade}"),
+                false => format!("{}. {upgrade}", problem.text),
+            };
+        }
+        problem
+    }
+}
