@@ -2,7 +2,7 @@
 
 CARGO := scripts/cargo.sh
 
-.PHONY: help setup build deb demo test test-container test-deb test-patroni test-stores test-versions test-all fuzz sim sim-mutants bench docs fmt lint lint-scripts
+.PHONY: help setup build deb demo test test-container test-deb test-patroni test-stores test-upgrade test-versions test-all fuzz sim sim-mutants bench docs fmt lint lint-scripts
 
 help:
 	@echo 'make demo      a three-node cluster that survives losing its primary'
@@ -15,7 +15,8 @@ help:
 	@echo 'make test-container  build the container image, and run a cluster from it (as root)'
 	@echo 'make test-stores  failures, switchovers, and mixed clusters on every store, and the faults of each'
 	@echo 'make test-patroni  the acceptance suite of Patroni (as root): STORE=consul FEATURES=patroni_api EXECUTABLE=FILE'
-	@echo 'make test-all  make test and the five above, then examples in the documentation and the long tests'
+	@echo 'make test-upgrade  upgrade a cluster of each released commit, and compare what old and new answer'
+	@echo 'make test-all  make test and the six above, then examples in the documentation and the long tests'
 	@echo 'make sim       simulate clusters by the hour: make sim ARGS="--hours 1000"'
 	@echo 'make sim-mutants    break rules on purpose, one at a time, and have the simulator find each'
 	@echo 'make fuzz      spoiled inputs for every parser of what comes from outside'
@@ -49,7 +50,7 @@ test-versions:
 	    bin=$$(scripts/pg-root.sh $$major); \
 	    echo "--- PostgreSQL $$major"; \
 	    PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --locked -p primacy -p primacy-postgres --run-ignored all \
-	        -E 'not test(/^clients::pgbackrest::/)'; \
+	        -E 'not test(/^clients::pgbackrest::/) and not binary(upgrade)'; \
 	done
 	@echo '--- PostgreSQL 13: the other tests use parameters of later versions'
 	@set -e; bin=$$(scripts/pg-root.sh 13); PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --locked -p primacy \
@@ -71,6 +72,16 @@ test-patroni: $(if $(EXECUTABLE),,build)
 	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; $$as_root env PRIMACY_TEST_PG_BIN="$$PRIMACY_TEST_PG_BIN" \
 	    scripts/test-patroni.py --store $(STORE) $(ARGS) "$(or $(EXECUTABLE),$${CARGO_TARGET_DIR:-target}/debug/primacy)" $(FEATURES)
 
+# Add the commit of each new release. Each is built before its tests, whose time is limited.
+RELEASES ?= 7f16206 9160533d
+test-upgrade:
+	@scripts/setup.sh --with-tests
+	@set -e; for commit in $(RELEASES); do \
+	    echo "--- from $$commit"; \
+	    scripts/release.sh $$commit >/dev/null; \
+	    PRIMACY_TEST_RELEASE=$$commit $(CARGO) nextest run --workspace --locked --test upgrade --run-ignored only; \
+	done
+
 # Builds as the calling user, and tests as root.
 test-deb:
 	@scripts/setup.sh --with-tests
@@ -82,7 +93,7 @@ test-container:
 	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; PATH="$$PATH:$$HOME/.cargo/bin"; \
 	    $$as_root scripts/test-container.sh "$$(rustc --print sysroot)" "$${CARGO_HOME:-$$HOME/.cargo}/registry"
 
-test-all: test test-patroni test-stores test-versions test-deb test-container
+test-all: test test-patroni test-upgrade test-stores test-versions test-deb test-container
 	$(CARGO) test --workspace --locked --doc
 	$(CARGO) nextest run --workspace --exclude primacy --locked --run-ignored only --no-tests pass
 
