@@ -286,6 +286,12 @@ impl Core {
 
     /// Carries out a request to the store, here or at the leader.
     pub(crate) async fn call(&self, call: Call, deadline: Instant) -> Reply {
+        // Clients and members of release 0.1.0 do not check the size.
+        if let Body::Change { op, .. } = &call.body
+            && let Some(reason) = op.oversized()
+        {
+            return refused(reason);
+        }
         let outside = self.outside.lock().clone();
         if let Some(others) = outside.filter(|_| !call.forwarded) {
             return self

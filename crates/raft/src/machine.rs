@@ -318,15 +318,8 @@ impl State {
 
     /// Returns a reason if the puts of one log entry exceed a size limit.
     fn too_big(&self, puts: &[(&str, &Blob)]) -> Option<String> {
-        let size: usize = puts
-            .iter()
-            .map(|(key, value)| key.len() + value.0.len())
-            .sum();
-        if size > MAX_ITEM_BYTES {
-            let keys = puts.iter().map(|(key, _)| *key).join(", ");
-            return Some(format!(
-                "{keys} with its value has {size} bytes, more than {MAX_ITEM_BYTES}"
-            ));
+        if let Some(reason) = oversized(puts) {
+            return Some(reason);
         }
         let others: usize = self
             .keys
@@ -334,8 +327,38 @@ impl State {
             .filter(|(other, _)| puts.iter().all(|(key, _)| other != key))
             .map(|(other, item)| other.len() + item.value.0.len())
             .sum();
-        (others + size > MAX_TOTAL_BYTES).then(|| {
+        (others + size(puts) > MAX_TOTAL_BYTES).then(|| {
             format!("the store is full: all keys and values may have {MAX_TOTAL_BYTES} bytes")
         })
     }
+}
+
+impl Op {
+    /// Returns a reason if no state could accept this operation's values. Check it before a proposal: replicating them delays heartbeats.
+    pub(crate) fn oversized(&self) -> Option<String> {
+        match self {
+            Op::Put { key, value, .. } => oversized(&[(key, value)]),
+            Op::WriteAll { changes, .. } => {
+                let puts = changes.iter().filter_map(|change| match change {
+                    Change::Put { key, value, .. } => Some((key.as_str(), value)),
+                    Change::Delete { .. } => None,
+                });
+                oversized(&puts.collect_vec())
+            }
+            _ => None,
+        }
+    }
+}
+
+fn oversized(puts: &[(&str, &Blob)]) -> Option<String> {
+    let size = size(puts);
+    (size > MAX_ITEM_BYTES).then(|| {
+        let keys = puts.iter().map(|(key, _)| *key).join(", ");
+        format!("{keys} with its value has {size} bytes, more than {MAX_ITEM_BYTES}")
+    })
+}
+
+fn size(puts: &[(&str, &Blob)]) -> usize {
+    let sizes = puts.iter().map(|(key, value)| key.len() + value.0.len());
+    sizes.sum()
 }

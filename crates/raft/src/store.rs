@@ -125,6 +125,9 @@ impl<R: Route> RaftStore<R> {
     }
 
     pub(crate) async fn change(&self, op: Op, deadline: Instant) -> Result<Answer, StoreError> {
+        if let Some(reason) = op.oversized() {
+            return Err(StoreError::refused(KIND, reason));
+        }
         let request = Open::begin(self);
         let body = Body::Change {
             id: request.id.clone(),

@@ -7,9 +7,49 @@ use primacy_dcs::{Condition, Renewal, StoreError, WatchEvent};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{TestGroup, eventually, get, is_unavailable, put, set, short, soon};
-use crate::machine::State;
+use crate::command::{Answer, RequestId};
+use crate::machine::{MAX_ITEM_BYTES, State};
 use crate::message::{Body, Reply};
 use crate::store::Route;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_oversized_value_never_enters_the_log() {
+    let mut group = TestGroup::started(1).await;
+    set(&*group.store(0), "/k", "1").await;
+    let write = put("/big", &"x".repeat(MAX_ITEM_BYTES), Condition::Always);
+
+    // A client of an older release sends the value.
+    let id = RequestId {
+        client: "old".into(),
+        seq: 0,
+        settled: 0,
+    };
+    let op = write.clone().into();
+    let reply = group
+        .client()
+        .attempt(Body::Change { id, op }, soon())
+        .await;
+    assert!(
+        matches!(reply, Ok(Reply::Answer(Answer::Refused { .. }))),
+        "{reply:?}"
+    );
+    let file = group.node(0).core().incarnation().disk.path().to_owned();
+    let encoded = "eHh4".repeat(100);
+    assert!(!String::from_utf8_lossy(&fs::read(file).unwrap()).contains(&encoded));
+
+    // A client of this release needs no member to refuse it, also as the sum of a transaction.
+    group.stop(0).await;
+    let store = group.client().store();
+    let half = put("", &"x".repeat(MAX_ITEM_BYTES / 2), Condition::Always).change;
+    let halves = [("/a".into(), half.clone()), ("/b".into(), half)];
+    for result in [
+        store.write(write, short()).await,
+        store.write_all(&[], &halves, short()).await,
+    ] {
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains("bytes, more than 1048576"), "{error}");
+    }
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_member_is_a_group() {
