@@ -5,7 +5,8 @@
 //! 1. A write is applied at most once. *Done* and *condition failed* are definite. Any other result is an error that states whether the
 //!    write may have been applied.
 //! 2. A read returns a consistent snapshot that is no older than the start of the call.
-//! 3. A key is deleted when its lease expires. A lease never expires before its TTL has passed since the last renewal *began*.
+//! 3. A key is deleted when its lease expires. A lease never expires before its TTL has passed since the last renewal *began*. If the
+//!    store grants less than the TTL, [`Store::lease_limit`] counts instead.
 //! 4. No call outlives its deadline.
 //!
 //! The caller must measure a lease from before it sent the renewal, and treat an unknown outcome as neither success nor failure.
@@ -16,7 +17,7 @@ use async_trait::async_trait;
 use primacy_config::local::EtcdSection;
 use primacy_config::{DcsSection, Secret};
 use primacy_model::{Problem, Session, TakeoverMethod, Version};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 /// A key-value store with compare-and-set, leases and a watch.
@@ -74,6 +75,12 @@ pub trait Store: Send + Sync + 'static {
     async fn grant_lease(&self, ttl: Duration, deadline: Instant) -> Result<Session, StoreError>;
 
     async fn renew_lease(&self, lease: &Session, deadline: Instant) -> Result<Renewal, StoreError>;
+
+    /// Returns the shortest time that a lease of this client was granted, if that is less than its TTL. The value falls before the grant
+    /// or renewal returns. A renewal that fails may shorten its lease too, to the new value from then on.
+    fn lease_limit(&self) -> watch::Receiver<Option<Duration>> {
+        watch::channel(None).1
+    }
 
     /// Revokes a lease and deletes its keys. Succeeds if the lease is already gone.
     async fn revoke_lease(&self, lease: &Session, deadline: Instant) -> Result<(), StoreError>;
@@ -347,6 +354,26 @@ impl StoreError {
     /// Whether the write may have been applied.
     pub fn is_unknown(&self) -> bool {
         matches!(self, StoreError::Unknown { .. })
+    }
+
+    /// Whether a write has failed because of its size. The stores have no common code for that, so their texts decide.
+    pub fn is_too_large(&self) -> bool {
+        const PHRASES: [&str; 5] = [
+            // etcd, Consul, ZooKeeper, and Kubernetes.
+            "too large",
+            // gRPC in etcd.
+            "larger than max",
+            // Annotations in Kubernetes.
+            "too long: ",
+            // The embedded store.
+            "bytes, more than",
+            "the store is full",
+        ];
+        let (StoreError::Refused { reason, .. } | StoreError::Unknown { reason, .. }) = self else {
+            return false;
+        };
+        let reason = reason.to_lowercase();
+        PHRASES.iter().any(|phrase| reason.contains(phrase))
     }
 
     /// Whether a put was refused because its lease is gone.

@@ -9,8 +9,9 @@ use async_trait::async_trait;
 use primacy_config::{DcsSection, Effective, Map, TimingLimits};
 use primacy_dcs::conformance::{self, Fixture};
 use primacy_dcs::{
-    Change, Condition, Outcome, Store, StoreError, StoreMemberState, Write, ZooKeeper,
+    Change, Condition, Outcome, Renewal, Store, StoreError, StoreMemberState, Write, ZooKeeper,
 };
+use primacy_model::Session;
 use primacy_testkit::relay::{self, relay_selected};
 use primacy_testkit::zookeeper::Ensemble;
 use primacy_testkit::{account, wait_until};
@@ -191,17 +192,103 @@ async fn a_slow_store_is_waited_for() {
     let store = client(&[address]);
     let lease = store.grant_lease(Duration::from_secs(30), soon()).await;
     let lease = lease.unwrap();
+    store.read("/x", soon()).await.unwrap();
     let budget = || Instant::now() + Duration::from_secs(3);
     for _ in 0..3 {
         store.renew_lease(&lease, budget()).await.unwrap();
         store.read("/x", budget()).await.unwrap();
         store.write(put("/x"), budget()).await.unwrap();
     }
+}
 
-    // ZooKeeper would end this session before its time.
-    let too_long = store.grant_lease(Duration::from_secs(61), soon()).await;
-    let error = too_long.unwrap_err().to_string();
-    assert!(error.contains("maxSessionTimeout"), "{error}");
+fn put_leased(key: &str, lease: &Session) -> Write {
+    Write::new(key, Change::put("x", Some(lease)), Condition::Always)
+}
+
+/// Other clients on the host use all connections that a follower permits.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_renewal_needs_no_free_connection() {
+    let ensemble = Ensemble::start_with(3, "maxClientCnxns=5").await.unwrap();
+    let follower = [ensemble.host((ensemble.leader().await.unwrap() + 1) % 3)];
+    let (store, others) = (client(&follower), client(&follower));
+    let ttl = Duration::from_secs(6);
+    store.read("/x", soon()).await.unwrap();
+    let lease = store.grant_lease(ttl, soon()).await.unwrap();
+    store.write(put_leased("/x", &lease), soon()).await.unwrap();
+    let refusal = loop {
+        let limit = Instant::now() + Duration::from_secs(1);
+        if let Err(error) = others.grant_lease(10 * ttl, limit).await {
+            break error.to_string();
+        }
+    };
+    let end = Instant::now() + ttl;
+    while Instant::now() < end {
+        let renewal = store.renew_lease(&lease, soon()).await.unwrap();
+        assert_ne!(renewal, Renewal::Expired);
+        store.write(put_leased("/x", &lease), soon()).await.unwrap();
+    }
+    assert_eq!(store.read("/x", soon()).await.unwrap().entries.len(), 1);
+    assert!(refusal.contains("maxClientCnxns"), "{refusal}");
+}
+
+/// An administrator has created the cluster's node, and keeps the nodes above it closed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_node_of_the_cluster_needs_permissions() {
+    let ensemble = Ensemble::start_with(1, "").await.unwrap();
+    let hosts = [ensemble.host(0)];
+    for (key, principal) in [
+        ("/a/b/other", "auth:"),
+        ("/a/b/demo/config", "world:anyone"),
+    ] {
+        let section = json!({
+            "hosts": hosts, "auth_data": {"digest": "admin:secret"}, "set_acls": {principal: ["ALL"]},
+        });
+        let administrator = configured("zookeeper", &section);
+        administrator.write(put(key), soon()).await.unwrap();
+    }
+    for (root, cluster) in [("", "/a/b/demo/"), ("/a", "/b/demo/")] {
+        let store = client(&[format!("{}{root}", hosts[0])]);
+        for key in ["leader", "members/pg1", "0/members/pg1"] {
+            let write = put(&format!("{cluster}{key}"));
+            store.write(write, soon()).await.unwrap();
+        }
+        store.delete_prefix(cluster, soon()).await.unwrap();
+        assert_eq!(store.read(cluster, soon()).await.unwrap().entries, []);
+    }
+    let refusal = client(&hosts).write(put("/a/b/new/leader"), soon()).await;
+    assert!(refusal.unwrap_err().to_string().contains("NoAuth"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sasl() {
+    let settings = "authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider\nsessionRequireClientSASLAuth=true";
+    let ensemble = Ensemble::start_with(1, settings).await.unwrap();
+    let store = |auth: Value| {
+        let section = json!({
+            "hosts": [ensemble.host(0)], "auth_data": auth, "set_acls": {"sasl:demo": ["ALL"]},
+        });
+        configured("zookeeper", &section)
+    };
+    let owner = store(json!({"sasl": "demo:sécret"}));
+    let lease = owner.grant_lease(Duration::from_secs(30), soon()).await;
+    let lease = lease.unwrap();
+    owner.renew_lease(&lease, soon()).await.unwrap();
+    owner.write(put_leased("/x", &lease), soon()).await.unwrap();
+    assert_eq!(owner.read("/x", soon()).await.unwrap().entries.len(), 1);
+    for auth in [
+        json!({}),
+        json!({"sasl": "demo:guessed"}),
+        json!({"sasl": "guessed"}),
+    ] {
+        let error = store(auth).read("/x", soon()).await.unwrap_err();
+        let text = error.to_string();
+        assert!(matches!(error, StoreError::Refused { .. }), "{text}");
+        assert!(
+            text.contains("auth_data") && text.contains("sasl"),
+            "{text}"
+        );
+        assert!(!text.contains("guessed"), "{text}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -400,4 +487,27 @@ async fn no_zookeeper_there() {
         assert!(error.contains(&address), "{error}");
         assert!(store.write(put("/x"), limit()).await.is_err());
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shortened_lease_is_reported() {
+    let mut ensemble = Ensemble::start_with(1, "").await.unwrap();
+    let store = client(&[ensemble.host(0)]);
+    let limit = || store.lease_limit().borrow().map(|it| it.as_secs());
+    let grant = async |ttl| {
+        let lease = store.grant_lease(Duration::from_secs(ttl), soon()).await;
+        lease.unwrap()
+    };
+    let lease = grant(60).await;
+    store.renew_lease(&lease, soon()).await.unwrap();
+    assert_eq!(limit(), None);
+    grant(90).await;
+    assert_eq!(limit(), Some(60));
+    ensemble
+        .restart_with("maxSessionTimeout=14000")
+        .await
+        .unwrap();
+    let renewal = store.renew_lease(&lease, soon()).await.unwrap();
+    assert_ne!(renewal, Renewal::Expired);
+    assert_eq!(limit(), Some(14));
 }

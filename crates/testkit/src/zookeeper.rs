@@ -27,7 +27,11 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(90);
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Three servers. Dropping the ensemble removes their processes and data.
+/// The user `demo` with the password `sécret`, for SASL.
+const USERS: &str =
+    "Server { org.apache.zookeeper.server.auth.DigestLoginModule required user_demo=\"sécret\"; };";
+
+/// Three servers, or one. Dropping the ensemble removes their processes and data.
 #[derive(Debug)]
 pub struct Ensemble {
     scratch: Scratch,
@@ -35,6 +39,8 @@ pub struct Ensemble {
     /// The file systems of the servers' data, if they can hang.
     disks: Vec<Disk>,
     certificates: Option<Certificates>,
+    /// Lines of `zoo.cfg` that override the usual ones.
+    settings: String,
 }
 
 #[derive(Debug)]
@@ -79,26 +85,36 @@ impl Server {
 impl Ensemble {
     /// Starts the ensemble, and waits until it has a leader.
     pub async fn start() -> Result<Self> {
-        Self::run([None, None, None], false, false).await
+        Self::start_with(3, "").await
+    }
+
+    /// Starts this many servers, with more lines in their `zoo.cfg`.
+    pub async fn start_with(servers: usize, settings: &str) -> Result<Self> {
+        Self::run(vec![None; servers], false, false, settings).await
     }
 
     /// As [`Ensemble::start`], with the data of each server on a disk that can hang.
     pub async fn start_on_disks() -> Result<Self> {
-        Self::run([None, None, None], false, true).await
+        Self::run(vec![None; 3], false, true, "").await
     }
 
     /// As [`Ensemble::start`]; the servers also have ports for TLS, where they ask for a certificate.
     pub async fn start_with_tls() -> Result<Self> {
-        Self::run([None, None, None], true, false).await
+        Self::run(vec![None; 3], true, false, "").await
     }
 
     /// Starts one server on each of the network's first three machines.
     pub async fn start_on(network: &Network) -> Result<Self> {
         let machines = [0, 1, 2].map(|index| Some(network.machine(index).clone()));
-        Self::run(machines, false, false).await
+        Self::run(machines.into(), false, false, "").await
     }
 
-    async fn run(machines: [Option<Machine>; 3], with_tls: bool, on_disks: bool) -> Result<Self> {
+    async fn run(
+        machines: Vec<Option<Machine>>,
+        with_tls: bool,
+        on_disks: bool,
+        settings: &str,
+    ) -> Result<Self> {
         let scratch = Scratch::new()?;
         let certificates = with_tls.then(|| Certificates::issue(&scratch));
         let mut ensemble = Ensemble {
@@ -108,6 +124,7 @@ impl Ensemble {
                 .map(Server::new)
                 .collect::<Result<_>>()?,
             disks: Vec::new(),
+            settings: settings.into(),
             scratch,
         };
         if on_disks {
@@ -155,6 +172,14 @@ impl Ensemble {
         (0..self.servers.len()).try_for_each(|server| self.start_server(server))
     }
 
+    /// Restarts all servers, with these lines in their `zoo.cfg`.
+    pub async fn restart_with(&mut self, settings: &str) -> Result<()> {
+        self.settings = settings.into();
+        (0..self.servers.len()).try_for_each(|server| self.kill_server(server))?;
+        self.start_all()?;
+        self.wait_healthy().await
+    }
+
     fn start_server(&self, index: usize) -> Result<()> {
         let server = &self.servers[index];
         let dir = self.data_dir(index);
@@ -190,7 +215,9 @@ impl Ensemble {
             )?;
         }
         let file = dir.join("zoo.cfg");
-        account.write(&file, &settings)?;
+        account.write(&file, &(settings + &self.settings))?;
+        let users = dir.join("jaas.conf");
+        account.write(&users, USERS)?;
         let log = self.scratch.path().join(format!("zookeeper{index}.log"));
         server.process.start(&log, || {
             let mut command = self.scratch.command_on(server.machine.as_ref(), "java");
@@ -202,6 +229,10 @@ impl Ensemble {
                 "-cp",
                 CLASSES,
             ]);
+            command.arg(format!(
+                "-Djava.security.auth.login.config={}",
+                users.display()
+            ));
             command.arg("org.apache.zookeeper.server.quorum.QuorumPeerMain");
             command.arg(file);
             command
@@ -238,7 +269,7 @@ impl Ensemble {
     pub async fn leader(&self) -> Result<usize> {
         for (index, server) in self.servers.iter().enumerate() {
             let status = server.status().await.unwrap_or_default();
-            if status.contains("Mode: leader") {
+            if status.contains("Mode: leader") || status.contains("Mode: standalone") {
                 return Ok(index);
             }
         }

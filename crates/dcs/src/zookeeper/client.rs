@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use primacy_config::HostPort;
 use primacy_config::local::{ZookeeperAcl, ZookeeperSection, ZookeeperServers};
-use rand::seq::SliceRandom;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -14,12 +12,19 @@ use super::connection::{
     Connection, Connector, Limit, Lost, OpenError, Purpose, Response, SessionKey,
 };
 use super::exhibitor::Exhibitor;
+use super::servers::{Server, Servers};
 use super::wire::{self, Operation, error, operation};
 use crate::StoreError;
 use crate::budget::Backoff;
 
-/// TTL of sessions without keys. Pings are sent after a third of it, and a silent server is abandoned after two thirds.
-const SESSION_TTL: Duration = Duration::from_secs(10);
+/// The timeout that the session of a watch requests.
+const WATCH_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The timeout that the shared session requests. It exceeds any usual `ttl`, so the response shows the server's `maxSessionTimeout`.
+pub(super) const SHARED_SESSION_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Size above which a server with the default `jute.maxbuffer` closes the connection.
+const USUAL_MAX_REQUEST: usize = 0xf_ffff;
 
 /// Why an attempt did not succeed.
 #[derive(Debug)]
@@ -34,7 +39,7 @@ pub(super) enum Failure {
 
 impl Failure {
     /// Classifies a server's error code for a request about `subject`.
-    pub(super) fn of_code(code: i32, server: &HostPort, subject: &str) -> Self {
+    pub(super) fn of_code(code: i32, server: &Server, subject: &str) -> Self {
         let name = error::name(code);
         match code {
             error::SESSION_EXPIRED => Failure::Expired,
@@ -43,6 +48,9 @@ impl Failure {
             )),
             error::NO_NODE => Failure::Refused(format!(
                 "{server} has no node for the path at the end of hosts: create the node, or remove the path"
+            )),
+            error::SASL_REQUIRED => Failure::Refused(format!(
+                "{server} answers {name}: it requires a login, such as sasl: USER:PASSWORD in auth_data"
             )),
             error::INVALID_ACL => {
                 Failure::Refused(format!("{server} answers {name}: check set_acls"))
@@ -82,15 +90,16 @@ pub(super) struct Client {
     pub(super) connector: Connector,
     acls: Vec<ZookeeperAcl>,
     exhibitor: Option<Exhibitor>,
-    /// Requests go to the first server. A server that fails moves to the end.
-    servers: Mutex<Vec<HostPort>>,
+    servers: Servers,
+    /// The timeout that the last session of a watch was granted.
+    pub(super) watch_timeout: Mutex<Option<Duration>>,
     /// The connection for requests without a lease.
     shared: tokio::sync::Mutex<Option<Arc<Connection>>>,
 }
 
 impl Client {
     pub(super) fn new(section: &ZookeeperSection) -> Self {
-        let (mut servers, exhibitor) = match section.servers.clone() {
+        let (names, exhibitor) = match section.servers.clone() {
             ZookeeperServers::Fixed(servers) => (servers, None),
             ZookeeperServers::Exhibitor {
                 hosts,
@@ -98,7 +107,8 @@ impl Client {
                 poll_interval,
             } => (Vec::new(), Some(Exhibitor::new(hosts, port, poll_interval))),
         };
-        servers.shuffle(&mut rand::rng());
+        let servers = Servers::default();
+        servers.set_names(names);
         let mut acls = section.acls.clone();
         if acls.is_empty() {
             // Everybody may read, change, and delete the nodes.
@@ -112,7 +122,8 @@ impl Client {
             connector: Connector::new(section),
             acls,
             exhibitor,
-            servers: Mutex::new(servers),
+            servers,
+            watch_timeout: Mutex::default(),
             shared: tokio::sync::Mutex::default(),
         }
     }
@@ -139,8 +150,7 @@ impl Client {
         F: Future<Output = Result<T, Failure>>,
     {
         let store = self.section();
-        // Each server is asked once without a delay.
-        let mut untried = self.servers.lock().len();
+        let mut attempts = 0;
         let mut backoff = Backoff::new();
         // The last failure is less informative, because the deadline cuts that attempt short.
         let mut first_reason = None;
@@ -158,10 +168,11 @@ impl Client {
             };
             tracing::debug!(%reason, "ZooKeeper did not answer");
             let reason = first_reason.get_or_insert(reason);
-            untried = untried.saturating_sub(1);
-            let next = match untried {
-                0 => backoff.next_round(deadline),
-                _ => Some(Instant::now()).filter(|now| *now < deadline),
+            attempts += 1;
+            // Each server is asked once without a delay.
+            let next = match attempts < self.servers.count() {
+                true => Some(Instant::now()).filter(|now| *now < deadline),
+                false => backoff.next_round(deadline),
             };
             sleep_until(next.ok_or_else(|| StoreError::unavailable(store, &*reason))?).await;
         }
@@ -188,17 +199,26 @@ impl Client {
         limit: Limit,
     ) -> Result<Connection, Failure> {
         let server = self.server(limit).await?;
-        let opened =
-            self.connector
-                .open(&server, None, SESSION_TTL, Purpose::Requests, events, limit);
-        self.classify(&server, opened.await)
+        let is_watch = events.is_some();
+        let timeout = match is_watch {
+            true => WATCH_SESSION_TIMEOUT,
+            false => SHARED_SESSION_TIMEOUT,
+        };
+        let opened = self
+            .connector
+            .open(&server, None, timeout, Purpose::Requests, events, limit);
+        let connection = self.classify(&server, opened.await)?;
+        if is_watch {
+            *self.watch_timeout.lock() = Some(connection.timeout);
+        }
+        Ok(connection)
     }
 
     /// Begins the session of a lease, or continues it at this server.
     pub(super) async fn open_lease(
         &self,
         session: Option<&SessionKey>,
-        server: Option<&HostPort>,
+        server: Option<&Server>,
         ttl: Duration,
         limit: Limit,
     ) -> Result<Connection, Failure> {
@@ -214,7 +234,7 @@ impl Client {
 
     fn classify(
         &self,
-        server: &HostPort,
+        server: &Server,
         opened: Result<Connection, OpenError>,
     ) -> Result<Connection, Failure> {
         opened.map_err(|error| match error {
@@ -227,28 +247,25 @@ impl Client {
         })
     }
 
-    async fn server(&self, limit: Limit) -> Result<HostPort, Failure> {
-        let first = self.known_servers(limit).await?.into_iter().next();
-        first.ok_or_else(|| Failure::NotDone("no server is known".into()))
+    async fn server(&self, limit: Limit) -> Result<Server, Failure> {
+        let first = self.servers(limit).await?.first(limit.response());
+        first.await.map_err(Failure::NotDone)
     }
 
-    /// Returns all servers, after refreshing the list from Exhibitor if that is due.
-    pub(super) async fn known_servers(&self, limit: Limit) -> Result<Vec<HostPort>, Failure> {
+    /// Returns the servers, after refreshing the list from Exhibitor if that is due.
+    pub(super) async fn servers(&self, limit: Limit) -> Result<&Servers, Failure> {
         if let Some(exhibitor) = &self.exhibitor {
             let found = exhibitor.changed_servers(limit.response()).await;
-            if let Some(servers) = found.map_err(Failure::NotDone)? {
-                *self.servers.lock() = servers;
+            if let Some(names) = found.map_err(Failure::NotDone)? {
+                self.servers.set_names(names);
             }
         }
-        Ok(self.servers.lock().clone())
+        Ok(&self.servers)
     }
 
     /// Uses another server from now on.
-    pub(super) fn avoid(&self, server: &HostPort) {
-        let mut servers = self.servers.lock();
-        if servers.first() == Some(server) {
-            servers.rotate_left(1);
-        }
+    pub(super) fn avoid(&self, server: &Server) {
+        self.servers.avoid(server);
     }
 
     /// Passes on the result of a request, and drops the shared connection if it failed.
@@ -286,8 +303,13 @@ impl Client {
         limit: Limit,
     ) -> Result<Written, Failure> {
         let body = wire::multi(&connection.root, operations, &self.acls);
+        let size = body.len();
         let sent = connection.call(operation::MULTI, body, limit).await;
         let response = sent.map_err(|lost| match lost.was_sent {
+            true if size > USUAL_MAX_REQUEST => Failure::MaybeDone(format!(
+                "{}. A request of {size} bytes is too large, unless jute.maxbuffer is raised on the servers",
+                lost.reason
+            )),
             true => Failure::MaybeDone(lost.reason),
             false => Failure::NotDone(lost.reason),
         })?;
@@ -338,7 +360,13 @@ pub(super) fn confirmed(connection: &Connection, response: &Response) -> Result<
     };
     match result {
         // A refusal also passes through the quorum.
-        Ok(_) | Err(error::NO_AUTH) => Ok(response.transaction),
+        Ok(_) | Err(error::NO_AUTH) => {
+            // The upper half of a transaction id is the leader's epoch.
+            connection
+                .epoch_start
+                .get_or_init(|| response.transaction >> 32 << 32);
+            Ok(response.transaction)
+        }
         Err(code) => Err(Failure::of_code(code, &connection.address, "/")),
     }
 }

@@ -1,19 +1,22 @@
 //! One connection to a server, and the session on it.
 
 use std::collections::VecDeque;
-use std::io;
+use std::io::{self, ErrorKind};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures_util::{SinkExt, StreamExt};
+use primacy_config::Secret;
 use primacy_config::local::ZookeeperSection;
-use primacy_config::{HostPort, Secret};
 use primacy_net::{Bytes, Duplex, TlsClient, TlsClientOptions, Verify};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, interval_at, timeout, timeout_at};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
-use super::wire::{Decoder, Encoder, operation};
+use super::sasl;
+use super::servers::Server;
+use super::wire::{Decoder, Encoder, error, operation};
 
 /// Reserved request numbers (xids).
 const EVENT: i32 = -1;
@@ -26,6 +29,9 @@ const MAX_RESPONSE: usize = 64 << 20;
 /// Maximum time to send a request, which only fills a buffer, or to end a session that nothing depends on.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Maximum time between two pings. A server that has not responded to a ping when the next is due is abandoned.
+const PING_INTERVAL: Duration = Duration::from_millis(3333);
+
 type Stream = Framed<Box<dyn Duplex>, LengthDelimitedCodec>;
 
 /// A session's id and password.
@@ -33,6 +39,8 @@ type Stream = Framed<Box<dyn Duplex>, LengthDelimitedCodec>;
 pub(super) struct SessionKey {
     pub(super) id: i64,
     password: Vec<u8>,
+    /// A server that has not applied this transaction refuses to continue the session.
+    pub(super) required_transaction: i64,
 }
 
 /// What a connection is for.
@@ -95,12 +103,14 @@ struct Request {
 }
 
 pub(super) struct Connection {
-    pub(super) address: HostPort,
+    pub(super) address: Server,
     /// The chroot path, or empty.
     pub(super) root: String,
     pub(super) session: SessionKey,
     /// The time to live that the server grants.
     pub(super) timeout: Duration,
+    /// The first transaction id of the server's leader, once a commit has shown it. A server that loses its leader closes its connections.
+    pub(super) epoch_start: OnceLock<i64>,
     requests: mpsc::UnboundedSender<Request>,
 }
 
@@ -135,7 +145,7 @@ impl Connector {
     /// Connects, and begins a session or continues one. `events` gets a message whenever a watch is triggered.
     pub(super) async fn open(
         &self,
-        address: &HostPort,
+        address: &Server,
         session: Option<&SessionKey>,
         ttl: Duration,
         purpose: Purpose,
@@ -146,12 +156,22 @@ impl Connector {
         let connected = timeout_at(limit.response(), self.connect(address)).await;
         let mut stream = connected
             .map_err(late)?
-            .map_err(|error| OpenError::Failed(format!("cannot connect to {address}: {error}")))?;
+            .map_err(|error| match error.kind() {
+                ErrorKind::BrokenPipe | ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof => {
+                    closed(address)
+                }
+                _ => OpenError::Failed(format!("cannot connect to {address}: {error}")),
+            })?;
         let greeting = greet(&mut stream, address, session, ttl);
         let greeted = timeout_at(limit.response(), greeting).await;
         let (session, timeout) = greeted.map_err(late)??;
         for (scheme, credential) in &self.auth {
-            let login = log_in(&mut stream, address, scheme, credential.expose());
+            let login = async {
+                match scheme.as_str() {
+                    "sasl" => log_in_by_sasl(&mut stream, address, credential.expose()).await,
+                    _ => log_in(&mut stream, address, scheme, credential.expose()).await,
+                }
+            };
             timeout_at(limit.response(), login).await.map_err(late)??;
         }
         let (requests, receiver) = mpsc::unbounded_channel();
@@ -161,12 +181,13 @@ impl Connector {
             root: self.root.clone(),
             session,
             timeout,
+            epoch_start: OnceLock::new(),
             requests,
         })
     }
 
-    pub(super) async fn dial(&self, address: &HostPort) -> io::Result<Box<dyn Duplex>> {
-        let stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
+    pub(super) async fn dial(&self, server: &Server) -> io::Result<Box<dyn Duplex>> {
+        let stream = TcpStream::connect(server.address).await?;
         stream.set_nodelay(true)?;
         let Some(options) = self.tls.clone() else {
             return Ok(Box::new(stream));
@@ -175,10 +196,10 @@ impl Connector {
         let tls = tokio::task::spawn_blocking(move || TlsClient::new(&options));
         let tls = tls.await.map_err(io::Error::other)?;
         let tls = tls.map_err(io::Error::other)?;
-        tls.upgrade(&address.host, stream).await
+        tls.upgrade(&server.name.host, stream).await
     }
 
-    async fn connect(&self, address: &HostPort) -> io::Result<Stream> {
+    async fn connect(&self, address: &Server) -> io::Result<Stream> {
         let stream = self.dial(address).await?;
         let codec = LengthDelimitedCodec::builder()
             .max_frame_length(MAX_RESPONSE)
@@ -187,34 +208,45 @@ impl Connector {
     }
 }
 
+fn closed(address: &Server) -> OpenError {
+    OpenError::Failed(format!(
+        "{address} closes the connection: it has no quorum, this host has reached maxClientCnxns, or use_ssl is wrong"
+    ))
+}
+
 async fn greet(
     stream: &mut Stream,
-    address: &HostPort,
+    address: &Server,
     session: Option<&SessionKey>,
     ttl: Duration,
 ) -> Result<(SessionKey, Duration), OpenError> {
     let new = SessionKey::default();
-    let SessionKey { id, password } = session.unwrap_or(&new);
+    let key = session.unwrap_or(&new);
     let greeting = Encoder::default()
         .int(0)
-        // The last zxid seen. A lagging server is acceptable, because reads wait for it to catch up.
-        .long(0)
+        .long(key.required_transaction)
         .int(i32::try_from(ttl.as_millis()).unwrap_or(i32::MAX))
-        .long(*id)
-        .bytes(password)
+        .long(key.id)
+        .bytes(&key.password)
         .bool(false);
-    let answer = exchange(stream, greeting).await.ok_or_else(|| {
-        OpenError::Failed(format!(
-            "{address} closes the connection: it has no quorum, or use_ssl is wrong"
-        ))
-    })?;
+    let answer = exchange(stream, greeting).await;
+    let answer = answer.ok_or_else(|| closed(address))?;
     let mut decoder = Decoder(&answer);
     let mut read = || {
         decoder.int()?;
         let timeout = Duration::from_millis(u64::try_from(decoder.int()?).ok()?);
         let id = decoder.long()?;
         let password = decoder.bytes()?.to_vec();
-        Some((SessionKey { id, password }, timeout))
+        // A lagging server is acceptable, because reads wait for it to catch up.
+        let required_transaction = 0;
+        Some((
+            SessionKey {
+                id,
+                password,
+                required_transaction,
+            },
+            timeout,
+        ))
     };
     match read() {
         Some((_, Duration::ZERO)) if session.is_some() => Err(OpenError::Expired),
@@ -227,7 +259,7 @@ async fn greet(
 
 async fn log_in(
     stream: &mut Stream,
-    address: &HostPort,
+    address: &Server,
     scheme: &str,
     credential: &str,
 ) -> Result<(), OpenError> {
@@ -237,21 +269,55 @@ async fn log_in(
         .int(0)
         .text(scheme)
         .text(credential);
-    let answer = exchange(stream, request).await;
-    let code = answer.and_then(|answer| {
-        let mut decoder = Decoder(&answer);
-        let (_number, _transaction) = (decoder.int()?, decoder.long()?);
-        decoder.int()
-    });
-    match code {
-        Some(0) => Ok(()),
-        Some(_) => Err(OpenError::Refused(format!(
-            "{address} does not accept the credential for the scheme {scheme}: check auth_data"
-        ))),
+    login_step(stream, address, scheme, request).await.map(drop)
+}
+
+async fn log_in_by_sasl(
+    stream: &mut Stream,
+    address: &Server,
+    credential: &str,
+) -> Result<(), OpenError> {
+    let Some((user, password)) = credential.split_once(':') else {
+        let reason = "auth_data.sasl must have the form USER:PASSWORD";
+        return Err(OpenError::Refused(reason.into()));
+    };
+    let request = |token: &str| Encoder::default().int(0).int(operation::SASL).text(token);
+    let challenge = login_step(stream, address, "sasl", request("")).await?;
+    let (response, acceptance) = sasl::respond(&challenge, user, password).ok_or_else(|| {
+        OpenError::Refused(format!(
+            "{address} offers no SASL login with DIGEST-MD5: configure it on the server, or remove sasl from auth_data"
+        ))
+    })?;
+    // A server with `allowSaslFailedClients` reports no error for a wrong password.
+    match login_step(stream, address, "sasl", request(&response)).await? == acceptance {
+        true => Ok(()),
+        false => Err(wrong_credential(address, "sasl")),
+    }
+}
+
+/// Sends one request of a login, and returns the token in the response, if it has one.
+async fn login_step(
+    stream: &mut Stream,
+    address: &Server,
+    scheme: &str,
+    request: Encoder,
+) -> Result<String, OpenError> {
+    let answer = exchange(stream, request).await.unwrap_or_default();
+    let mut decoder = Decoder(&answer);
+    let (_number, _transaction) = (decoder.int(), decoder.long());
+    match decoder.int() {
+        Some(0) => Ok(decoder.text().unwrap_or_default()),
+        Some(_) => Err(wrong_credential(address, scheme)),
         None => Err(OpenError::Failed(format!(
             "{address} closes the connection during the login"
         ))),
     }
+}
+
+fn wrong_credential(address: &Server, scheme: &str) -> OpenError {
+    OpenError::Refused(format!(
+        "{address} does not accept the credential for the scheme {scheme}: check auth_data"
+    ))
 }
 
 async fn exchange(stream: &mut Stream, request: Encoder) -> Option<Bytes> {
@@ -269,7 +335,7 @@ async fn serve(
 ) {
     let mut pending: VecDeque<(i32, oneshot::Sender<Response>)> = VecDeque::new();
     let mut last_number = 0;
-    let interval = session_timeout / 3;
+    let interval = PING_INTERVAL.min(session_timeout / 3);
     let mut ping = interval_at(Instant::now() + interval, interval);
     let mut is_answered = true;
     loop {
@@ -353,6 +419,10 @@ impl Connection {
         let mut responses = Vec::with_capacity(pending.len());
         for receiver in pending {
             let reason = match timeout_at(limit.response(), receiver).await {
+                // The server closes the connection after this error, and ignores the other requests.
+                Ok(Ok(response)) if response.error == error::SASL_REQUIRED => {
+                    return Ok(vec![response]);
+                }
                 Ok(Ok(response)) => {
                     responses.push(response);
                     continue;

@@ -10,7 +10,8 @@ mod client;
 mod connection;
 mod exhibitor;
 mod leases;
-
+mod sasl;
+mod servers;
 mod status;
 mod transaction;
 mod tree;
@@ -119,7 +120,8 @@ impl ZooKeeper {
         let mut is_current = false;
         while !limit.is_over() {
             let paths = transaction.paths().into_iter().collect();
-            let nodes = tree::get(connection, paths, limit).await?;
+            let nodes =
+                tree::get(connection, paths, |path| transaction.is_above(path), limit).await?;
             let nodes: Nodes = nodes.into_iter().collect();
             let operations = transaction.operations(&nodes, connection.session.id);
             match operations {
@@ -148,14 +150,15 @@ impl ZooKeeper {
     async fn delete_once(&self, prefix: &str, limit: Limit) -> Result<(), Failure> {
         let connection = self.client.connection(limit).await?;
         let deleting = async {
+            let mut keeps_directory = false;
             while !limit.is_over() {
                 let tree = tree::read(&connection, prefix, None, false, limit).await?;
                 // Children first.
                 let mut paths: Vec<String> = tree.nodes.into_keys().rev().collect();
                 let (directory, name) = split(prefix);
-                if name.is_empty() && directory != "/" {
+                if name.is_empty() && directory != "/" && !keeps_directory {
                     let found = vec![directory.to_owned()];
-                    let found = tree::get(&connection, found, limit).await?;
+                    let found = tree::get(&connection, found, |_| false, limit).await?;
                     let found = found.into_iter().filter(|(_, node)| node.is_some());
                     paths.extend(found.map(|(path, _)| path));
                 }
@@ -164,9 +167,12 @@ impl ZooKeeper {
                 }
                 let deletion = |path| Operation::Delete { path, version: -1 };
                 let deletions: Vec<Operation> = paths.into_iter().map(deletion).collect();
-                let written = self.client.write(&connection, &deletions, limit).await?;
-                if let Written::Done(_) = written {
-                    return Ok(());
+                match self.client.write(&connection, &deletions, limit).await {
+                    Ok(Written::Done(_)) => return Ok(()),
+                    Ok(Written::Mismatch) => {}
+                    // Deleting the directory needs a permission on its parent. An empty one holds no key.
+                    Err(Failure::Refused(_)) if !keeps_directory => keeps_directory = true,
+                    Err(failure) => return Err(failure),
                 }
             }
             Err(Failure::NotDone(format!(
@@ -216,6 +222,10 @@ impl Store for ZooKeeper {
 
     async fn renew_lease(&self, lease: &Session, deadline: Instant) -> Result<Renewal, StoreError> {
         self.leases.renew(lease, deadline).await
+    }
+
+    fn lease_limit(&self) -> tokio::sync::watch::Receiver<Option<Duration>> {
+        self.leases.shortest.subscribe()
     }
 
     async fn revoke_lease(&self, lease: &Session, deadline: Instant) -> Result<(), StoreError> {

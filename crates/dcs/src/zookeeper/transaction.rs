@@ -83,6 +83,11 @@ impl Transaction<'_> {
         paths
     }
 
+    /// Returns whether a node is above the parents of all keys. It is created if it is missing, and otherwise left alone.
+    pub(super) fn is_above(&self, path: &str) -> bool {
+        self.keys().all(|key| key != path && split(key).0 != path)
+    }
+
     fn keys(&self) -> impl Iterator<Item = &str> {
         let changed = self.changes.iter().map(|(key, _)| *key);
         changed.chain(self.requirements.iter().map(Requirement::key))

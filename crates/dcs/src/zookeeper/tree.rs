@@ -12,7 +12,7 @@ use crate::Entry;
 /// ZooKeeper's own nodes.
 const RESERVED: &str = "/zookeeper";
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Node {
     pub(super) value: Vec<u8>,
     pub(super) stat: Stat,
@@ -178,10 +178,11 @@ async fn watch_absent(connection: &Connection, path: &str, limit: Limit) -> Resu
     Ok(found(connection, &response, path)?.is_some())
 }
 
-/// Reads these nodes alone. `None`: there is no such node.
+/// Reads these nodes alone. `None`: there is no such node. If only the existence of a node matters, it needs no permission.
 pub(super) async fn get(
     connection: &Connection,
     paths: Vec<String>,
+    only_existence: impl Fn(&str) -> bool,
     limit: Limit,
 ) -> Result<Vec<(String, Option<Node>)>, Failure> {
     let requests = paths
@@ -191,7 +192,10 @@ pub(super) async fn get(
     let responses = connection.call_all(requests, limit).await?;
     let mut nodes = Vec::with_capacity(paths.len());
     for (path, response) in paths.into_iter().zip(&responses) {
-        let node = node(connection, response, &path)?;
+        let node = match response.error {
+            error::NO_AUTH if only_existence(&path) => Some(Node::default()),
+            _ => node(connection, response, &path)?,
+        };
         nodes.push((path, node));
     }
     Ok(nodes)

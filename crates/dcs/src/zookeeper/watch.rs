@@ -17,13 +17,23 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time to wait for one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Maximum delay after a failure. Meanwhile, members notice changes only in their regular passes.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
+
 pub(super) async fn run(client: Arc<Client>, prefix: String, events: Events) {
     let mut last = LastRead::default();
+    let mut delay = RETRY_DELAY;
     loop {
+        let began = Instant::now();
         if let Err(failure) = follow(&client, &prefix, &mut last, &events).await {
             tracing::debug!(?failure, "the watch of ZooKeeper was interrupted");
         }
-        sleep(RETRY_DELAY).await;
+        // A failure that took this long adds no load, and usually ends a watch that has worked.
+        if began.elapsed() >= RESPONSE_TIMEOUT {
+            delay = RETRY_DELAY;
+        }
+        sleep(delay).await;
+        delay = MAX_RETRY_DELAY.min(delay * 2);
     }
 }
 

@@ -14,6 +14,7 @@ pub(super) mod operation {
     pub(crate) const CHECK: i32 = 13;
     pub(crate) const MULTI: i32 = 14;
     pub(crate) const AUTHENTICATE: i32 = 100;
+    pub(crate) const SASL: i32 = 102;
     pub(crate) const CLOSE_SESSION: i32 = -11;
     /// Stands for a failed operation in the result of a multi.
     pub(crate) const ERROR: i32 = -1;
@@ -31,6 +32,7 @@ pub(super) mod error {
     pub(crate) const INVALID_ACL: i32 = -114;
     pub(crate) const AUTH_FAILED: i32 = -115;
     pub(crate) const SESSION_MOVED: i32 = -118;
+    pub(crate) const SASL_REQUIRED: i32 = -124;
 
     /// Returns the name of an error as ZooKeeper's manual has it.
     pub(crate) fn name(code: i32) -> String {
@@ -40,6 +42,7 @@ pub(super) mod error {
             AUTH_FAILED => "AuthFailed",
             SESSION_EXPIRED => "SessionExpired",
             SESSION_MOVED => "SessionMoved",
+            SASL_REQUIRED => "SessionClosedRequireAuth",
             -6 => "Unimplemented",
             -8 => "BadArguments",
             -108 => "NoChildrenForEphemerals",
