@@ -23,6 +23,8 @@ pub struct GlobalConfig {
     pub loop_wait: Duration,
     /// Budget for the retries of one operation on the store or on PostgreSQL.
     pub retry_timeout: Duration,
+    /// Set by [`GlobalConfig::limit_lease`], for this member only.
+    pub limited: Option<timing::LeaseLimit>,
     /// Maximum lag of a candidate behind the leader's last known position, in bytes.
     pub maximum_lag_on_failover: u64,
     /// Lag in bytes above which a synchronous standby is replaced. `None` means no limit.
@@ -132,7 +134,8 @@ impl GlobalConfig {
     /// Returns the maximum `fencing.safety_margin`. With a larger one, the fence could kill a leader whose renewal may still succeed: a
     /// renewal starts `loop_wait` after the previous one and may take `retry_timeout`.
     pub fn longest_fencing_margin(&self) -> Duration {
-        self.ttl.saturating_sub(self.loop_wait + self.retry_timeout)
+        self.lease_time()
+            .saturating_sub(self.loop_wait + self.retry_timeout)
     }
 
     /// Parses an updated dynamic configuration. If a timing is not a number, all three timings keep their current values, and
@@ -192,6 +195,7 @@ impl GlobalConfig {
             ttl,
             loop_wait,
             retry_timeout,
+            limited: None,
             maximum_lag_on_failover: natural(read.int("maximum_lag_on_failover", None)),
             maximum_lag_on_syncnode: positive(read.int("maximum_lag_on_syncnode", None)),
             max_timelines_history: usize::try_from(read.int("max_timelines_history", None))

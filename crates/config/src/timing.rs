@@ -1,5 +1,7 @@
+use std::time::Duration;
+
 use crate::scalar::{parse_int, python_repr};
-use crate::{ConfigError, DcsSection, Map, Warning, settings};
+use crate::{ConfigError, DcsSection, GlobalConfig, Map, Warning, settings};
 
 /// The smallest timings that a store allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +34,52 @@ impl TimingLimits {
             DcsSection::Raft(_) => TimingLimits::EMBEDDED,
             _ => TimingLimits::PATRONI,
         }
+    }
+}
+
+/// The longest lease that the store grants to this member, with the configured timings that may not fit into it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseLimit {
+    granted: Duration,
+    loop_wait: Duration,
+    retry_timeout: Duration,
+}
+
+impl GlobalConfig {
+    /// Returns how long a lease lasts after a renewal was sent. Waits for other members use `ttl`, because their leases may be longer.
+    pub fn lease_time(&self) -> Duration {
+        self.ttl.min(self.lease_limit().unwrap_or(self.ttl))
+    }
+
+    pub fn lease_limit(&self) -> Option<Duration> {
+        self.limited.map(|limit| limit.granted)
+    }
+
+    /// Sets the longest lease that the store grants. If `loop_wait + 2*retry_timeout` exceeds it, both shrink in proportion.
+    pub fn limit_lease(&mut self, granted: Option<Duration>) -> Option<Warning> {
+        if let Some(limit) = self.limited.take() {
+            (self.loop_wait, self.retry_timeout) = (limit.loop_wait, limit.retry_timeout);
+        }
+        let granted = granted?;
+        self.limited = Some(LeaseLimit {
+            granted,
+            loop_wait: self.loop_wait,
+            retry_timeout: self.retry_timeout,
+        });
+        let [lease, loop_wait, retry_timeout] =
+            [granted, self.loop_wait, self.retry_timeout].map(|time| time.as_secs());
+        let needed = retry_timeout.saturating_mul(2).saturating_add(loop_wait);
+        if needed <= lease {
+            return None;
+        }
+        let [new_loop_wait, new_retry_timeout] =
+            [loop_wait, retry_timeout].map(|time| (time.saturating_mul(lease) / needed).max(1));
+        self.loop_wait = Duration::from_secs(new_loop_wait);
+        self.retry_timeout = Duration::from_secs(new_retry_timeout);
+        Some(Warning(format!(
+            "The store grants leases of only {lease} s, less than loop_wait + 2*retry_timeout. Adjusting loop_wait from {loop_wait} \
+             to {new_loop_wait} and retry_timeout from {retry_timeout} to {new_retry_timeout}"
+        )))
     }
 }
 

@@ -298,6 +298,7 @@ impl Shell {
         mut signals: Signals,
     ) -> (Exit, Logging) {
         let mut watch = self.store.client.watch();
+        let mut lease_limit = self.store.client.store().lease_limit();
         let mut reloads = self.postgres.server.reloads();
         let (server, changed) = (self.postgres.server.clone(), self.events.clone());
         tokio::spawn(async move {
@@ -313,6 +314,7 @@ impl Shell {
                 Some(event) = events.recv() => Some(event),
                 Some(request) = requests.recv() => self.take_request(request),
                 Some(event) = watch.recv() => self.take_watch(event),
+                Ok(()) = lease_limit.changed() => None,
                 Ok(()) = reloads.changed() => { self.reloaded(); None }
                 () = clock::until(wake) => Some(Event::Tick),
                 Some(tree) = self.reloads.receiver.recv() => { self.take_reread(tree); None }
@@ -321,6 +323,11 @@ impl Shell {
                 _ = signals.interrupt.recv() => Some(Event::Terminate),
                 _ = signals.hangup.recv() => { self.reload(); None }
             };
+            // The event may be the result of a renewal that the store has shortened.
+            let limit = *lease_limit.borrow();
+            if limit != self.machine.global().lease_limit() {
+                self.step(Event::LeaseLimited(limit));
+            }
             if let Some(event) = event {
                 if matches!(event, Event::Terminate) {
                     warn_of_lost_standby(&self.outputs.published.borrow());

@@ -1,5 +1,7 @@
 //! Renews the lease on a timer of its own, so that no pass can delay it, and sets the deadline of the fence.
 
+use std::time::Duration;
+
 use jiff::Timestamp;
 use primacy_model::{DataDirectory, JournalKind, Process, Readiness};
 
@@ -59,6 +61,33 @@ impl Machine {
         }
     }
 
+    /// Returns the end of a lease whose grant or renewal was sent at this time.
+    pub(crate) fn lease_end(&self, sent: Moment) -> Moment {
+        sent + self.heartbeat.requested_ttl.min(self.global.lease_time())
+    }
+
+    /// Applies the store's limit to the present timings, and moves all deadlines forward that these no longer permit.
+    pub(crate) fn limit_lease(
+        &mut self,
+        limit: Option<Duration>,
+        now: Moment,
+        actions: &mut Vec<Action>,
+    ) {
+        if let Some(warning) = self.global.limit_lease(limit) {
+            actions.push(Action::Log(LogLevel::Warning, warning.to_string()));
+        }
+        // Any request from now on may shorten the lease in the store, even if its response is lost.
+        let end = now + self.global.lease_time();
+        if let Lease::Held { until, .. } = &mut self.lease {
+            *until = end.min(*until);
+        }
+        let next = now + self.global.loop_wait;
+        self.heartbeat.next_renewal = self.heartbeat.next_renewal.min(next);
+        // Passes renew the member key.
+        self.passes.next_regular = self.passes.next_regular.min(next);
+        self.passes.next = self.passes.next.min(next);
+    }
+
     pub(crate) fn renewed(
         &mut self,
         sent: Moment,
@@ -86,7 +115,7 @@ impl Machine {
                     }
                     self.leave_failsafe();
                     self.lease = Lease::Held {
-                        until: sent + self.heartbeat.requested_ttl,
+                        until: self.lease_end(sent),
                         failing_since: None,
                     };
                     self.heartbeat.next_renewal = sent + self.global.loop_wait;
@@ -147,7 +176,7 @@ impl Machine {
             }
             Lease::Held { until, .. } => Some(FenceOrder::Until(until)),
             Lease::None if self.is_primary_without_fence() => {
-                Some(FenceOrder::AtMost(now + self.global.ttl))
+                Some(FenceOrder::AtMost(now + self.global.lease_time()))
             }
             Lease::None if self.may_accept_writes() => self.heartbeat.fence,
             Lease::None => self.heartbeat.fence.map(|_| FenceOrder::Disarm),

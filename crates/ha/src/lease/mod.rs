@@ -58,7 +58,7 @@ pub(crate) fn unreachable_store(s: &Situation<'_>, why: &mut Reasons) -> Step {
         // A leader key left by the previous agent expires within `ttl`. Stop waiting for the store `retry_timeout` before that
         // point, so that PostgreSQL has time for a clean shutdown.
         Lease::None => {
-            let time_limit = s.global.ttl.saturating_sub(s.global.retry_timeout);
+            let time_limit = s.global.lease_time().saturating_sub(s.global.retry_timeout);
             s.memory.store_seen || s.now.since(s.memory.began) >= time_limit
         }
     };

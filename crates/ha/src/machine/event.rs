@@ -54,6 +54,8 @@ pub enum Event {
         sent: Moment,
         result: RenewalResult,
     },
+    /// The store grants leases of at most this time. The event must precede the result of the grant or renewal that showed it.
+    LeaseLimited(Option<Duration>),
     /// The members were asked to accept this leader.
     FailsafeAnswered {
         /// When the requests were sent.

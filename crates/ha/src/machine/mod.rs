@@ -294,6 +294,7 @@ impl Machine {
             Event::LeaderResponds => self.leader_responds(),
             Event::SealAsked { id, request } => self.asked_to_seal(id, request),
             Event::Renewed { sent, result } => self.renewed(sent, result, now, wall, actions),
+            Event::LeaseLimited(limit) => self.limit_lease(limit, now, actions),
             Event::FailsafeAnswered { sent, answers } => {
                 self.members_answered(sent, &answers, now, wall, actions);
             }

@@ -89,7 +89,7 @@ impl Machine {
                 // Counted from before the lease was granted.
                 let sent = self.passes.acting_since;
                 self.lease = Lease::Held {
-                    until: sent + self.heartbeat.requested_ttl,
+                    until: self.lease_end(sent),
                     failing_since: None,
                 };
                 self.heartbeat.next_renewal = sent + self.global.loop_wait;

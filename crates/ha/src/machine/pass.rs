@@ -221,7 +221,8 @@ impl Machine {
         {
             self.memory.failsafe.off_since = (!global.failsafe_mode).then_some(now);
         }
-        self.global = global;
+        let limit = std::mem::replace(&mut self.global, global).lease_limit();
+        self.limit_lease(limit, now, actions);
         actions.push(Action::ApplyDynamic(config.value.clone()));
     }
 

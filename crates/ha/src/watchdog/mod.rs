@@ -23,8 +23,10 @@ const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Returns the device's timeout, or `None` if it would be zero or shorter than `loop_wait`.
 pub(crate) fn timeout(config: &Watchdog, global: &GlobalConfig) -> Option<Duration> {
     let timeout = match u64::try_from(config.safety_margin) {
-        Ok(margin) => global.ttl.checked_sub(Duration::from_secs(margin))?,
-        Err(_) => Duration::from_secs(global.ttl.as_secs() / 2),
+        Ok(margin) => global
+            .lease_time()
+            .checked_sub(Duration::from_secs(margin))?,
+        Err(_) => Duration::from_secs(global.lease_time().as_secs() / 2),
     };
     (timeout >= global.loop_wait && !timeout.is_zero()).then_some(timeout)
 }
@@ -102,7 +104,7 @@ pub(crate) fn problem_of(
     if timeout(config, global).is_none() {
         return Some(format!(
             "ttl {} s less safety_margin {} s is less than loop_wait {} s",
-            global.ttl.as_secs(),
+            global.lease_time().as_secs(),
             config.safety_margin,
             global.loop_wait.as_secs()
         ));
