@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use primacy_config::scalar::{patch, same};
 use primacy_config::{GlobalConfig, Warning};
-use primacy_dcs::{Expected, Outcome};
+use primacy_dcs::{Expected, Outcome, StoreError};
 use primacy_model::Version;
 use serde_json::{Map, Value};
 
@@ -34,6 +34,7 @@ impl Api {
             {
                 Ok(Outcome::Done(version)) => self.wait_until_read(version).await,
                 Ok(Outcome::ConditionFailed) => return Err(Answer::Page(ErrorPage::Conflict)),
+                Err(error) if error.is_too_large() => return Err(too_large(&error)),
                 Err(error) => {
                     return Err(Answer::Dropped(format!(
                         "cannot write the configuration: {error}"
@@ -66,6 +67,7 @@ impl Api {
             {
                 Ok(Outcome::Done(version)) => self.wait_until_read(version).await,
                 Ok(Outcome::ConditionFailed) => return Err(Answer::Page(ErrorPage::BadGateway)),
+                Err(error) if error.is_too_large() => return Err(too_large(&error)),
                 Err(error) => {
                     tracing::error!("cannot write the configuration: {error}");
                     return Err(Answer::Page(ErrorPage::BadGateway));
@@ -115,4 +117,11 @@ impl Api {
         });
         let _ = tokio::time::timeout(READ_BACK_TIMEOUT, seen).await;
     }
+}
+
+fn too_large(error: &StoreError) -> Answer {
+    Answer::text(
+        413,
+        format!("The configuration is too large for the store: {error}"),
+    )
 }

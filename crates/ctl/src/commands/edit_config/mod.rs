@@ -1,6 +1,10 @@
 mod change;
 mod programs;
 
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::Path;
+
 use primacy_config::{GlobalConfig, Map, yaml};
 use primacy_dcs::Expected;
 use serde_json::Value;
@@ -137,8 +141,20 @@ async fn from_options(context: &mut Context, stored: &Map) -> Result<Edited, Fai
 async fn read(context: &mut Context, path: &str) -> Result<Vec<u8>, Failure> {
     match path {
         "-" => Ok(context.console.read_everything().await?.into_bytes()),
-        path => std::fs::read(path)
+        path => read_file(Path::new(path))
             .map_err(|error| Failure::refused(format!("cannot read {path}: {error}"))),
+    }
+}
+
+/// Reads a file, but no more of it than a configuration may have.
+fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    let (mut bytes, limit) = (Vec::new(), yaml::MAX_BYTES);
+    File::open(path)?
+        .take(limit as u64 + 1)
+        .read_to_end(&mut bytes)?;
+    match bytes.len() > limit {
+        true => Err(io::Error::other(format!("it is larger than {limit} bytes"))),
+        false => Ok(bytes),
     }
 }
 

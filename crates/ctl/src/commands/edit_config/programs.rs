@@ -44,7 +44,8 @@ pub(super) async fn edit(
         refuse!("Editor exited with return code {code}");
     }
     // Reopen by path, because editors may replace the file.
-    std::fs::read_to_string(file.path()).map_err(failed)
+    let bytes = super::read_file(file.path()).map_err(failed)?;
+    std::io::read_to_string(bytes.as_slice()).map_err(failed)
 }
 
 /// Shows a text page by page.
