@@ -6,14 +6,14 @@ use std::time::Duration;
 use primacy_model::Version;
 use primacy_net::StatusCode;
 use serde_json::Value;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::api::{KeysApi, Request, Unmet, cluster, index, read_error};
 use super::foreign_lease;
 use super::node::{Node, directory};
 use crate::etcd::{Freshness, Header, Pool};
 use crate::http::Repeat;
-use crate::watch::{Events, RETRY_DELAY};
+use crate::watch::{Events, RETRY_DELAY, Retries};
 use crate::{Entry, WatchEvent};
 
 /// Maximum time that one request waits for a change. Then another member is asked, since this one may hang.
@@ -30,14 +30,14 @@ pub(super) async fn run(pool: Arc<Pool<KeysApi>>, prefix: String, events: Events
         replacements: 0,
         turn: 0,
     };
+    let mut retries = Retries::new("etcd");
     loop {
         match watch.next_events().await {
             Ok(Some(event)) => events.report(event).await,
             Ok(None) => {}
             Err(reason) => {
-                tracing::debug!(%reason, "the watch of etcd was interrupted");
                 watch.turn += 1;
-                sleep(RETRY_DELAY).await;
+                retries.wait(&reason).await;
             }
         }
     }
@@ -71,7 +71,8 @@ impl Watch {
             return Err("no endpoint is known yet".into());
         };
         let request = Request::wait(directory(&self.prefix), next);
-        let limit = Instant::now() + ANSWER_TIMEOUT;
+        let asked = Instant::now();
+        let limit = asked + ANSWER_TIMEOUT;
         let mut stream = self.pool.api.stream(endpoint, &request, limit).await?;
         let header = Header::of_cluster(cluster(&stream.headers).unwrap_or(0));
         if endpoints.check_freshness(header) != Freshness::Fresh {
@@ -89,6 +90,12 @@ impl Watch {
             Ok(read) => read.map(|()| body.is_empty())?,
             Err(_) => true,
         };
+        if is_silent && asked.elapsed() < RETRY_DELAY {
+            let status = stream.status;
+            return Err(format!(
+                "{endpoint} answers {status}, and ends the watch at once"
+            ));
+        }
         if is_silent {
             // There was no change before the answer began. A store with a lower index was created again.
             self.next = Some(reached + 1).filter(|reached| *reached >= next);

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use primacy_model::Version;
 use serde_json::{Deserializer, Value, json};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::call::Gateway;
 use super::wire::{self, ServerError};
 use crate::WatchEvent;
 use crate::etcd::{Api, Freshness, Pool};
 use crate::http::{Failure, Repeat};
-use crate::watch::{Events, RETRY_DELAY};
+use crate::watch::{Events, Retries};
 
 /// Maximum time to open the stream or to probe an endpoint.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,11 +30,11 @@ pub(super) async fn run(pool: Arc<Pool<Gateway>>, prefix: String, events: Events
         events,
         failures: 0,
     };
+    let mut retries = Retries::new("etcd");
     loop {
         if let Err(reason) = watch.follow().await {
-            tracing::debug!(%reason, "the watch of etcd was interrupted");
             watch.failures += 1;
-            sleep(RETRY_DELAY).await;
+            retries.wait(&reason).await;
         }
     }
 }

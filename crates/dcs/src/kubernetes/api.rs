@@ -24,6 +24,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum time for one attempt. A shorter one only adds load.
 const SHORTEST_ATTEMPT: Duration = Duration::from_secs(1);
 
+/// Maximum delay that a server can request with `Retry-After`.
+const MAX_REQUESTED_DELAY: Duration = Duration::from_secs(60);
+
 pub(super) struct Api {
     http: HttpClient,
     login: Login,
@@ -61,6 +64,25 @@ pub(super) struct Answer {
     pub(super) body: Value,
     /// Another attempt may have been applied.
     pub(super) is_repeated: bool,
+}
+
+/// Why a watch has ended, or has not begun.
+pub(super) struct Interruption {
+    pub(super) reason: String,
+    /// The delay that the server has requested.
+    pub(super) delay: Duration,
+    /// Whether the watch can continue at its version. After a lost connection it cannot, because etcd may have been restored.
+    pub(super) may_resume: bool,
+}
+
+impl From<String> for Interruption {
+    fn from(reason: String) -> Self {
+        Interruption {
+            reason,
+            delay: Duration::ZERO,
+            may_resume: false,
+        }
+    }
 }
 
 enum Failure {
@@ -247,7 +269,7 @@ impl Api {
         &self,
         request: &Request<'_>,
         limit: Instant,
-    ) -> Result<HttpStream, String> {
+    ) -> Result<HttpStream, Interruption> {
         let (http, server) = self.servers.current(&self.http);
         let url = format!("{server}{}", self.path(request));
         let headers = self.headers(request).await;
@@ -255,14 +277,27 @@ impl Api {
             .stream(Method::GET, &url, headers, Bytes::new(), limit)
             .await
             .map_err(|error| error.to_string())?;
-        match stream.status {
-            StatusCode::OK => Ok(stream),
-            StatusCode::UNAUTHORIZED => {
-                self.login.renew_token();
-                Err("the token was refused".into())
-            }
-            status => Err(format!("{server} answers {status}")),
+        let status = stream.status;
+        if status == StatusCode::OK {
+            return Ok(stream);
         }
+        if status == StatusCode::UNAUTHORIZED {
+            self.login.renew_token();
+        }
+        let reason = format!("{server} answers {status}");
+        let (reason, delay) = match self.failure(request, status, &stream.headers, reason) {
+            Failure::Later { reason, delay, .. } => (reason, delay),
+            Failure::NotDone(reason)
+            | Failure::MaybeDone(reason)
+            | Failure::Unauthorized(reason)
+            | Failure::Refused(reason) => (reason, Duration::ZERO),
+        };
+        Err(Interruption {
+            reason,
+            delay,
+            // Both mean that the server does not have the version: it is too old, or too new.
+            may_resume: !matches!(status, StatusCode::GONE | StatusCode::GATEWAY_TIMEOUT),
+        })
     }
 
     async fn send(
@@ -314,12 +349,22 @@ impl Api {
         }
         let text = body["message"].as_str().unwrap_or_default();
         let reason = format!("{server} answers {status}: {text}");
-        let retry_after = answer.headers.get("retry-after");
+        Err(self.failure(request, status, &answer.headers, reason))
+    }
+
+    fn failure(
+        &self,
+        request: &Request<'_>,
+        status: StatusCode,
+        headers: &HeaderMap,
+        reason: String,
+    ) -> Failure {
+        let retry_after = headers.get("retry-after");
         let retry_after = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());
-        Err(match (status, retry_after) {
+        match (status, retry_after) {
             (_, Some(seconds)) => Failure::Later {
                 reason,
-                delay: Duration::from_secs(seconds),
+                delay: Duration::from_secs(seconds).min(MAX_REQUESTED_DELAY),
                 may_be_done: status.is_server_error(),
             },
             // A proxy that has lost the API server also responds this way.
@@ -337,7 +382,7 @@ impl Api {
                 "{reason}; the token is not valid: check that the service account of the pod exists, or renew the token in the kubeconfig file"
             )),
             _ => Failure::Refused(reason),
-        })
+        }
     }
 
     /// Returns the error for a status that is invalid for this request.

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use primacy_net::HttpStream;
 use serde_json::Value;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Shared;
-use super::api::{Request, Verb};
+use super::api::{Interruption, Request, Verb};
 use super::objects::{name, resource_version};
-use crate::watch::{Events, RETRY_DELAY};
+use crate::watch::{Events, RETRY_DELAY, Retries};
 use crate::{Entry, WatchEvent};
 
 /// Maximum time for response headers, and for a list.
@@ -55,11 +55,13 @@ struct Watch<'a> {
 
 impl Watch<'_> {
     async fn run(&mut self) {
+        let mut retries = Retries::new(self.resource);
         loop {
-            if let Err(reason) = self.list_and_watch().await {
-                tracing::debug!(resource = self.resource, %reason, "the watch of Kubernetes was interrupted");
-                self.version.clear();
-                sleep(RETRY_DELAY).await;
+            if let Err(end) = self.list_and_watch().await {
+                if !end.may_resume {
+                    self.version.clear();
+                }
+                retries.wait_at_least(&end.reason, end.delay).await;
             }
         }
     }
@@ -78,7 +80,7 @@ impl Watch<'_> {
         Ok(())
     }
 
-    async fn list_and_watch(&mut self) -> Result<(), String> {
+    async fn list_and_watch(&mut self) -> Result<(), Interruption> {
         if self.version.is_empty() {
             self.list().await?;
         }
@@ -95,7 +97,14 @@ impl Watch<'_> {
             let request = Request::selecting(Verb::Watch, self.resource, &query);
             let limit = Instant::now() + REQUEST_TIMEOUT;
             let mut stream = self.shared.api.watch(&request, limit).await?;
+            let opened = Instant::now();
             self.follow(&mut stream).await?;
+            if opened.elapsed() < RETRY_DELAY {
+                return Err(Interruption {
+                    may_resume: true,
+                    ..String::from("the API server or a proxy ends the watch at once").into()
+                });
+            }
         }
     }
 
