@@ -75,7 +75,7 @@ pub(crate) struct Registrar {
     services: Option<Services>,
     /// The service that was registered last, and the token that it belongs to.
     registered: Option<(Service, Option<Secret>)>,
-    /// Whether Consul is known to still have the service.
+    /// Whether the last request has succeeded, and still applies.
     is_current: bool,
     has_failed: bool,
 }
@@ -91,7 +91,7 @@ impl Registrar {
         }
     }
 
-    /// Registers or deregisters the member if something has changed, or if the last request has failed.
+    /// Registers or deregisters the member if something has changed, if the last request has failed, or if Consul has lost the service.
     pub(crate) async fn apply(&mut self, wanted: Registration, deadline: Instant) {
         let Some(services) = &self.services else {
             return;
@@ -106,7 +106,11 @@ impl Registrar {
             (Registration::Present(service, token), registered) => {
                 let wanted = (*service, token);
                 if self.is_current && registered.as_ref() == Some(&wanted) {
-                    return;
+                    // Consul loses a service with its agent's data, and removes one whose check fails for too long.
+                    if services.has(&wanted.0.id, deadline).await.unwrap_or(true) {
+                        return;
+                    }
+                    tracing::info!("Consul no longer has this member's service");
                 }
                 let result = services.register(&wanted.0, deadline).await;
                 if result.is_ok() {

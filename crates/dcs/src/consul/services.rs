@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use primacy_net::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -70,6 +71,13 @@ impl Services {
             .put(path, &service.body(), deadline)
             .await
             .map(drop)
+    }
+
+    /// Returns whether the agent has an instance.
+    pub async fn has(&self, id: &str, deadline: Instant) -> Result<bool, StoreError> {
+        let path = format!("/agent/service/{}", percent_encode(id));
+        let answer = self.api.get(&path, deadline).await?;
+        Ok(answer.status != StatusCode::NOT_FOUND)
     }
 
     /// Removes an instance. Succeeds if it is not registered.
