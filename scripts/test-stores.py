@@ -131,7 +131,7 @@ def main():
         tests = "package(primacy-dcs) and kind(test) or package(primacy-raft)"
         passed &= run(results, None, tests, "all")
     if "faults" in parts:
-        tests = "test(/^(kubernetes|migration|store_faults|store_members)::/)"
+        tests = "test(/^(consul|kubernetes|migration|store_faults|store_members)::/)"
         passed &= run(results, None, tests, "only")
     if "scenarios" in parts:
         for store in STORES:

@@ -7,10 +7,10 @@ use primacy_net::SrvResolver;
 use primacy_testkit::consul::CATALOG_TIMEOUT;
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::store::Store;
-use primacy_testkit::{StoreKind, TestCluster, wait_until};
+use primacy_testkit::{StoreKind, TestCluster, account, wait_until};
 use tokio::time::Instant;
 
-/// After a failover, Consul's DNS returns the new primary. A stopped member disappears from the service.
+/// After a failover, Consul's DNS returns the new primary. A stopped member disappears from the service, and a lost service returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_find_the_primary_by_dns() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Consul).start().await?;
@@ -18,6 +18,28 @@ async fn clients_find_the_primary_by_dns() -> Result<()> {
     let leader = cluster.leader().await?;
     wait_for(&cluster, "primary", &[leader]).await?;
     wait_for(&cluster, "replica", &cluster.others(leader)).await?;
+
+    if let Store::Consul(consul) = &cluster.store {
+        for agent in &cluster.agents {
+            let path = format!("/v1/agent/service/deregister/{SCOPE}/{}", agent.name);
+            consul.request(0, "PUT", &path).await?;
+        }
+        wait_until("the services", cluster.timing.failover(), async || {
+            let services = consul
+                .request(0, "GET", "/v1/agent/services")
+                .await?
+                .json()?;
+            ensure!(
+                services.as_object().is_some_and(|all| all.len() == 3),
+                "{services}"
+            );
+            Ok(())
+        })
+        .await?;
+        // The Consul agent of the tests leaves on SIGINT only.
+        let log = cluster.agents[leader].log();
+        ensure!(log.contains("skip_leave_on_interrupt"), "no warning");
+    }
 
     cluster.agents[leader].kill_node().await?;
     let next = cluster.wait_new_leader(leader).await?;
@@ -36,6 +58,51 @@ async fn clients_find_the_primary_by_dns() -> Result<()> {
     cluster.start_agent(others[0])?;
     cluster.wait_healthy().await?;
     cluster.finish(ledger).await
+}
+
+/// The primary is cut off, and its session ends at once, as it does if one of `consul.checks` fails. No standby leads while it accepts writes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "waits for a lease, `make test-stores` runs it"]
+async fn a_session_ends_early() -> Result<()> {
+    if !account::may_act_as_root()? {
+        return Ok(());
+    }
+    let cluster = crate::partition::on_network(StoreKind::Consul)
+        .dynamic("synchronous_mode", false.into())
+        // Otherwise agents that have just started wait for every silent member.
+        .dynamic("failsafe_mode", false.into())
+        .dynamic("ttl", 40.into())
+        .dynamic("retry_timeout", 15.into())
+        .start()
+        .await?;
+    let Store::Consul(consul) = &cluster.store else {
+        return Ok(());
+    };
+    let writers = cluster.direct_writers();
+    let old = cluster.leader().await?;
+    let other = cluster.others(old)[0];
+    writers[old]
+        .wait_progress(cluster.timing.failover())
+        .await?;
+    let key = format!("/v1/kv/service/{SCOPE}/leader");
+    let key = consul.request(other, "GET", &key).await?.json()?;
+    let session = key[0]["Session"].as_str().context("no session")?;
+    cluster.network()?.cut_off(old, None)?;
+    wait_until("the end of the session", CATALOG_TIMEOUT, async || {
+        let path = format!("/v1/session/destroy/{session}");
+        consul.request(other, "PUT", &path).await
+    })
+    .await?;
+    let timeout = cluster.timing.recovery();
+    let new = cluster.wait_leader_other_than(old, timeout).await?;
+    writers[new].wait_progress(timeout).await?;
+    cluster.network()?.heal()?;
+    cluster.wait_healthy().await?;
+    TestCluster::collect(writers)
+        .await?
+        .verify_single_writer()?;
+    cluster.pass();
+    Ok(())
 }
 
 /// Waits until Consul's DNS names exactly these members for a role.

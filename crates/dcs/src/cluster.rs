@@ -547,6 +547,7 @@ pub(crate) fn assemble(base: &str, entries: impl IntoIterator<Item = Entry>) -> 
                 cluster.has_failsafe = members.is_some();
                 cluster.failsafe = members.unwrap_or_default();
             }
+            Subject::Other if key == "renewal" => cluster.lease_holder = Some((*text).into()),
             Subject::Other | Subject::Everything => {}
         }
     }

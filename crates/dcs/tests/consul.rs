@@ -7,7 +7,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use primacy_config::{DcsSection, Secret};
 use primacy_dcs::conformance::{self, Fixture};
-use primacy_dcs::{Change, Condition, Consul, Credentials, Service, Store, StoreError, Write};
+use primacy_dcs::{
+    Change, ClusterStore, Condition, Consul, Credentials, Service, Store, StoreError, Write,
+};
 use primacy_net::{Bytes, ClientOptions, HeaderMap, HeaderName, HttpClient, Method};
 use primacy_testkit::consul::{CATALOG_TIMEOUT, ConsulCluster};
 use primacy_testkit::relay::{self, relay};
@@ -276,7 +278,44 @@ async fn tokens() {
     };
     let services = store.services();
     services.register(&service, soon()).await.unwrap();
+    assert!(services.has(&service.id, soon()).await.unwrap());
     services.deregister(&service.id, soon()).await.unwrap();
+    assert!(!services.has(&service.id, soon()).await.unwrap());
+}
+
+/// After an early end of its session, a leader shows for the rest of its lease. After a release or an expiry, it does not.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lease_outlasts_its_session() {
+    let consul = Fixed::start().await;
+    let [leader, other, _] = consul
+        .clients
+        .map(|it| ClusterStore::new(it, "service", "demo"));
+    let mut watch = other.watch();
+    watch.recv().await.unwrap();
+    let (name, ttl) = ("pg1".into(), Duration::from_secs(4));
+    for end in ["release", "expiry", "destruction"] {
+        let lease = leader.grant_lease(ttl, soon()).await.unwrap();
+        leader.acquire_leader(&name, &lease, soon()).await.unwrap();
+        tokio::time::sleep(ttl / 4).await;
+        let renewed = Instant::now();
+        leader.renew_lease(&lease, soon()).await.unwrap();
+        match end {
+            "release" => _ = leader.release_leader(&name, soon()).await.unwrap(),
+            "destruction" => other.revoke_lease(&lease, soon()).await.unwrap(),
+            _ => {}
+        }
+        let was_shown = AtomicBool::new(false);
+        wait_until(end, Duration::from_secs(30), async || {
+            let view = other.read(soon()).await?;
+            was_shown.fetch_or(view.lease_holder.as_ref() == Some(&name), Ordering::SeqCst);
+            anyhow::ensure!(view.leader.is_none() && view.lease_holder.is_none());
+            Ok(())
+        })
+        .await
+        .unwrap();
+        assert_eq!(was_shown.into_inner(), end == "destruction", "{end}");
+        assert!(end == "release" || renewed.elapsed() >= ttl, "{end}");
+    }
 }
 
 /// Another program listens at the address, or none.

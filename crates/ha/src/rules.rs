@@ -138,6 +138,12 @@ rules! {
         reason: "A primary that still sends WAL has only lost the store. If it takes the lock again, no failover is needed.",
         remedy: "For an earlier failover, lower `primary_race_backoff`.",
     }
+    RaceLeaseNotOver = "race.lease-not-over" {
+        condition: "If the leader key disappears before its lease is over, standbys do not race until the lease would have expired. They \
+                    race at once if the old primary reports that it is a standby, or if it can acknowledge no commit without them.",
+        reason: "Consul ends a session early if a check fails, or if its node leaves. The primary may not know that, and accepts writes.",
+        remedy: "None: the wait ends within `ttl`. Consul's log shows why the session ended.",
+    }
     RacePrePromoteFailed = "race.pre-promote-failed" {
         condition: "A member whose `pre_promote` script failed does not race for one `ttl`.",
         reason: "Another member gets the opportunity to lead.",

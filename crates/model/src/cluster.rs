@@ -43,6 +43,8 @@ pub struct Cluster {
     pub failsafe: BTreeMap<MemberName, String>,
     /// The `/failsafe` key exists and contains an object, possibly an empty one.
     pub has_failsafe: bool,
+    /// The last leader, if its key has disappeared early and its lease would still last. Only Consul shows this.
+    pub lease_holder: Option<MemberName>,
 }
 
 /// The `/initialize` key.

@@ -140,6 +140,7 @@ impl Store {
             history: self.history.clone(),
             failsafe: self.failsafe.clone(),
             has_failsafe: !self.failsafe.is_empty(),
+            lease_holder: None,
         }
     }
 

@@ -112,6 +112,15 @@ impl ConsulCluster {
         format!("{}:{}", agent.address(), agent.http_port)
     }
 
+    /// Sends a request to the Consul agent of a member, and returns the response.
+    pub async fn request(&self, member: usize, method: &str, path: &str) -> Result<http::Response> {
+        let host = self.host(member);
+        let (_, port) = host.rsplit_once(':').context("no port")?;
+        let answer = http::request(port.parse()?, method, path, None, TEST_TIMEOUT).await?;
+        ensure!(answer.status == 200, "{path}: {}", answer.body);
+        Ok(answer)
+    }
+
     /// Returns the DNS port of the client agent.
     pub fn dns_port(&self) -> u16 {
         self.agents[self.agents.len() - 1].dns_port

@@ -143,17 +143,18 @@ impl Api {
         }
     }
 
-    /// Applies a transaction at most once.
+    /// Applies a transaction, with [`Repeat::Never`] at most once.
     pub(super) async fn transact(
         &self,
         transaction: &Transaction,
+        repeat: Repeat,
         deadline: Instant,
     ) -> Result<Outcome, StoreError> {
         let body = transaction.body();
         let mut backoff = Backoff::new();
         loop {
             let response = self
-                .call(Method::PUT, "/txn", &body, Repeat::Never, deadline)
+                .call(Method::PUT, "/txn", &body, repeat, deadline)
                 .await?;
             let at = |reason| format!("{}: {reason}", self.address);
             match transaction.outcome(&response.json()) {

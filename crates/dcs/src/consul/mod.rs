@@ -7,9 +7,10 @@
 //!    same transaction.
 //! 3. The store looks empty to a token without permission. See [`Store::read`] below.
 //! 4. Only consistent reads are never stale, so all reads are consistent, regardless of the `consistency` setting.
+//! 5. A session can end before its time, while its owner relies on it. See [`renewals`].
 
 mod api;
-
+mod renewals;
 mod services;
 mod transaction;
 mod watch;
@@ -29,6 +30,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
 use self::api::{Api, percent_encode};
+use self::renewals::Renewals;
 pub use self::services::{Service, Services};
 use self::transaction::{Guard, Transaction};
 use crate::budget::Backoff;
@@ -48,7 +50,7 @@ const ALIVE: u64 = 1;
 const LEFT: u64 = 3;
 
 /// Maximum time for the check of the agent's configuration.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A store in Consul.
 pub struct Consul {
@@ -57,6 +59,7 @@ pub struct Consul {
     session_name: String,
     /// The last matching value and version of each key used in a value condition. Consul can compare only versions, not values.
     seen: Mutex<HashMap<String, (Vec<u8>, Version)>>,
+    renewals: Arc<Renewals>,
     warned_of_ttl: AtomicBool,
     checked_agent: AtomicBool,
 }
@@ -69,6 +72,7 @@ impl Consul {
             checks: section.checks.clone(),
             session_name,
             seen: Mutex::default(),
+            renewals: Arc::default(),
             warned_of_ttl: AtomicBool::new(false),
             checked_agent: AtomicBool::new(false),
         }
@@ -121,11 +125,19 @@ impl Consul {
                 return Ok(Outcome::ConditionFailed);
             };
             let mut transaction = Transaction::guarded(&guard);
-            transaction.add(&write.key, &write.change);
+            self.renewals
+                .add(&mut transaction, &write.key, &write.change);
             if let Some(always) = always {
-                transaction.add(&always.key, &always.change);
+                self.renewals
+                    .add(&mut transaction, &always.key, &always.change);
             }
-            let outcome = self.api.transact(&transaction, deadline).await?;
+            let outcome = self
+                .api
+                .transact(&transaction, Repeat::Never, deadline)
+                .await?;
+            if outcome != Outcome::ConditionFailed && write.change == Change::Delete {
+                self.renewals.deleted(&write.key);
+            }
             // Another version may have the same value: read it again.
             let (Outcome::ConditionFailed, Guard::Version(key, _)) = (outcome, &guard) else {
                 return Ok(outcome);
@@ -134,24 +146,6 @@ impl Consul {
             if seen.remove(key).is_none() {
                 return Ok(outcome);
             }
-        }
-    }
-
-    /// Warns if a restart of Consul's agent deletes the leader key.
-    async fn check_agent(&self) {
-        if self.checked_agent.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        let deadline = Instant::now() + CHECK_TIMEOUT;
-
-        // The token may not permit it.
-        if let Ok(answer) = self.api.get("/agent/self", deadline).await
-            && answer.json()["DebugConfig"]["LeaveOnTerm"] == true
-        {
-            tracing::warn!(
-                "Consul's agent leaves its cluster whenever it is stopped, which deletes the leader key: set \
-                 leave_on_terminate to false and skip_leave_on_interrupt to true in its configuration"
-            );
         }
     }
 
@@ -195,8 +189,9 @@ impl Store for Consul {
         if entries.is_empty() {
             // A read hides keys that the token may not read, but a transaction reports the missing permission.
             let probe = Transaction::guarded(&Guard::Absent(prefix.to_owned()));
-            self.api.transact(&probe, deadline).await?;
+            self.api.transact(&probe, Repeat::Never, deadline).await?;
         }
+        let entries = self.renewals.filter(entries, deadline).await;
         Ok(Snapshot::new(entries, None))
     }
 
@@ -229,9 +224,11 @@ impl Store for Consul {
         });
         let mut transaction = Transaction::guarded_by_all(&guards.collect::<Vec<_>>());
         for (key, change) in changes {
-            transaction.add(key, change);
+            self.renewals.add(&mut transaction, key, change);
         }
-        self.api.transact(&transaction, deadline).await
+        self.api
+            .transact(&transaction, Repeat::Never, deadline)
+            .await
     }
 
     fn takeover_method(&self) -> TakeoverMethod {
@@ -239,7 +236,10 @@ impl Store for Consul {
     }
 
     async fn grant_lease(&self, ttl: Duration, deadline: Instant) -> Result<Session, StoreError> {
-        self.check_agent().await;
+        if !self.checked_agent.swap(true, Ordering::Relaxed) {
+            tokio::spawn(check_agent(Arc::clone(&self.api)));
+        }
+        self.renewals.granting(ttl);
         match self.create_session(ttl / 2, deadline).await? {
             Ok(session) => Ok(session),
             Err(minimum) => {
@@ -263,7 +263,7 @@ impl Store for Consul {
     }
 
     /// Only Consul's leader tracks renewals. A leader that was deposed while frozen can confirm a renewal that its successor never sees. A
-    /// consistent read therefore immediately precedes the renewal, to show that requests reach the current leader.
+    /// transaction or a consistent read therefore immediately precedes the renewal, to show that requests reach the current leader.
     async fn renew_lease(&self, lease: &Session, deadline: Instant) -> Result<Renewal, StoreError> {
         let id = percent_encode(&lease.0);
         let (info, renew) = (
@@ -272,8 +272,11 @@ impl Store for Consul {
         );
         let mut backoff = Backoff::new();
         loop {
-            // The content is ignored: Consul hides sessions that the token may not read.
-            self.api.get(&info, deadline).await?;
+            // The results are ignored: the session may outlive its leader key, and Consul hides sessions that the token may not read.
+            match self.renewals.before_renewal(lease) {
+                Some(record) => _ = self.api.transact(&record, Repeat::Freely, deadline).await?,
+                None => _ = self.api.get(&info, deadline).await?,
+            }
             let renewed = self
                 .api
                 .call(Method::PUT, &renew, &Value::Null, Repeat::Never, deadline)
@@ -300,11 +303,15 @@ impl Store for Consul {
 
     async fn delete_prefix(&self, prefix: &str, deadline: Instant) -> Result<(), StoreError> {
         let deletion = Transaction::deletion_of_all(prefix);
-        self.api.transact(&deletion, deadline).await.map(drop)
+        self.api
+            .transact(&deletion, Repeat::Never, deadline)
+            .await
+            .map(drop)
     }
 
     fn watch(&self, prefix: &str) -> mpsc::Receiver<WatchEvent> {
-        crate::watch::spawn(|events| watch::run(Arc::clone(&self.api), prefix.into(), events))
+        let (api, renewals) = (Arc::clone(&self.api), Arc::clone(&self.renewals));
+        crate::watch::spawn(|events| watch::run(api, renewals, prefix.into(), events))
     }
 
     async fn members(&self, deadline: Instant) -> Result<Vec<StoreMember>, StoreError> {
@@ -335,6 +342,20 @@ impl Store for Consul {
 
     fn kind(&self) -> &'static str {
         KIND
+    }
+}
+
+/// Warns if a restart of Consul's agent deletes the leader key, by SIGTERM or by SIGINT. The token may not permit the check.
+async fn check_agent(api: Arc<Api>) {
+    let Ok(answer) = api.get("/agent/self", Instant::now() + CHECK_TIMEOUT).await else {
+        return;
+    };
+    let settings = &answer.json()["DebugConfig"];
+    if settings["LeaveOnTerm"] == true || settings["SkipLeaveOnInt"] == false {
+        tracing::warn!(
+            "Consul's agent leaves its cluster whenever it is stopped, which deletes the leader key: set \
+             leave_on_terminate to false and skip_leave_on_interrupt to true in its configuration"
+        );
     }
 }
 

@@ -16,6 +16,8 @@ pub(super) enum Guard {
     Absent(String),
     /// The key has this version.
     Version(String, Version),
+    /// The key is attached to this session.
+    Session(String, Session),
 }
 
 /// Operations in their order. The checks come first.
@@ -47,6 +49,9 @@ impl Transaction {
             }
             Guard::Version(key, Version(index)) => {
                 Some(json!({"KV": {"Verb": "check-index", "Key": relative(key), "Index": index}}))
+            }
+            Guard::Session(key, Session(id)) => {
+                Some(json!({"KV": {"Verb": "check-session", "Key": relative(key), "Session": id}}))
             }
         };
         let operations: Vec<Value> = guards.iter().filter_map(check).collect();

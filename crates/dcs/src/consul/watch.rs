@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::api::{self, Api};
-use super::{relative, transaction};
-use crate::watch::{Events, LastRead, RETRY_DELAY};
+use super::renewals::{Renewals, is_record};
+use super::{KIND, relative, transaction};
+use crate::watch::{Events, LastRead, RETRY_DELAY, Retries};
 use crate::{Entry, WatchEvent};
 
 /// Maximum time that one query waits for a change. A query that goes unanswered is noticed after it.
@@ -16,8 +17,11 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for a query. Consul adds up to a sixteenth of the wait time as jitter, and the rest covers network delay.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(37);
 
-pub(super) async fn run(api: Arc<Api>, prefix: String, events: Events) {
+pub(super) async fn run(api: Arc<Api>, renewals: Arc<Renewals>, prefix: String, events: Events) {
     let mut state = State::default();
+    let mut retries = Retries::new(KIND);
+    // The changes in the next response may be old.
+    let mut was_interrupted = false;
     loop {
         let asked = Instant::now();
         let limit = asked + QUERY_TIMEOUT;
@@ -27,15 +31,24 @@ pub(super) async fn run(api: Arc<Api>, prefix: String, events: Events) {
                 let index = api::index(&response).unwrap_or(0);
                 let is_new = index != state.index;
                 for event in state.changes(index, transaction::entries(&response.json())) {
-                    events.report(event).await;
+                    match event {
+                        WatchEvent::Put(entry) if is_record(&entry.key) => {
+                            if !was_interrupted {
+                                renewals.changed(&entry);
+                            }
+                        }
+                        WatchEvent::Delete { key } if is_record(&key) => {}
+                        event => events.report(event).await,
+                    }
                 }
+                was_interrupted = false;
                 if !is_new && asked.elapsed() < RETRY_DELAY {
-                    sleep(RETRY_DELAY).await;
+                    retries.wait("blocking queries return at once").await;
                 }
             }
             Err(reason) => {
-                tracing::debug!(%reason, "the watch of Consul was interrupted");
-                sleep(RETRY_DELAY).await;
+                was_interrupted = true;
+                retries.wait(&reason).await;
             }
         }
     }

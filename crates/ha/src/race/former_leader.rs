@@ -1,11 +1,14 @@
-//! Decides whether a running primary may take the lock again, and whether a lock without a known race is kept.
+//! Decides whether a running primary may take the lock again, whether others must wait for its lease, and whether a lock without a known
+//! race is kept.
 
-use primacy_model::{Cluster, DataDirectory, Member, MemberName, Process, Timeline, WalStatus};
+use primacy_model::{
+    Cluster, DataDirectory, Member, MemberName, Process, Role, Timeline, WalStatus,
+};
 
-use super::members::in_sync;
+use super::members::{everybody, in_sync};
 use crate::decision::{DemotionMode, Step, StoreStep};
 use crate::leader::demotion::demote;
-use crate::reasons::Reasons;
+use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
 
@@ -81,6 +84,47 @@ fn is_renamed_leader(s: &Situation<'_>, cluster: &Cluster, wal: &WalStatus) -> b
         sender.state == "streaming" && cluster.sync.has_standby(&sender.application_name)
     });
     was_here || is_gone && followers.count() > cluster.sync.quorum as usize
+}
+
+/// Returns whether a standby must leave the free lock alone, because the last leader has lost its key early and may still accept writes.
+pub(super) fn may_rely_on_lease(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> RuleResult<bool> {
+    let holder = cluster.lease_holder.as_ref();
+    let Some(holder) = holder.filter(|holder| *holder != s.me() && !s.is_primary()) else {
+        return Ok(false);
+    };
+    let last = s.last_healthy.and_then(|view| view.member(holder));
+    // As in a fast failover: with the quorum 0, every commit waits for this standby, so its promotion deposes the primary.
+    if s.sync_is_active(cluster)
+        && cluster.sync.has_leader(holder)
+        && cluster.sync.has_standby(s.me())
+        && cluster.sync.quorum == 0
+        && !s.global.primary_silence_timeout.is_zero()
+        && last.is_some_and(|member| member.data.seals)
+    {
+        return Ok(false);
+    }
+    // A leader that had not become a primary yet also reports a standby, and may still be promoted.
+    if let Some(member) = last
+        && !matches!(member.data.role, Some(Role::Replica | Role::Promoted))
+        && let Some(url) = &member.data.api_url
+    {
+        let Some(peers) = s.peers else {
+            let first = [(holder.clone(), url.clone())].into();
+            return Err(NeedsPeerReports(everybody(s, cluster, first)));
+        };
+        if matches!(peers.get(holder), Some(Some(peer)) if peer.in_recovery) {
+            return Ok(false);
+        }
+    }
+    why.record(
+        Rule::RaceLeaseNotOver,
+        format!("the leader key of {holder} has disappeared before its lease was over, and {holder} may still accept writes"),
+    );
+    Ok(true)
 }
 
 /// Releases a lock that names this member without a known race, so that the race is repeated. This happens if an acquisition with an

@@ -165,6 +165,9 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
     {
         return Ok(false);
     }
+    if former_leader::may_rely_on_lease(s, cluster, why)? {
+        return Ok(false);
+    }
     let immediate = cluster
         .failover
         .as_ref()

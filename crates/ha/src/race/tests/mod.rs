@@ -1,3 +1,4 @@
+mod early_end;
 mod late_lock;
 mod machine;
 mod new_store;
