@@ -7,6 +7,7 @@ use primacy_testkit::kubernetes::KubernetesCluster;
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::store::Store;
 use primacy_testkit::{Implementation, StoreKind, TestCluster, client, wait_until};
+use serde_json::json;
 
 const MANIFEST: &str = include_str!("../../packaging/kubernetes/cluster.yaml");
 
@@ -94,6 +95,51 @@ async fn with_patroni() -> Result<()> {
     }
     let ledger = TestCluster::collect(writers).await?;
     cluster.finish(ledger).await
+}
+
+/// The leader logs a watch that is refused, once, and a scheduled switchover that is deleted.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "`make test-stores` runs it"]
+async fn faults_are_logged() -> Result<()> {
+    let mut cluster = crate::cluster(StoreKind::Endpoints)
+        .members(2)
+        .prepare()
+        .await?;
+    let rules = json!({"rules": [{
+        "apiGroups": [""], "resources": ["endpoints", "pods", "services"], "verbs": ["create", "get", "list", "patch"],
+    }]});
+    api(&cluster)?.patch("roles/primacy", &rules).await?;
+    cluster.start_all()?;
+    let leader = &cluster.agents[cluster.wait_healthy().await?];
+    let logged = async |text: &str| {
+        wait_until(text, cluster.timing.failover(), async || {
+            ensure!(leader.log().matches(text).count() == 1);
+            Ok(())
+        })
+        .await
+    };
+    logged("add the verb watch for pods").await?;
+
+    let schedule = [
+        "switchover",
+        SCOPE,
+        "--force",
+        "--scheduled",
+        "2100-01-01T00:00Z",
+    ];
+    cluster.control_ok(&schedule).await?;
+    wait_until("the request", cluster.timing.failover(), async || {
+        let journal = leader.get("/journal").await?.to_string();
+        ensure!(journal.contains("is requested for 2100"));
+        Ok(())
+    })
+    .await?;
+    let request = format!("endpoints/{SCOPE}-failover");
+    api(&cluster)?.delete(&request).await?;
+    logged("will not happen").await?;
+    logged("add the verb watch for pods").await?;
+    cluster.pass();
+    Ok(())
 }
 
 /// The API server accepts the manifest, its controller creates the members' pods from it, and the agent accepts its configuration.

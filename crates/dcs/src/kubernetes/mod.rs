@@ -4,7 +4,7 @@
 //! 1. The API server does not expire leases. See [`leases`].
 //! 2. Several keys share an object. Every write names the object version against which its condition was checked, and is retried if only
 //!    another key has changed.
-//! 3. The control plane removes Endpoints that have no Service, so Endpoints that hold state get one.
+//! 3. The control plane removes Endpoints that have no Service, so Endpoints that hold state get one. See [`services`].
 //!
 //! Only the leader key and the bootstrap claim have leases. A member key exists as long as its pod. A read is a consistent snapshot of all
 //! keys except the member keys.
@@ -17,8 +17,8 @@ mod api;
 mod leases;
 mod objects;
 mod pods;
-
 mod servers;
+mod services;
 mod watch;
 
 use std::path::Path;
@@ -38,6 +38,7 @@ use self::api::{Answer, Api, Request, Verb, refused, unknown};
 use self::leases::{Held, Leases, Record};
 use self::objects::{Layout, Place, Slot, resource_version, version};
 use self::pods::{OwnPod, as_copy, without_mark};
+use self::services::Services;
 use crate::migration::is_substitute;
 use crate::{
     Change, Condition, Entry, Outcome, Renewal, Snapshot, Store, StoreError, WatchEvent, Write,
@@ -51,9 +52,6 @@ const REWRITTEN: &str = "rewritten";
 /// The annotation of the leader's object with the name and the member key of a leader that has no pod. It stands for the primary while
 /// the cluster moves to another store.
 const SUBSTITUTE: &str = "substitute";
-
-/// Maximum time for the creation of a Service, which is not vital.
-const SERVICE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why the store cannot be created.
 #[derive(Debug, thiserror::Error)]
@@ -77,6 +75,7 @@ struct Shared {
     layout: Layout,
     leases: Leases,
     pod: OwnPod,
+    services: Services,
 }
 
 /// The result of changing one object.
@@ -118,6 +117,7 @@ impl Kubernetes {
             },
             leases: Leases::default(),
             pod: OwnPod::new(member, section),
+            services: Services::default(),
         });
         Ok(Kubernetes { shared })
     }
@@ -224,19 +224,6 @@ impl Shared {
                 Ok(Commit::Done(answer.body))
             }
             _ => Ok(Commit::Conflict { is_repeated }),
-        }
-    }
-
-    /// Creates a Service that keeps the Endpoints of the same name.
-    async fn create_service(&self, place: &Place, deadline: Instant) {
-        let body = json!({"metadata": self.metadata(place), "spec": {"clusterIP": "None"}});
-        let request = Request::new(Verb::Create, "services", None, body);
-        let limit = deadline.min(Instant::now() + SERVICE_TIMEOUT);
-        if let Err(error) = self.api.call(&request, limit).await {
-            tracing::warn!(
-                "cannot create the service {}, without which Kubernetes may remove the Endpoints of the same name: {error}",
-                place.object
-            );
         }
     }
 
@@ -656,9 +643,9 @@ impl Store for Kubernetes {
                     shared.list("pods", prefix, deadline)
                 )?;
                 let items = |list: &Value| list["items"].as_array().cloned().unwrap_or_default();
-                for object in items(&objects) {
-                    entries.extend(shared.entries(&object));
-                }
+                let objects = items(&objects);
+                entries.extend(objects.iter().flat_map(|object| shared.entries(object)));
+                shared.keep_objects(prefix, &objects);
                 for pod in items(&pods) {
                     entries.extend(shared.member(&pod));
                     if shared.pod.is(objects::name(&pod)) {

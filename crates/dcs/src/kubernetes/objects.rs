@@ -83,9 +83,12 @@ impl Slot {
     }
 
     /// Whether Endpoints with this key need a Service to protect them from removal. The leader's Endpoints already have the Service that
-    /// clients use, and a failover request is short-lived.
+    /// clients use.
     pub(super) fn needs_service(self) -> bool {
-        matches!(self, Slot::Text(_)) || self == SYNC
+        !matches!(
+            self,
+            Slot::Leader | Slot::Status | Slot::Text("failsafe") | Slot::Member
+        )
     }
 
     /// Returns the annotations that stand for a value. `None` removes them.

@@ -590,8 +590,26 @@ async fn state_survives_controllers() {
     let store = &pods.stores[0];
     let config = json!({"ttl": 20}).as_object().unwrap().clone();
     done(store.write_config(&config, Expected::Absent, soon()).await);
-    let sync = SyncState::from_json(r#"{"leader":"pg1","sync_standby":"pg2"}"#, Version(0));
-    done(store.write_sync(&sync, None, soon()).await);
+    let request = r#"{"leader":"pg1","scheduled_at":"2100-01-01T00:00:00+00:00"}"#;
+    done(
+        store
+            .write_failover(request, Expected::Absent, soon())
+            .await,
+    );
+    // Patroni creates this object without a Service, and the leader adds one.
+    let sync = json!({"metadata": {
+        "name": "demo-sync",
+        "labels": {"application": "patroni", "cluster-name": "demo"},
+        "annotations": {"leader": "pg1", "sync_standby": "pg2"},
+    }});
+    pods.cluster.create("endpoints", &sync).await.unwrap();
+    let lease = store.grant_lease(TTL * 20, soon()).await.unwrap();
+    done(store.acquire_leader(&"pg1".into(), &lease, soon()).await);
+    store.read(soon()).await.unwrap();
+    let service = async || pods.cluster.get("services/demo-sync").await;
+    wait_until("the service", TEST_TIMEOUT, service)
+        .await
+        .unwrap();
     let orphan = json!({"metadata": {"name": "orphan"}});
     pods.cluster.create("endpoints", &orphan).await.unwrap();
     pods.cluster.start_controllers().unwrap();
@@ -603,5 +621,5 @@ async fn state_survives_controllers() {
     .await
     .unwrap();
     let view = store.read(soon()).await.unwrap();
-    assert!(view.config.is_some() && view.sync.version.is_some());
+    assert!(view.config.is_some() && view.sync.version.is_some() && view.failover.is_some());
 }
