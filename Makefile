@@ -2,7 +2,7 @@
 
 CARGO := scripts/cargo.sh
 
-.PHONY: help setup build deb demo test test-container test-deb test-patroni test-stores test-upgrade test-versions test-all fuzz sim sim-mutants bench docs fmt lint lint-scripts
+.PHONY: help setup build deb demo test test-container test-deb test-kubernetes test-patroni test-stores test-upgrade test-versions test-all fuzz sim sim-mutants bench docs fmt lint lint-scripts
 
 help:
 	@echo 'make demo      a three-node cluster that survives losing its primary'
@@ -17,6 +17,7 @@ help:
 	@echo 'make test-patroni  the acceptance suite of Patroni (as root): STORE=consul FEATURES=patroni_api EXECUTABLE=FILE'
 	@echo 'make test-upgrade  upgrade a cluster of each released commit, and compare what old and new answer'
 	@echo 'make test-all  make test and the six above, then examples in the documentation and the long tests'
+	@echo 'make test-kubernetes  run the sample on a complete Kubernetes with one node (as root)'
 	@echo 'make sim       simulate clusters by the hour: make sim ARGS="--hours 1000"'
 	@echo 'make sim-mutants    break rules on purpose, one at a time, and have the simulator find each'
 	@echo 'make fuzz      spoiled inputs for every parser of what comes from outside'
@@ -92,6 +93,9 @@ test-container:
 	$(CARGO) fetch --locked
 	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; PATH="$$PATH:$$HOME/.cargo/bin"; \
 	    $$as_root scripts/test-container.sh "$$(rustc --print sysroot)" "$${CARGO_HOME:-$$HOME/.cargo}/registry"
+
+test-kubernetes: build
+	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; $$as_root env PATH="$$PATH" scripts/test-kubernetes.sh "$${CARGO_TARGET_DIR:-target}/debug/primacy"
 
 test-all: test test-patroni test-upgrade test-stores test-versions test-deb test-container
 	$(CARGO) test --workspace --locked --doc

@@ -2,7 +2,8 @@
 #
 #     kubectl apply -f packaging/kubernetes
 #
-# Clients connect to the service `demo`, or for reading to `demo-replicas`. docs/operate/stores.md describes the settings.
+# Clients connect to the service `demo`, or for reading to `demo-replicas`. docs/operate/stores.md describes the settings, and how to remove
+# the cluster.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -28,6 +29,7 @@ stringData:
   superuser: CHANGE-ME
   replication: CHANGE-ME
   rewind: CHANGE-ME
+  restapi: CHANGE-ME
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -41,17 +43,19 @@ data:
       labels: {application: patroni}
       ports: [{name: postgresql, port: 5432}]
     restapi:
-      listen: 0.0.0.0:8008
+      listen: '*:8008'
     bootstrap:
       dcs:
         synchronous_mode: true
+        # The primary continues while the API server is down, as long as it reaches all members.
+        failsafe_mode: true
         postgresql:
           use_pg_rewind: true
       initdb:
       - data-checksums
       - encoding: UTF8
     postgresql:
-      listen: 0.0.0.0:5432
+      listen: '*:5432'
       data_dir: /var/lib/postgresql/demo
       bin_dir: /usr/lib/postgresql/15/bin
       pg_hba:
@@ -92,6 +96,16 @@ spec:
   publishNotReadyAddresses: true
   selector: {application: patroni, cluster-name: demo}
 ---
+# Draining nodes stops one member at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: demo
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {application: patroni, cluster-name: demo}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -110,13 +124,27 @@ spec:
       serviceAccountName: demo
       # Time for PostgreSQL to write a shutdown checkpoint.
       terminationGracePeriodSeconds: 120
+      # Members share a node only if there are too few. Use requiredDuringSchedulingIgnoredDuringExecution to forbid that.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {application: patroni, cluster-name: demo}
       securityContext:
+        runAsNonRoot: true
+        seccompProfile: {type: RuntimeDefault}
         fsGroup: 999
         # A change of all permissions at each start would keep PostgreSQL from starting.
         fsGroupChangePolicy: OnRootMismatch
       containers:
         - name: primacy
           image: primacy
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
           ports:
             - containerPort: 5432
             - containerPort: 8008
@@ -133,6 +161,9 @@ spec:
             - {name: PATRONI_REPLICATION_PASSWORD, valueFrom: {secretKeyRef: {name: demo, key: replication}}}
             - {name: PATRONI_REWIND_USERNAME, value: rewinder}
             - {name: PATRONI_REWIND_PASSWORD, valueFrom: {secretKeyRef: {name: demo, key: rewind}}}
+            - {name: PATRONI_RESTAPI_USERNAME, value: primacy}
+            - {name: PATRONI_RESTAPI_PASSWORD, valueFrom: {secretKeyRef: {name: demo, key: restapi}}}
+            - {name: PATRONICTL_CONFIG_FILE, value: /etc/patroni/config.yml}
           # Succeeds while the agent works, also while it waits for the API server.
           livenessProbe:
             httpGet: {path: /liveness, port: 8008}
@@ -145,8 +176,11 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/postgresql}
             - {name: config, mountPath: /etc/patroni}
+            - {name: shm, mountPath: /dev/shm}
       volumes:
         - {name: config, configMap: {name: demo}}
+        # Parallel queries need more than the 64 MB that a container has by default. The volume counts as memory of the pod.
+        - {name: shm, emptyDir: {medium: Memory}}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -76,7 +76,10 @@ pub(crate) fn empty_data_directory(
                 "/initialize is claimed, and there is no member to copy yet".into()
             }
             Initialize::Done(identifier) => {
-                format!("/initialize is {identifier}, and there is no member to copy now")
+                format!(
+                    "/initialize is {identifier}, and there is no member to copy now. If the data of all members was deleted on \
+                     purpose, `primacy remove` deletes the keys of the old cluster"
+                )
             }
             Initialize::Invalid(text) => {
                 format!("/initialize is not a system identifier: {text:?}")
