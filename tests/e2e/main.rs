@@ -33,6 +33,7 @@ mod config_commands;
 mod configurations;
 mod consul;
 mod control;
+mod dns;
 mod drill;
 mod failsafe;
 mod fence;

@@ -14,6 +14,7 @@ mod fencing;
 mod jobs;
 pub mod journal;
 pub mod logging;
+mod member_addresses;
 pub mod peers;
 pub mod pending_restarts;
 mod problems;

@@ -1,12 +1,13 @@
 //! Opens TCP connections that detect a dead peer.
 
 use std::io;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
+
+use crate::resolve;
 
 /// TCP keepalive settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +22,15 @@ pub struct KeepAlive {
     pub user_timeout: Duration,
 }
 
+/// Connects to `host:port` as an HTTP client does: with [`resolve`], to each address in turn, and with `TCP_NODELAY`.
+pub async fn connect_to(address: &str, timeout: Duration) -> io::Result<TcpStream> {
+    let invalid = || io::Error::new(io::ErrorKind::InvalidInput, "expected host:port");
+    let (host, port) = address.rsplit_once(':').ok_or_else(invalid)?;
+    let port = port.parse().map_err(|_| invalid())?;
+    let host = host.trim_matches(['[', ']']);
+    connect(host, port, None, Instant::now() + timeout).await
+}
+
 /// Connects to the first address of the name that answers; every address gets its share of the time.
 pub(crate) async fn connect(
     host: &str,
@@ -29,8 +39,7 @@ pub(crate) async fn connect(
     deadline: Instant,
 ) -> io::Result<TcpStream> {
     let late = || io::Error::new(io::ErrorKind::TimedOut, "timed out");
-    let resolved = timeout_at(deadline, tokio::net::lookup_host((host, port)));
-    let addresses: Vec<SocketAddr> = resolved.await.map_err(|_| late())??.collect();
+    let addresses = resolve(host, port, deadline).await?;
     let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for (tried, address) in addresses.iter().enumerate() {
         let now = Instant::now();

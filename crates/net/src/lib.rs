@@ -7,6 +7,7 @@ mod body;
 mod client;
 mod connect;
 mod libpq;
+mod resolve;
 mod server;
 mod srv;
 mod tls;
@@ -17,8 +18,9 @@ pub use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 pub use hyper::{Method, Request, Response, StatusCode, Uri, Version, header};
 
 pub use client::{ClientOptions, HttpAnswer, HttpClient, HttpError, HttpStream};
-pub use connect::KeepAlive;
+pub use connect::{KeepAlive, connect_to};
 pub use libpq::{ConnectionMethod, Session, SessionError, SessionTls, may_take_another_way};
+pub use resolve::{resolve, resolve_ahead};
 pub use server::{BodyError, Handler, HangUp, Peer, RequestBody, ServerLimits, serve};
 pub use srv::{SrvError, SrvResolver};
 pub use tls::{

@@ -203,6 +203,9 @@ impl Shell {
             parts.published.subscribe(),
             events.clone(),
         ));
+        tokio::spawn(crate::member_addresses::keep_resolved(
+            parts.published.subscribe(),
+        ));
         let (pulses_needed, standby_watch_needed) = (Arc::default(), Arc::default());
         tokio::spawn(silent_standbys::watch(
             parts.server.clone(),
