@@ -15,13 +15,12 @@ use hyper::{Request, Response, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::body::{CollectError, collect};
 use crate::connect::set_options;
-use crate::{KeepAlive, TlsServer};
+use crate::{KeepAlive, Place, Places, TlsServer};
 
 /// Maximum size of the request line and headers.
 const MAX_HEAD_BYTES: usize = 64 * 1024;
@@ -40,7 +39,7 @@ const CLIENT_KEEP_ALIVE: KeepAlive = KeepAlive {
 /// Bounds that keep a server alive among slow and greedy clients.
 #[derive(Clone, Copy, Debug)]
 pub struct ServerLimits {
-    /// Connections at the same time; more wait in the kernel's queue.
+    /// Connections at the same time. Another one replaces the connection that has waited longest for its client, or waits for a place.
     pub connections: usize,
     /// Maximum time for the TLS handshake, and separately for each request's headers. The latter counts from the start of the connection or
     /// the end of the previous request, so it also disconnects idle clients.
@@ -81,6 +80,7 @@ pub struct RequestBody {
     body: Either<Incoming, Full<Bytes>>,
     limit: usize,
     timeout: Duration,
+    place: Option<Arc<Place>>,
 }
 
 impl RequestBody {
@@ -93,8 +93,12 @@ impl RequestBody {
             body,
             limit,
             timeout,
+            place,
         } = self;
-        match tokio::time::timeout(timeout, collect(body, limit)).await {
+        place.iter().for_each(|place| place.set_idle());
+        let read = tokio::time::timeout(timeout, collect(body, limit)).await;
+        place.iter().for_each(|place| place.set_busy());
+        match read {
             Ok(Ok(body)) => Ok(body),
             Ok(Err(CollectError::TooLong)) => Err(BodyError::TooLong(limit)),
             Ok(Err(CollectError::Broken(_))) => Err(BodyError::Broken),
@@ -115,6 +119,7 @@ impl From<Bytes> for RequestBody {
             body: Either::Right(Full::new(body)),
             limit,
             timeout,
+            place: None,
         }
     }
 }
@@ -166,23 +171,24 @@ pub async fn serve<H: Handler>(
     handler: H,
     shutdown: CancellationToken,
 ) {
-    let permits = Arc::new(Semaphore::new(limits.connections));
+    let mut places = Places::new("the REST API", limits.connections);
     let connections = TaskTracker::new();
     loop {
         let accepted = async {
-            let permit = Arc::clone(&permits).acquire_owned().await;
-            (permit, listener.accept().await)
+            let (stream, address) = listener.accept().await?;
+            std::io::Result::Ok((stream, address, places.admit(address).await))
         };
-        let (permit, accepted) = tokio::select! {
+        let accepted = tokio::select! {
             () = shutdown.cancelled() => break,
             accepted = accepted => accepted,
         };
         match accepted {
-            Ok((stream, address)) => {
+            Ok((stream, address, place)) => {
                 let (tls, handler, shutdown) = (tls.clone(), handler.clone(), shutdown.clone());
                 connections.spawn(async move {
-                    let _permit = permit;
-                    connection(stream, address, tls, limits, handler, shutdown).await;
+                    let served =
+                        connection(stream, address, &place, tls, limits, handler, shutdown);
+                    place.hold(served).await;
                 });
             }
             Err(error) => {
@@ -201,6 +207,7 @@ pub async fn serve<H: Handler>(
 async fn connection<H: Handler>(
     stream: TcpStream,
     address: SocketAddr,
+    place: &Arc<Place>,
     tls: Option<TlsServer>,
     limits: ServerLimits,
     handler: H,
@@ -216,7 +223,7 @@ async fn connection<H: Handler>(
             tls: false,
             client_certificate: false,
         };
-        return requests(stream, peer, limits, handler, shutdown, || true).await;
+        return requests(stream, peer, place, limits, handler, shutdown, || true).await;
     };
     let handshake = tokio::time::timeout(limits.header_timeout, tls.accept(stream));
     let handshake = tokio::select! {
@@ -233,7 +240,7 @@ async fn connection<H: Handler>(
             };
             // Force a new handshake after a reload, because the client's certificate may no longer be trusted.
             let is_current = || tls.is_current(&config);
-            requests(stream, peer, limits, handler, shutdown, is_current).await;
+            requests(stream, peer, place, limits, handler, shutdown, is_current).await;
         }
         Ok(Err(error)) => tracing::debug!(%address, %error, "no TLS connection"),
         Err(_) => tracing::debug!(%address, "the TLS handshake took too long"),
@@ -248,6 +255,7 @@ pub struct HangUp;
 async fn requests<H: Handler>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     peer: Peer,
+    place: &Arc<Place>,
     limits: ServerLimits,
     handler: H,
     shutdown: CancellationToken,
@@ -257,13 +265,16 @@ async fn requests<H: Handler>(
         let handler = handler.clone();
         let old = request.version() < Version::HTTP_11;
         let last = old || !may_go_on();
+        place.set_busy();
         async move {
             let request = request.map(|body| RequestBody {
                 body: Either::Left(body),
                 limit: limits.body_limit,
                 timeout: limits.body_timeout,
+                place: Some(Arc::clone(place)),
             });
             let mut response = handler.handle(request, peer).await;
+            place.set_idle();
             if response.extensions().get::<HangUp>().is_some() {
                 return Err(HangUp);
             }

@@ -364,3 +364,53 @@ async fn connections_are_kept() {
     ports.dedup();
     assert_eq!(ports.len(), 1, "one connection is enough");
 }
+
+#[tokio::test]
+async fn idle_connections_make_room_and_busy_ones_stay() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let (started, finish) = (CancellationToken::new(), CancellationToken::new());
+    let tokens = (started.clone(), finish.clone());
+    let handler = move |request: Request<RequestBody>, peer: Peer| {
+        let (started, finish) = tokens.clone();
+        async move {
+            let is_long = request.uri() == "/long";
+            let response = echo(request, peer).await;
+            if is_long {
+                started.cancel();
+                finish.cancelled().await;
+            }
+            response
+        }
+    };
+    let limits = ServerLimits {
+        connections: 3,
+        header_timeout: 10 * TEST_TIMEOUT,
+        body_timeout: 10 * TEST_TIMEOUT,
+        ..ServerLimits::default()
+    };
+    let stop = CancellationToken::new();
+    tokio::spawn(serve(listener, None, limits, handler, stop));
+    let long = tokio::spawn(raw(address, b"POST /long HTTP/1.0\r\n\r\n"));
+    started.cancelled().await;
+
+    let mut idle = Vec::new();
+    for start in [
+        "",
+        "GET / HTTP/1.1\r\nHo",
+        "POST / HTTP/1.1\r\nHost: h\r\nContent-Length: 5\r\n\r\nab",
+        "GET / HTTP/1.1\r\nHost: h\r\n\r\n",
+    ] {
+        for _ in 0..3 {
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            stream.write_all(start.as_bytes()).await.unwrap();
+            idle.push(stream);
+        }
+        let answer = raw(address, b"GET / HTTP/1.0\r\n\r\n").await;
+        assert!(answer.contains(" 200 OK"), "{start:?}: {answer}");
+    }
+    let oldest = timeout(TEST_TIMEOUT, idle[0].read(&mut [0])).await;
+    assert_eq!(oldest.unwrap().unwrap(), 0, "the socket is closed");
+    finish.cancel();
+    assert!(long.await.unwrap().contains(" 200 OK"));
+}

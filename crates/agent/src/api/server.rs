@@ -23,7 +23,7 @@ use super::Api;
 use super::answer::Answer;
 use super::settings::Settings;
 
-/// Maximum time to wait for request headers, also on an idle connection. The wait blocks no other client.
+/// Maximum time to wait for request headers, also on an idle connection. At the connection limit, idle connections are closed earlier.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// `User-Agent` prefixes of members and of their command-line tools.
 const MEMBER_USER_AGENTS: [&str; 2] = ["Patroni/", "primacy/"];
