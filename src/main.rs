@@ -282,6 +282,8 @@ fn run(runtime: std::io::Result<Runtime>, program: impl Future<Output = ExitCode
     match runtime {
         Ok(runtime) => {
             let code = runtime.block_on(program);
+            // The remaining tasks are no longer needed, so a panic in one must not change the exit code.
+            drop(std::panic::take_hook());
             // A thread that is blocked on disk I/O must not prevent the exit.
             runtime.shutdown_background();
             code

@@ -15,6 +15,7 @@ mod jobs;
 pub mod journal;
 pub mod logging;
 mod member_addresses;
+mod panics;
 pub mod peers;
 pub mod pending_restarts;
 mod problems;

@@ -242,13 +242,14 @@ impl LogHandle {
 }
 
 impl Logging {
-    /// Installs the global logger. `umask` is the umask with which the process was started.
+    /// Installs the global logger, and the hook that logs a panic and exits. `umask` is the umask with which the process was started.
     pub fn install(section: &Log, umask: u32) -> Result<Self, LogError> {
         let (layer, logging) = Logging::new(section, umask)?;
         tracing_subscriber::registry()
             .with(layer)
             .try_init()
             .map_err(|_| LogError::Installed)?;
+        crate::panics::exit_on_panic(logging.queue());
         Ok(logging)
     }
 

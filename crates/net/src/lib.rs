@@ -23,7 +23,9 @@ pub use connect::{KeepAlive, connect_to};
 pub use libpq::{ConnectionMethod, Session, SessionError, SessionTls, may_take_another_way};
 pub use places::{Place, Places};
 pub use resolve::{resolve, resolve_ahead};
-pub use server::{BodyError, Handler, HangUp, Peer, RequestBody, ServerLimits, serve};
+pub use server::{
+    BodyError, Handler, HangUp, Peer, RequestBody, ServerLimits, is_serving_connection, serve,
+};
 pub use srv::{SrvError, SrvResolver};
 pub use tls::{
     Ciphers, ClientCertificate, ClientVerification, Duplex, Passphrase, Roots, TlsClient,

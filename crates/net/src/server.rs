@@ -36,6 +36,16 @@ const CLIENT_KEEP_ALIVE: KeepAlive = KeepAlive {
     user_timeout: Duration::from_secs(30),
 };
 
+tokio::task_local! {
+    /// Set in the task of each connection.
+    static SERVING: ();
+}
+
+/// Returns whether the current task serves a connection. A panic in such a task affects no other client.
+pub fn is_serving_connection() -> bool {
+    SERVING.try_with(|()| ()).is_ok()
+}
+
 /// Bounds that keep a server alive among slow and greedy clients.
 #[derive(Clone, Copy, Debug)]
 pub struct ServerLimits {
@@ -185,11 +195,11 @@ pub async fn serve<H: Handler>(
         match accepted {
             Ok((stream, address, place)) => {
                 let (tls, handler, shutdown) = (tls.clone(), handler.clone(), shutdown.clone());
-                connections.spawn(async move {
+                connections.spawn(SERVING.scope((), async move {
                     let served =
                         connection(stream, address, &place, tls, limits, handler, shutdown);
                     place.hold(served).await;
-                });
+                }));
             }
             Err(error) => {
                 // The client has disconnected, or file descriptors are exhausted. The latter takes time to clear.
