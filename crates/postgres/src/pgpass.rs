@@ -28,6 +28,8 @@ pub(crate) fn lines(target: &Conninfo, credentials: &Credentials) -> String {
     }
     addresses
         .iter()
+        // The host comes from the store, and the file has no escape for a line break.
+        .filter(|(host, _)| !host.contains(char::is_control))
         .map(|(host, port)| format!("{}:{port}:*:{user}:{password}\n", escape(host)))
         .collect()
 }
@@ -88,6 +90,8 @@ mod tests {
             "/run:5:*:*:p\nlocalhost:5:*:*:p\n"
         );
         assert_eq!(lines(&target, &Credentials::default()), "");
+        let two_lines: Conninfo = "host='a\n*' port=5".parse().unwrap();
+        assert_eq!(lines(&two_lines, &credentials("u", "p")), "");
     }
 
     #[test]

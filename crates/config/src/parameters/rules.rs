@@ -71,6 +71,21 @@ impl Table {
 
     /// Validates a value for this server version.
     pub(super) fn validate(&self, name: &str, value: &Value, server_version: u32) -> Validation {
+        // PostgreSQL accepts any name with a dot, but a single line that it cannot parse invalidates the whole file.
+        if name.contains('.') && !is_qualified_name(name) {
+            return Validation::Removed(Warning(format!(
+                "Removing parameter={} from the config: the name must be two words of letters, digits, and underscores, joined by a dot",
+                name.escape_debug()
+            )));
+        }
+        let text = python_str(value);
+        // PostgreSQL would silently cut the value short.
+        if text.contains('\0') {
+            return Validation::Removed(Warning(format!(
+                "Removing parameter={} from the config: its value contains a NUL character",
+                name.escape_debug()
+            )));
+        }
         let rules = self
             .0
             .get(&name.to_ascii_lowercase())
@@ -81,7 +96,6 @@ impl Table {
         let Some(rule) = rules.iter().find(fits) else {
             return Validation::Unknown;
         };
-        let text = python_str(value);
         let one_of = |words: &[&str]| words.contains(&text.to_lowercase().as_str());
         let (kind, accepted) = match &rule.accepts {
             Accepts::Text => ("string", true),
@@ -128,6 +142,16 @@ impl Range {
         let message = format!("Value={text} of parameter={name} is {change} to {to}{unit}");
         Validation::Clamped(to.to_owned(), Warning(message))
     }
+}
+
+/// Returns whether PostgreSQL's configuration file can contain this name of an extension's parameter.
+fn is_qualified_name(name: &str) -> bool {
+    let is_letter = |c: char| c.is_ascii_alphabetic() || c == '_' || !c.is_ascii();
+    let is_word = |word: &str| {
+        word.starts_with(is_letter) && word.chars().all(|c| is_letter(c) || c.is_ascii_digit())
+    };
+    let words = name.trim_matches([' ', '\t']).split_once('.');
+    words.is_some_and(|(prefix, rest)| is_word(prefix) && is_word(rest))
 }
 
 fn removed(kind: &str, name: &str, text: &str) -> Validation {
@@ -211,6 +235,31 @@ mod tests {
             }
             assert_eq!(Table::parse(text).0.len(), count);
         }
+    }
+
+    #[test]
+    fn only_lines_that_postgresql_can_parse_are_written() {
+        let is_removed = |name, value| {
+            let validation = Table::ordinary().validate(name, &json!(value), 150_018);
+            matches!(validation, Validation::Removed(_))
+        };
+        for name in ["pg_stat_statements.max", "_a.B1", "é.ü", "a.b "] {
+            assert!(!is_removed(name, "1"), "{name}");
+        }
+        for name in [
+            "a.b = 1\nwork_mem",
+            "a.b c",
+            "a.b.c",
+            "a.",
+            ".b",
+            "a.1",
+            "a-b.c",
+            "a.b$",
+            "a.b\0",
+        ] {
+            assert!(is_removed(name, "1"), "{name}");
+        }
+        assert!(is_removed("a.b", "x\0y") && is_removed("archive_command", "true\0"));
     }
 
     #[test]
