@@ -7,10 +7,10 @@ use parking_lot::Mutex;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::sync::oneshot;
 
-use crate::Failure;
 use crate::schedule::log_timestamp;
+use crate::{Failure, escape};
 
-/// A command's input and output.
+/// A command's input and output. Control characters in the output are escaped.
 ///
 /// Prompts also read from a pipe, so that `echo y
 /// ` works.
@@ -38,7 +38,7 @@ impl ErrorStream {
     /// Ignores write errors, because they cannot be reported anywhere.
     pub(crate) fn write(&mut self, text: &str) {
         let mut stream = self.0.lock();
-        let _ = stream.write_all(text.as_bytes());
+        let _ = stream.write_all(escape::output(text).as_bytes());
         let _ = stream.flush();
     }
 }
@@ -114,6 +114,11 @@ impl Console {
 
     /// Prints text without adding a newline.
     pub(crate) fn write(&mut self, text: &str) -> Result<(), Failure> {
+        self.write_raw(&escape::output(text))
+    }
+
+    /// Prints the user's own data, or a command for the terminal, without escaping it.
+    pub(crate) fn write_raw(&mut self, text: &str) -> Result<(), Failure> {
         self.output.write_all(text.as_bytes())?;
         Ok(self.output.flush()?)
     }

@@ -15,6 +15,7 @@ mod console;
 mod context;
 mod diff;
 mod error;
+mod escape;
 #[cfg(test)]
 mod fuzz;
 mod http;

@@ -37,7 +37,7 @@ pub(super) async fn run(context: &mut Context, shape: Shape) -> Result<(), Failu
     loop {
         let begin = Instant::now();
         if period.is_some() && context.console.is_terminal() {
-            context.console.write(CLEAR)?;
+            context.console.write_raw(CLEAR)?;
         }
         if context.options.is_set("timestamp") {
             context.print(timestamp())?;

@@ -4,6 +4,10 @@ use primacy_model::json_line;
 use serde_json::{Map, Value};
 
 use super::{Align, Table};
+use crate::escape;
+
+/// The only column that keeps its line breaks in the format `tsv`, because `patronictl` prints one line for each reason.
+const MULTILINE_COLUMN: &str = "Pending restart reason";
 
 /// How a table is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -73,15 +77,19 @@ pub(super) fn write_rows(
         Format::Pretty => {
             let mut table = Table::new(columns.iter().map(|column| (column.header, column.align)));
             for row in rows {
-                table.push(row.iter().map(cell_text).collect());
+                table.push(row.iter().map(|it| escape::lines(&cell_text(it))).collect());
             }
-            table.draw(title) + "\n"
+            table.draw(title.map(escape::line).as_deref()) + "\n"
         }
         Format::Tsv => {
             let header = columns.iter().map(|column| column.name).join("\t");
             let mut text = header + "\n";
             for row in rows {
-                let cells = row.iter().map(cell_text).join("\t");
+                let cell = |(column, cell): (&Column, &Value)| match column.name {
+                    MULTILINE_COLUMN => escape::lines(&cell_text(cell)),
+                    _ => escape::line(&cell_text(cell)),
+                };
+                let cells = columns.iter().zip(row).map(cell).join("\t");
                 text.push_str(&cells);
                 text.push('\n');
             }

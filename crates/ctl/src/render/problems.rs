@@ -3,11 +3,13 @@
 use jiff::tz::TimeZone;
 use primacy_model::Problem;
 
+use crate::escape;
+
 /// Returns one line for each problem: severity, member, text, id, and start in the local time zone.
 pub fn problem_lines(problems: &[Problem]) -> Vec<String> {
     let width = problems
         .iter()
-        .map(|it| it.member.chars().count())
+        .map(|it| escape::line(&it.member).chars().count())
         .max()
         .unwrap_or_default();
     let line = |problem: &Problem| {
@@ -19,7 +21,7 @@ pub fn problem_lines(problems: &[Problem]) -> Vec<String> {
         format!(
             "{:8}  {:width$}  {problem}{}",
             problem.severity,
-            problem.member,
+            escape::line(&problem.member),
             since.unwrap_or_default()
         )
     };

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::Failure;
 use crate::context::Target;
+use crate::escape::{self, markdown, markdown_sentence};
 
 #[derive(Serialize)]
 pub(super) struct Report {
@@ -127,14 +128,20 @@ impl Report {
             true => body,
             false => format!("{heading}\n{body}"),
         };
-        let event = |it: &Event| format!("- {} {}\n", it.at.strftime("%H:%M:%S%.3f"), it.text);
+        let event = |it: &Event| {
+            let text = markdown_sentence(&it.text);
+            format!("- {} {text}\n", it.at.strftime("%H:%M:%S%.3f"))
+        };
         let indented = |line| format!("    {line}").trim_end().to_owned() + "\n";
         let mut blocks = vec![
-            format!("# Failover drill of {}: {verdict}\n", self.name()),
+            format!(
+                "# Failover drill of {}: {verdict}\n",
+                markdown(&self.name())
+            ),
             format!("{}\n", self.started_at.strftime("%Y-%m-%d %H:%M:%S UTC")),
             self.errors
                 .iter()
-                .map(|text| format!("- {text}\n"))
+                .map(|text| format!("- {}\n", markdown_sentence(text)))
                 .collect(),
             section(
                 "| Step | From | To | Writes stopped for | Cluster complete after |\n|---|---|---|---|---|",
@@ -146,10 +153,16 @@ impl Report {
                 .unwrap_or_default(),
             section(
                 "## Check before the drill\n",
-                self.check_text.lines().map(indented).collect(),
+                escape::output(&self.check_text)
+                    .lines()
+                    .map(indented)
+                    .collect(),
             ),
             section("## Events (UTC)\n", self.events.iter().map(event).collect()),
-            format!("## State of the cluster\n\n{}\n", self.state),
+            format!(
+                "## State of the cluster\n\n{}\n",
+                markdown_sentence(&self.state)
+            ),
         ];
         blocks.retain(|block| !block.is_empty());
         blocks.join("\n")
@@ -183,13 +196,13 @@ impl Step {
             StepKind::Kill => "kill",
             StepKind::Return => "return",
         };
-        let to = self.to.as_ref().map_or("-", MemberName::as_str);
+        let to = markdown(self.to.as_ref().map_or("-", MemberName::as_str));
         let outage = seconds(self.outage_ms);
         let times = match self.recovery_ms {
             Some(recovery) => format!("{outage} | {}", seconds(recovery)),
             None => format!("at least {outage} | -"),
         };
-        format!("| {kind} | {} | {to} | {times} |\n", self.from)
+        format!("| {kind} | {} | {to} | {times} |\n", markdown(&self.from))
     }
 }
 
@@ -218,4 +231,22 @@ pub(super) fn prepare_directory(directory: &Path) -> Result<(), Failure> {
 
 fn seconds(milliseconds: u128) -> String {
     format!("{:.2} s", milliseconds as f64 / 1000.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_no_markup() {
+        let step = Step {
+            kind: StepKind::Kill,
+            from: "a|*b*".into(),
+            to: Some("<i>\n".into()),
+            outage_ms: 0,
+            recovery_ms: Some(0),
+        };
+        let expected = r"| kill | a\|\*b\* | \<i>\n | 0.00 s | 0.00 s |";
+        assert_eq!(step.row().trim_end(), expected);
+    }
 }

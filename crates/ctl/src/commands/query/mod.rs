@@ -62,7 +62,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
             ),
         };
         let text = write_result(columns.as_deref(), &rows, format, &delimiter);
-        context.console.write(&text)?;
+        context.console.write_raw(&text)?;
         let Some(period) = period else {
             return Ok(());
         };
