@@ -1,7 +1,7 @@
 //! Invalid input must produce a clear message and a non-zero exit code, and change nothing on disk.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -9,7 +9,9 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::settings::SCOPE;
+use primacy_testkit::sql::{SUPERUSER, SUPERUSER_PASSWORD};
 use primacy_testkit::{Scratch, StoreKind, TestCluster, account, client, programs, wait_until};
+use serde_json::json;
 
 on_both_stores!(
     broken_yaml,
@@ -391,4 +393,99 @@ async fn a_namesake_that_runs(store: StoreKind) -> Result<()> {
     );
     cluster.pass();
     Ok(())
+}
+
+/// One running member gets several kinds of bad input, and keeps leading.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_member() -> Result<()> {
+    let builder = TestCluster::builder(StoreKind::Embedded, crate::EXECUTABLE);
+    let builder = builder.members(1).names(&["a\tb\u{1b}[31m"]);
+    let mut cluster = builder.prepare().await?;
+    cluster.start_agent(0)?;
+    let agent = &cluster.agents[0];
+    wait_until("a leader", cluster.timing.recovery(), async || {
+        ensure!(agent.check("/primary").await? == 200, "it does not lead");
+        Ok(())
+    })
+    .await?;
+    let results = [
+        names_are_escaped(&cluster).await,
+        invalid_parameters_are_left_out(&cluster).await,
+        large_files_are_refused(&cluster).await,
+        idle_connections_are_closed(&cluster).await,
+    ];
+    let errors = Vec::from_iter(results.into_iter().filter_map(Result::err));
+    ensure!(errors.is_empty(), "{errors:#?}");
+    cluster.pass();
+    Ok(())
+}
+
+async fn query(cluster: &TestCluster, sql: &str) -> Result<String> {
+    let mut command = cluster.scratch().command(&cluster.executable);
+    command
+        .args(["query", "-U", SUPERUSER, "-c", sql])
+        .env("PGPASSWORD", SUPERUSER_PASSWORD)
+        .env("PATRONICTL_CONFIG_FILE", &cluster.agents[0].config);
+    let output = client::output(command, EXIT_TIMEOUT).await?;
+    Ok(String::from_utf8([output.stdout, output.stderr].concat())?)
+}
+
+async fn names_are_escaped(cluster: &TestCluster) -> Result<()> {
+    for command in ["list", "topology", "why", "check", "version"] {
+        let output = cluster.control(&[command, SCOPE]).await?;
+        let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+        ensure!(!text.contains('\u{1b}'), "{command}: {text:?}");
+    }
+    let table = cluster.control_ok(&["list", "-f", "tsv"]).await?;
+    ensure!(table.contains("\ta\\tb\\u001b[31m\t"), "{table:?}");
+    let rows = query(cluster, "select chr(27)").await?;
+    ensure!(rows.contains('\u{1b}'), "the data was changed: {rows:?}");
+    Ok(())
+}
+
+async fn invalid_parameters_are_left_out(cluster: &TestCluster) -> Result<()> {
+    let parameters = json!({"a.b = 1\nwork_mem": "77MB", "a.nul": "abc\0d", "a.valid": "written"});
+    let patch = json!({"postgresql": {"parameters": parameters}});
+    cluster.agents[0].send("PATCH", "/config", &patch).await?;
+    let sql = "select current_setting('a.valid'), current_setting('work_mem'), current_setting('a.nul', true)";
+    let row = wait_until("the reload", cluster.timing.failover(), async || {
+        let row = query(cluster, sql).await?;
+        ensure!(row.contains("written"), "{row}");
+        Ok(row)
+    })
+    .await?;
+    ensure!(row.ends_with("written\t4MB\tNone\n"), "{row}");
+    Ok(())
+}
+
+async fn large_files_are_refused(cluster: &TestCluster) -> Result<()> {
+    let path = cluster.scratch().path().join("large");
+    cluster.scratch().account().write(&path, "")?;
+    let file = std::fs::File::options().write(true).open(&path)?;
+    file.set_len((256 << 20) + 1)?;
+    let path = path.display().to_string();
+    for (arguments, limit) in [
+        (["query", "--file", &path], "larger than 256 MiB"),
+        (["list", "--config-file", &path], "larger than 4 MiB"),
+    ] {
+        let mut command = cluster.scratch().command(&cluster.executable);
+        command.args(arguments);
+        let output = client::output(command, EXIT_TIMEOUT).await?;
+        let errors = String::from_utf8_lossy(&output.stderr);
+        ensure!(errors.contains(limit), "{arguments:?}: {errors}");
+    }
+    Ok(())
+}
+
+async fn idle_connections_are_closed(cluster: &TestCluster) -> Result<()> {
+    let agent = &cluster.agents[0];
+    let connect = |_| TcpStream::connect((agent.address(), agent.rest_port));
+    let _idle = (0..600).map(connect).collect::<Result<Vec<_>, _>>()?;
+    ensure!(agent.check("/primary").await? == 200, "it does not lead");
+    wait_until("one warning", Duration::from_secs(10), async || {
+        let warning = "limit of 512 connections: closing idle ones, first one from 127.0.0.1";
+        ensure!(agent.log().matches(warning).count() == 1);
+        Ok(())
+    })
+    .await
 }

@@ -1,6 +1,7 @@
 //! Loads the local layer: a file or a directory of files, overridden by the environment.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
@@ -57,11 +58,18 @@ fn read(path: &Path) -> Result<Map, ConfigError> {
     };
     let mut tree = Map::new();
     for file in files {
-        let bytes = fs::read(&file).map_err(|source| ConfigError::Read {
-            path: file.clone(),
-            source,
-        })?;
         let name = file.display().to_string();
+        let bytes = match crate::file::read(&file, yaml::MAX_BYTES) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == ErrorKind::FileTooLarge => {
+                return Err(ConfigError::Invalid {
+                    key: name,
+                    found: error.to_string(),
+                    expected: "a configuration file".into(),
+                });
+            }
+            Err(source) => return Err(ConfigError::Read { path: file, source }),
+        };
         match yaml::parse_bytes(&name, &bytes).map_err(ConfigError::Yaml)? {
             // Patch even an empty tree, which removes top-level null keys.
             Value::Object(content) => patch(&mut tree, &content),

@@ -22,6 +22,7 @@ mod tree;
 mod warning;
 mod witness;
 
+pub mod file;
 pub mod generate;
 pub mod layers;
 pub mod local;

@@ -1,14 +1,24 @@
 use std::fs::File;
 use std::io::{self, BufRead, IsTerminal, Write};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 
 use parking_lot::Mutex;
+use primacy_config::file;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::sync::oneshot;
 
 use crate::schedule::log_timestamp;
 use crate::{Failure, escape};
+
+/// Maximum size of a file or of the standard input. It is far above any script or journal, and protects the memory of a database host.
+const MAX_INPUT_BYTES: usize = 256 << 20;
+
+/// Reads a file that the operator has named, unless it is too large or endless.
+pub(crate) fn read_file(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    file::read(path, MAX_INPUT_BYTES)
+}
 
 /// A command's input and output. Control characters in the output are escaped.
 ///
@@ -226,15 +236,24 @@ fn read_on_request(mut input: impl BufRead + Send + 'static) -> mpsc::Sender<Req
     let (sender, requests) = mpsc::channel();
     std::thread::spawn(move || {
         for request in requests {
-            let mut text = String::new();
-            let (reply, outcome) = match request {
-                Request::Line(reply) => (reply, input.read_line(&mut text)),
-                Request::Everything(reply) => (reply, input.read_to_string(&mut text)),
+            let _ = match request {
+                Request::Line(reply) => reply.send(read_line(&mut input)),
+                Request::Everything(reply) => {
+                    let bytes = file::read_to_end(&mut input, MAX_INPUT_BYTES);
+                    reply.send(bytes.and_then(|it| String::from_utf8(it).map_err(io::Error::other)))
+                }
             };
-            let _ = reply.send(outcome.map(|_| text));
         }
     });
     sender
+}
+
+fn read_line(input: impl BufRead) -> io::Result<String> {
+    let mut line = String::new();
+    match input.take(MAX_INPUT_BYTES as u64).read_line(&mut line)? {
+        MAX_INPUT_BYTES => Err(io::Error::other("the line is too long")),
+        _ => Ok(line),
+    }
 }
 
 /// The terminal with echo disabled. Dropping it restores the previous mode.
@@ -261,10 +280,7 @@ impl SilentTerminal {
         self.file.write_all(question.as_bytes())?;
         let file = self.file.try_clone()?;
         // Ctrl-C abandons this task, because a terminal read cannot be cancelled.
-        let reading = tokio::task::spawn_blocking(move || {
-            let mut line = String::new();
-            io::BufReader::new(file).read_line(&mut line).map(|_| line)
-        });
+        let reading = tokio::task::spawn_blocking(move || read_line(io::BufReader::new(file)));
         let line = reading.await.map_err(|_| Failure::Aborted)??;
         self.file.write_all(b"\n")?;
         if line.is_empty() {

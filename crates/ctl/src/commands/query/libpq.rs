@@ -63,7 +63,7 @@ impl Login {
             .password_file
             .as_ref()
             .filter(|file| !is_open_to_others(file))?;
-        let bytes = std::fs::read(file).ok()?;
+        let bytes = crate::console::read_file(file).ok()?;
         let text = String::from_utf8_lossy(&bytes);
         let port = server.port.to_string();
         let wanted = [server.host.as_str(), &port, &self.database, &self.user];

@@ -11,6 +11,7 @@ use self::connection::{Connection, Outcome, QueryError};
 use self::libpq::Login;
 use crate::Failure;
 use crate::clusters::Clusters;
+use crate::console::read_file;
 use crate::context::{Context, Remote, Target};
 use crate::error::refuse;
 use crate::members::{RoleFilter, address};
@@ -89,9 +90,7 @@ async fn sql(context: &mut Context) -> Result<String, Failure> {
     };
     let file = match path.as_str() {
         "-" => None,
-        path => {
-            Some(std::fs::read(path).map_err(|error| context.options.invalid(unreadable(&error)))?)
-        }
+        path => Some(read_file(path).map_err(|error| context.options.invalid(unreadable(&error)))?),
     };
     if command.is_some() {
         refuse!("--file and --command are mutually exclusive options");
