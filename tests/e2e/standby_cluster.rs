@@ -352,6 +352,64 @@ async fn archive_alone() -> Result<()> {
     Ok(())
 }
 
+/// A primary leaves its cluster. Under another `scope`, it may begin a standby cluster, but no second primary.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_splits_off() -> Result<()> {
+    let mut cluster = crate::cluster(StoreKind::Etcd3).members(2).start().await?;
+    let within = cluster.timing.recovery();
+    let old = cluster.leader().await?;
+    cluster.agents[old].sigterm(within).await?;
+    let new = cluster.wait_new_leader(old).await?;
+    let port = cluster.agents[new].postgres_port;
+    sql::execute(port, "create table sites (row text)").await?;
+    let edit = |cluster: &TestCluster, member: usize, from: &str, to: &str| {
+        let path = &cluster.agents[member].config;
+        let text = std::fs::read_to_string(path)?.replace(from, to);
+        cluster.scratch().account().write(path, &text)
+    };
+    edit(&cluster, old, "scope: e2e", "scope: site_b")?;
+    let remote = json!({"host": "127.0.0.1", "port": port});
+    let section = format!("  dcs: {{\"standby_cluster\":{remote},");
+    edit(&cluster, old, "  dcs: {", &section)?;
+
+    // The configuration that the data remembers takes precedence over `bootstrap.dcs`.
+    cluster.start_agent(old)?;
+    ensure!(!cluster.agents[old].wait_exit(within).await?.success());
+    let refusal = cluster.agents[old].log();
+    let cache = cluster.agents[old].data_dir().join("patroni.dynamic.json");
+    std::fs::remove_file(&cache)?;
+    cluster.start_agent(old)?;
+    sql::execute(port, "insert into sites values ('by the first')").await?;
+    wait_until("a standby leader", within, async || {
+        ensure!(cluster.agents[old].check("/standby-leader").await? == 200);
+        Ok(())
+    })
+    .await?;
+    wait_row(&cluster, old, "by the first").await?;
+    for text in [
+        "belongs to cluster e2e, but scope is site_b. Correct scope",
+        &format!("delete only {}", cache.display()),
+    ] {
+        ensure!(refusal.contains(text), "{refusal}");
+    }
+
+    // Without another member, the first cluster can be renamed.
+    cluster.agents[new].sigterm(within).await?;
+    edit(&cluster, new, "scope: e2e", "scope: site_a")?;
+    cluster.start_agent(new)?;
+    wait_until(
+        "the renamed cluster to have a primary",
+        within,
+        async || {
+            ensure!(cluster.agents[new].check("/primary").await? == 200);
+            Ok(())
+        },
+    )
+    .await?;
+    cluster.pass();
+    Ok(())
+}
+
 async fn base_backup(shared: &Scratch, port: u16, directory: &Path) -> Result<()> {
     let bin_dir = primacy_testkit::programs::postgresql_bin_dir()?;
     let mut command = shared.command(bin_dir.join("pg_basebackup"));

@@ -10,9 +10,11 @@ use jiff::Timestamp;
 use primacy_config::local::{Citus, LocalConfig};
 use primacy_config::parameters::Managed;
 use primacy_config::{DcsSection, Environment, WatchdogMode, from_environment};
-use primacy_dcs::ClusterStore;
-use primacy_ha::{Machine, SealCounts};
-use primacy_model::{CitusGroup, Initialize, JournalRecord, Observation, Role, State, chain};
+use primacy_dcs::{ClusterStore, StoreError};
+use primacy_ha::{Machine, SealCounts, becomes_primary, rival};
+use primacy_model::{
+    CitusGroup, Cluster, Initialize, JournalRecord, Observation, Role, State, chain,
+};
 use primacy_postgres::{ObserveOptions, Server};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
@@ -106,9 +108,19 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     };
     let budget = effective.global.retry_timeout;
     let mut supervisor = SystemdNotifier::of_process();
-    let Some(cluster) =
-        first_view(&store, &config.dcs, budget, &mut signals, &mut supervisor).await
-    else {
+    let mut read = async |store: &ClusterStore, accepts_refusal| {
+        let (signals, supervisor) = (&mut signals, &mut supervisor);
+        first_view(
+            store,
+            &config.dcs,
+            budget,
+            accepts_refusal,
+            signals,
+            supervisor,
+        )
+        .await
+    };
+    let Some(cluster) = read(&store, false).await else {
         return Ok(0);
     };
     let peers = settings::peer_client(&config);
@@ -133,8 +145,30 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
             within(effective.global.retry_timeout),
         )
         .await;
-    if cluster.initialize == Initialize::Absent {
-        refuse_other_scope(&config, &store, &server, &look).await?;
+    if cluster.initialize == Initialize::Absent
+        && let Some(last) = server.last_scope(within(CHECK_TIMEOUT)).await
+        && last != config.scope
+    {
+        let stored = cluster.config.as_ref();
+        let stored = stored.map(|it| {
+            effective
+                .global
+                .followed_by(&it.value, configuration.limits())
+                .0
+        });
+        let global = stored.as_ref().unwrap_or(&effective.global);
+        let previous = if becomes_primary(&look, global) {
+            let other = ClusterStore::new(store.store().clone(), &config.namespace, &last);
+            let other = group.map_or_else(|| other.clone(), |group| other.in_group(group));
+            let Some(previous) = read(&other, true).await else {
+                return Ok(0);
+            };
+            previous
+        } else {
+            Cluster::default()
+        };
+        let uses_cache = stored.is_none() && global.standby_cluster.is_none();
+        check_other_scope(&config, &last, &previous, &look, uses_cache)?;
     }
     if let Some(stored) = &cluster.config {
         configuration.warn_of_bootstrap_values(&stored.value);
@@ -242,36 +276,35 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     Ok(if logged { 0 } else { logging::BROKEN })
 }
 
-/// Fails if the data last ran in a cluster of another name that the store still has. It would become a second primary.
-async fn refuse_other_scope(
+/// Fails if data that last ran in the cluster `last` would be a second primary beside `previous`. With `uses_cache`, the configuration
+/// in the data directory keeps this member from being part of a standby cluster.
+fn check_other_scope(
     config: &LocalConfig,
-    store: &ClusterStore,
-    server: &Server,
+    last: &str,
+    previous: &Cluster,
     observation: &Observation,
+    uses_cache: bool,
 ) -> anyhow::Result<()> {
-    let deadline = within(CHECK_TIMEOUT);
-    let Some(last) = server
-        .last_scope(deadline)
-        .await
-        .filter(|it| *it != config.scope)
-    else {
-        return Ok(());
+    let (scope, data_dir) = (&config.scope, &config.postgresql.data_dir);
+    let text = format!("this data belongs to cluster {last}, but scope is {scope}");
+    let dynamic = config.bootstrap.as_ref().map(|bootstrap| &bootstrap.dcs);
+    let hint = match uses_cache && dynamic.is_some_and(|it| it.contains_key("standby_cluster")) {
+        true => format!(
+            ". To begin the standby cluster of bootstrap.dcs, delete only {}",
+            data_dir.join("patroni.dynamic.json").display()
+        ),
+        false => String::new(),
     };
-    let mut other = ClusterStore::new(store.store().clone(), &config.namespace, &last);
-    if let Some(citus) = &config.citus {
-        other = other.in_group(citus.group);
-    }
-    // The agent may lack the permission to read another cluster.
-    let other = other.read(deadline).await.unwrap_or_default();
-    let theirs = other.initialize.system_identifier();
-    if theirs.is_some() && theirs == observation.system_identifier.as_ref() {
+    if previous.initialize.system_identifier() == observation.system_identifier.as_ref()
+        && let Some(rival) = rival(previous, &config.name)
+    {
         bail!(
-            "this data belongs to cluster {last}, but scope is {}. Correct scope. To rename the cluster, or to make a new one \
-             from a copy, delete {} first",
-            config.scope,
-            config.postgresql.data_dir.join("postmaster.opts").display()
+            "{text}. Correct scope: this server would be a second primary, because {rival} leads {last} or would take over. To rename \
+             the cluster, pause it or stop all its members first. To make a new cluster from a copy, delete {} first{hint}",
+            data_dir.join("postmaster.opts").display()
         );
     }
+    tracing::warn!("{text}: it joins {scope}{hint}");
     Ok(())
 }
 
@@ -315,14 +348,16 @@ pub(crate) fn umask() -> u32 {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077)).bits()
 }
 
-/// Waits for the store without a time limit. Returns `None` on SIGTERM or SIGINT.
+/// Waits for the store without a time limit. Returns `None` on SIGTERM or SIGINT. With `accepts_refusal`, a cluster that the agent may
+/// not read counts as empty.
 async fn first_view(
     store: &ClusterStore,
     section: &DcsSection,
     budget: Duration,
+    accepts_refusal: bool,
     signals: &mut Signals,
     supervisor: &mut SystemdNotifier,
-) -> Option<primacy_model::Cluster> {
+) -> Option<Cluster> {
     let mut waits = false;
     loop {
         let began = Instant::now();
@@ -334,6 +369,7 @@ async fn first_view(
         };
         match result {
             Ok(cluster) => return Some(cluster),
+            Err(StoreError::Refused { .. }) if accepts_refusal => return Some(Cluster::default()),
             Err(error) => {
                 let error = chain(&error);
                 let reason = problems::unreachable_store(section, store.store().as_ref(), &error);

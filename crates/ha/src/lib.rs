@@ -54,6 +54,7 @@ pub use machine::{
     Action, Answer, CallbackEvent, Event, FenceOrder, JobProgress, JobReport, JournalEntry,
     Machine, OperatorRequest, PrimarySlots, RenewalResult, StepOutcome, StoreKey,
 };
+pub use operation::other_scope::{becomes_primary, rival};
 pub use operation::state::{PendingOperation, Shutdown};
 pub use promotion::{PROMOTION_WAKE_INTERVAL, ends_promotion_blockers};
 pub use race::state::{PeerReport, Peers, RaceProgress};

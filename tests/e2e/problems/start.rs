@@ -53,14 +53,6 @@ async fn existing_data() -> Result<()> {
     stop(&mut cluster, 0).await?;
 
     edit(&cluster, 0, "scope: e2e", "scope: E2e")?;
-    cluster.start_agent(0)?;
-    ensure!(!cluster.agents[0].wait_exit(within).await?.success());
-    wait_logged(
-        &cluster,
-        0,
-        "this data belongs to cluster e2e, but scope is E2e. Correct scope",
-    )
-    .await?;
 
     // Without these files, it is a server that no agent has managed.
     let data = cluster.agents[0].data_dir();

@@ -1,6 +1,7 @@
 //! Rules for operator requests to this member: restart and reinitialize.
 
 mod machine;
+pub(crate) mod other_scope;
 mod schedule;
 pub(crate) mod shutdown;
 pub(crate) mod state;

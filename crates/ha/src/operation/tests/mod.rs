@@ -1,2 +1,3 @@
+mod other_scope;
 mod restart;
 mod schedule;
