@@ -132,6 +132,14 @@ async fn a_server_is_taken_over() -> Result<()> {
     ensure!(errors.is_empty(), "{errors}");
     let printed = String::from_utf8_lossy(&valid.stdout);
     ensure!(printed.contains("\nscope: e2e\n"), "{printed}");
+    // A leftover section of another store is no error.
+    let text = std::fs::read_to_string(&config)? + "\nkubernetes: {labels: {}}\n";
+    cluster.scratch().account().write(&other, &text)?;
+    let arguments = ["--validate-config", "-i", &other.display().to_string()];
+    let (valid, errors) = agent(&cluster, &[], &arguments)?;
+    ensure!(valid.status.success(), "{valid:?}");
+    let warning = "Warning: kubernetes has no effect: two stores";
+    ensure!(errors.starts_with(warning), "{errors}");
     // Validation also reports settings that the agent would refuse.
     let text = std::fs::read_to_string(&config)? + "\nfencing: {mode: sometimes}\n";
     cluster.scratch().account().write(&other, &text)?;

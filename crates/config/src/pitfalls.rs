@@ -58,8 +58,10 @@ pub(crate) fn of_member(tree: &Map, warnings: &mut Vec<Warning>) {
     let mut stores = STORES.iter().filter(|store| tree.contains_key(**store));
     if let Some(used) = stores.next() {
         for store in stores {
-            let reason =
-                format!("two stores are configured, and {used} is used: remove one of them");
+            let reason = format!(
+                "two stores are configured, and {used} is used. Members that use different stores have two leaders: remove one \
+                 section, or the PATRONI_* variables that set it"
+            );
             warn.no_effect(store, &reason);
         }
     }
@@ -275,6 +277,14 @@ impl Warnings<'_> {
         }
         for role in ["superuser", "replication", "rewind"] {
             let credentials = object(object(postgresql, "authentication"), role);
+            let text = |key: &str| credentials.get(key).and_then(Value::as_str);
+            let mode = text("sslmode").filter(|mode| *mode != "verify-full");
+            if let (Some("system"), Some(mode)) = (text("sslrootcert"), mode) {
+                self.0.push(Warning(format!(
+                    "postgresql.authentication.{role}.sslmode is {mode}, which libpq 16 and later refuse with \
+                     'sslrootcert: system': set it to verify-full"
+                )));
+            }
             for key in credentials.keys() {
                 if !settings::has(&format!("postgresql.authentication.{role}"), key) {
                     self.no_effect(

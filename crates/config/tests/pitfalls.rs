@@ -127,6 +127,10 @@ fn settings_of_a_member_that_do_nothing() {
             "raft.leader_fallback_timeout has no effect: a leader of the embedded store",
         ),
         (
+            json!({"postgresql": {"authentication": {"superuser": {"sslrootcert": "system", "sslmode": "require"}}}}),
+            "postgresql.authentication.superuser.sslmode is require, which libpq 16 and later refuse",
+        ),
+        (
             json!({"zookeeper": {"hosts": "h"}}),
             "zookeeper has no effect: two stores are configured, and etcd3 is used",
         ),

@@ -102,10 +102,6 @@ fn validation_errors_have_the_known_words() {
     let site = Site::new();
     let data = site.path("data");
     let store = site.store.local_addr().unwrap().to_string();
-    let two_stores = format!(
-        "etcd3 ({store}) and zookeeper ({store}) are configured, but a cluster has one store, and the agent would use etcd3. Remove \
-         the other sections, or the PATRONI_* variables that set them"
-    );
     for (changes, expected) in [
         (json!({"name": 5}), vec!["name 5 is not a string"]),
         // Keys that Patroni 4.1.5 does not validate are accepted in both layers.
@@ -131,16 +127,13 @@ fn validation_errors_have_the_known_words() {
             ],
         ),
         (json!({"thread_stack_size": 524_288}), vec![]),
-        // libpq refuses this too.
+        // Only libpq 16 and later refuse this, so it is a warning.
         (
             json!({"postgresql": {"authentication": {
                 "replication": {"sslrootcert": "system", "sslmode": "verify-full"},
                 "superuser": {"sslrootcert": "system", "sslmode": "require"},
             }}}),
-            vec![
-                "postgresql.authentication.superuser.sslmode require cannot be used with 'sslrootcert: system': \
-                 set it to verify-full",
-            ],
+            vec![],
         ),
         // Errors follow the order of Patroni's rules, not that of the file.
         (
@@ -167,7 +160,7 @@ fn validation_errors_have_the_known_words() {
             json!({"watchdog": {"mode": true}}),
             vec!["watchdog.mode True didn't pass validation: Wrong value"],
         ),
-        (json!({"zookeeper": {"hosts": [store]}}), vec![&two_stores]),
+        (json!({"zookeeper": {"hosts": [store]}}), vec![]),
         (
             json!({"etcd3": null, "raft": {"self_addr": "10.0.0.1:1", "partner_addrs": "x"}}),
             vec!["raft.partner_addrs x is not an array"],

@@ -1,4 +1,3 @@
-use itertools::Itertools;
 use serde_json::Value;
 
 use super::files::{self, Binaries};
@@ -101,45 +100,13 @@ fn dynamic_postgresql(report: &mut Report, dcs: &Place<'_>) {
 }
 
 fn stores(report: &mut Report, root: &Place<'_>) {
-    let configured = STORES.iter().filter(|store| root.map.contains_key(**store));
-    let configured: Vec<&str> = configured.copied().collect();
-    match configured[..] {
-        [] => {
-            for store in STORES {
-                report.missing(store);
-            }
-            return;
+    if !STORES.iter().any(|store| root.map.contains_key(*store)) {
+        for store in STORES {
+            report.missing(store);
         }
-        [_] => {}
-        // Patroni accepts this. A cluster whose members use different stores has two leaders.
-        [used, ..] => report.lines.push(format!(
-            "{} are configured, but a cluster has one store, and the agent would use {used}. Remove the other sections, or the \
-             PATRONI_* variables that set them",
-            configured.iter().map(|store| with_address(store, &root.map[*store])).join(" and ")
-        )),
     }
     for store in STORES {
         section(report, root, store, false);
-    }
-}
-
-/// Returns the name of a store's section, and the address in it. URLs may contain passwords, so only their hosts are shown.
-fn with_address(store: &str, section: &Value) -> String {
-    let keys = [
-        "hosts",
-        "host",
-        "url",
-        "proxy",
-        "srv",
-        "self_addr",
-        "namespace",
-    ];
-    let address = keys
-        .iter()
-        .find_map(|key| section[key].as_str().or(section[key][0].as_str()));
-    match address.and_then(|address| address.rsplit('@').next()) {
-        Some(address) => format!("{store} ({address})"),
-        None => store.to_owned(),
     }
 }
 
@@ -159,12 +126,6 @@ fn postgresql(report: &mut Report, root: &Place<'_>) {
         ] {
             if let Some(role) = report.enter(&authentication, name, required) {
                 report.settings(&role, &of_section(&role.path, Layer::Member));
-                let text = |key: &str| role.map.get(key).and_then(Value::as_str);
-                let mode = text("sslmode").filter(|mode| *mode != "verify-full");
-                if let (Some("system"), Some(mode)) = (text("sslrootcert"), mode) {
-                    let fault = "cannot be used with 'sslrootcert: system': set it to verify-full";
-                    report.line(&role.key("sslmode"), mode, fault);
-                }
             }
         }
     }
