@@ -1,7 +1,8 @@
 //! In failsafe mode, the primary survives a store outage longer than `ttl` if every member accepts it.
 
 use anyhow::{Context, Result, ensure};
-use primacy_testkit::{StoreKind, TestCluster, Writer, account, wait_until};
+use jiff::Timestamp;
+use primacy_testkit::{StoreKind, TestCluster, Writer, account, http, wait_until};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -72,7 +73,14 @@ async fn short_outage_is_bridged_by_default() -> Result<()> {
     let writer = cluster.writer().await?;
     let primary = cluster.leader().await?;
     let postmaster = cluster.agents[primary].postmaster_pid();
-    wait_listed(&cluster, primary).await?;
+    wait_passes(&cluster).await?;
+    for agent in &cluster.agents {
+        let get = |path| http::request(agent.rest_port, "GET", path, None, cluster.timing.ttl);
+        ensure!(get("/failsafe").await?.status == 502);
+        let name = &agent.name;
+        let member = format!("patroni_failsafe_member{{scope=\"e2e\",name=\"{name}\"}} 0");
+        ensure!(get("/metrics").await?.body.contains(&member), "no {member}");
+    }
     if is_embedded {
         for member in 0..cluster.agents.len() {
             cluster
@@ -93,6 +101,45 @@ async fn short_outage_is_bridged_by_default() -> Result<()> {
     );
     let ledger = TestCluster::collect(vec![writer]).await?;
     cluster.finish(ledger).await
+}
+
+/// `failover` says why a candidate may wait. The pause keeps the standby from taking over by itself.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failover_announces_the_wait_for_a_bridge() -> Result<()> {
+    let mut cluster = crate::cluster(StoreKind::Etcd3).members(2).start().await?;
+    let primary = cluster.leader().await?;
+    cluster.control_ok(&["pause", "--wait"]).await?;
+    wait_passes(&cluster).await?;
+    cluster.agents[primary].kill_node().await?;
+    let standby = &cluster.agents[1 - primary];
+    wait_until(
+        "the lease to expire",
+        cluster.timing.recovery(),
+        async || {
+            ensure!(standby.get("/patroni").await?["cluster_unlocked"] == true);
+            Ok(())
+        },
+    )
+    .await?;
+    let arguments = ["failover", "--force", "--candidate", &standby.name];
+    let errors = String::from_utf8(cluster.control(&arguments).await?.stderr)?;
+    let expected = format!("waits up to {} s if", cluster.timing.ttl.as_secs());
+    ensure!(errors.contains(&expected), "{errors}");
+    cluster.pass();
+    Ok(())
+}
+
+/// Waits until the leader has written `/failsafe` for the present members, and all have read it. No route shows the key of a bridge.
+async fn wait_passes(cluster: &TestCluster) -> Result<()> {
+    let due = (Timestamp::now() + 3 * cluster.timing.loop_wait).as_second();
+    wait_until("three passes", cluster.timing.recovery(), async || {
+        for agent in &cluster.agents {
+            let seen = agent.get("/patroni").await?["dcs_last_seen"].as_i64();
+            ensure!(seen >= Some(due), "{}: {seen:?}", agent.name);
+        }
+        Ok(())
+    })
+    .await
 }
 
 /// Checks that `primary` stays the only primary for longer than `ttl`, and that every member reports failsafe mode as active.

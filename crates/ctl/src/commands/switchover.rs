@@ -61,6 +61,13 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
     };
 
     let plan = plan(context, &target, &cluster, kind).await?;
+    if let Some(text) = plan
+        .candidate
+        .as_ref()
+        .and_then(|it| expected_wait(&cluster, it))
+    {
+        context.warn(text);
+    }
     match ask_member(&remote, &cluster, &plan).await {
         Ok(answer) => finish(context, &remote, &target, kind, &answer).await,
         Err(error) => {
@@ -68,6 +75,24 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
             write_request(context, &remote, &target, &cluster, &plan).await
         }
     }
+}
+
+/// Returns how long the candidate may wait for the end of a bridge, and why.
+fn expected_wait(cluster: &Cluster, candidate: &Member) -> Option<String> {
+    let delay = Some(primacy_ha::bridge_delay(cluster)).filter(|it| !it.is_zero())?;
+    let (delay, condition) = match cluster.failsafe.contains_key(&candidate.name) {
+        true => (
+            delay.min(global_config(cluster).ttl),
+            "its agent has just started and another member does not respond",
+        ),
+        false => (delay, "the members in /failsafe do not respond"),
+    };
+    Some(format!(
+        "{} waits up to {} s if {condition}: failsafe_mode is not set, so the last leader may still accept writes without the store \
+         [race.failsafe]",
+        candidate.name,
+        delay.as_secs()
+    ))
 }
 
 async fn ask_group(context: &mut Context) -> Result<u32, Failure> {

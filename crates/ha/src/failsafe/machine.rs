@@ -23,9 +23,11 @@ const PROMISE_TIMEOUT: Duration = Duration::from_secs(4);
 const PROMISE_MAX: Duration = Duration::from_secs(3600);
 
 impl Machine {
-    /// The last value of `/failsafe` that was seen; `None` without the key.
+    /// Returns the last value of `/failsafe` that was seen. Returns `None` without the key, or if it serves a bridge: clients take the
+    /// value as a sign of `failsafe_mode: true`.
     pub fn failsafe_map(&self) -> Option<&BTreeMap<MemberName, String>> {
-        self.asking.has_seen.then_some(&self.asking.seen)
+        let is_bridge = self.global.bridges_outages || bridge::is_marked(&self.asking.seen);
+        (self.asking.has_seen && !is_bridge).then_some(&self.asking.seen)
     }
 
     /// Until when failsafe mode holds: for a leader its right to write, for others their promise.

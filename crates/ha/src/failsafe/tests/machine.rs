@@ -130,6 +130,21 @@ fn failsafe_accepted_bridge_lasts_for_a_minute() {
 }
 
 #[test]
+fn the_key_of_a_bridge_is_not_reported() {
+    let mut leader = bridging("pg1", None);
+    assert_eq!(leader.machine.failsafe_map(), None);
+    // The mode is on, and the leader has not replaced the key yet.
+    let mut standby = following();
+    standby.cluster.failsafe = leader.cluster.failsafe.clone();
+    standby.pass_time(TTL, demotes);
+    assert_eq!(standby.machine.failsafe_map(), None);
+    switch(&mut leader, true);
+    leader.pass_time(TTL, demotes);
+    let map = leader.machine.failsafe_map().expect("the key");
+    assert_eq!(map["pg1"], "http://pg1:8008/patroni");
+}
+
+#[test]
 fn failsafe_ask_is_omitted_if_patroni_may_return() {
     let mut driver = bridging("pg1", Some("pg3"));
     driver
