@@ -136,6 +136,41 @@ async fn a_value_that_postgresql_cannot_start_with_stops_no_member() -> Result<(
     cluster.finish(ledger).await
 }
 
+/// Automation waits until `pending_restart` is gone, so the field must stay while the old server runs.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_is_pending_until_the_old_server_has_stopped() -> Result<()> {
+    let hook = "sh -c 'touch {dir}/stopping; until test -e {dir}/continue; do sleep 0.1; done'";
+    let cluster = crate::cluster(StoreKind::Embedded)
+        .members(1)
+        .dynamic("synchronous_mode", json!(false))
+        .postgresql("before_stop", json!(hook))
+        .start()
+        .await?;
+    let (agent, within) = (&cluster.agents[0], cluster.timing.recovery());
+    set_max_connections(&cluster, 45).await?;
+    let reason = json!({"max_connections": {"old_value": "40", "new_value": "45"}});
+    wait_pending(&cluster, 0, &reason).await?;
+    let during = async {
+        let documents = wait_until("before_stop to run", within, async || {
+            ensure!(agent.dir.join("stopping").exists());
+            let member = agent.get("/cluster").await?["members"][0].take();
+            ensure!(member["state"] == "restarting", "{member}");
+            Ok([member, agent.get("/patroni").await?])
+        })
+        .await;
+        std::fs::write(agent.dir.join("continue"), "")?;
+        documents
+    };
+    let arguments = ["restart", SCOPE, "--force"];
+    let (_, documents) = tokio::try_join!(cluster.control_ok(&arguments), during)?;
+    for document in documents {
+        ensure!(document["pending_restart"] == true, "{document}");
+    }
+    wait_pending(&cluster, 0, &Value::Null).await?;
+    cluster.pass();
+    Ok(())
+}
+
 /// A primary that dies is replaced at once with `primary_start_timeout: 0`, and started again otherwise.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn primary_start_timeout_decides_between_restart_and_failover() -> Result<()> {

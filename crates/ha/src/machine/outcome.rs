@@ -233,7 +233,6 @@ impl Machine {
                     _ => None,
                 };
                 memory.operation = None;
-                memory.pending_restart = None;
                 memory.follow.needs_restart = None;
             }
             Job::Stop { reason, .. } => {

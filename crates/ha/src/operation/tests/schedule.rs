@@ -100,7 +100,8 @@ fn operator_restart_has_conditions() {
     pending.step(compared(world::POSTMASTER));
     ask(&mut pending, request(None, None, true));
     assert_eq!(answer(&pending), Some(Answer::Done));
-    assert!(pending.machine.memory().pending_restart.is_none());
+    // Only a new postmaster ends it.
+    assert!(pending.machine.memory().pending_restart.is_some());
 }
 
 /// Returns an event that reports a pending restart.
