@@ -1,9 +1,13 @@
 //! In failsafe mode, the primary survives a store outage longer than `ttl` if every member accepts it.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 use primacy_testkit::{StoreKind, TestCluster, Writer, account, http, wait_until};
 use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpSocket;
 use tokio::time::Instant;
 
 /// First only the primary loses the store: its leader key expires, but no member takes over. Then all members lose the store. Finally a
@@ -69,7 +73,13 @@ async fn short_outage_is_bridged_by_default() -> Result<()> {
     if is_embedded {
         builder = builder.on_network();
     }
-    let cluster = builder.start().await?;
+    let mut cluster = builder.prepare().await?;
+    // The members must accept each other's addresses without the store.
+    for agent in cluster.agents.iter_mut().filter(|_| !is_embedded) {
+        agent.set_variable("PATRONI_RESTAPI_ALLOWLIST_INCLUDE_MEMBERS", "true");
+    }
+    cluster.start_all()?;
+    cluster.create_ledger(cluster.wait_healthy().await?).await?;
     let writer = cluster.writer().await?;
     let primary = cluster.leader().await?;
     let postmaster = cluster.agents[primary].postmaster_pid();
@@ -101,6 +111,65 @@ async fn short_outage_is_bridged_by_default() -> Result<()> {
     );
     let ledger = TestCluster::collect(vec![writer]).await?;
     cluster.finish(ledger).await
+}
+
+/// A host that is no member gets no promise. A promise lasts no longer than a bridge, and the commands show it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stray_request_for_a_promise() -> Result<()> {
+    let mut cluster = crate::cluster(StoreKind::Etcd3)
+        .members(2)
+        .prepare()
+        .await?;
+    for agent in &mut cluster.agents {
+        agent.set_variable("PATRONI_RESTAPI_ALLOWLIST_INCLUDE_MEMBERS", "true");
+    }
+    cluster.start_all()?;
+    let primary = cluster.wait_healthy().await?;
+    let (leader, standby) = (&cluster.agents[primary], &cluster.agents[1 - primary]);
+    let request = json!({
+        "name": leader.name,
+        "conn_url": format!("postgres://127.0.0.1:{}/postgres", leader.postgres_port),
+        "api_url": format!("http://127.0.0.1:{}/patroni", leader.rest_port),
+        "bridge": true,
+        "ttl": 3600,
+    });
+    let body = request.to_string();
+    for path in ["/failsafe", "/seal"] {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind(([127, 0, 0, 2], 0).into())?;
+        let mut stream = socket
+            .connect(([127, 0, 0, 1], standby.rest_port).into())
+            .await?;
+        let text = format!(
+            "POST {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        stream.write_all(text.as_bytes()).await?;
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).await?;
+        let status = String::from_utf8_lossy(&status);
+        ensure!(status.ends_with("403"), "{path}: {status}");
+    }
+
+    let response = standby.send("POST", "/failsafe", &request).await?;
+    ensure!(response.body == "Accepted", "{response:?}");
+    let ends = [87, 88, 89, 90].map(|seconds| Timestamp::now() + Duration::from_secs(seconds));
+    let texts = ends.map(|end| format!("does not take over before {}", end.strftime("%H:%M:%S")));
+    for command in ["list", "check", "why"] {
+        wait_until(
+            "the promise to be shown",
+            cluster.timing.recovery(),
+            async || {
+                let output = cluster.control(&[command]).await?;
+                let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
+                ensure!(texts.iter().any(|text| printed.contains(text)), "{printed}");
+                Ok(())
+            },
+        )
+        .await?;
+    }
+    cluster.pass();
+    Ok(())
 }
 
 /// `failover` says why a candidate may wait. The pause keeps the standby from taking over by itself.

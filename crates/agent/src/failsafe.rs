@@ -119,7 +119,13 @@ fn read(answer: &HttpAnswer) -> FailsafeReply {
     let text = String::from_utf8_lossy(&answer.body);
     if answer.status.as_u16() != 200 || text != ACCEPTED {
         let text = text.lines().next().unwrap_or_default();
-        return FailsafeReply::Refused(format!("{} {text:.100}", answer.status.as_u16()));
+        let advice = match text {
+            "Access is denied" => {
+                " (add the address from which this member connects to restapi.allowlist there)"
+            }
+            _ => "",
+        };
+        return FailsafeReply::Refused(format!("{} {text:.100}{advice}", answer.status.as_u16()));
     }
     let position = answer
         .headers

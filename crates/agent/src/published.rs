@@ -1,5 +1,6 @@
 //! The agent's status as an immutable snapshot, replaced after every step of the HA loop. Readers share no lock with the loop.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use primacy_config::GlobalConfig;
@@ -26,6 +27,8 @@ pub struct StatusSnapshot {
     pub global: Arc<GlobalConfig>,
     /// The last value of `/failsafe` that was seen, if it was an object.
     pub failsafe_map: Option<Value>,
+    /// The last known API addresses of the members.
+    pub member_urls: BTreeSet<String>,
     /// The lifecycle state of PostgreSQL.
     pub state: State,
     /// The role that the agent assumes PostgreSQL to have.

@@ -1,5 +1,6 @@
 //! Agent startup. It reports errors that need an operator, each in one sentence, before it changes anything on disk.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -203,6 +204,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     .with_pulses(contact.clone(), standbys.clone())
     .with_checks(checks)
     .with_citus(citus);
+    tokio::spawn(api.resolve_members_forever(configuration.subscribe()));
     let api = ApiServer::start(api, &config.restapi).await?;
 
     if config.watchdog.mode == WatchdogMode::Automatic
@@ -408,6 +410,7 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         view_until: now,
         global: Arc::new(effective.global.clone()),
         failsafe_map: None,
+        member_urls: BTreeSet::new(),
         may_have_diverged: observation.diverged,
         state: if observation.wal.is_some() {
             State::Running

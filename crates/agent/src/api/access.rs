@@ -65,21 +65,10 @@ impl Access {
         self.include_members && !self.is_listed(address)
     }
 
-    /// Returns the response for the first failed check. `allowlist_include_members` does not apply to `failsafe` requests.
-    pub(crate) fn check(
-        &self,
-        caller: Caller<'_>,
-        members: &[IpAddr],
-        failsafe: bool,
-    ) -> Result<(), Answer> {
-        let by_membership = self.include_members && !failsafe;
-        if self.listed || by_membership {
-            // A dual-stack socket reports an IPv4 client as `::ffff:a.b.c.d`.
-            let address = caller.address.to_canonical();
-            let is_member = by_membership && members.iter().any(|it| it.to_canonical() == address);
-            if !is_member && !self.is_listed(address) {
-                return Err(Answer::text(403, "Access is denied"));
-            }
+    /// Returns the response for the first failed check.
+    pub(crate) fn check(&self, caller: Caller<'_>, members: &[IpAddr]) -> Result<(), Answer> {
+        if !self.admits(caller.address, members) {
+            return Err(Answer::text(403, "Access is denied"));
         }
         if self.certificate && !caller.certificate {
             return Err(Answer::text(403, "client certificate required"));
@@ -93,6 +82,16 @@ impl Access {
         Err(Answer::text(401, refusal).with_header("WWW-Authenticate", "Basic realm=\"Patroni\""))
     }
 
+    /// Returns whether the address passes `allowlist` and `allowlist_include_members`.
+    pub(crate) fn admits(&self, address: IpAddr, members: &[IpAddr]) -> bool {
+        // A dual-stack socket reports an IPv4 client as `::ffff:a.b.c.d`.
+        let address = address.to_canonical();
+        let is_member = members.iter().any(|it| it.to_canonical() == address);
+        !(self.listed || self.include_members)
+            || self.include_members && is_member
+            || self.is_listed(address)
+    }
+
     fn is_listed(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
         self.networks.iter().any(|it| it.contains(&address))
@@ -101,24 +100,24 @@ impl Access {
 
 /// All addresses of a host. Failures are logged.
 pub(crate) async fn resolve(host: &str) -> Vec<IpAddr> {
-    let host = host.trim().trim_start_matches('[').trim_end_matches(']');
-    if let Ok(address) = host.parse() {
-        return vec![address];
+    let failed = |reason: &String| tracing::error!("Failed to resolve {}: {reason}", host.trim());
+    lookup(host).await.inspect_err(failed).unwrap_or_default()
+}
+
+pub(super) async fn lookup(host: &str) -> Result<Vec<IpAddr>, String> {
+    if let Some(address) = literal(host) {
+        return Ok(vec![address]);
     }
-    match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, 0))).await {
-        Ok(Ok(found)) => found.map(|address| address.ip()).collect(),
-        Ok(Err(error)) => {
-            tracing::error!("Failed to resolve {host}: {error}");
-            Vec::new()
-        }
-        Err(_) => {
-            tracing::error!(
-                "Failed to resolve {host}: no answer within {} s",
-                RESOLVE_TIMEOUT.as_secs()
-            );
-            Vec::new()
-        }
+    match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host.trim(), 0))).await {
+        Ok(Ok(found)) => Ok(found.map(|address| address.ip()).collect()),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(_) => Err(format!("no answer within {} s", RESOLVE_TIMEOUT.as_secs())),
     }
+}
+
+/// Returns the address if `host` is one.
+pub(super) fn literal(host: &str) -> Option<IpAddr> {
+    host.trim().trim_matches(['[', ']']).parse().ok()
 }
 
 /// Parses `10.0.0.0/16`, `10.0.0.0/255.255.0.0`, or `fd00::/8`. Bits beyond the prefix may be set.
@@ -210,14 +209,14 @@ mod tests {
         let good = STANDARD.encode("patroni:p:w");
         let good = format!("Basic {good}");
         let lower = good.replace("Basic", "basic");
-        let check = |client: &str, certificate, authorization: Option<&str>, failsafe| {
+        let check = |client: &str, certificate, authorization: Option<&str>| {
             let authorization = authorization.map(str::as_bytes);
             let caller = Caller {
                 address: address(client),
                 certificate,
                 authorization,
             };
-            match access.check(caller, &members, failsafe) {
+            match access.check(caller, &members) {
                 Ok(()) => (200, String::new()),
                 Err(Answer::Text { code, text, .. }) => {
                     (code, String::from_utf8_lossy(&text).into_owned())
@@ -225,64 +224,28 @@ mod tests {
                 Err(other) => panic!("{other:?}"),
             }
         };
+        let good = Some(good.as_str());
         let cases = [
-            (
-                "192.0.2.1",
-                true,
-                Some(good.as_str()),
-                false,
-                403,
-                "Access is denied",
-            ),
-            (
-                "192.0.2.7",
-                true,
-                Some(good.as_str()),
-                true,
-                403,
-                "Access is denied",
-            ),
-            ("192.0.2.7", true, Some(good.as_str()), false, 200, ""),
-            (
-                "10.9.9.9",
-                false,
-                Some(good.as_str()),
-                false,
-                403,
-                "client certificate required",
-            ),
-            (
-                "10.9.9.9",
-                true,
-                None,
-                false,
-                401,
-                "no auth header received",
-            ),
+            ("192.0.2.1", true, good, 403, "Access is denied"),
+            ("192.0.2.7", true, good, 200, ""),
+            ("10.9.9.9", false, good, 403, "client certificate required"),
+            ("10.9.9.9", true, None, 401, "no auth header received"),
             (
                 "10.9.9.9",
                 true,
                 Some("Basic xyz"),
-                false,
                 401,
                 "not authenticated",
             ),
-            ("10.9.9.9", true, Some(""), false, 401, "not authenticated"),
-            (
-                "10.9.9.9",
-                true,
-                Some(lower.as_str()),
-                false,
-                401,
-                "not authenticated",
-            ),
-            ("10.9.9.9", true, Some(good.as_str()), true, 200, ""),
-            ("::ffff:10.9.9.9", true, Some(good.as_str()), false, 200, ""),
+            ("10.9.9.9", true, Some(""), 401, "not authenticated"),
+            ("10.9.9.9", true, Some(&lower), 401, "not authenticated"),
+            ("10.9.9.9", true, good, 200, ""),
+            ("::ffff:10.9.9.9", true, good, 200, ""),
         ];
-        for (client, certificate, authorization, failsafe, code, text) in cases {
+        for (client, certificate, authorization, code, text) in cases {
             let expected = (code, text.to_owned());
             assert_eq!(
-                check(client, certificate, authorization, failsafe),
+                check(client, certificate, authorization),
                 expected,
                 "{client} {authorization:?}"
             );
@@ -296,7 +259,7 @@ mod tests {
             certificate: false,
             authorization: None,
         };
-        assert_eq!(Access::default().check(caller, &[], false), Ok(()));
+        assert_eq!(Access::default().check(caller, &[]), Ok(()));
         assert!(!Access::default().needs_members(caller.address));
     }
 

@@ -18,6 +18,7 @@ mod health;
 mod kill;
 mod lease;
 mod made;
+mod members;
 mod metrics;
 mod operations;
 mod read;
@@ -47,6 +48,7 @@ use tokio::time::Instant;
 use self::access::Caller;
 use self::answer::{Answer, ErrorPage};
 use self::made::ResponseCache;
+use self::members::KnownAddresses;
 use self::route::{Query, Route};
 use self::settings::Settings;
 use self::switchover::Action::{Failover, Switchover};
@@ -76,6 +78,7 @@ pub struct Api {
     journal: Arc<Journal>,
     contact: SharedContact,
     standbys: SharedStandbys,
+    known_addresses: KnownAddresses,
     checks: Option<mpsc::Sender<CheckRequest>>,
     /// Set only in the coordinator group of a Citus cluster.
     citus: Option<CitusHandle>,
@@ -116,6 +119,7 @@ impl Api {
             journal: Arc::default(),
             contact: SharedContact::default(),
             standbys: SharedStandbys::default(),
+            known_addresses: KnownAddresses::default(),
             checks: None,
             citus: None,
             status_cache: ResponseCache::default(),
@@ -158,7 +162,7 @@ impl Api {
         let query = Query::parse(head.uri.query().unwrap_or_default());
         let method = head.method.as_str();
         let route = Route::find(method, path);
-        let answer = match self.permit(route, &head.headers, &peer).await {
+        let answer = match self.permit(route, &query, &head.headers, &peer).await {
             Ok(()) => {
                 self.handle(route, method, path, &query, &head.headers, body)
                     .await
@@ -216,7 +220,7 @@ impl Api {
             Route::Reinitialize => self.reinitialize(optional(body).await?).await,
             Route::Reload => self.reload().await,
             Route::PostFailsafe => self.post_failsafe(headers, body).await,
-            Route::Pulse => Ok(self.pulse(query)),
+            Route::Pulse => Ok(Answer::json(200, self.contact.document(&self.published()))),
             Route::Seal => self.seal(required(body).await?).await,
             // Has no effect, as in Patroni outside its own tests.
             Route::Sigterm => Ok(Answer::text(202, "shutdown scheduled")),
@@ -229,33 +233,44 @@ impl Api {
         }
     }
 
-    fn pulse(&self, query: &Query) -> Answer {
-        let published = self.published();
-        if let Some(sender) = query.get("from") {
-            self.standbys.record_pulse(sender, &published);
-        }
-        Answer::json(200, self.contact.document(&published))
-    }
-
-    /// Access control, before the body is read.
-    async fn permit(&self, route: Route, headers: &HeaderMap, peer: &Peer) -> Result<(), Answer> {
-        if !route.is_protected() {
+    /// Access control, before the body is read. Anyone may read `/pulse`, but only a permitted caller's request counts as a pulse.
+    async fn permit(
+        &self,
+        route: Route,
+        query: &Query,
+        headers: &HeaderMap,
+        peer: &Peer,
+    ) -> Result<(), Answer> {
+        let sender = query.get("from").filter(|_| route == Route::Pulse);
+        if !route.is_protected() && sender.is_none() {
             return Ok(());
         }
-        let settings = self.settings();
+        let (settings, published) = (self.settings(), self.published());
+        let (access, address) = (&settings.access, peer.address.ip());
         let caller = Caller {
-            address: peer.address.ip(),
+            address,
             certificate: peer.client_certificate,
             authorization: headers
                 .get(header::AUTHORIZATION)
                 .map(|value| value.as_bytes()),
         };
-        let failsafe = matches!(route, Route::PostFailsafe | Route::Seal);
-        let members = match !failsafe && settings.access.needs_members(caller.address) {
-            true => self.member_addresses().await,
-            false => Vec::new(),
-        };
-        settings.access.check(caller, &members, failsafe)
+        let known = || self.known_addresses.get(&published);
+        if let Some(sender) = sender {
+            if access.check(caller, &known()).is_ok() {
+                self.standbys.record_pulse(sender, &published);
+            }
+            return Ok(());
+        }
+        if !access.needs_members(address) {
+            return access.check(caller, &[]);
+        }
+        if !matches!(route, Route::PostFailsafe | Route::Seal) {
+            return access.check(caller, &self.member_addresses().await);
+        }
+        if !access.admits(address, &known()) {
+            self.known_addresses.refresh(&published).await;
+        }
+        access.check(caller, &known())
     }
 
     /// Resolves the API addresses of the members in the cluster view. A Citus coordinator includes all groups.

@@ -143,6 +143,8 @@ impl Monitor {
         ]
         .concat();
         findings.extend(memory.costly.iter().flat_map(|it| it.findings.clone()));
+        let promise_end = promise_end(&status);
+        findings.extend(promise_end.map(|end| promised(&status, end)));
         findings.extend(forecast.as_ref().and_then(|it| it.problem(&status.scope)));
         if status.failures.keeps_crashing() {
             let log = self
@@ -185,6 +187,7 @@ impl Monitor {
             } else {
                 INTERVAL
             };
+        let regular = promise_end.map_or(regular, |end| regular.min(end));
         memory
             .list
             .unconfirmed_since()
@@ -347,6 +350,23 @@ fn deadline() -> Instant {
     Instant::now() + TEST_TIMEOUT
 }
 
+/// Returns the end of the failsafe promise that binds this member.
+fn promise_end(status: &StatusSnapshot) -> Option<Instant> {
+    let now = Instant::now();
+    let end = status.failsafe_until;
+    end.filter(|end| now < *end && !status.holds_lock(now))
+}
+
+fn promised(status: &StatusSnapshot, end: Instant) -> Problem {
+    let end = Timestamp::now() + (end - Instant::now());
+    let text = format!(
+        "{} does not take over before {} UTC: it gave a failsafe promise to a leader that reported the loss of the store",
+        status.name,
+        end.strftime("%H:%M:%S")
+    );
+    Problem::new(ProblemKind::Promised, &status.name, text)
+}
+
 /// Returns the parts of the status whose change may start or end a problem.
 fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
     let (server, failures) = (&status.observation, &status.failures);
@@ -368,6 +388,7 @@ fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
         server.probes.is_answered(),
         cluster::commits_wait(status),
         cluster::lacks_wal(status),
+        promise_end(status).is_some(),
     ];
     (
         status.state,

@@ -36,6 +36,7 @@ impl Shell {
                 view_until,
                 global: Arc::new(global.clone()),
                 failsafe_map,
+                member_urls: machine.member_urls(),
                 state: memory.state,
                 role: memory.role,
                 observation: Arc::clone(&self.observations.last),

@@ -1,6 +1,6 @@
 //! Failsafe mode beside the heartbeat (the rules and why they are safe: `mod.rs`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -28,6 +28,14 @@ impl Machine {
     pub fn failsafe_map(&self) -> Option<&BTreeMap<MemberName, String>> {
         let is_bridge = self.global.bridges_outages || bridge::is_marked(&self.asking.seen);
         (self.asking.has_seen && !is_bridge).then_some(&self.asking.seen)
+    }
+
+    /// Returns the last known API addresses of the members. They outlast an outage of the store, and the expiry of the leader's member key.
+    pub fn member_urls(&self) -> BTreeSet<String> {
+        let views = self.view.iter().chain(&self.last_healthy);
+        let members = views.flat_map(|view| &view.members);
+        let urls = members.filter_map(|member| member.data.api_url.as_ref());
+        urls.chain(self.asking.seen.values()).cloned().collect()
     }
 
     /// Until when failsafe mode holds: for a leader its right to write, for others their promise.
@@ -322,7 +330,12 @@ impl Machine {
         let text = match &answer {
             FailsafeAnswer::Accepted(_) => {
                 let ttl = leader.ttl.unwrap_or_default().min(PROMISE_MAX);
-                let until = now + self.global.ttl.max(ttl);
+                let mut until = now + self.global.ttl.max(ttl);
+                if leader.is_bridging {
+                    // No leader relies on a bridge for longer. The limit must not shorten an earlier promise.
+                    let earlier = promise.as_ref().map_or(now, |promise| promise.until);
+                    until = until.min(now + bridge::MAX_DURATION).max(earlier);
+                }
                 let before = promise.replace(FailsafePromise { leader, until });
                 before
                     .is_none_or(|before| before.leader.name != name || before.until <= now)

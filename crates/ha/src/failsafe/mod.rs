@@ -8,6 +8,7 @@
 //! 2. The leader reads its clock, `t`, before the first request. It may write until `t + ttl`. Its agent kills PostgreSQL half a second
 //!    earlier, and the fence a quarter of a second.
 //! 3. A member promises at some `r >= t`, until `r + ttl` or later. The request contains `ttl`, because configurations may differ.
+//!    The time limit of a bridge shortens both periods (`bridge.rs`).
 //!    During the promise, the member does not race, and releases a lock that an earlier request has left in its name.
 //! 4. A member does not promise if it leads, or if the outcome of its lock request is unknown.
 //! 5. Promises are kept in memory, so an agent that started less than `ttl` ago may have lost one. It takes the lock only if every
@@ -171,9 +172,15 @@ pub(crate) fn answer(
     FailsafeAnswer::Accepted(s.wal().map(primacy_model::WalStatus::position))
 }
 
-/// Returns a leader that takes precedence over `asking`: by the store, by a promise, or by a later timeline.
+/// Returns a leader that takes precedence over `asking`: by its address, by the store, by a promise, or by a later timeline.
 fn other_leader(s: &Situation<'_>, asking: &FailsafeLeader) -> Option<MemberName> {
     let differs = |name: &&MemberName| **name != asking.name;
+    let namesake = s.last_healthy.and_then(|view| view.member(&asking.name));
+    let url = namesake.and_then(|member| member.data.api_url.as_ref());
+    // The leader of a cloned cluster has the same name at another address.
+    if asking.is_bridging && url.is_some_and(|url| *url != asking.api_url) {
+        return Some(asking.name.clone());
+    }
     if let StoreView::Seen(cluster) = s.store
         && cluster.leader.is_some()
     {

@@ -74,6 +74,8 @@ kinds! {
         => "Remove the obstacle that the text names.";
     Clock "member.clock" Warning: "The clocks of the member and of the leader differ by 5 s or more. Leases do not depend on them; schedules and logs do."
         => "Run NTP on all hosts.";
+    Promised "member.promised" Warning: "The member has given a failsafe promise, and does not take over before it ends."
+        => "Restore the leader's connection to the store. If it has not failed, protect the REST API.";
     Unfenced "member.unfenced" Warning: "The fence does not run, or a required watchdog device cannot be used."
         => "The log of the agent contains the reason.";
 

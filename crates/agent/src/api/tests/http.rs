@@ -71,7 +71,7 @@ async fn protected_requests_need_credentials_and_an_address() {
     bench.server.stop().await;
 }
 
-/// Members are looked up in the view, for every request but those between members.
+/// Members are looked up in the view. Requests between members need none, because the store may have failed.
 #[tokio::test]
 async fn members_may_change_what_strangers_may_not() {
     let mut section = section();
@@ -86,7 +86,28 @@ async fn members_may_change_what_strangers_may_not() {
     });
     bench.published.send_replace(Arc::new(joined));
     assert_eq!(bench.ask("POST", "/reload", None).await.0, 202);
-    assert_eq!(bench.ask("POST", "/failsafe", None).await, denied);
+}
+
+#[tokio::test]
+async fn routes_between_members_accept_their_last_known_addresses() {
+    for allowlist in [vec![], vec!["192.0.2.0/24".to_owned()]] {
+        let mut section = section();
+        (section.allowlist, section.allowlist_include_members) = (allowlist, true);
+        let status = replica().with_global(|global| global.failsafe_mode = true);
+        let bench = Bench::new(status.clone(), section).await;
+        for (host, expected) in [("192.0.2.7", 403), ("127.0.0.1", 411), ("localhost", 411)] {
+            let mut status = status.clone().without_view();
+            status.member_urls = [format!("http://{host}:8008/patroni?bridge=1")].into();
+            bench.published.send_replace(Arc::new(status));
+            for path in ["/failsafe", "/seal"] {
+                assert_eq!(
+                    bench.ask("POST", path, None).await.0,
+                    expected,
+                    "{host} {path}"
+                );
+            }
+        }
+    }
 }
 
 /// Invalid allowlist entries grant no access, and are logged with Patroni's texts.

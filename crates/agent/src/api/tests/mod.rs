@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use crate::published::StatusSnapshot;
 
 /// Returns `pg1`, a healthy streaming replica of `pg0`.
-fn replica() -> StatusSnapshot {
+pub(super) fn replica() -> StatusSnapshot {
     let now = Instant::now();
     let later = now + Duration::from_secs(30);
     StatusSnapshot {
@@ -36,6 +36,7 @@ fn replica() -> StatusSnapshot {
         view_until: later,
         global: Arc::new(GlobalConfig::default()),
         failsafe_map: None,
+        member_urls: Default::default(),
         state: State::Running,
         role: Role::Replica,
         observation: Arc::new(observation(replica_wal())),

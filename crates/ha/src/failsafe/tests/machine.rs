@@ -496,6 +496,62 @@ fn failsafe_promised_for_the_longer_ttl() {
 }
 
 #[test]
+fn failsafe_promised_for_no_longer_than_a_bridge() {
+    let request = FailsafeLeader {
+        is_bridging: true,
+        ttl: Some(3600 * SECOND),
+        ..asking("pg1")
+    };
+    let mut driver = bridging("pg2", None);
+    let clone = FailsafeLeader {
+        api_url: "http://clone:8008/patroni".into(),
+        ..request.clone()
+    };
+    assert_eq!(
+        post(&mut driver, clone),
+        FailsafeAnswer::OtherLeader("pg1".into())
+    );
+    post(&mut driver, request.clone());
+    assert_eq!(
+        driver.machine.failsafe_until(),
+        Some(driver.now + 90 * SECOND)
+    );
+
+    let mut driver = following();
+    let unlimited = FailsafeLeader {
+        is_bridging: false,
+        ..request.clone()
+    };
+    post(&mut driver, unlimited);
+    post(&mut driver, request);
+    assert_eq!(
+        driver.machine.failsafe_until(),
+        Some(driver.now + 3600 * SECOND)
+    );
+}
+
+#[test]
+fn addresses_outlast_the_member_key_and_the_store() {
+    let mut driver = following();
+    driver.cluster.leader = None;
+    driver
+        .cluster
+        .members
+        .retain(|member| member.name != *"pg1");
+    post(&mut driver, asking("pg1"));
+    for reachable in [true, false] {
+        driver.reachable = reachable;
+        driver.pass_time(TTL / 2, demotes);
+        assert!(
+            driver
+                .machine
+                .member_urls()
+                .contains("http://pg1:8008/patroni")
+        );
+    }
+}
+
+#[test]
 fn failsafe_refused_for_these_reasons() {
     let mut off = Driver::starting(World::of("pg2"));
     off.rest();
