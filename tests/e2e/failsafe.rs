@@ -105,6 +105,8 @@ async fn short_outage_is_bridged_by_default() -> Result<()> {
         cluster.store.start_again().await?;
     }
     returns(&cluster, primary).await?;
+    let log = cluster.agents[primary].log();
+    ensure!(log.contains("/failsafe: Accepted at 0/"), "{log}");
     ensure!(
         cluster.agents[primary].postmaster_pid() == postmaster,
         "the server was restarted"

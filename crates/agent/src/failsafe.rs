@@ -100,7 +100,12 @@ async fn ask_one(
         match client.post(&url, body.clone(), by).await {
             Ok(answer) => {
                 let reply = read(&answer);
-                tracing::info!("Got response from {name} {url}: {reply:?}");
+                let text = match &reply {
+                    FailsafeReply::Accepted(Some(position)) => format!("{ACCEPTED} at {position}"),
+                    FailsafeReply::Accepted(None) => ACCEPTED.into(),
+                    FailsafeReply::Refused(text) | FailsafeReply::Silent(text) => text.clone(),
+                };
+                tracing::info!("Got response from {name} {url}: {text}");
                 return reply;
             }
             Err(error) => {

@@ -44,7 +44,7 @@ impl Api {
             Reply::Done => return Ok(Answer::text(200, "reinitialize started")),
             Reply::Busy(action) => format!("{action} already in progress"),
             Reply::Refused(reason) => reason,
-            other => format!("{other:?}"),
+            Reply::NotMet | Reply::TimedOut | Reply::Failed => "reinitialize failed".into(),
         };
         Err(Answer::text(503, refusal))
     }
