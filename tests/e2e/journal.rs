@@ -4,8 +4,37 @@ use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::settings::SCOPE;
-use primacy_testkit::{StoreKind, TestCluster};
+use primacy_testkit::{StoreKind, TestCluster, wait_until};
 use serde_json::json;
+
+/// Problems and the start of an agent do not interrupt a leadership.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_entry_names_the_leader() -> Result<()> {
+    let mut cluster = crate::cluster(StoreKind::Etcd3).members(2).start().await?;
+    let (leader, within) = (cluster.leader().await?, cluster.timing.recovery());
+    let since = jiff::Timestamp::now();
+    // Without its only standby, the leader has the problem `cluster.no-candidate`.
+    cluster.agents[1 - leader].sigterm(within).await?;
+    let path = format!("/journal?since={since}");
+    wait_until("a problem", within, async || {
+        let journal = cluster.agents[leader].get(&path).await?.to_string();
+        ensure!(journal.contains("[cluster.no-candidate]"), "{journal}");
+        Ok(())
+    })
+    .await?;
+    cluster.start_agent(1 - leader)?;
+    cluster.wait_healthy().await?;
+    let name = &cluster.agents[leader].name;
+    for agent in &cluster.agents {
+        for entry in agent.get(&path).await?.as_array().context("no array")? {
+            ensure!(entry["leader"] == **name, "{entry}");
+        }
+    }
+    let reported = cluster.control_ok(&["why"]).await?;
+    ensure!(!reported.contains("none since"), "{reported}");
+    cluster.pass();
+    Ok(())
+}
 
 /// After a host is lost, `why` shows the old leader, the race, and the winner. The lost member still has its journal when it returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

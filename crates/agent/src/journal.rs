@@ -16,13 +16,15 @@ use file::{JournalFile, read};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use primacy_config::local::{self, LocalConfig};
-use primacy_model::JournalRecord;
+use primacy_model::{JournalRecord, MemberName};
 
 /// Capacity of the write queue. It holds more than a minute of entries, even during an incident.
 const QUEUE_MAX: usize = 4096;
 
 pub struct Journal {
     lines: Mutex<Lines>,
+    /// The leader in the newest entry.
+    leader: Mutex<Option<MemberName>>,
     writer: Option<SyncSender<Message>>,
     lost: Arc<AtomicUsize>,
 }
@@ -66,6 +68,7 @@ impl Journal {
                 bytes: 0,
                 limit,
             }),
+            leader: Mutex::default(),
             writer: None,
             lost: Arc::default(),
         }
@@ -103,6 +106,18 @@ impl Journal {
 
     /// Records an entry without waiting for the disk.
     pub fn keep(&self, record: &JournalRecord) {
+        self.leader.lock().clone_from(&record.leader);
+        self.append(record);
+    }
+
+    /// Records an event from outside the HA loop. It names the same leader as the entry before it.
+    pub(crate) fn keep_event(&self, member: &MemberName, text: String) {
+        let mut record = JournalRecord::event(Timestamp::now(), member.clone(), text);
+        record.leader.clone_from(&self.leader.lock());
+        self.append(&record);
+    }
+
+    fn append(&self, record: &JournalRecord) {
         let line: Arc<str> = record.to_line().into();
         self.remember(record.at, Arc::clone(&line));
         if let Some(writer) = &self.writer

@@ -217,7 +217,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     }
 
     // Write to the journal only after all startup checks have passed.
-    journal.keep(&began(&config));
+    journal.keep(&began(&config, &cluster));
     let machine = Machine::new(
         settings::local(
             effective,
@@ -227,7 +227,8 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         effective.global.clone(),
         configuration.limits(),
         clock::now(),
-    );
+    )
+    .with_first_leader(cluster.leader_name().cloned());
     tracing::info!(
         "primacy {} manages {} as {}",
         env!("CARGO_PKG_VERSION"),
@@ -393,10 +394,13 @@ async fn first_view(
 }
 
 /// The first entry of this process in the journal.
-fn began(config: &LocalConfig) -> JournalRecord {
+fn began(config: &LocalConfig, cluster: &Cluster) -> JournalRecord {
     let (version, process) = (env!("CARGO_PKG_VERSION"), std::process::id());
     let text = format!("the agent begins: primacy {version}, process {process}");
-    JournalRecord::event(Timestamp::now(), config.name.clone(), text)
+    JournalRecord {
+        leader: cluster.leader_name().cloned(),
+        ..JournalRecord::event(Timestamp::now(), config.name.clone(), text)
+    }
 }
 
 /// Returns the status to publish before the first pass.

@@ -23,7 +23,7 @@ pub struct JournalRecord {
     /// The rules that contributed to the decision, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reasons: Vec<JournalReason>,
-    /// The leader in this member's cluster view.
+    /// The leader as far as this member knows. `None` means that no member leads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<MemberName>,
     /// The members queried for this decision and their reports. `None` means no response.
@@ -85,7 +85,7 @@ fn is_zero(count: &u32) -> bool {
 }
 
 impl JournalRecord {
-    /// Creates an event entry that has only a text.
+    /// Creates an event entry that has only a text. An entry for a journal also needs its `leader`.
     pub fn event(at: Timestamp, member: MemberName, text: impl Into<String>) -> Self {
         JournalRecord {
             at,

@@ -8,9 +8,7 @@ use jiff::Timestamp;
 use primacy_config::problems::{self as configured, no_rewind};
 use primacy_config::{Effective, GucMap};
 use primacy_dcs::Store;
-use primacy_model::{
-    JournalRecord, Member, PostmasterIdentity, Problem, ProblemKind, Severity, State,
-};
+use primacy_model::{Member, PostmasterIdentity, Problem, ProblemKind, Severity, State};
 use primacy_postgres::{LoginRole, Server, Survey};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
@@ -338,11 +336,7 @@ impl Monitor {
             Change::Ended(problem) => format!("problem ended [{}]", problem.id),
             Change::Lasts(_) => return,
         };
-        self.journal.keep(&JournalRecord::event(
-            Timestamp::now(),
-            status.name.clone(),
-            text,
-        ));
+        self.journal.keep_event(&status.name, text);
     }
 }
 

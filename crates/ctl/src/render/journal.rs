@@ -39,7 +39,7 @@ impl MergedJournal {
     pub fn leaders(&self) -> Vec<(Timestamp, Option<MemberName>)> {
         let mut seen: BTreeMap<&MemberName, Option<&MemberName>> = BTreeMap::new();
         let mut leaders: Vec<(Timestamp, Option<MemberName>)> = Vec::new();
-        for record in &self.records {
+        for record in self.records.iter().filter(|it| !omits_leader(it)) {
             let leader = record.leader.as_ref();
             let before = seen.insert(&record.member, leader);
             let current = leaders.last().map(|(_, leader)| leader.as_ref());
@@ -219,6 +219,19 @@ impl MergedJournal {
         });
         joined.collect()
     }
+}
+
+/// Returns whether the entry is of a kind that earlier releases wrote without a leader, even if they knew one.
+fn omits_leader(record: &JournalRecord) -> bool {
+    let beginnings = [
+        "the agent begins",
+        "warning: ",
+        "critical: ",
+        "problem ended ",
+    ];
+    record.kind == JournalKind::Event
+        && record.leader.is_none()
+        && beginnings.iter().any(|it| record.text.starts_with(it))
 }
 
 pub(crate) fn sentence(record: &JournalRecord) -> String {
@@ -433,6 +446,22 @@ What happened, and why
             .map(|(_, l)| l.map(|l| l.to_string()))
             .collect();
         assert_eq!(leaders, [Some("pg1".into()), None, Some("pg2".into())]);
+    }
+
+    #[test]
+    fn stored_entries_without_a_leader_are_no_outage() {
+        for text in [
+            "the agent begins: primacy 0.1.0, process 7",
+            "warning: the store has 2 members [store.size]",
+            "critical: commits wait [cluster.commits-wait]",
+            "problem ended [store.size]",
+        ] {
+            let merged = MergedJournal::new(vec![
+                record(0, "pg2", Some("pg1"), JournalKind::Event, "pg1 leads"),
+                record(1, "pg2", None, JournalKind::Event, text),
+            ]);
+            assert_eq!(merged.leaders().len(), 1, "{text}");
+        }
     }
 
     #[test]

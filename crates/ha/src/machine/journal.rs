@@ -13,6 +13,13 @@ use crate::race::failover_limitation;
 use crate::time::Moment;
 
 impl Machine {
+    /// Sets the leader that the journal names until the machine has read the store.
+    #[must_use]
+    pub fn with_first_leader(mut self, leader: Option<MemberName>) -> Self {
+        self.log.first_leader = leader;
+        self
+    }
+
     /// Logs and records a decision.
     pub(crate) fn journal(
         &mut self,
@@ -103,7 +110,7 @@ impl Machine {
                 decision.step.to_string()
             },
             reasons: decision.reasons.clone(),
-            leader: self.known_leader(),
+            leader: self.acting_leader(now),
             peers,
             repeated,
         }));
@@ -126,7 +133,7 @@ impl Machine {
                 outcome: text,
                 step: String::new(),
                 reasons: Vec::new(),
-                leader: self.known_leader(),
+                leader: self.acting_leader(now),
                 peers: BTreeMap::new(),
                 repeated,
             }));
@@ -160,6 +167,23 @@ impl Machine {
         let owner = owner.as_ref().map_or("None", MemberName::as_str);
         let text = format!("Lock owner: {owner}; I am {}", self.local.name);
         Action::Log(LogLevel::Info, text)
+    }
+
+    /// Returns the leader for the journal, whose readers take `None` for an outage. A leader outlasts its key by failsafe promises, and
+    /// another member's leadership does not end because this one loses the store.
+    fn acting_leader(&self, now: Moment) -> Option<MemberName> {
+        if !self.memory.store_seen {
+            return self.log.first_leader.clone();
+        }
+        let me = &self.local.name;
+        let promise = self.memory.failsafe.promise.as_ref();
+        let promised = promise
+            .filter(|it| now < it.until)
+            .map(|it| &it.leader.name);
+        let last = self.log.recorded.leader.as_ref().and_then(Option::as_ref);
+        let last = last.filter(|name| self.view.is_none() && *name != me);
+        let unseen = self.lease.is_held(now).then_some(me).or(promised).or(last);
+        self.known_leader().or_else(|| unseen.cloned())
     }
 
     pub(crate) fn known_leader(&self) -> Option<MemberName> {

@@ -96,6 +96,8 @@ pub(crate) struct LogState {
     pub(crate) limiter: RateLimiter,
     /// The state that the journal has last recorded.
     pub(crate) recorded: LastRecorded,
+    /// The leader when the agent started.
+    pub(crate) first_leader: Option<MemberName>,
     /// The last warnings about the names of slots.
     pub(crate) slot_problems: Vec<String>,
     /// The last logged failure of a step, and its time.

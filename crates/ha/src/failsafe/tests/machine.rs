@@ -130,6 +130,18 @@ fn failsafe_accepted_bridge_lasts_for_a_minute() {
 }
 
 #[test]
+fn the_journal_names_the_leader_until_it_is_demoted() {
+    let names_none =
+        |action: &Action| matches!(action, Action::Journal(entry) if entry.leader.is_none());
+    for me in ["pg1", "pg2"] {
+        let mut driver = bridging(me, None);
+        driver.reachable = false;
+        assert!(!driver.pass_time(65 * SECOND, names_none), "{me}");
+        assert_eq!(driver.pass_time(TTL, names_none), me == "pg1");
+    }
+}
+
+#[test]
 fn the_key_of_a_bridge_is_not_reported() {
     let mut leader = bridging("pg1", None);
     assert_eq!(leader.machine.failsafe_map(), None);
