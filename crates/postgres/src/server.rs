@@ -80,6 +80,8 @@ pub(crate) struct Memory {
     pub(crate) update: Option<(PostmasterIdentity, (String, String))>,
     /// When WAL files were last lost for the archive, and their names.
     pub(crate) archive_gap: Option<(Instant, Vec<String>)>,
+    /// How many kept WAL files still wait for the archive, and their directory.
+    pub(crate) archive_backlog: Option<(usize, PathBuf)>,
     /// The errors of the roles whose last login was refused.
     pub(crate) login_errors: IndexMap<LoginRole, String>,
 }

@@ -138,6 +138,9 @@ impl Server {
             recovery: self.recovery_for(request).await?,
             ..request.clone()
         };
+        if matches!(&request.recovery, Some(target) if target.primary.is_some()) {
+            self.keep_wal_before_following(&request.cancel).await;
+        }
         let error = match self.launch(request, &[]).await {
             Ok(started) => return Ok(started),
             Err(error) => error,

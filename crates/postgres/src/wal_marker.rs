@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::{Error, OperationLimit, Server, files};
 
 /// Maximum time for copying WAL that waits for the archive. There may be hundreds of gigabytes.
-const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Maximum time for removing a small file.
 const FILES_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -328,6 +328,9 @@ impl Findings<'_> {
                 self.report(ProblemKind::ArchiveFails, format!("archiving has failed {} times, last for {file}; {} segments wait. PostgreSQL's log on {} contains the error", archiver.failures, archiver.waiting(), self.name));
             }
         }
+        if let Some((count, directory)) = server.archive_backlog() {
+            self.report(ProblemKind::ArchiveFails, format!("{count} WAL files of the former primary {} wait for the archive in {}. Keep its agent running; its log contains the error", self.name, directory.display()));
+        }
         if let Some((at, files)) = server.archive_gap()
             && at.elapsed() < ARCHIVE_GAP_MAX_AGE
             && let (Some(first), Some(last)) = (files.first(), files.last())

@@ -11,18 +11,23 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use primacy_model::{SystemIdentifier, Timeline};
-use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::sync::{Mutex, Notify};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::run_command;
+use crate::backup_label::is_backup;
 use crate::history::{HistoryLine, parse_history};
 use crate::unfinished::Unfinished;
+use crate::wal_marker::COPY_TIMEOUT;
 use crate::{
     Conninfo, Error, OperationLimit, Server, WalMarker, WalsenderClient, files, read_lossy,
 };
 
 /// Time between two attempts to archive what is left. PostgreSQL's archiver waits as long.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Time from the end of a copy to the next attempt. Meanwhile the marker of the former primary is removed, which prevents archiving.
+const ATTEMPT_DELAY: Duration = Duration::from_secs(2);
 /// Maximum run time of one archive or restore command. A large segment may take minutes.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum time that a rewind waits for the archive. The agent archives the rest afterwards.
@@ -35,6 +40,8 @@ const MAX_FAILURES: u32 = 3;
 static KEEPING: Mutex<()> = Mutex::const_new(());
 /// Held while files are archived: two commands for one file could write to the same place.
 static ARCHIVING: Mutex<()> = Mutex::const_new(());
+/// Starts the next attempt early.
+static KEPT: Notify = Notify::const_new();
 /// Label of pg_controldata.
 const SEGMENT_SIZE: &str = "Bytes per WAL segment";
 
@@ -89,23 +96,69 @@ struct Commands {
 }
 
 impl Server {
+    /// Keeps the waiting WAL files of a stopped primary that is about to follow another one: its first restartpoint would remove them.
+    /// Failures are only logged, because the files are looked for again when the server streams.
+    pub(crate) async fn keep_wal_before_following(&self, cancel: &CancellationToken) {
+        let deadline = Instant::now() + CHECK_TIMEOUT;
+        let kept = async {
+            // The files in a backup are its source's, which archives them.
+            let waits = self.in_data_dir("reading archive_status", deadline, |data_dir| {
+                Ok(!is_backup(data_dir) && !waiting(&data_dir.join("pg_wal"))?.is_empty())
+            });
+            if !waits.await?
+                || !self
+                    .control_file(deadline)
+                    .await?
+                    .data
+                    .state
+                    .is_a_primarys()
+                || self.value_after_start("archive_mode", deadline).await? == "always"
+            {
+                return Ok(());
+            }
+            let until = OperationLimit {
+                deadline: Instant::now() + COPY_TIMEOUT,
+                cancel: cancel.clone(),
+            };
+            self.keep_unarchived_wal(&until).await
+        };
+        if let Err(error) = kept.await {
+            tracing::warn!("cannot keep WAL for the archive: {}", describe(&error));
+        }
+    }
+
+    /// Returns how many WAL files in the data directory wait for the archive.
+    pub(crate) async fn count_unarchived_wal(&self, deadline: Instant) -> Result<usize, Error> {
+        self.in_data_dir("reading archive_status", deadline, |data_dir| {
+            Ok(waiting(&data_dir.join("pg_wal"))?.len())
+        })
+        .await
+    }
+
     /// Copies the WAL files of a former primary that wait for the archive to a place that survives a rewind and a new copy.
     /// Files that do not fit on the disk are archived at once if the server is stopped. Logs one error that names the files
     /// that are lost.
     pub(crate) async fn keep_unarchived_wal(&self, until: &OperationLimit) -> Result<(), Error> {
         let _keeping = KEEPING.lock().await;
+        let kept = self.copy_unarchived_wal(until).await;
+        KEPT.notify_one();
+        kept
+    }
+
+    async fn copy_unarchived_wal(&self, until: &OperationLimit) -> Result<(), Error> {
         let data_dir = self.settings().data_dir.clone();
         let wal = data_dir.join("pg_wal");
         let (listed, marked) = (wal.clone(), data_dir.clone());
         let rewinding = self.memory(|memory| memory.rewinding);
-        let (waiting, marked) = self
+        let (waiting, marked, is_standby) = self
             .disk("reading archive_status", until.deadline, move || {
                 // An interrupted pg_rewind leaves incomplete files of its source. This member's own were kept before it began.
                 if rewinding || Unfinished::Rewind.is_marked(&marked) {
-                    return Ok((Vec::new(), false));
+                    return Ok((Vec::new(), false, false));
                 }
+                let is_standby = marked.join("standby.signal").exists();
                 let marked = WalMarker::FormerPrimary.is_set(&marked);
-                Ok((waiting(&listed)?, marked))
+                Ok((waiting(&listed)?, marked, is_standby))
             })
             .await?;
         if waiting.is_empty() {
@@ -116,7 +169,9 @@ impl Server {
         // Files wait, so the mode was not off, even if it cannot be read now.
         let mode = self.value_after_start("archive_mode", until.deadline).await;
         let always = mode.as_deref().is_ok_and(|mode| mode == "always");
-        let archives = self.process(until.deadline).await?.is_alive() && (is_primary || always);
+        // A standby that has just started still has the control file of a primary.
+        let archives =
+            self.process(until.deadline).await?.is_alive() && (is_primary && !is_standby || always);
         let concerned = is_primary || marked || always;
         if archives || !concerned || mode.is_ok_and(|mode| mode == "off") {
             return Ok(());
@@ -189,6 +244,11 @@ impl Server {
     /// Returns when this agent last lost WAL files for the archive, and their names.
     pub fn archive_gap(&self) -> Option<(Instant, Vec<String>)> {
         self.memory(|memory| memory.archive_gap.clone())
+    }
+
+    /// Returns how many kept WAL files the agent has tried to archive without success so far, and their directory.
+    pub fn archive_backlog(&self) -> Option<(usize, PathBuf)> {
+        self.memory(|memory| memory.archive_backlog.clone())
     }
 
     /// Archives files of a stopped server from `pg_wal`, up to the first failure. Returns the files that are left.
@@ -267,7 +327,9 @@ impl Server {
             if let Err(error) = self.archive_kept_wal().await {
                 tracing::warn!("{}", describe(&error));
             }
-            sleep(RETRY_INTERVAL).await;
+            if timeout(RETRY_INTERVAL, KEPT.notified()).await.is_ok() {
+                sleep(ATTEMPT_DELAY).await;
+            }
         }
     }
 
@@ -277,6 +339,7 @@ impl Server {
     pub async fn archive_kept_wal(&self) -> Result<(), Error> {
         let deadline = Instant::now() + CHECK_TIMEOUT;
         let Some(kept) = self.kept_wal(deadline).await? else {
+            self.memory(|memory| memory.archive_backlog = None);
             return Ok(());
         };
         let control = self.control_file(deadline).await?.data;
@@ -344,6 +407,12 @@ impl Server {
                 Ok(waiting(&listed)?.into_iter().map(judge).collect::<Vec<_>>())
             })
             .await?;
+        let report = |count: usize| {
+            let backlog = (count > 0).then(|| (count, kept.to_owned()));
+            self.memory(|memory| memory.archive_backlog = backlog);
+        };
+        // A command that hangs fails only after minutes.
+        report(files.len());
         let (mut failures, mut left, mut first) = (0, 0, None);
         for (file, included) in files {
             let archived = match included {
@@ -385,6 +454,7 @@ impl Server {
                 }
             }
         }
+        report(left);
         if left == 0 {
             let kept = kept.to_owned();
             let _keeping = KEEPING.lock().await;
