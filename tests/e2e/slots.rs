@@ -1,5 +1,7 @@
 //! Replication slots: external consumers survive a failover, absent members keep their WAL, and unknown slots are dropped.
 
+mod shutdown;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -401,7 +401,7 @@ pub(crate) fn wal_receiver(
 }
 
 /// Returns the living children of the postmaster with their titles, which are empty if they are not PostgreSQL's.
-fn children(postmaster: i32, settings: &Settings) -> Vec<(PostmasterIdentity, String)> {
+pub(crate) fn children(postmaster: i32, settings: &Settings) -> Vec<(PostmasterIdentity, String)> {
     let configured = settings.parameters.get("cluster_name");
     let in_use = cluster_name(postmaster)
         .unwrap_or_else(|| configured.unwrap_or(&settings.scope).to_owned());

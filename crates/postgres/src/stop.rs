@@ -1,5 +1,18 @@
-//! Stopping the server.
+//! Stops the server.
+//!
+//! A fast shutdown waits for other programs, which may never respond. This is what ends each wait:
+//!
+//! | The shutdown waits for | It ends |
+//! |---|---|
+//! | the CHECKPOINT and `before_stop` | after the request's timeout, or [`CHECKPOINT_TIMEOUT`] and [`HOOK_TIMEOUT`] |
+//! | client backends, the shutdown checkpoint | after the request's timeout. Without one, only the disk or a stuck process can delay them, and an immediate shutdown could lose commits that no standby has. The HA loop cancels a demotion if the postmaster hangs |
+//! | logical consumers, before that checkpoint | after [`CONSUMER_TIMEOUT`]: their walsenders are terminated |
+//! | a physical consumer that does not read, before that checkpoint | after PostgreSQL's `wal_sender_timeout` |
+//! | the archiver and physical consumers, after that checkpoint | after [`STALL_TIMEOUT`] without progress, by an immediate shutdown. The fence ends it earlier if the leader lock was released and its lease expires |
+//! | an immediate shutdown | after [`IMMEDIATE_TIMEOUT`], by SIGKILL |
+//! | a killed postmaster | after [`KILL_TIMEOUT`], with an error |
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use primacy_model::{ControlState, Lsn, PostmasterIdentity, Process, Readiness, Timeline};
@@ -11,12 +24,22 @@ use crate::{Error, OperationLimit, Server, postmaster, session};
 
 /// Maximum time for a short step of the stop, such as reading files.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time to read the settings of a server before it is stopped.
+/// Maximum time to read facts that the stop does not depend on.
 const REMEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for the CHECKPOINT before the signal, if the request has no timeout. The shutdown checkpoint writes the rest.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum time for the `before_stop` hook, if the request has no timeout.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(300);
+/// Maximum time to list the walsenders. A server that does not respond must still be stopped soon.
+const SENDERS_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum time for logical consumers to confirm the end of the WAL. No member accepts writes meanwhile, and a consumer that is caught up
+/// needs milliseconds.
+const CONSUMER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time without progress after the shutdown checkpoint. It is the default of `wal_sender_timeout`, so a standby that PostgreSQL
+/// would wait for gets the end of the WAL.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time between two looks at the processes that delay a shutdown.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for an immediate shutdown. On a healthy host, the postmaster kills its remaining children after 5 s.
 const IMMEDIATE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time after SIGKILL at which the agent checks whether the postmaster is blocked in the kernel.
@@ -45,8 +68,8 @@ pub struct StopRequest {
     pub mode: StopMode,
     /// CHECKPOINT before the signal, so that the shutdown checkpoint is short.
     pub checkpoint: bool,
-    /// Maximum time per mode before escalating to immediate, then to SIGKILL. With `None`, a smart or fast shutdown has no limit; drop the
-    /// future to stop waiting.
+    /// Maximum time per mode before escalating to immediate, then to SIGKILL. With `None`, client backends and the shutdown checkpoint
+    /// have no limit; drop the future to stop waiting.
     pub timeout: Option<Duration>,
     /// Receives progress events. The channel needs a capacity of three: if it is full, events are dropped rather than delay the stop.
     pub events: Option<mpsc::Sender<StopEvent>>,
@@ -77,6 +100,9 @@ pub struct Stopped {
     /// The mode that stopped the server. `None` if it was killed or was not running.
     pub mode: Option<StopMode>,
 }
+
+/// The walsenders by process ID. A logical one has a description of its consumer.
+type Senders = BTreeMap<i32, Option<String>>;
 
 impl StopMode {
     fn signal(self) -> Signal {
@@ -145,6 +171,10 @@ impl Server {
         };
         self.before_signal(&request).await;
         announcement.await;
+        let senders = match request.mode {
+            StopMode::Fast => Some(self.senders().await),
+            StopMode::Smart | StopMode::Immediate => None,
+        };
         // Our own session would keep a smart shutdown waiting.
         self.close_session(Instant::now() + STEP_TIMEOUT).await;
         self.signal(identity, request.mode.signal())?;
@@ -155,10 +185,21 @@ impl Server {
             (_, timeout) => timeout.map(|timeout| Instant::now() + timeout),
         };
         let mut mode = Some(request.mode);
-        if !self
-            .wait_for_shutdown(identity, request.mode, deadline, &mut events)
-            .await
-        {
+        let stalled = async {
+            let Some(senders) = &senders else {
+                return std::future::pending().await;
+            };
+            // The shutdown checkpoint needs the rest of the time.
+            let patience = request.timeout.map_or(Duration::MAX, |timeout| timeout / 2);
+            sleep(CONSUMER_TIMEOUT.min(patience)).await;
+            self.end_consumers(identity, senders).await;
+            self.until_stalled(identity).await;
+        };
+        let has_ended = tokio::select! {
+            has_ended = self.wait_for_shutdown(identity, request.mode, deadline, &mut events) => has_ended,
+            () = stalled => false,
+        };
+        if !has_ended {
             mode = self
                 .escalate(identity, request.mode, request.timeout)
                 .await?;
@@ -174,11 +215,106 @@ impl Server {
             self.look_for_checkpoint(Instant::now() + STEP_TIMEOUT, &mut events)
                 .await;
         }
+        if request.mode == StopMode::Fast && mode.is_some() {
+            self.log_unfinished_work(identity).await;
+        }
         events.send(StopEvent::Stopped);
         Ok(Stopped {
             was_running: true,
             mode,
         })
+    }
+
+    /// Lists the walsenders while the server still accepts queries. Their process titles do not show reliably which ones are logical.
+    async fn senders(&self) -> Senders {
+        let sql = "SELECT pid, CASE WHEN a.datid IS NOT NULL THEN \
+                   coalesce('slot ' || slot_name, 'application ' || application_name) END \
+                   FROM pg_catalog.pg_stat_activity a LEFT JOIN pg_catalog.pg_replication_slots ON active_pid = pid \
+                   WHERE backend_type = 'walsender'";
+        let rows = self.query(sql, Instant::now() + SENDERS_TIMEOUT).await;
+        let rows = rows.unwrap_or_default();
+        rows.iter()
+            .filter_map(|row| Some((row.get(0)?.parse().ok()?, row.get(1).map(str::to_owned))))
+            .collect()
+    }
+
+    /// Terminates the logical walsenders, and returns when the shutdown checkpoint is written. PostgreSQL writes it only after each logical
+    /// consumer has confirmed all WAL, which some never do. Their slots keep the unconfirmed changes.
+    async fn end_consumers(&self, identity: PostmasterIdentity, senders: &Senders) {
+        let mut logged = Vec::new();
+        loop {
+            let control = self.control_file(Instant::now() + STEP_TIMEOUT).await;
+            if control.is_ok_and(|control| {
+                matches!(
+                    control.data.state,
+                    ControlState::ShutDown | ControlState::ShutDownInRecovery
+                )
+            }) {
+                return;
+            }
+            for (process, title) in postmaster::children(identity.pid, &self.settings()) {
+                let consumer = match senders.get(&process.pid) {
+                    _ if !title.starts_with("walsender ") => None,
+                    Some(known) => known.as_ref(),
+                    // A physical walsender changes this title when it sends WAL.
+                    None => title.ends_with(" START_REPLICATION").then_some(&title),
+                };
+                let Some(consumer) = consumer else {
+                    continue;
+                };
+                if !logged.contains(&process) {
+                    logged.push(process);
+                    tracing::warn!(
+                        "a logical consumer ({consumer}) delays the shutdown, because it has not confirmed all WAL: terminating its \
+                         walsender. The slot keeps the unconfirmed changes"
+                    );
+                }
+                // If the consumer does not read, the walsender blocks on its last message, and needs another signal.
+                if let Err(error) = postmaster::signal(process, Signal::TERM) {
+                    tracing::warn!("cannot terminate walsender {}: {error}", process.pid);
+                }
+            }
+            sleep(PROGRESS_INTERVAL).await;
+        }
+    }
+
+    /// Returns when the remaining processes make no progress. Their titles name the file that they archive or the WAL that they have sent.
+    async fn until_stalled(&self, identity: PostmasterIdentity) {
+        let titles = || -> Vec<String> {
+            let children = postmaster::children(identity.pid, &self.settings());
+            children.into_iter().map(|(_, title)| title).collect()
+        };
+        let (mut seen, mut since) = (titles(), Instant::now());
+        while since.elapsed() < STALL_TIMEOUT {
+            sleep(PROGRESS_INTERVAL).await;
+            let current = titles();
+            if current != seen {
+                (seen, since) = (current, Instant::now());
+            }
+        }
+        tracing::warn!(
+            "PostgreSQL has written its shutdown checkpoint, and has waited {} s for these processes: {}",
+            STALL_TIMEOUT.as_secs(),
+            seen.join(", ")
+        );
+    }
+
+    /// Logs what a fast shutdown has left undone.
+    async fn log_unfinished_work(&self, identity: PostmasterIdentity) {
+        let deadline = Instant::now() + REMEMBER_TIMEOUT;
+        if !self.exited_by_itself(identity, deadline).await {
+            tracing::warn!(
+                "PostgreSQL was killed before its shutdown had ended. The fence does that when the last leader lease expires"
+            );
+        }
+        let control = self.control_file(deadline).await;
+        if control.is_ok_and(|control| control.data.state.is_a_primarys())
+            && let Ok(count @ 1..) = self.count_unarchived_wal(deadline).await
+        {
+            tracing::warn!(
+                "PostgreSQL has stopped while {count} WAL files wait for the archive. They are archived after the agent has started it again"
+            );
+        }
     }
 
     async fn before_signal(&self, request: &StopRequest) {

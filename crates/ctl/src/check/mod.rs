@@ -136,6 +136,12 @@ impl Facts<'_> {
                 "the cluster has no leader; `primacy why` prints the reason".into(),
             );
         };
+        let state = self.of(leader).and_then(|it| it.status["state"].as_str());
+        if let Some(state @ ("stopping" | "restarting")) = state {
+            return Failover::Fails(format!(
+                "the leader {leader} is {state}: it refuses clients, and still holds the leader lock"
+            ));
+        }
         if global.pause && !is_switchover {
             return Failover::Fails(
                 "the cluster is paused; `primacy resume` ends the pause".into(),

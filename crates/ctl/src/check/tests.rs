@@ -250,3 +250,14 @@ fn haproxy_must_follow_the_new_primary() {
         );
     }
 }
+
+#[test]
+fn a_leader_that_is_stopping_is_reported() {
+    let cluster = cluster();
+    let mut facts = facts(&cluster, [900, 900, 900]);
+    let leader = facts.members.values_mut().next().unwrap();
+    leader.as_mut().unwrap().status["state"] = json!("stopping");
+    let report = judge(&facts, None);
+    assert_eq!(report.status(), 2);
+    assert!(report.text().contains("the leader pg1 is stopping"));
+}
