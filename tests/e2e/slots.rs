@@ -169,18 +169,19 @@ async fn consumers_go_on_after_a_failover() -> Result<()> {
         "hot_standby_feedback was turned off"
     );
 
-    // A manually created slot is dropped unless it matches `ignore_slots`.
+    // A replica drops a manually created slot unless it matches `ignore_slots`.
     let port = cluster.agents[old].postgres_port;
     create_feed(port).await?;
+    let replica_port = cluster.agents[restarted].postgres_port;
     sql::execute(
-        port,
+        replica_port,
         "select pg_create_physical_replication_slot('mine'); \
          select pg_create_physical_replication_slot('stranger', true)",
     )
     .await?;
-    wait_slot(&cluster, old, "stranger", false).await?;
+    wait_slot(&cluster, restarted, "stranger", false).await?;
     ensure!(
-        slots(port).await?.contains("mine"),
+        slots(replica_port).await?.contains("mine"),
         "an ignored slot was dropped"
     );
 
@@ -467,6 +468,7 @@ async fn slots_from_before_a_takeover_are_kept() -> Result<()> {
         .members(1)
         .dynamic("postgresql", decoding())
         .dynamic("synchronous_mode", json!(false))
+        .dynamic("member_slots_ttl", json!(1))
         .start()
         .await?;
     cluster.wait_healthy().await?;
@@ -521,4 +523,61 @@ async fn members_with_the_same_slot_name_stream_and_switch_over() -> Result<()> 
     ensure!(cluster.wait_healthy().await? != old);
     let ledger = TestCluster::collect([writer]).await?;
     cluster.finish(ledger).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_table_copy_keeps_its_slot() -> Result<()> {
+    let cluster = crate::cluster(StoreKind::Embedded)
+        .members(1)
+        .dynamic("postgresql", decoding())
+        .dynamic("synchronous_mode", json!(false))
+        .dynamic("member_slots_ttl", json!(4))
+        .dynamic(
+            "slots",
+            json!({"cdc": {"type": "logical", "database": "postgres", "plugin": "pgoutput"}}),
+        )
+        .start()
+        .await?;
+    wait_slot(&cluster, 0, "cdc", true).await?;
+    let port = cluster.agents[0].postgres_port;
+    create_feed(port).await?;
+    feed(port, 1..=1).await?;
+    sql::execute(port, "create publication feed for table feed").await?;
+    sql::execute(port, "create database subscriber").await?;
+    // The trigger holds the copy up until the table `proceed` has a row.
+    let subscriber = sql::connect_to(port, "subscriber", "test").await?;
+    let subscribe = format!(
+        "create table feed (id bigint primary key); create table proceed (); \
+         create function hold() returns trigger language plpgsql as $$ begin \
+           while not exists (select from public.proceed) loop perform pg_sleep(0.1); end loop; return new; end $$; \
+         create trigger hold before insert on feed for each row execute function hold(); \
+         alter table feed enable always trigger hold; \
+         create subscription cdc connection 'host=127.0.0.1 port={port} user=postgres dbname=postgres password=''{}''' \
+           publication feed with (create_slot = false)",
+        sql::SUPERUSER_PASSWORD
+    );
+    subscriber.batch_execute(&subscribe).await?;
+    let copying = "select count(*)::text from pg_stat_activity where wait_event = 'PgSleep'";
+    wait_until("the copy", cluster.timing.recovery(), async || {
+        ensure!(sql::text(port, copying).await? == "1");
+        Ok(())
+    })
+    .await?;
+
+    // A younger unknown slot is announced and dropped meanwhile.
+    sql::execute(port, "select pg_create_physical_replication_slot('stray')").await?;
+    wait_slot(&cluster, 0, "stray", false).await?;
+    feed(port, 2..=2).await?;
+    subscriber
+        .batch_execute("insert into proceed default values")
+        .await?;
+    wait_until("both rows", cluster.timing.recovery(), async || {
+        let rows = subscriber.query("select from feed", &[]).await?.len();
+        ensure!(rows == 2, "{rows} rows");
+        Ok(())
+    })
+    .await?;
+    wait_log(&cluster, 0, "slot stray belongs to no member").await?;
+    cluster.pass();
+    Ok(())
 }

@@ -15,9 +15,10 @@ mod race;
 pub(crate) mod state;
 #[cfg(test)]
 mod tests;
+mod unknown;
 mod wanted;
 
-use primacy_model::{Cluster, ReplicationSlot};
+use primacy_model::{Cluster, MemberName, ReplicationSlot};
 
 use crate::citus::is_own_slot;
 use crate::decision::{LocalStep, Step};
@@ -68,4 +69,8 @@ fn is_ignored(s: &Situation<'_>, slot: &ReplicationSlot) -> bool {
         .iter()
         .any(|matcher| matcher.matches(&slot.name, &slot.kind))
         || citus.is_some_and(|database| is_own_slot(&slot.name, &slot.kind, database))
+}
+
+fn others_lead(cluster: &Cluster, me: &MemberName) -> bool {
+    cluster.leader_name().is_some_and(|leader| leader != me)
 }

@@ -6,7 +6,7 @@ use primacy_config::GlobalConfig;
 use primacy_model::{Cluster, Lsn, ReplicationSlot, SlotKind};
 
 use super::wanted::{DesiredSlot, SlotConsumer};
-use super::{SlotChange, foreign, is_ignored};
+use super::{SlotChange, foreign, is_ignored, others_lead, unknown};
 use crate::situation::Situation;
 
 pub(super) fn plan(
@@ -50,12 +50,9 @@ fn should_drop(
     slot: &ReplicationSlot,
     wanted: Option<&DesiredSlot>,
 ) -> bool {
-    let others_lead = cluster
-        .leader_name()
-        .is_some_and(|leader| *leader != *s.me());
     if slot.failover && !s.is_primary() {
         // PostgreSQL 17 and later synchronize failover slots themselves. A slot created here before a demotion blocks that.
-        return !slot.synced && others_lead && !s.global.pause;
+        return !slot.synced && others_lead(cluster, s.me()) && !s.global.pause;
     }
     if foreign::is_foreign(s, &slot.name) {
         return false;
@@ -66,7 +63,7 @@ fn should_drop(
         Some(_) => slot.lost && !s.global.pause,
         // An external consumer relies on the slot, regardless of this member's tags.
         None if s.is_primary() && is_configured(s, slot) => false,
-        None => !s.global.pause && !slot.failover,
+        None => !s.global.pause && !slot.failover && !unknown::may_be_needed(s, cluster, slot),
     }
 }
 

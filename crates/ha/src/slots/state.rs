@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use primacy_model::PostmasterIdentity;
+use primacy_model::{Lsn, PostmasterIdentity};
 
 use crate::time::Moment;
 
@@ -11,6 +11,8 @@ use crate::time::Moment;
 pub struct SlotsProgress {
     /// On the leader: when each member was last seen, by slot name.
     pub seen: BTreeMap<String, Moment>,
+    /// What is known about the consumer of each local slot. Empty while another member leads.
+    pub uses: BTreeMap<String, SlotUse>,
     /// Earliest time for the next change after a failure.
     pub retry_at: Option<Moment>,
     /// Databases whose logical slots are being changed.
@@ -32,6 +34,17 @@ pub struct SlotsProgress {
     pub compared_at: Option<Moment>,
     /// `hot_standby_feedback` must be on.
     pub hot_standby_feedback: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SlotUse {
+    /// A member or the configuration accounts for the slot, or did so earlier.
+    Known,
+    Unknown {
+        used_at: Moment,
+        /// The position of the slot at that time.
+        position: Option<Lsn>,
+    },
 }
 
 impl SlotsProgress {

@@ -413,3 +413,74 @@ fn slots_change_needs_no_new_cluster_view() {
     let first_read = seen.iter().position(read);
     assert!(first_read.is_some() && first_read < made, "{seen:#?}");
 }
+
+#[test]
+fn slots_change_waits_for_the_consumer_of_an_unknown_slot() {
+    use crate::slots::unknown::may_be_needed;
+
+    type Change = fn(&mut Machine);
+    fn cdc(machine: &mut Machine) -> &mut ReplicationSlot {
+        let slots = machine
+            .server
+            .wal
+            .as_mut()
+            .and_then(|wal| wal.slots.as_mut());
+        slots.and_then(|slots| slots.last_mut()).expect("a slot")
+    }
+    // The change happens after 20 minutes.
+    let rows: [(&str, Change, u64, bool); 7] = [
+        ("within member_slots_ttl", |_| {}, 29, true),
+        ("after it", |_| {}, 30, false),
+        ("a consumer connected", |m| cdc(m).active = true, 49, true),
+        (
+            "a consumer polled",
+            |m| cdc(m).confirmed_flush_lsn = Some(Lsn(2)),
+            49,
+            true,
+        ),
+        (
+            "without member_slots_ttl",
+            |m| m.global.member_slots_ttl = None,
+            20,
+            false,
+        ),
+        (
+            "another member leads",
+            |m| m.view.as_mut().unwrap().leader = Some(world::leader("pg1")),
+            20,
+            false,
+        ),
+        (
+            "it was accounted for",
+            |m| m.view.as_mut().unwrap().status.retain_slots = vec!["cdc".into()],
+            20,
+            false,
+        ),
+    ];
+    let at = |minutes: u64| world::NOW + std::time::Duration::from_secs(60 * minutes);
+    for (what, change, minutes, is_kept) in rows {
+        let Driver {
+            mut machine,
+            mut cluster,
+            server,
+            ..
+        } = Driver::new();
+        cluster.leader = Some(world::leader("pg2"));
+        (machine.view, machine.server) = (Some(cluster.clone()), server);
+        let mut warnings = Vec::new();
+        machine.note_slot_uses(at(0), &mut warnings);
+        change(&mut machine);
+        machine.note_slot_uses(at(20), &mut warnings);
+        machine.view.as_mut().unwrap().status.retain_slots.clear();
+        cdc(&mut machine).active = false;
+        machine.note_slot_uses(at(minutes), &mut warnings);
+        let slot = cdc(&mut machine).clone();
+        let situation = machine.situation(None, at(minutes), Timestamp::UNIX_EPOCH);
+        assert_eq!(
+            may_be_needed(&situation, &cluster, &slot),
+            is_kept,
+            "{what}"
+        );
+        assert_eq!(warnings.len(), 1, "{what}: {warnings:?}");
+    }
+}

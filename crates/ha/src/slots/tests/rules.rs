@@ -444,6 +444,35 @@ fn slots_change_drops_unneeded_slots() {
 }
 
 #[test]
+fn slots_change_keeps_the_slot_of_a_table_copy() {
+    let copy = "pg_16390_sync_16384_7301234567890123456";
+    let subscription = with(logical("subscription"), |slot| slot.active = true);
+    for (what, me, slots, is_dropped) in [
+        ("on the leader", "pg1", vec![logical(copy)], false),
+        (
+            "a similar name",
+            "pg1",
+            vec![logical("pg_1_sync_x_2")],
+            true,
+        ),
+        ("on a former primary", "pg2", vec![logical(copy)], true),
+        (
+            "on a standby that publishes",
+            "pg2",
+            vec![logical(copy), subscription],
+            false,
+        ),
+    ] {
+        let changes = changes(&world(me, &slots));
+        assert_eq!(
+            changes.iter().any(|it| it.starts_with('-')),
+            is_dropped,
+            "{what}"
+        );
+    }
+}
+
+#[test]
 fn slots_foreign_are_kept_until_a_member_needs_them() {
     let existing = [
         slot("pg2", false),
