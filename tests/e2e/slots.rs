@@ -1,5 +1,6 @@
 //! Replication slots: external consumers survive a failover, absent members keep their WAL, and unknown slots are dropped.
 
+mod copies;
 mod shutdown;
 
 use std::collections::BTreeSet;
@@ -26,7 +27,7 @@ fn permanent_slots() -> Value {
     })
 }
 
-/// Configures the permanent slots. All members must exist, because a later base backup may lack WAL that the logical slot needs.
+/// Configures the permanent slots.
 pub(crate) async fn make_permanent_slots(cluster: &TestCluster) -> Result<()> {
     let body = json!({ "slots": permanent_slots() });
     let answer = cluster.agents[0].send("PATCH", "/config", &body).await?;
@@ -398,67 +399,6 @@ async fn wait_synced(
     .await?;
     *consumed = taken.into_inner().expect("one user");
     Ok(())
-}
-
-/// A reinitialized standby lacks WAL that a slow consumer needs. Its copy of the slot is unusable, and is replaced once the consumer
-/// advances.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute"]
-async fn long_a_new_standby_lacks_what_a_slow_consumer_needs() -> Result<()> {
-    let cluster = crate::cluster(StoreKind::Embedded)
-        .dynamic("postgresql", decoding())
-        .dynamic("slots", permanent_slots())
-        .start()
-        .await?;
-    let writer = cluster.writer().await?;
-    for member in 0..cluster.agents.len() {
-        wait_slot(&cluster, member, "cdc", true).await?;
-    }
-    let leader = cluster.wait_healthy().await?;
-    let port = cluster.agents[leader].postgres_port;
-    create_feed(port).await?;
-    for round in 0..3 {
-        feed(port, 100 * round..=100 * round + 99).await?;
-        sql::execute(port, "select pg_switch_wal()").await?;
-        sql::execute(port, "checkpoint").await?;
-    }
-    let replica = cluster.others(leader)[0];
-    let name = &cluster.agents[replica].name;
-    cluster
-        .control_ok(&["reinit", settings::SCOPE, name, "--force", "--wait"])
-        .await?;
-    wait_slot(&cluster, replica, "cdc", true).await?;
-    cluster.wait_healthy().await?;
-
-    let consumed = consume(port, "cdc").await?;
-    ensure!(consumed.len() == 300, "{consumed:?}");
-    wait_log(&cluster, replica, "its WAL was removed").await?;
-    // Further consumption advances the slot past the missing WAL.
-    let again = std::sync::atomic::AtomicI64::new(300);
-    let agent = &cluster.agents[replica];
-    let position =
-        "select confirmed_flush_lsn::text from pg_replication_slots where slot_name = 'cdc'";
-    let before = sql::text(port, position).await?;
-    let reached = format!(
-        "select (confirmed_flush_lsn >= '{before}')::text from pg_replication_slots where slot_name = 'cdc'"
-    );
-    let within = cluster.timing.recovery() + Duration::from_secs(60);
-    wait_until("a copy of use", within, async || {
-        let id = again.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        feed(port, id..=id).await?;
-        sql::execute(port, "select pg_log_standby_snapshot()")
-            .await
-            .ok();
-        sql::execute(port, "checkpoint").await?;
-        consume(port, "cdc").await?;
-        let reached = sql::text(agent.postgres_port, &reached).await?;
-        ensure!(reached == "true", "{reached}");
-        Ok(())
-    })
-    .await?;
-
-    let ledger = TestCluster::collect([writer]).await?;
-    cluster.finish(ledger).await
 }
 
 /// The server had slots before the cluster took it over. They stay, also after the next start of the agent.

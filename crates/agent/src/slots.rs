@@ -66,7 +66,7 @@ pub(crate) fn exists(name: &str) -> SlotError {
     )))
 }
 
-/// Reads the `catalog_xmin` of this standby's physical slot and of the logical slots from the primary.
+/// Compares this standby's logical slots with the primary's.
 pub(crate) async fn compare(
     server: &Server,
     source: &Source,
@@ -74,26 +74,37 @@ pub(crate) async fn compare(
     logical: Vec<String>,
     deadline: Instant,
 ) -> Event {
-    let names: Vec<String> = std::iter::once(physical.clone()).chain(logical).collect();
-    let primary = conninfo(&source.connection);
-    let answer = server.slot_xmins(&primary, &names, deadline).await;
-    Event::LogicalSlotsCompared(match answer {
-        Err(error) => Err(chain(&error)),
-        Ok(xmins) => {
-            let mut slots = PrimarySlots::default();
-            for slot in xmins {
-                if slot.logical {
-                    slots.logical.insert(slot.name, slot.catalog_xmin);
-                } else if slot.name == physical {
-                    slots.physical = slot.catalog_xmin;
-                }
+    let compared = async {
+        let mut slots = PrimarySlots::default();
+        let findings = &mut slots.findings;
+        let without_wal = server.slots_without_wal(deadline).await?;
+        findings.without_wal.extend(without_wal.iter().cloned());
+        findings.synchronizes = server.synchronizes_slots(deadline).await?;
+        let names = [vec![physical.clone()], logical, without_wal].concat();
+        let primary = conninfo(&source.connection);
+        for slot in server.slot_xmins(&primary, &names, deadline).await? {
+            if slot.failover {
+                findings.failover.insert(slot.name.clone());
             }
-            Ok(slots)
+            if findings.without_wal.contains(&slot.name)
+                && let Some(lsn) = slot.restart_lsn
+                && !server.missing_wal(lsn, deadline).await?.can_be_downloaded()
+            {
+                findings.far_behind.insert(slot.name.clone());
+            }
+            if slot.logical {
+                slots.logical.insert(slot.name, slot.catalog_xmin);
+            } else if slot.name == physical {
+                slots.physical = slot.catalog_xmin;
+            }
         }
-    })
+        Ok::<_, Error>(slots)
+    };
+    Event::LogicalSlotsCompared(compared.await.map_err(|error| chain(&error)))
 }
 
-/// Fetches slot files from the primary. Skips slots with another database or plugin, and stuck slots that need WAL which is missing here.
+/// Fetches slot files from the primary, and the WAL that they need. Skips slots with another database or plugin. A slot whose WAL cannot be
+/// fetched is still copied for the first time: from then on it retains WAL here, so a later copy needs less.
 pub(crate) async fn fetch(
     server: &Server,
     source: &Source,
@@ -102,19 +113,37 @@ pub(crate) async fn fetch(
 ) -> Result<Vec<SlotFile>, Error> {
     let names: Vec<String> = slots.iter().map(|slot| slot.name.clone()).collect();
     let primary = conninfo(&source.connection);
-    let files = server.read_slot_files(&primary, &names, deadline).await?;
-    let mut useful = Vec::new();
-    for file in files {
-        let wanted = slots.iter().find(|slot| {
+    let mut files = server.read_slot_files(&primary, &names, deadline).await?;
+    let wanted = |file: &SlotFile| {
+        slots.iter().find(|slot| {
             slot.name == file.name && slot.database == file.database && slot.plugin == file.plugin
-        });
-        if let Some(slot) = wanted
-            && (!slot.stuck || server.has_wal_from(file.restart_lsn, deadline).await?)
-        {
-            useful.push(file);
+        })
+    };
+    files.retain(|file| wanted(file).is_some());
+    server.has_room_for_slots(&files, deadline).await?;
+    files.sort_by_key(|file| file.restart_lsn);
+    let mut gaps = Vec::new();
+    for file in &files {
+        gaps.push(server.missing_wal(file.restart_lsn, deadline).await?);
+    }
+    // The WAL of one slot includes that of all later ones.
+    let largest = gaps.iter().find(|gap| gap.can_be_downloaded());
+    let mut is_downloaded = false;
+    if let Some(gap) = largest.filter(|gap| !gap.is_empty()) {
+        match server.download_wal(&primary, gap).await {
+            Ok(()) => is_downloaded = true,
+            Err(error) => tracing::warn!("cannot copy the WAL of logical slots: {}", chain(&error)),
         }
     }
-    let files = useful;
+    let files: Vec<SlotFile> = files
+        .into_iter()
+        .zip(gaps)
+        .filter(|(file, gap)| {
+            let has_wal = gap.is_empty() || is_downloaded && gap.can_be_downloaded();
+            has_wal || wanted(file).is_some_and(|slot| !slot.stuck)
+        })
+        .map(|(file, _)| file)
+        .collect();
     if files.is_empty() {
         return Err(Error::NotPossible(format!(
             "none of these logical slots can be copied: {}; the {source} does not have them, or they need older WAL than \
@@ -122,6 +151,5 @@ pub(crate) async fn fetch(
             names.join(", ")
         )));
     }
-    server.has_room_for_slots(&files, deadline).await?;
     Ok(files)
 }

@@ -241,6 +241,15 @@ impl Connection {
             .collect())
     }
 
+    /// Returns the `bytea` that a statement selects. The text format would double its size.
+    pub(crate) async fn bytes(&self, sql: &str, deadline: Instant) -> Result<Vec<u8>, Error> {
+        let address = self.address.clone();
+        let row = timeout_at(deadline, self.client.query_one(sql, &[])).await;
+        let row = row.map_err(|_| Error::NoAnswer { address })?;
+        row.and_then(|row| row.try_get(0))
+            .map_err(|error| sql_error(&self.address, &error))
+    }
+
     /// The first column of the first row.
     pub(crate) async fn value(
         &self,

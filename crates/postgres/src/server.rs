@@ -82,6 +82,8 @@ pub(crate) struct Memory {
     pub(crate) archive_gap: Option<(Instant, Vec<String>)>,
     /// How many kept WAL files still wait for the archive, and their directory.
     pub(crate) archive_backlog: Option<(usize, PathBuf)>,
+    /// The failover slots that the primary had at the last comparison.
+    pub(crate) primary_failover_slots: Vec<String>,
     /// The errors of the roles whose last login was refused.
     pub(crate) login_errors: IndexMap<LoginRole, String>,
 }

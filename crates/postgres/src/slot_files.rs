@@ -4,6 +4,7 @@
 //! conditions are checked before anything is written.
 
 mod foreign;
+mod wal;
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -16,7 +17,6 @@ use tokio::time::Instant;
 
 use crate::connection::literal;
 use crate::conninfo::Conninfo;
-use crate::wal::segment_name;
 use crate::{Error, Server, files};
 
 /// A slot's state is a few hundred bytes.
@@ -35,12 +35,15 @@ pub struct SlotFile {
     state: Vec<u8>,
 }
 
-/// The catalog horizon of a slot.
+/// What a slot on the primary retains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotXmin {
     pub name: String,
     pub logical: bool,
     pub catalog_xmin: Option<u64>,
+    pub restart_lsn: Option<Lsn>,
+    /// PostgreSQL 17 and later can synchronize the slot.
+    pub failover: bool,
 }
 
 impl Server {
@@ -83,7 +86,7 @@ impl Server {
             .collect())
     }
 
-    /// Reads the `catalog_xmin` of slots on a primary as the rewind user. Omits missing slots.
+    /// Reads these slots and all failover slots on a primary as the rewind user. Omits missing slots.
     pub async fn slot_xmins(
         &self,
         primary: &Conninfo,
@@ -92,8 +95,9 @@ impl Server {
     ) -> Result<Vec<SlotXmin>, Error> {
         let (_, connection) = self.find_primary(primary, deadline).await?;
         let sql = format!(
-            "SELECT slot_name, slot_type, catalog_xmin FROM pg_catalog.pg_replication_slots \
-             WHERE NOT pg_catalog.pg_is_in_recovery() AND slot_name IN ({})",
+            "SELECT slot_name, slot_type, catalog_xmin, restart_lsn, is_failover FROM pg_catalog.pg_replication_slots s, \
+             LATERAL (SELECT pg_catalog.to_jsonb(s) ->> 'failover' = 'true') f (is_failover) \
+             WHERE NOT pg_catalog.pg_is_in_recovery() AND (is_failover OR slot_name IN ({}))",
             list(names)
         );
         let rows = connection.query(&sql, deadline).await?;
@@ -102,21 +106,27 @@ impl Server {
                 name: row.get(0)?.to_owned(),
                 logical: row.get(1)? == "logical",
                 catalog_xmin: row.get(2).and_then(|text| text.parse().ok()),
+                restart_lsn: row.get(3).and_then(|text| text.parse().ok()),
+                failover: row.get(4) == Some("t"),
             })
         };
-        Ok(rows.iter().filter_map(xmin).collect())
+        let slots: Vec<SlotXmin> = rows.iter().filter_map(xmin).collect();
+        let failover = slots.iter().filter(|slot| slot.failover);
+        let failover = failover.map(|slot| slot.name.clone()).collect();
+        self.memory(|memory| memory.primary_failover_slots = failover);
+        Ok(slots)
     }
 
-    /// Returns whether this server has all WAL from `lsn` on.
-    pub async fn has_wal_from(&self, lsn: Lsn, deadline: Instant) -> Result<bool, Error> {
-        let sql = "SELECT pg_catalog.min(pg_catalog.right(name, 16)), \
-                   (SELECT setting FROM pg_catalog.pg_settings WHERE name = 'wal_segment_size') \
-                   FROM pg_catalog.pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'";
-        let rows = self.query(sql, deadline).await?;
-        let row = rows.first();
-        let oldest = row.and_then(|row| row.get(0)).unwrap_or_default();
-        let size = row.and_then(|row| row.get(1)?.parse().ok()).unwrap_or(0);
-        Ok(!oldest.is_empty() && size > 0 && oldest <= segment_name(lsn, size).as_str())
+    /// Returns the failover slots that [`Server::slot_xmins`] has last seen.
+    pub fn primary_failover_slots(&self) -> Vec<String> {
+        self.memory(|memory| memory.primary_failover_slots.clone())
+    }
+
+    /// Returns whether this standby has the settings with which PostgreSQL synchronizes failover slots.
+    pub async fn synchronizes_slots(&self, deadline: Instant) -> Result<bool, Error> {
+        let sql = "SELECT WHERE pg_catalog.current_setting('sync_replication_slots', true) = 'on' \
+                   AND pg_catalog.current_setting('hot_standby_feedback') = 'on' AND pg_catalog.current_setting('primary_slot_name') <> ''";
+        Ok(!self.query(sql, deadline).await?.is_empty())
     }
 
     /// Fails with the reason if the server would not start with these slots.
@@ -157,7 +167,7 @@ impl Server {
         Ok(())
     }
 
-    /// Writes slots durably into the data directory of a stopped server, replacing slots of the same name.
+    /// Writes slots and their downloaded WAL durably into the data directory of a stopped server, replacing slots of the same name.
     pub async fn write_slot_files(
         &self,
         slots: Vec<SlotFile>,
@@ -166,6 +176,7 @@ impl Server {
         self.in_data_dir("writing replication slots", deadline, move |data_dir| {
             let directory = data_dir.join("pg_replslot");
             let mode = files::data_file_mode(data_dir);
+            wal::install(data_dir, mode).map_err(Error::file("write", data_dir.join("pg_wal")))?;
             for slot in &slots {
                 write_slot(&directory, slot, mode)
                     .map_err(Error::file("write", directory.join(&slot.name)))?;
@@ -226,6 +237,7 @@ fn write_slot(directory: &Path, slot: &SlotFile, mode: u32) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wal::segment_name;
 
     #[test]
     fn hexadecimal() {

@@ -20,6 +20,8 @@ pub struct Survey {
     /// The content of `postgresql.auto.conf`.
     pub altered: Vec<AlteredParameter>,
     pub slots: Vec<RetainedWal>,
+    #[serde(skip)]
+    pub slots_without_wal: Vec<String>,
     /// `max_wal_size` in bytes.
     pub max_wal_size: u64,
     /// Sessions that wait for a synchronous standby.
@@ -102,13 +104,15 @@ pub struct DiskSpace {
 }
 
 impl Server {
-    /// Collects the facts in one query.
+    /// Collects the facts.
     pub async fn survey(&self, deadline: Instant) -> Result<Survey, Error> {
         let rows = self.query(&survey_query(), deadline).await?;
         let json = rows.first().and_then(|row| row.get(0)).unwrap_or_default();
         // The parser's error would quote values.
-        serde_json::from_str(json)
-            .map_err(|_| Error::NotPossible("PostgreSQL returned an unexpected result".into()))
+        let mut survey: Survey = serde_json::from_str(json)
+            .map_err(|_| Error::NotPossible("PostgreSQL returned an unexpected result".into()))?;
+        survey.slots_without_wal = self.slots_without_wal(deadline).await.unwrap_or_default();
+        Ok(survey)
     }
 
     /// Returns the space for the data or for the WAL, whichever has the smaller share free. The server need not run.

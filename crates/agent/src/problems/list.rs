@@ -20,6 +20,7 @@ const TRANSIENT: [ProblemKind; 10] = [
     ProblemKind::Diverged,
     ProblemKind::ReplayDelayed,
     ProblemKind::SlotRetainsWal,
+    ProblemKind::SlotIncomplete,
     ProblemKind::ArchiveFails,
 ];
 

@@ -39,6 +39,7 @@ pub(super) fn problems(
         findings.files(&server.settings(), survey);
         findings.replay(survey);
         findings.slots(survey);
+        findings.incomplete_slots(server, survey);
     }
     findings.found
 }
@@ -315,6 +316,30 @@ impl Findings<'_> {
             };
             if slot.bytes > limit {
                 self.report(ProblemKind::SlotRetainsWal, format!("slot {} retains {} of WAL on {name}; {cause}. Drop it, or limit it with max_slot_wal_keep_size", slot.slot, readable_size(slot.bytes)));
+            }
+        }
+    }
+
+    fn incomplete_slots(&mut self, server: &Server, survey: &Survey) {
+        let Self { status, name, .. } = *self;
+        let cluster = status.view(Instant::now());
+        let followed = cluster.filter(|it| !it.is_led_by(name));
+        for slot in &survey.slots_without_wal {
+            let remedy = match followed {
+                Some(_) => "Do not switch over to it before the consumer has caught up",
+                None => "Drop the slot, and copy the consumer's data again",
+            };
+            self.report(
+                ProblemKind::SlotIncomplete,
+                format!("{name} lacks WAL that the logical slot {slot} needs. {remedy}"),
+            );
+        }
+        for slot in server.primary_failover_slots() {
+            if followed.is_some_and(|it| it.status.slots.contains_key(&slot))
+                && survey.slots.iter().all(|it| it.slot != slot)
+                && !status.tags.nofailover()
+            {
+                self.report(ProblemKind::SlotIncomplete, format!("{name} lacks the failover slot {slot}. Check sync_replication_slots and PostgreSQL's log"));
             }
         }
     }

@@ -134,6 +134,7 @@ pub struct PrimarySlots {
     pub physical: Option<u64>,
     /// The values of the existing logical slots, by name.
     pub logical: BTreeMap<String, Option<u64>>,
+    pub findings: crate::slots::state::SlotFindings,
 }
 
 /// A progress report of the running job.

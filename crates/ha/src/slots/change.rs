@@ -36,7 +36,7 @@ pub struct LogicalSlot {
     pub database: String,
     /// Output plugin.
     pub plugin: String,
-    /// The slot exists but its WAL is gone. A new copy helps once the primary's slot needs only WAL that this standby has.
+    /// The slot exists but its WAL is gone. A new copy helps only together with the WAL that the primary's slot needs.
     pub stuck: bool,
 }
 

@@ -2,19 +2,29 @@
 //!
 //! Before PostgreSQL 17, they exist only on the primary. The agent copies each slot's file to the standbys and advances the copies. A copy
 //! is safe for decoding once the primary retains the catalog rows that it needs. That is true when the `catalog_xmin` of the
-//! standby's physical slot, set by `hot_standby_feedback`, has reached that of the primary's logical slot and not passed the copy's.
+//! standby's physical slot, set by `hot_standby_feedback`, has reached that of the primary's logical slot and not passed the copy's. The
+//! standby must also have the WAL from the copy's `restart_lsn` on.
+//!
+//! From version 17 on, PostgreSQL synchronizes slots with the option `failover` itself. It stops doing so for all of them while the standby
+//! has another slot with the name of one, such as a copy from before the option was set.
 
 use std::collections::BTreeMap;
 
-use primacy_model::{Cluster, ReplicationSlot, Role, SlotKind};
+use primacy_model::{Cluster, ReplicationSlot, Role, SlotKind, slot_name};
 
 use super::wanted::DesiredSlot;
-use super::{LogicalSlot, LogicalSlotChange, describe_logical, is_ignored, path, physical};
+use super::{
+    LogicalSlot, LogicalSlotChange, describe_logical, foreign, is_ignored, others_lead, path,
+    physical,
+};
 use crate::decision::{BackgroundStep, Job, Source, Step};
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::{bootstrap, follow, operation};
+
+/// Passes between two searches for the primary's failover slots. Each needs a connection, and the option rarely changes.
+const SEARCH_PASSES: u32 = 6;
 
 pub(super) fn decide(
     s: &Situation<'_>,
@@ -33,7 +43,8 @@ pub(super) fn decide(
         .leader_member()
         .filter(|leader| leader.name != *s.me() && leader.data.role == Some(Role::Primary))?;
     let source = bootstrap::member_source(leader, true)?;
-    copy(s, cluster, existing, wanted, &source, why).or_else(|| compare(s, cluster, source, why))
+    copy(s, cluster, existing, wanted, &source, why)
+        .or_else(|| compare(s, cluster, existing, source, why))
 }
 
 /// Creates and advances logical slots, one database per step.
@@ -82,7 +93,7 @@ fn advance(
     wanted: &DesiredSlot,
 ) -> Option<LogicalSlotChange> {
     let usable = slot.kind == wanted.kind && !slot.lost && !slot.active && !slot.synced;
-    if !usable || s.memory.slots.stuck.contains(&slot.name) || is_ignored(s, slot) {
+    if !usable || s.memory.slots.lacks_wal(&slot.name) || is_ignored(s, slot) {
         return None;
     }
     let to = wanted.position?.min(physical::reached(s));
@@ -123,9 +134,10 @@ fn copy(
             if last.is_some_and(|again| s.now < *again) {
                 return None;
             }
-            let stuck = s.memory.slots.stuck.contains(name);
+            let findings = &s.memory.slots.findings;
+            let stuck = s.memory.slots.lacks_wal(name) && !findings.far_behind.contains(name);
             let absent = existing.iter().all(|slot| slot.name != *name);
-            (absent || stuck).then(|| LogicalSlot {
+            ((absent || stuck) && !findings.failover.contains(name)).then(|| LogicalSlot {
                 name: name.clone(),
                 database: database.clone(),
                 plugin: plugin.clone(),
@@ -158,28 +170,37 @@ fn copy(
     }))
 }
 
-/// Requests the primary's `catalog_xmin` values for slots that are not known to be safe.
+/// Requests the primary's slots if a local one is not known to be safe, or if the primary may have failover slots that are not synchronized.
 fn compare(
     s: &Situation<'_>,
     cluster: &Cluster,
+    existing: &[ReplicationSlot],
     source: Source,
     why: &mut Reasons,
 ) -> Option<Step> {
     let slots = &s.memory.slots;
+    let (logical, passes, text): (Vec<String>, _, _) = match slots.unready.is_empty() {
+        true => (
+            possible_failover_slots(s, cluster, existing),
+            SEARCH_PASSES,
+            "slots that may be failover slots on the primary",
+        ),
+        false => (
+            slots.unready.keys().cloned().collect(),
+            1,
+            "slots that are not yet known to be safe after a failover",
+        ),
+    };
     let due = slots
         .compared_at
-        .is_none_or(|at| s.now.since(at) >= s.global.loop_wait);
-    if slots.unready.is_empty() || slots.comparing || !due {
+        .is_none_or(|at| s.now.since(at) >= s.global.loop_wait * passes);
+    if logical.is_empty() || slots.comparing || !due {
         return None;
     }
     let physical = path::slot_on_primary(cluster, s.me(), &s.local.tags)?;
-    let logical: Vec<String> = slots.unready.keys().cloned().collect();
     why.record(
         Rule::SlotsCompare,
-        format!(
-            "slots that are not yet known to be safe after a failover: {}",
-            logical.join(", ")
-        ),
+        format!("{text}: {}", logical.join(", ")),
     );
     why.summary("asking the primary about logical slots");
     Some(Step::Background(BackgroundStep::CompareLogicalSlots {
@@ -187,6 +208,47 @@ fn compare(
         physical,
         logical,
     }))
+}
+
+/// Returns the local slots that PostgreSQL does not synchronize, and the leader's slots that are missing here and are not a member's.
+fn possible_failover_slots(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    existing: &[ReplicationSlot],
+) -> Vec<String> {
+    if s.wal().is_none_or(|wal| wal.server_version < 170_000) {
+        return Vec::new();
+    }
+    let missing = cluster.status.slots.keys().filter(|name| {
+        existing.iter().all(|slot| slot.name != **name)
+            && cluster
+                .members
+                .iter()
+                .all(|it| slot_name(&it.name) != **name)
+            && !cluster.status.retain_slots.contains(name)
+            && !s.local.tags.nofailover()
+    });
+    let local = logical_slots(existing).map(|slot| &slot.name);
+    local.chain(missing).cloned().collect()
+}
+
+/// Returns whether a slot of this standby keeps PostgreSQL from synchronizing the primary's slot of that name. A cascading standby cannot
+/// synchronize slots, so it needs its copy.
+pub(super) fn blocks_synchronization(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    slot: &ReplicationSlot,
+) -> bool {
+    let findings = &s.memory.slots.findings;
+    findings.synchronizes
+        && findings.failover.contains(&slot.name)
+        && slot.kind != SlotKind::Physical
+        && !slot.synced
+        // Of other programs' slots, only the original from this member's time as the primary is certainly replaced by the primary's.
+        && (slot.failover || !is_ignored(s, slot) && !foreign::is_foreign(s, &slot.name))
+        && others_lead(cluster, s.me())
+        && !s.global.pause
+        && path::slot_on_primary(cluster, s.me(), &s.local.tags) == Some(slot_name(s.me()))
 }
 
 /// Returns the logical slots, except those that PostgreSQL synchronizes itself.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use primacy_model::{Observation, Process};
 
-use super::state::SlotsProgress;
+use super::state::{SlotFindings, SlotsProgress};
 use crate::decision::{BackgroundStep, Job, LogLevel};
 use crate::machine::{Action, CallbackEvent, JobReport, Machine, PrimarySlots};
 use crate::slots as rules;
@@ -25,11 +25,13 @@ pub(crate) fn observe(slots: &mut SlotsProgress, observation: &Observation) {
         slots.unready.clear();
         slots.unready_in = None;
         slots.stuck.clear();
+        slots.findings = SlotFindings::default();
         return;
     }
     let present = |name: &String| existing.iter().any(|slot| slot.name == *name);
     slots.unready.retain(|name, _| present(name));
     slots.stuck.retain(present);
+    slots.findings.without_wal.retain(present);
     if slots.unready_in != Some(identity) {
         slots.unready_in = Some(identity);
         slots.unready = rules::logical_slots(existing)
@@ -64,6 +66,9 @@ impl Machine {
         let slots = &mut self.memory.slots;
         slots.working_in.remove(&database);
         slots.failed_in.remove(&database);
+        slots
+            .unready
+            .extend(stuck.iter().map(|name| (name.clone(), None)));
         slots.stuck.extend(stuck);
         if let Some(reason) = failed {
             let text = format!("logical slots of database {database}: {reason}");
@@ -84,18 +89,35 @@ impl Machine {
         slots.comparing = false;
         let primary = match result {
             Ok(primary) => primary,
+            // A search for failover slots must not fill the log of a cluster whose rewind user cannot connect.
+            Err(_) if slots.unready.is_empty() => return,
             Err(reason) => {
                 let text = format!("cannot ask the primary about logical slots: {reason}");
                 actions.push(Action::Log(LogLevel::Warning, text));
                 return;
             }
         };
+        for name in primary
+            .findings
+            .without_wal
+            .difference(&slots.findings.without_wal)
+        {
+            let text = format!(
+                "logical slot {name} cannot be used after a failover yet: its WAL was removed here, or is older than this standby"
+            );
+            actions.push(Action::Log(LogLevel::Warning, text));
+            slots.unready.entry(name.clone()).or_default();
+        }
+        slots.findings = primary.findings;
         let Some(physical) = primary.physical else {
             return;
         };
         let wal = self.server.wal.as_ref();
         let existing = wal.and_then(|wal| wal.slots.as_deref()).unwrap_or_default();
         slots.unready.retain(|name, logical| {
+            if slots.stuck.contains(name) || slots.findings.without_wal.contains(name) {
+                return true;
+            }
             *logical = logical.or_else(|| primary.logical.get(name).copied().flatten());
             let slot = existing.iter().find(|slot| slot.name == *name);
             let local = slot.and_then(|slot| slot.catalog_xmin);
@@ -130,6 +152,7 @@ impl Machine {
                 self.memory.role.for_callbacks(),
             ));
             self.memory.slots.stuck.clear();
+            self.memory.slots.findings.without_wal.clear();
             self.memory.pending_restart = None;
             self.started(job, report, now, actions);
         }

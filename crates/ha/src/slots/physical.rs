@@ -6,7 +6,7 @@ use primacy_config::GlobalConfig;
 use primacy_model::{Cluster, Lsn, ReplicationSlot, SlotKind};
 
 use super::wanted::{DesiredSlot, SlotConsumer};
-use super::{SlotChange, foreign, is_ignored, others_lead, unknown};
+use super::{SlotChange, foreign, is_ignored, logical, others_lead, unknown};
 use crate::situation::Situation;
 
 pub(super) fn plan(
@@ -19,8 +19,9 @@ pub(super) fn plan(
         .iter()
         .filter(|slot| {
             !slot.active
-                && !is_ignored(s, slot)
-                && should_drop(s, cluster, slot, wanted.get(&slot.name))
+                && (logical::blocks_synchronization(s, cluster, slot)
+                    || !is_ignored(s, slot)
+                        && should_drop(s, cluster, slot, wanted.get(&slot.name)))
         })
         .map(|slot| SlotChange::Drop {
             name: slot.name.clone(),

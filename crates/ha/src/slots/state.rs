@@ -30,10 +30,25 @@ pub struct SlotsProgress {
     pub unready_in: Option<PostmasterIdentity>,
     /// A comparison with the primary's slots is running.
     pub comparing: bool,
+    /// The result of the last comparison.
+    pub findings: SlotFindings,
     /// The time of the last comparison.
     pub compared_at: Option<Moment>,
     /// `hot_standby_feedback` must be on.
     pub hot_standby_feedback: bool,
+}
+
+/// How the logical slots of a standby relate to the primary's.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct SlotFindings {
+    /// Local slots that need WAL which is not here.
+    pub without_wal: BTreeSet<String>,
+    /// Those of them for which a new copy would have to download too much WAL.
+    pub far_behind: BTreeSet<String>,
+    /// The primary's failover slots, which the agent does not copy.
+    pub failover: BTreeSet<String>,
+    /// This standby has the settings with which PostgreSQL synchronizes failover slots.
+    pub synchronizes: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +63,11 @@ pub enum SlotUse {
 }
 
 impl SlotsProgress {
+    /// Returns whether a local slot is known to lack WAL.
+    pub(crate) fn lacks_wal(&self, name: &str) -> bool {
+        self.stuck.contains(name) || self.findings.without_wal.contains(name)
+    }
+
     /// Returns whether no change is running in the database and its retry delay has passed.
     pub(crate) fn may_work_in(&self, database: &str, now: Moment) -> bool {
         !self.working_in.contains(database)

@@ -113,6 +113,8 @@ kinds! {
         => "Start the consumer, drop the slot, or set `max_slot_wal_keep_size`.";
     SlotExpired "slot.expired" Warning: "A member was absent for `member_slots_ttl`, so its slot was dropped. It is reported for an hour."
         => "If the member returns and does not stream, run `primacy reinit` for it.";
+    SlotIncomplete "slot.incomplete" Warning: "A logical slot needs WAL that the member lacks, or a standby lacks a failover slot of the primary. The consumer cannot continue on this member."
+        => "Let the consumer catch up before a switchover. For failover slots, set `sync_replication_slots` and `hot_standby_feedback`.";
     SlotUnknown "slot.unknown" Warning: "A slot existed before the server joined the cluster. The agent keeps it, and a failover loses it."
         => "Add it to `slots` or `ignore_slots`, or drop it.";
 

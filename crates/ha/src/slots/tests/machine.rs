@@ -142,6 +142,7 @@ impl Driver {
         let primary = PrimarySlots {
             physical,
             logical: [("cdc".to_owned(), logical)].into(),
+            ..PrimarySlots::default()
         };
         self.step(Event::LogicalSlotsCompared(Ok(primary)));
     }
@@ -207,6 +208,20 @@ fn slots_compare_confirms_retained_catalog_rows() {
         }
         assert_eq!(!driver.unready(), ready, "{what}");
     }
+}
+
+#[test]
+fn slots_compare_requires_the_wal_of_a_copy() {
+    let mut driver = Driver::new();
+    driver.rest();
+    let mut primary = PrimarySlots {
+        physical: Some(720),
+        logical: [("cdc".to_owned(), Some(700))].into(),
+        ..PrimarySlots::default()
+    };
+    primary.findings.without_wal.insert("cdc".into());
+    driver.step(Event::LogicalSlotsCompared(Ok(primary)));
+    assert!(driver.unready());
 }
 
 #[test]

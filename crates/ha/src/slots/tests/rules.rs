@@ -775,8 +775,22 @@ fn slots_change_advances_logical_slots_of_replicas() {
 #[test]
 fn slots_copy_missing_logical_slots() {
     type Setup = fn(&mut World);
-    let rows: [(&str, Setup, bool); 10] = [
+    let rows: [(&str, Setup, bool); 12] = [
         ("missing", |_| {}, true),
+        (
+            "a failover slot",
+            |w| w.memory.slots.findings.failover = ["cdc".into()].into(),
+            false,
+        ),
+        (
+            "a new copy would need too much WAL",
+            |w| {
+                w.wal().slots.as_mut().unwrap().push(logical("cdc"));
+                w.memory.slots.findings.without_wal.insert("cdc".into());
+                w.memory.slots.findings.far_behind.insert("cdc".into());
+            },
+            false,
+        ),
         (
             "its WAL is gone",
             |w| {
@@ -861,6 +875,59 @@ fn slots_copy_missing_logical_slots() {
             Step::StartJob(Job::CopyLogicalSlots { slots, .. }) if slots[0].name == "cdc" && slots[0].stuck == stuck
         );
         assert_eq!(copies, copied, "{what}: {step:?}");
+    }
+}
+
+#[test]
+fn slots_change_drops_a_copy_that_blocks_synchronization() {
+    type Setup = fn(&mut World);
+    fn cdc(w: &mut World) -> &mut ReplicationSlot {
+        w.wal().slots.as_mut().unwrap().last_mut().unwrap()
+    }
+    fn ignore(w: &mut World) {
+        w.global.ignore_slots = vec![SlotMatcher {
+            name: Some("cdc".into()),
+            ..SlotMatcher::default()
+        }];
+    }
+    let rows: [(&str, Setup, bool); 8] = [
+        ("a copy of a failover slot", |_| {}, true),
+        (
+            "of another slot",
+            |w| w.memory.slots.findings.failover.clear(),
+            false,
+        ),
+        (
+            "synchronization is off",
+            |w| w.memory.slots.findings.synchronizes = false,
+            false,
+        ),
+        ("synchronized", |w| cdc(w).synced = true, false),
+        ("in pause", |w| w.global.pause = true, false),
+        (
+            "cascading",
+            |w| tag(w, "pg2", json!({"replicatefrom": "pg3"})),
+            false,
+        ),
+        ("ignored", ignore, false),
+        (
+            "ignored, and the former primary's original",
+            |w| {
+                ignore(w);
+                cdc(w).failover = true;
+            },
+            true,
+        ),
+    ];
+    for (what, setup, is_dropped) in rows {
+        let world = with_logical("pg2", &[logical("cdc")]).with(|w| {
+            w.memory.slots.findings.synchronizes = true;
+            w.memory.slots.findings.failover.insert("cdc".into());
+            setup(w);
+        });
+        let drop = SlotChange::Drop { name: "cdc".into() };
+        let drops = matches!(world.step(), Step::Local(LocalStep::ChangeSlots(changes)) if changes.contains(&drop));
+        assert_eq!(drops, is_dropped, "{what}");
     }
 }
 
