@@ -168,7 +168,11 @@ async fn change_slots(
             }
         };
         if let Err(error) = result {
-            failed.get_or_insert(format!("{change:?}: {}", chain(&error)));
+            let (SlotChange::CreatePhysical { name }
+            | SlotChange::Adopt { name }
+            | SlotChange::Drop { name }
+            | SlotChange::Advance { name, .. }) = &change;
+            failed.get_or_insert(format!("slot {name}: {}", chain(&error)));
         }
     }
     failed.map_or(StepOutcome::Done, StepOutcome::Failed)

@@ -22,6 +22,19 @@ pub(crate) fn is_backup(data_dir: &Path) -> bool {
     path.exists() && !(is_exclusive() && data_dir.join("postmaster.pid").exists())
 }
 
+/// Returns where the recovery of a base backup begins, from the line `START WAL LOCATION: 0/2000028 (file 000000010000000000000002)`.
+pub(crate) fn start_of_backup(data_dir: &Path) -> Option<LocalPosition> {
+    let label = read_lossy(data_dir.join("backup_label")).ok()?;
+    let (lsn, file) = label
+        .strip_prefix("START WAL LOCATION: ")?
+        .split_once(" (file ")?;
+    is_backup(data_dir).then_some(LocalPosition {
+        timeline: Timeline(u32::from_str_radix(file.get(..8)?, 16).ok()?),
+        lsn: lsn.parse().ok()?,
+        in_recovery: true,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     #[test]
@@ -49,17 +62,4 @@ mod tests {
             );
         }
     }
-}
-
-/// Returns where the recovery of a base backup begins, from the line `START WAL LOCATION: 0/2000028 (file 000000010000000000000002)`.
-pub(crate) fn start_of_backup(data_dir: &Path) -> Option<LocalPosition> {
-    let label = read_lossy(data_dir.join("backup_label")).ok()?;
-    let (lsn, file) = label
-        .strip_prefix("START WAL LOCATION: ")?
-        .split_once(" (file ")?;
-    is_backup(data_dir).then_some(LocalPosition {
-        timeline: Timeline(u32::from_str_radix(file.get(..8)?, 16).ok()?),
-        lsn: lsn.parse().ok()?,
-        in_recovery: true,
-    })
 }

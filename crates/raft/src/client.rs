@@ -280,7 +280,7 @@ impl Outside {
                 .peers
                 .ask(member, Lane::Calls, &Request::Probe, deadline);
             let standing = match timeout_at(deadline, asked).await {
-                Ok(Ok(Reply::Standing(standing))) => Some(standing),
+                Ok(Ok(Reply::Standing(standing))) => Some(*standing),
                 _ => None,
             };
             (member.clone(), standing)

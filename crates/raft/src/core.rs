@@ -110,7 +110,7 @@ impl Core {
                 unavailable(format!("{} is not a member of the store", self.addr))
             }
             Request::Probe => match self.standing() {
-                Ok(standing) => Reply::Standing(standing),
+                Ok(standing) => Reply::Standing(Box::new(standing)),
                 Err(error) => unavailable(error),
             },
             Request::Call(call) => self.call(call, deadline).await,

@@ -154,6 +154,10 @@ impl Identity {
 
     /// Opens a connection, without the handshake.
     async fn open(&self, addr: &str) -> Result<(Receiver, Sender), HandshakeError> {
+        let connect = async |addr: &str| {
+            let connected = primacy_net::connect_to(addr, self.timeout).await;
+            connected.map_err(|error| HandshakeError::Lost(error.to_string()))
+        };
         let stream = connect(addr).await?;
         let Some(tls) = &self.tls else {
             return Ok(halves(stream));
@@ -344,13 +348,6 @@ impl From<FrameError> for HandshakeError {
             error => HandshakeError::Refused(error.to_string()),
         }
     }
-}
-
-async fn connect(addr: &str) -> Result<TcpStream, HandshakeError> {
-    let lost = |error: std::io::Error| HandshakeError::Lost(error.to_string());
-    let stream = TcpStream::connect(addr).await.map_err(lost)?;
-    stream.set_nodelay(true).map_err(lost)?;
-    Ok(stream)
 }
 
 /// Distinguishes a TLS rejection from a broken connection, which says nothing about the certificates.

@@ -410,7 +410,7 @@ pub(crate) async fn ask(
             .ask(&member, Lane::Calls, &Request::Probe, deadline)
             .await;
         let standing = match answer {
-            Ok(Reply::Standing(standing)) => Some(standing),
+            Ok(Reply::Standing(standing)) => Some(*standing),
             _ => None,
         };
         (member, standing)

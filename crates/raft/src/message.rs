@@ -83,7 +83,7 @@ pub(crate) enum Reply {
     Appended(AppendResponse),
     Voted(VoteResponse),
     Installed(SnapshotResponse),
-    Standing(PersistentState),
+    Standing(Box<PersistentState>),
     /// The result of a read.
     Items(Vec<(String, Item)>),
     Answer(Answer),

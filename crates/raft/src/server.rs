@@ -38,7 +38,7 @@ const MAX_BUDGET: Duration = Duration::from_secs(300);
 
 /// Serves until the member stops.
 pub(crate) async fn serve(core: Arc<Core>, identity: Arc<Identity>, listener: TcpListener) {
-    let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let mut places = primacy_net::Places::new("the embedded store", MAX_CONNECTIONS);
     let problems = Arc::new(ProblemLog::default());
     loop {
         let accepted = tokio::select! {
@@ -57,19 +57,18 @@ pub(crate) async fn serve(core: Arc<Core>, identity: Arc<Identity>, listener: Tc
                 continue;
             }
         };
-        let Ok(place) = places.clone().try_acquire_owned() else {
-            problems.report(
-                "accept",
-                format!("raft: more than {MAX_CONNECTIONS} connections"),
-            );
-            continue;
+        let Some(place) = core.stop.run_until_cancelled(places.admit(peer)).await else {
+            return;
         };
         let (core, identity, problems) = (core.clone(), identity.clone(), problems.clone());
         core.tasks.clone().spawn(async move {
-            let _place = place;
             let stop = core.stop.clone();
             stop.run_until_cancelled(async {
-                match meet(&identity, stream).await {
+                let Some(met) = place.hold(meet(&identity, stream)).await else {
+                    return;
+                };
+                place.set_busy();
+                match met {
                     Ok(link) => {
                         problems.resolve(&peer.ip().to_string(), || {
                             format!("raft: accepted a connection from {peer}")

@@ -108,10 +108,10 @@ pub(super) async fn lookup(host: &str) -> Result<Vec<IpAddr>, String> {
     if let Some(address) = literal(host) {
         return Ok(vec![address]);
     }
-    match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host.trim(), 0))).await {
-        Ok(Ok(found)) => Ok(found.map(|address| address.ip()).collect()),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no answer within {} s", RESOLVE_TIMEOUT.as_secs())),
+    let deadline = tokio::time::Instant::now() + RESOLVE_TIMEOUT;
+    match primacy_net::resolve(host.trim(), 0, deadline).await {
+        Ok(found) => Ok(found.iter().map(std::net::SocketAddr::ip).collect()),
+        Err(error) => Err(error.to_string()),
     }
 }
 

@@ -118,7 +118,7 @@ async fn read(remote: &Remote, target: &Target) -> Result<Cluster, Failure> {
 }
 
 fn read_haproxy(path: &str) -> Result<haproxy::Configuration, Failure> {
-    let bytes = std::fs::read(path)
+    let bytes = crate::console::read_file(path)
         .map_err(|error| Failure::refused(format!("cannot read {path}: {error}")))?;
     Ok(haproxy::Configuration::parse(&String::from_utf8_lossy(
         &bytes,

@@ -1,4 +1,4 @@
-use std::fs::{self, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -83,9 +83,9 @@ async fn backup(context: &mut Context, path: &Path) -> Result<(), Failure> {
 
 async fn restore(context: &mut Context, path: &Path) -> Result<(), Failure> {
     let client = embedded(context)?;
-    let text = fs::read_to_string(path)
+    let bytes = crate::console::read_file(path)
         .map_err(|error| Failure::refused(format!("cannot read {}: {error}", path.display())))?;
-    let backup = Backup::parse(&text)
+    let backup = Backup::parse(&String::from_utf8_lossy(&bytes))
         .map_err(|reason| Failure::refused(format!("{}: {reason}", path.display())))?;
     for key in backup.keys.keys() {
         context.print(key)?;

@@ -107,7 +107,7 @@ async fn of(
 }
 
 fn read(path: &str) -> Result<Vec<JournalRecord>, Failure> {
-    let bytes = std::fs::read(path)
+    let bytes = crate::console::read_file(path)
         .map_err(|error| Failure::refused(format!("the journal {path} cannot be read: {error}")))?;
     let text = String::from_utf8_lossy(&bytes);
     Ok(text.lines().filter_map(JournalRecord::from_line).collect())

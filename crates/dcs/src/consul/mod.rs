@@ -242,8 +242,16 @@ impl Store for Consul {
         self.renewals.granting(ttl);
         match self.create_session(ttl / 2, deadline).await? {
             Ok(session) => Ok(session),
+            // The same error names the minimum if the request exceeds the maximum. So short a session would end before the lease.
+            Err(minimum) if minimum <= ttl / 2 => Err(StoreError::refused(
+                KIND,
+                format!(
+                    "no session can last for ttl ({} s): lower ttl to two days or less",
+                    ttl.as_secs()
+                ),
+            )),
             Err(minimum) => {
-                if minimum > ttl / 2 && !self.warned_of_ttl.swap(true, Ordering::Relaxed) {
+                if !self.warned_of_ttl.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
                         "Consul ends sessions after {} s at the earliest, not after {} s as requested, so a failover takes \
                          longer than ttl. Raise ttl, or lower Consul's session_ttl_min",
@@ -255,7 +263,10 @@ impl Store for Consul {
                 created.map_err(|minimum| {
                     StoreError::refused(
                         KIND,
-                        format!("no session can have a time to live of {minimum:?}"),
+                        format!(
+                            "no session can have a time to live of {} s",
+                            minimum.as_secs_f64()
+                        ),
                     )
                 })
             }

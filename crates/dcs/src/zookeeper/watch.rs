@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::client::{Client, Failure};
 use super::connection::Limit;
 use super::tree;
-use crate::watch::{Events, LastRead, RETRY_DELAY};
+use crate::watch::{Events, LastRead, Retries};
 
 /// Maximum time to connect, and to read the nodes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -17,23 +17,17 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time to wait for one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum delay after a failure. Meanwhile, members notice changes only in their regular passes.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
-
 pub(super) async fn run(client: Arc<Client>, prefix: String, events: Events) {
     let mut last = LastRead::default();
-    let mut delay = RETRY_DELAY;
+    let mut retries = Retries::new("ZooKeeper");
     loop {
-        let began = Instant::now();
-        if let Err(failure) = follow(&client, &prefix, &mut last, &events).await {
-            tracing::debug!(?failure, "the watch of ZooKeeper was interrupted");
-        }
-        // A failure that took this long adds no load, and usually ends a watch that has worked.
-        if began.elapsed() >= RESPONSE_TIMEOUT {
-            delay = RETRY_DELAY;
-        }
-        sleep(delay).await;
-        delay = MAX_RETRY_DELAY.min(delay * 2);
+        let reason = match follow(&client, &prefix, &mut last, &events).await {
+            Ok(()) | Err(Failure::Expired) => "the connection was closed".to_owned(),
+            Err(
+                Failure::NotDone(reason) | Failure::MaybeDone(reason) | Failure::Refused(reason),
+            ) => reason,
+        };
+        retries.wait(&reason).await;
     }
 }
 

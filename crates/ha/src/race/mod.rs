@@ -154,9 +154,9 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
         return no(
             Rule::RacePrePromoteFailed,
             format!(
-                "pre_promote failed here {:?} ago, less than ttl {:?}",
-                s.now.since(at),
-                s.global.ttl
+                "pre_promote failed here {:.0} s ago, less than ttl {} s",
+                s.now.since(at).as_secs_f64(),
+                s.global.ttl.as_secs()
             ),
         );
     }

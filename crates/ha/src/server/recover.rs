@@ -104,7 +104,7 @@ fn crash_recovery(
     }
     why.record(
         Rule::StartCrashRecovery,
-        format!("the control file says {state:?}: recovering before anything else"),
+        "the control file shows a primary without a clean shutdown: recovering before anything else",
     );
     why.summary("doing crash recovery in a single user mode");
     Some(Step::StartJob(Job::CrashRecovery))

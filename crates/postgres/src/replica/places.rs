@@ -89,7 +89,8 @@ impl Server {
         };
         let (places, recorded) = self.disk("recording directories", deadline, record).await?;
         if let Err(error) = recorded {
-            tracing::warn!("if the agent ends during this copy, empty {places:?} by hand: {error}");
+            let places = itertools::join(places.iter().map(|place| place.display()), ", ");
+            tracing::warn!("if the agent ends during this copy, empty {places} by hand: {error}");
         }
         self.memory(|memory| memory.places = places);
         Ok(())

@@ -191,7 +191,7 @@ server_test!(
         new.until_primary().await;
         assert_eq!(
             old.server.check_divergence(&new.conninfo(), soon()).await,
-            Divergence::Same
+            Divergence::SameToEnd
         );
         old.start(Some(&new)).await;
         old.until("streaming", |seen| {
@@ -300,7 +300,7 @@ server_test!(
         std::fs::write(&segment, wal).unwrap();
         assert_eq!(
             old.server.check_divergence(&new.conninfo(), soon()).await,
-            Divergence::Same
+            Divergence::SameToEnd
         );
         new.server.checkpoint(soon()).await.unwrap();
         old.start(Some(&new)).await;

@@ -156,7 +156,7 @@ impl Servers {
                 let server = &self.nodes[server].server;
                 let text = match server.check_divergence(&primary, soon()).await {
                     Divergence::Diverged => "diverged",
-                    Divergence::Same => "same",
+                    Divergence::Same | Divergence::SameToEnd => "same",
                     Divergence::Undecided => "undecided",
                 };
                 return Some(text.into());
