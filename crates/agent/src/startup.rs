@@ -146,10 +146,10 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
             within(effective.global.retry_timeout),
         )
         .await;
-    if cluster.initialize == Initialize::Absent
-        && let Some(last) = server.last_scope(within(CHECK_TIMEOUT)).await
-        && last != config.scope
-    {
+    let last_scope = server.last_scope(within(CHECK_TIMEOUT)).await;
+    let other_scope =
+        last_scope.filter(|last| *last != config.scope && cluster.initialize == Initialize::Absent);
+    if let Some(last) = &other_scope {
         let stored = cluster.config.as_ref();
         let stored = stored.map(|it| {
             effective
@@ -159,7 +159,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         });
         let global = stored.as_ref().unwrap_or(&effective.global);
         let previous = if becomes_primary(&look, global) {
-            let other = ClusterStore::new(store.store().clone(), &config.namespace, &last);
+            let other = ClusterStore::new(store.store().clone(), &config.namespace, last);
             let other = group.map_or_else(|| other.clone(), |group| other.in_group(group));
             let Some(previous) = read(&other, true).await else {
                 return Ok(0);
@@ -169,7 +169,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
             Cluster::default()
         };
         let uses_cache = stored.is_none() && global.standby_cluster.is_none();
-        check_other_scope(&config, &last, &previous, &look, uses_cache)?;
+        check_other_scope(&config, last, &previous, &look, uses_cache)?;
     }
     if let Some(stored) = &cluster.config {
         configuration.warn_of_bootstrap_values(&stored.value);
@@ -228,7 +228,8 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         configuration.limits(),
         clock::now(),
     )
-    .with_first_leader(cluster.leader_name().cloned());
+    .with_first_leader(cluster.leader_name().cloned())
+    .with_new_scope(other_scope.is_some());
     tracing::info!(
         "primacy {} manages {} as {}",
         env!("CARGO_PKG_VERSION"),

@@ -5,18 +5,28 @@
 //!
 //! - A running primary takes the leader lock at once.
 //! - A stopped primary waits for `ttl`, so that the agent of a running primary can take the lock first. So do a point-in-time restore,
-//!   and every member of a standby cluster.
+//!   and every member of a standby cluster, whose settings may be from before a promotion. A member that begins a new standby cluster with
+//!   the data of another cluster does not wait.
 //! - Data that a standby used last never leads by itself. An operator can choose that member with `failover --candidate`.
 
 use primacy_model::{Cluster, Lsn, MemberName, Role};
 
 use super::state::RACE_INTERVAL;
 use crate::decision::{LogLevel, Step, StoreStep};
+use crate::machine::Machine;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::server::restore;
 use crate::situation::Situation;
 use crate::time::Moment;
+
+impl Machine {
+    /// Records whether the data last ran under another `scope`, and the store has no cluster of the present one.
+    pub fn with_new_scope(mut self, has_new_scope: bool) -> Self {
+        self.memory.race.has_new_scope = has_new_scope;
+        self
+    }
+}
 
 /// Returns whether this member's data is a standby's that may not lead by itself.
 pub(crate) fn needs_operator(s: &Situation<'_>) -> bool {
@@ -28,6 +38,9 @@ pub(crate) fn needs_operator(s: &Situation<'_>) -> bool {
 /// Returns what this member does instead of racing for the lock, or `None` if it may race.
 pub(crate) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     if s.is_primary() || s.memory.race.is_operator_candidate || has_been_led(cluster) {
+        return None;
+    }
+    if s.memory.race.has_new_scope && s.global.standby_cluster.is_some() {
         return None;
     }
     if needs_operator(s) {

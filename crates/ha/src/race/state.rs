@@ -62,6 +62,8 @@ impl PeerReport {
 /// What a member remembers for the leader race.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RaceProgress {
+    /// The data last ran under another `scope`, and the store has no cluster of the present one.
+    pub has_new_scope: bool,
     /// No member leads, and an operator has chosen this one.
     pub is_operator_candidate: bool,
     /// The last lock request had no response. It may still apply, after other members have led.

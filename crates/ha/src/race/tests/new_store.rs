@@ -113,6 +113,9 @@ fn new_store_wait_of_a_stopped_primary() {
     };
     assert!(!acquires(&standby_cluster(early)));
     assert!(acquires(&standby_cluster(TTL)));
+    let renamed = |world: World| world.with(|w| w.memory.race.has_new_scope = true);
+    assert!(acquires(&renamed(standby_cluster(early))));
+    assert!(!acquires(&renamed(configured(initialized(former(early))))));
 }
 
 /// With what a leader leaves in the store, the rules of the leader race decide.
