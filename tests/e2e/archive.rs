@@ -56,6 +56,9 @@ async fn a_foreign_timeline_is_avoided() -> Result<()> {
     let history =
         r"printf '1\t0/1800000\tno recovery target specified\n' > ../archive/00000002.history";
     shell(&cluster, standby, history)?;
+    let report = cluster.control(&["check"]).await?.stdout;
+    let report = String::from_utf8_lossy(&report);
+    ensure!(report.contains("[archive.foreign-timeline]"), "{report}");
 
     let name = &cluster.agents[standby].name;
     let restarted = cluster

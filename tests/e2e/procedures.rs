@@ -61,7 +61,9 @@ async fn a_major_upgrade_follows_patronis_manual() -> Result<()> {
     switch_over(&cluster).await?;
     let leader = switch_over(&cluster).await?;
     let (standby, port) = (1 - leader, cluster.agents[leader].postgres_port);
-    sql::execute(port, "CREATE UNLOGGED TABLE kept AS SELECT 'row' AS value").await?;
+    let tables =
+        "CREATE TABLE kept AS SELECT 'row' AS value; CREATE UNLOGGED TABLE cache (i serial)";
+    sql::execute(port, tables).await?;
     for member in [standby, leader] {
         cluster.agents[member].sigterm(STOP_TIMEOUT).await?;
     }

@@ -238,6 +238,15 @@ impl Monitor {
                 .unwrap_or_default();
             findings.extend(obstacles.iter().map(|it| no_rewind(name, it)));
         }
+        // Only on request, because restore_command usually logs an error for a missing file.
+        if let Some(timeline) = wal.timeline.filter(|_| is_check)
+            && let Some(file) = self.server.later_history_file(timeline).await
+        {
+            let text = format!(
+                "the archive has {file}, but {name} leads on timeline {timeline}. Move the files of later timelines away"
+            );
+            findings.push(Problem::new(ProblemKind::ForeignTimeline, name, text));
+        }
         // A trial allocates shared memory, so it runs only on request, or to see whether known bad settings were corrected.
         let was_refused = primacy_postgres::start_error().is_some()
             || memory.list.found_at(ProblemKind::SettingsRefused).is_some();

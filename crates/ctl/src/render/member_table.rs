@@ -115,14 +115,18 @@ fn footer(document: &Map<String, Value>) -> String {
             .any(|it| it.is(ProblemKind::Diverged) && it.member == name)
     };
     let members = document.get("members").and_then(Value::as_array);
+    let leads =
+        |member: &Value| matches!(member["role"].as_str(), Some("leader" | "standby_leader"));
+    let advice = match members.into_iter().flatten().any(leads) {
+        true => "If its WAL has diverged and this persists, run `reinit` for it",
+        false => "No member leads, so keep its data: it may be the only copy",
+    };
     for member in members.into_iter().flatten() {
         let value = |key| member.get(key).and_then(Value::as_str);
         if let (Some(name), Some(reason)) = (value("name"), value("withdrawn"))
             && !is_listed(name)
         {
-            text.push_str(&format!(
-                " {name} cannot take over: {reason}. If its WAL has diverged and this persists, run `reinit` for it\n"
-            ));
+            text.push_str(&format!(" {name} cannot take over: {reason}. {advice}\n"));
         }
     }
     if let Some(switchover) = document.get("scheduled_switchover") {
@@ -408,13 +412,15 @@ mod tests {
 
     #[test]
     fn a_withdrawn_member_may_need_a_new_copy() {
-        let members = json!({"members": [
-            {"name": "pg1"},
+        let mut members = json!({"members": [
+            {"name": "pg1", "role": "leader"},
             {"name": "pg2", "withdrawn": "the local WAL has diverged"},
         ]});
         let note = footer(members.as_object().unwrap());
         let expected = " pg2 cannot take over: the local WAL has diverged.";
         assert!(note.starts_with(expected), "{note}");
         assert!(note.contains("run `reinit`") && note.lines().count() == 1);
+        members["members"][0]["role"] = json!("replica");
+        assert!(!footer(members.as_object().unwrap()).contains("reinit"));
     }
 }
