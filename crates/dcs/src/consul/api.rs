@@ -106,7 +106,7 @@ impl Api {
     ) -> Result<HttpAnswer, StoreError> {
         let mut backoff = Backoff::new();
         let mut attempts = Attempts::new();
-        let mut last = String::from("the deadline has passed");
+        let mut last = None;
         loop {
             let now = Instant::now();
             let left = deadline.saturating_duration_since(now);
@@ -132,12 +132,16 @@ impl Api {
                     Err(failure) => failure.reason(),
                 };
                 tracing::debug!(path, %reason, "Consul did not answer");
-                last = reason;
+                // An attempt that the deadline has cut short says less than an earlier one.
+                if last.is_none() || Instant::now() < deadline {
+                    last = Some(reason);
+                }
                 next_round = backoff.next_round(deadline);
                 wait_until = next_round.unwrap_or(deadline + LAST_RESULTS_TIMEOUT);
             }
             let Some(next_round) = next_round else {
-                return Err(StoreError::unavailable(KIND, last));
+                let reason = last.unwrap_or_else(|| "the deadline has passed".into());
+                return Err(StoreError::unavailable(KIND, reason));
             };
             sleep_until(next_round).await;
         }
