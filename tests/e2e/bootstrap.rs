@@ -132,8 +132,6 @@ async fn data_of_a_standby_does_not_depose_a_running_primary() -> Result<()> {
     cluster.agents[primary].sigterm(stop_within).await?;
     empty_store(&cluster).await?;
 
-    // With this file, which the agent left, the server would be read-only.
-    std::fs::remove_file(cluster.agents[primary].data_dir().join("standby.signal"))?;
     by_hand(&cluster, primary, &["start", "-l", "by-hand.log"])?;
     let port = cluster.agents[primary].postgres_port;
     sql::execute(port, "create table only_here (id int)").await?;

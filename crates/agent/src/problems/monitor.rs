@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use primacy_config::problems::{self as configured, no_rewind};
 use primacy_config::{Effective, GucMap};
 use primacy_dcs::Store;
-use primacy_model::{Member, PostmasterIdentity, Problem, ProblemKind, Severity, State};
+use primacy_model::{Member, PostmasterIdentity, Problem, ProblemKind, Readiness, Severity, State};
 use primacy_postgres::{LoginRole, Server, Survey};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
@@ -389,6 +389,7 @@ fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
         status.may_have_diverged,
         status.watchdog_failed,
         server.probes.is_answered(),
+        server.readiness == Readiness::Rejecting,
         cluster::commits_wait(status),
         cluster::lacks_wal(status),
         promise_end(status).is_some(),

@@ -42,7 +42,7 @@ fn every_refusal_in_a_race_states_its_values() {
                 w.memory.promotion.pre_promote_failed_at = Some(NOW - Duration::from_secs(9))
             }),
             Rule::RacePrePromoteFailed,
-            "pre_promote failed here 9s ago, less than ttl 30s",
+            "pre_promote failed here 9 s ago, less than ttl 30 s",
         ),
         (
             as_primary(World::unlocked("pg2")).with(|w| {
