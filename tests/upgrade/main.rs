@@ -33,6 +33,11 @@ const WITHOUT_STORE_FEATURES: &str = "7f16206";
 
 /// Answers of a release that were wrong: its commit, and the beginning of the answer.
 const CORRECTED: &[(&str, &str)] = &[
+    // Kubernetes takes precedence over the embedded store, and was not supported.
+    (
+        "7f16206",
+        "--validate-config with kubernetes: exit status: 1",
+    ),
     // The route and the metric describe `failsafe_mode: true` only.
     ("9160533d", "GET /failsafe "),
     ("9160533d", "metric patroni_failsafe_member{name,scope} = 1"),
