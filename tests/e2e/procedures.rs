@@ -69,7 +69,7 @@ async fn a_major_upgrade_follows_patronis_manual() -> Result<()> {
     }
 
     let upgrade = format!(
-        r#"pg_upgrade -N -p {port} -P {port} -b "${{PATH%%:*}}" -B "${{PATH%%:*}}" -d data -D new"#
+        r#"pg_upgrade -p {port} -P {port} -b "${{PATH%%:*}}" -B "${{PATH%%:*}}" -d data -D new"#
     );
     let script = format!(
         "initdb -N -U {SUPERUSER} -E UTF8 --locale C.UTF-8 new
