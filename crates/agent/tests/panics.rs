@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-/// The environment variable that tells the second process where to panic.
+/// The environment variable that selects where the second process panics.
 const PLACE: &str = "PRIMACY_TEST_PANIC_IN";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
