@@ -132,3 +132,36 @@ async fn the_store_restarts_while_the_resolver_hangs() -> Result<()> {
     cluster.pass();
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "half a minute, `make test-all` runs it"]
+async fn a_resolver_that_hangs_deposes_no_idle_leader() -> Result<()> {
+    if !is_isolated("dns::a_resolver_that_hangs_deposes_no_idle_leader")? {
+        return Ok(());
+    }
+    set_hosts("127.0.0.1 db")?;
+    let mut cluster = crate::cluster(StoreKind::Embedded)
+        .members(2)
+        .witness()
+        .prepare()
+        .await?;
+    for agent in &cluster.agents {
+        let text = std::fs::read_to_string(&agent.config)?
+            .replace("connect_address: 127.0.0.1", "connect_address: db");
+        cluster.scratch().account().write(&agent.config, &text)?;
+    }
+    cluster.start_all()?;
+    let leader = cluster.wait_healthy().await?;
+    tokio::time::sleep(cluster.timing.ttl + cluster.timing.loop_wait).await;
+
+    let _silent = UdpSocket::bind("127.0.0.1:53")?;
+    set_hosts("")?;
+    // Only the leader's PostgreSQL responds, and only on a new connection.
+    cluster.agents[leader].sigstop()?;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    cluster.agents[leader].sigcont()?;
+    let log = cluster.agents[1 - leader].log();
+    ensure!(!log.contains("refusing WAL"), "{log}");
+    cluster.pass();
+    Ok(())
+}

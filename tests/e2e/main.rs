@@ -36,6 +36,7 @@ mod control;
 mod dns;
 mod drill;
 mod failsafe;
+mod false_alarms;
 mod fence;
 mod former_primary;
 mod freeze_agent;

@@ -12,15 +12,15 @@ use serde_json::json;
 use crate::partition::on_network;
 
 /// A cluster with clients, whose leader may be replaced.
-struct Scenario {
-    cluster: TestCluster,
-    old: usize,
+pub(crate) struct Scenario {
+    pub(crate) cluster: TestCluster,
+    pub(crate) old: usize,
     /// The first one follows the primary.
-    writers: Vec<Writer>,
+    pub(crate) writers: Vec<Writer>,
 }
 
 impl Scenario {
-    async fn start(builder: ClusterBuilder) -> Result<Self> {
+    pub(crate) async fn start(builder: ClusterBuilder) -> Result<Self> {
         let cluster = builder.start().await?;
         // The standbys replace a leader only after it has led for `ttl`.
         tokio::time::sleep(cluster.timing.ttl + cluster.timing.loop_wait).await;
@@ -34,7 +34,7 @@ impl Scenario {
         })
     }
 
-    async fn journal(&self, member: usize) -> Result<String> {
+    pub(crate) async fn journal(&self, member: usize) -> Result<String> {
         Ok(self.cluster.agents[member]
             .get("/journal")
             .await?
@@ -42,7 +42,7 @@ impl Scenario {
     }
 
     /// Stops all processes of the old leader, until the returned function is called.
-    fn freeze(&self) -> impl FnOnce() + use<> {
+    pub(crate) fn freeze(&self) -> impl FnOnce() + use<> {
         let node = self.cluster.agents[self.old].node();
         let send = move |signal| {
             for pid in node.server.iter().chain(&node.agent) {
@@ -54,7 +54,7 @@ impl Scenario {
     }
 
     /// Waits until another member acknowledges commits, and returns it. It must not have waited for the lease.
-    async fn wait_takeover(&self) -> Result<usize> {
+    pub(crate) async fn wait_takeover(&self) -> Result<usize> {
         let new = self.cluster.wait_new_leader(self.old).await?;
         let journal = self.journal(new).await?;
         ensure!(journal.contains("seal.takeover"), "{journal}");
@@ -64,7 +64,7 @@ impl Scenario {
         Ok(new)
     }
 
-    async fn finish(self, leader: usize) -> Result<()> {
+    pub(crate) async fn finish(self, leader: usize) -> Result<()> {
         ensure!(
             self.cluster.wait_healthy().await? == leader,
             "the leader has changed"
@@ -324,5 +324,25 @@ async fn a_second_candidate_continues_if_the_first_is_lost_after_its_seal() -> R
     ensure!(new != first);
     scenario.cluster.network()?.end_delays()?;
     scenario.cluster.start_all()?;
+    scenario.finish(new).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
+async fn a_standby_whose_agent_has_just_restarted_takes_over() -> Result<()> {
+    let mut scenario = Scenario::start(crate::cluster(StoreKind::Etcd3)).await?;
+    let cluster = &mut scenario.cluster;
+    let candidate = cluster.synchronous_standby().await?;
+    cluster.agents[candidate].sigkill().await?;
+    cluster.start_agent(candidate)?;
+    wait_until("its first pulse", cluster.timing.failover(), async || {
+        let pulse = cluster.agents[candidate].get("/pulse").await?;
+        ensure!(pulse["leader"].is_string());
+        Ok(())
+    })
+    .await?;
+    cluster.agents[scenario.old].kill_node().await?;
+    let new = scenario.wait_takeover().await?;
+    scenario.cluster.start_agent(scenario.old)?;
     scenario.finish(new).await
 }

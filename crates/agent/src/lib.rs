@@ -23,6 +23,7 @@ mod published;
 mod pulse;
 mod reconfigure;
 pub mod request;
+mod seal_requests;
 mod settings;
 mod shell;
 mod silent_standbys;

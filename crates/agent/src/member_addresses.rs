@@ -21,7 +21,11 @@ pub(crate) async fn keep_resolved(mut snapshots: watch::Receiver<Arc<StatusSnaps
         };
         let members = cluster.members.iter();
         let current: Vec<_> = members
-            .filter_map(|member| Some((member.data.api_url.clone()?, member.session.clone())))
+            .flat_map(|member| {
+                let urls = [&member.data.api_url, &member.data.conn_url];
+                let urls = urls.into_iter().flatten();
+                urls.map(|url| (url.clone(), member.session.clone()))
+            })
             .collect();
         if current != resolved || due <= Instant::now() {
             for (url, _) in &current {

@@ -13,6 +13,9 @@ use crate::slots;
 use crate::upstream::{RecoveryContext, recovery_target};
 use crate::watchdog::WatchdogThread;
 
+/// Maximum time to copy WAL before a takeover. Commits wait meanwhile, and a WAL file takes a tenth of it.
+const COPY_TIMEOUT: Duration = Duration::from_secs(1);
+
 #[derive(Clone)]
 pub(crate) struct StepContext {
     pub(crate) store: ClusterStore,
@@ -37,9 +40,19 @@ pub(crate) async fn perform(
         LocalStep::WriteHistory(timeline) => write_history(context, timeline, deadline).await,
         LocalStep::ChangeSlots(changes) => change_slots(context, changes, deadline).await,
         LocalStep::Follow(upstream) => follow(context, &upstream, deadline).await,
-        LocalStep::Seal(_) => {
-            let target = recovery_target(&Upstream::Nobody, &context.recovery);
-            from_server(context.server.refuse_wal(&target, deadline).await)
+        LocalStep::Seal(_) => refuse_wal(context, deadline).await,
+        LocalStep::CopyWal { source, end } => {
+            let mut target = recovery_target(&source, &context.recovery);
+            // A member that may not lead has no slots for the others.
+            target.slot = None;
+            let limit = Instant::now() + COPY_TIMEOUT;
+            if let Err(error) = context.server.stream_until(&target, end, limit).await {
+                tracing::warn!(
+                    "cannot copy the last WAL from {source}, which will need a rewind: {}",
+                    chain(&error)
+                );
+            }
+            refuse_wal(context, deadline).await
         }
         LocalStep::ForgetBootstrap => {
             from_server(context.server.mark_bootstrap_finished(deadline).await)
@@ -61,6 +74,11 @@ pub(crate) async fn perform(
                 .await
         }
     }
+}
+
+async fn refuse_wal(context: &StepContext, deadline: Instant) -> StepOutcome {
+    let target = recovery_target(&Upstream::Nobody, &context.recovery);
+    from_server(context.server.refuse_wal(&target, deadline).await)
 }
 
 /// Stops the server of a failed bootstrap, and moves its data aside so that it is never taken for a cluster.

@@ -41,6 +41,8 @@ pub struct GlobalConfig {
     pub standby_silence_timeout: Duration,
     /// Maximum silence of the primary's host before synchronous standbys replace it. Zero: they wait for its lease.
     pub primary_silence_timeout: Duration,
+    /// The operator has chosen `primary_silence_timeout`.
+    pub has_primary_silence_timeout: bool,
     /// Time by which the leader race is delayed while WAL still arrives. Zero disables the delay.
     pub primary_race_backoff: Duration,
     /// Off in a standby cluster, whatever is configured.
@@ -209,6 +211,9 @@ impl GlobalConfig {
                 Duration::ZERO => Duration::ZERO,
                 timeout => timeout.max(PRIMARY_SILENCE_TIMEOUT_MIN),
             },
+            has_primary_silence_timeout: dynamic
+                .get("primary_silence_timeout")
+                .is_some_and(|it| !it.is_null()),
             primary_race_backoff: read.whole_seconds("primary_race_backoff", None),
             synchronous_mode: match read.synchronous_mode() {
                 _ if standby_cluster.is_some() => SynchronousMode::Off,

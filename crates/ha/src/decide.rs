@@ -87,7 +87,7 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
     if !owner && let Some(step) = promotion_without_lock(s, cluster, why) {
         return Ok(step);
     }
-    if !owner && let Some(step) = seal::end(s, cluster, why) {
+    if !owner && let Some(step) = seal::release(s, cluster, why) {
         return Ok(step);
     }
     if let Process::Dying(_) = s.server.process {

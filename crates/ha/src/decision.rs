@@ -99,6 +99,8 @@ pub enum StoreStep {
 pub enum LocalStep {
     /// Receive no WAL from any server before `/sync` has a later version than this.
     Seal(Version),
+    /// On a sealed member: stream from another sealed member up to this position, and refuse WAL again.
+    CopyWal { source: Upstream, end: Lsn },
     /// Stop the server of a previous agent's unfinished bootstrap, and move its data directory aside.
     AbandonBootstrap,
     /// The bootstrap is over: remove its marker.

@@ -12,6 +12,9 @@ impl fmt::Display for Step {
             Step::AskPeers(_) => f.write_str("ask the members"),
             Step::AskPulses(_) => f.write_str("ask the members about the leader"),
             Step::AskSeals { .. } => f.write_str("ask the synchronous standbys to refuse WAL"),
+            Step::Local(LocalStep::CopyWal { source, end }) => {
+                write!(f, "copy WAL up to {end} from {source}")
+            }
             Step::Local(LocalStep::Seal(_)) => f.write_str("refuse WAL until /sync changes"),
             Step::Store(StoreStep::TouchSync(_)) => f.write_str("write /sync again"),
             Step::Store(StoreStep::TakeOver(takeover)) => {

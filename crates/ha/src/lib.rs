@@ -63,7 +63,7 @@ pub use rewind::state::{Divergence, RewindState};
 pub use rules::Rule;
 pub use seal::{
     Contact, FollowedLeader, Pulse, Seal, SealAnswers, SealCounts, SealProgress, SealReport,
-    SealRequest, Silence, SilentStandby, StandbyWatch, TakeOver,
+    SealRequest, Silence, SilenceTimeout, SilentStandby, StandbyWatch, TakeOver,
 };
 pub use server::state::{JobInFlight, StartOptions, StartProgress};
 pub use situation::{Local, Memory, Situation, StoreView};

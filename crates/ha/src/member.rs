@@ -1,6 +1,6 @@
 //! Builds this member's key.
 
-use primacy_config::GlobalConfig;
+use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_model::{
     MemberData, Observation, PATRONI_VERSION, Role, State, Tags, TakeoverMethod, WalStatus,
 };
@@ -69,6 +69,9 @@ pub(crate) fn data(
             .filter(|_| !local.tags.nofailover())
             .map(|(_, why)| why),
         seals: seals(local, server),
+        lacks_repair: global.synchronous_mode != SynchronousMode::Off
+            && !(local.use_pg_rewind || local.remove_on_divergence),
+        false_alarm: memory.seal.false_alarm,
         bridges: true,
         ..MemberData::default()
     };

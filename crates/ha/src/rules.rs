@@ -233,8 +233,8 @@ rules! {
     }
 
     SealSilence = "seal.silence" {
-        condition: "A synchronous standby refuses the WAL of a leader that has not responded for `primary_silence_timeout`, if more than \
-                    half of the other members confirm the silence.",
+        condition: "A synchronous standby refuses the WAL of a leader that has sent neither a response nor WAL for `primary_silence_timeout`, \
+                    if more than half of the other members confirm the silence.",
         reason: "The leader then acknowledges no commit that the standbys lack, so they can replace it before its lease has expired.",
         remedy: "None. If healthy leaders are replaced, raise `primary_silence_timeout` above the longest pause of the network or the \
                  hypervisor.",
@@ -267,6 +267,16 @@ rules! {
         condition: "The standby with the longest WAL replaces a silent leader. Others wait for 600 ms.",
         reason: "It needs no WAL from another member, and two attempts at the same time would delay the failover.",
         remedy: "None. Of standbys with the same WAL position, the one with the highest `failover_priority` acts first.",
+    }
+    SealCopy = "seal.copy" {
+        condition: "Before it replaces a silent leader, a standby copies the WAL of a member that has received more. It tries for a second.",
+        reason: "That member would otherwise diverge from the new primary.",
+        remedy: "None. If the copy fails, check that the standbys accept replication connections from each other.",
+    }
+    SealFollower = "seal.follower" {
+        condition: "The asynchronous standbys refuse the WAL of a silent leader too. The takeover waits up to 1.5 s until one member has done so.",
+        reason: "A leader that wakes sends its last WAL to every standby that is still connected. That standby could not follow the new primary.",
+        remedy: "None. If the wait is long, check the load of that member and the network to its REST API.",
     }
     SealTakeover = "seal.takeover" {
         condition: "The new leader replaces the leader key and `/sync` in one transaction, if no member has changed them or `/config`.",

@@ -35,8 +35,8 @@ pub use history::{History, HistoryEntry};
 pub use journal::{JournalKind, JournalPeer, JournalReason, JournalRecord};
 pub use lsn::{Lsn, ParseLsnError};
 pub use member::{
-    ConnUrl, Member, MemberData, PendingRestart, PendingRestartReasons, ReplicationState,
-    ScheduledRestart,
+    ConnUrl, FalseAlarm, Member, MemberData, PendingRestart, PendingRestartReasons,
+    ReplicationState, ScheduledRestart,
 };
 pub use name::{MemberName, SystemIdentifier, Timeline};
 pub use probes::{Probes, RefusedLogins};

@@ -1,5 +1,7 @@
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use crate::{Lsn, MemberName, Problem, Role, Session, State, Tags, Timeline, Version};
@@ -70,12 +72,49 @@ pub struct MemberData {
     pub withdrawn: Option<String>,
     /// The member supports the protocol by which standbys depose a silent primary. Patroni ignores the field.
     pub seals: bool,
+    /// The member has been the primary on its timeline for `ttl`. Patroni ignores the field.
+    pub is_settled: bool,
+    /// In synchronous mode: only an operator could repair the member after its WAL has diverged. Patroni ignores the field.
+    pub lacks_repair: bool,
+    /// The last needless failover that the member knows of. Patroni ignores the field.
+    pub false_alarm: Option<FalseAlarm>,
     /// The member gives failsafe promises although `failsafe_mode` is not set. Patroni ignores the field.
     pub bridges: bool,
     /// The problems that the agent has found. Patroni ignores the field.
     pub problems: Vec<Problem>,
     /// Fields that this version does not know, kept as they are.
     pub extra: Map<String, Value>,
+}
+
+/// The consequence of a failover from a primary that was alive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FalseAlarm {
+    /// `primary_silence_timeout` at that time.
+    pub setting: Duration,
+    /// The timeout that applies instead.
+    pub timeout: Duration,
+    /// When the setting applies again.
+    pub until: Timestamp,
+}
+
+impl FalseAlarm {
+    fn from_json(value: &Value) -> Option<Self> {
+        let duration = |key: &str| value.get(key)?.as_u64().map(Duration::from_millis);
+        Some(FalseAlarm {
+            setting: duration("setting_ms")?,
+            timeout: duration("timeout_ms")?,
+            until: value.get("until")?.as_str()?.parse().ok()?,
+        })
+    }
+
+    fn to_json(self) -> Value {
+        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        json!({
+            "setting_ms": millis(self.setting),
+            "timeout_ms": millis(self.timeout),
+            "until": self.until.to_string(),
+        })
+    }
 }
 
 /// How a server in recovery receives WAL.
@@ -229,6 +268,10 @@ impl MemberData {
         data.refused_logins = names("refused_logins");
         data.pause = map.shift_remove("pause") == Some(Value::Bool(true));
         data.seals = map.shift_remove("seal").as_ref().and_then(Value::as_u64) == Some(1);
+        data.is_settled = map.shift_remove("settled") == Some(Value::Bool(true));
+        data.lacks_repair = map.shift_remove("repair") == Some(Value::Bool(false));
+        data.false_alarm =
+            FalseAlarm::from_json(&map.shift_remove("false_alarm").unwrap_or_default());
         data.bridges = map.shift_remove("bridge").as_ref().and_then(Value::as_u64) == Some(1);
         let reasons = map.shift_remove("pending_restart_reason");
         if map.shift_remove("pending_restart") == Some(Value::Bool(true)) {
@@ -306,6 +349,9 @@ impl MemberData {
         );
         put("withdrawn", self.withdrawn.as_ref().map(|why| json!(why)));
         put("seal", self.seals.then(|| json!(1)));
+        put("settled", self.is_settled.then_some(Value::Bool(true)));
+        put("repair", self.lacks_repair.then_some(Value::Bool(false)));
+        put("false_alarm", self.false_alarm.map(FalseAlarm::to_json));
         put("bridge", self.bridges.then(|| json!(1)));
         put(
             "problems",

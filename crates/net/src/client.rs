@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
 use crate::body::{CollectError, collect};
-use crate::connect::connect;
+use crate::connect::{connect, connect_at_once};
 use crate::tls::{CurrentTls, refused_by_peer};
 use crate::{KeepAlive, TlsClientOptions};
 
@@ -81,7 +81,9 @@ pub struct HttpClient {
 
 struct Shared {
     options: ClientOptions,
-    tls: CurrentTls,
+    tls: Arc<CurrentTls>,
+    /// New connections use [`connect_at_once`].
+    is_urgent: bool,
     /// Idle connections by endpoint, the most recently used last.
     idle: Mutex<HashMap<String, Vec<Idle>>>,
 }
@@ -145,8 +147,22 @@ impl HttpStream {
 impl HttpClient {
     /// Creates a client without reading files or connecting.
     pub fn new(options: ClientOptions) -> Self {
+        let tls = Arc::new(CurrentTls::new(options.tls.clone()));
+        Self::create(options, tls, false)
+    }
+
+    /// Returns a client with the same options and connections of its own, which never waits for the resolver. Its caller keeps the names
+    /// resolved with [`resolve_ahead`](crate::resolve_ahead).
+    #[must_use]
+    pub fn urgent(&self) -> Self {
+        let Shared { options, tls, .. } = &*self.shared;
+        Self::create(options.clone(), Arc::clone(tls), true)
+    }
+
+    fn create(options: ClientOptions, tls: Arc<CurrentTls>, is_urgent: bool) -> Self {
         let shared = Shared {
-            tls: CurrentTls::new(options.tls.clone()),
+            is_urgent,
+            tls,
             options,
             idle: Mutex::default(),
         };
@@ -295,9 +311,11 @@ impl HttpClient {
             reason: chain(&error),
         };
         let deadline = deadline.min(Instant::now() + options.connect_timeout);
-        let stream = connect(&target.host, target.port, options.keep_alive, deadline)
-            .await
-            .map_err(refused)?;
+        let stream = match self.shared.is_urgent {
+            true => connect_at_once(&target.host, target.port, deadline).await,
+            false => connect(&target.host, target.port, options.keep_alive, deadline).await,
+        };
+        let stream = stream.map_err(refused)?;
         if !target.tls {
             return open(TokioIo::new(stream)).await.map_err(refused);
         }
@@ -312,7 +330,11 @@ impl HttpClient {
         match timeout_at(deadline, tls.connect(&target.host, stream)).await {
             Ok(Ok(stream)) => open(TokioIo::new(stream)).await.map_err(refused),
             Ok(Err(error)) => Err(bad(chain(&error))),
-            Err(_) => Err(bad("the handshake took too long".into())),
+            // The kernel of a frozen host accepts connections.
+            Err(_) => Err(HttpError::Connect {
+                endpoint: endpoint(),
+                reason: "the TLS handshake took too long".into(),
+            }),
         }
     }
 }

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use crate::resolve;
+use crate::{known_addresses, resolve};
 
 /// TCP keepalive settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +53,21 @@ pub(crate) async fn connect(
             }
             Ok(Err(error)) => failure = error,
             Err(_) => failure = late(),
+        }
+    }
+    Err(failure)
+}
+
+/// Connects to all known addresses of the name in parallel, and returns the first connection. Neither the resolver nor a dead address
+/// delays it.
+pub async fn connect_at_once(host: &str, port: u16, deadline: Instant) -> io::Result<TcpStream> {
+    let addresses = known_addresses(host, port).into_iter();
+    let mut attempts: JoinSet<_> = addresses.map(TcpStream::connect).collect();
+    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no known address");
+    while let Some(attempt) = timeout_at(deadline, attempts.join_next()).await? {
+        match attempt? {
+            Ok(stream) => return set_options(&stream, None).map(|()| stream),
+            Err(error) => failure = error,
         }
     }
     Err(failure)

@@ -19,10 +19,10 @@ pub use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 pub use hyper::{Method, Request, Response, StatusCode, Uri, Version, header};
 
 pub use client::{ClientOptions, HttpAnswer, HttpClient, HttpError, HttpStream};
-pub use connect::{KeepAlive, connect_to};
+pub use connect::{KeepAlive, connect_at_once, connect_to};
 pub use libpq::{ConnectionMethod, Session, SessionError, SessionTls, may_take_another_way};
 pub use places::{Place, Places};
-pub use resolve::{resolve, resolve_ahead};
+pub use resolve::{known_addresses, resolve, resolve_ahead};
 pub use server::{
     BodyError, Handler, HangUp, Peer, RequestBody, ServerLimits, is_serving_connection, serve,
 };

@@ -51,6 +51,21 @@ pub async fn resolve(host: &str, port: u16, deadline: Instant) -> io::Result<Vec
     Ok(addresses)
 }
 
+/// Returns the addresses that the last successful lookup of a host has found, without asking the resolver.
+pub fn known_addresses(host: &str, port: u16) -> Vec<SocketAddr> {
+    if let Ok(address) = host.trim_matches(['[', ']']).parse() {
+        return vec![SocketAddr::new(address, port)];
+    }
+    let names = KNOWN.lock();
+    let mut addresses = names
+        .get(host)
+        .map_or(Vec::new(), |it| it.addresses.clone());
+    for address in &mut addresses {
+        address.set_port(port);
+    }
+    addresses
+}
+
 /// Resolves the host of a URL in the background, so that its addresses are known if DNS fails before the first request.
 pub fn resolve_ahead(url: &str) {
     if let Ok(url) = url.parse::<Uri>()

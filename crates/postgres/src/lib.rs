@@ -27,6 +27,7 @@ mod foreign_timeline;
 #[cfg(test)]
 mod fuzz;
 mod history;
+mod last_wal;
 mod listening;
 mod observe;
 mod pgpass;

@@ -269,7 +269,7 @@ impl Address {
 /// Whether the PostgreSQL server at this address responds to a new connection. A refused connection is no response.
 pub async fn responds_to_connections(host: &str, port: u16, deadline: Instant) -> bool {
     let ask = async {
-        let mut stream = TcpStream::connect((host, port)).await?;
+        let mut stream = primacy_net::connect_at_once(host, port, deadline).await?;
         stream.write_all(&SSL_REQUEST).await?;
         stream.read_exact(&mut [0]).await
     };

@@ -11,8 +11,8 @@ use super::answer::{Answer, ErrorPage};
 use super::{Api, body};
 use crate::citus::news;
 use crate::failsafe;
-use crate::pulse;
 use crate::request::Request;
+use crate::seal_requests;
 
 impl Api {
     /// `POST /citus` and `/mpp`: a notification from a worker group's leader. All members but the coordinator's leader ignore it.
@@ -51,10 +51,10 @@ impl Api {
 
     /// Another synchronous standby asks this one to refuse the leader's WAL.
     pub(super) async fn seal(&self, body: Map<String, Value>) -> Result<Answer, Answer> {
-        let request = pulse::read_request(&body)
+        let request = seal_requests::read_request(&body)
             .ok_or_else(|| Answer::Dropped("leader or sync is missing".into()))?;
         match self.ask(|reply| Request::Seal { request, reply }).await? {
-            Ok(report) => Ok(Answer::json(200, pulse::report_document(&report))),
+            Ok(report) => Ok(Answer::json(200, seal_requests::report_document(&report))),
             Err(reason) => Err(Answer::text(409, reason)),
         }
     }

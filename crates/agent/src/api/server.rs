@@ -344,11 +344,14 @@ fn tls_options(section: &RestApi) -> Result<Option<TlsServerOptions>, TlsError> 
     }))
 }
 
-/// Returns whether to keep the connection alive: only after a read, and never for members. Their requests come once per `loop_wait` and
-/// could race with the idle timeout. This member would then appear unreachable in a leader race or in failsafe mode.
+/// Returns whether to keep the connection alive: only after a read, and for members only after a pulse. Their other requests come
+/// once per `loop_wait` and could race with the idle timeout. This member would then appear unreachable in a leader race or in failsafe mode.
 fn is_reusable(request: &HttpRequest<RequestBody>) -> bool {
     let reads = [Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method());
-    reads && !is_member(request.headers())
+    // The sender of pulses names itself, and uses that connection for nothing else.
+    let uri = request.uri();
+    let is_pulse = uri.path().ends_with("/pulse") && uri.query().is_some();
+    reads && (is_pulse || !is_member(request.headers()))
 }
 
 /// Returns whether the client is a member or a command-line tool of Patroni or Primacy.

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use jiff::Timestamp;
 use primacy_config::SynchronousMode;
-use primacy_ha::{Forecast, PeerReport, unknown_slots};
+use primacy_ha::{Forecast, PeerReport, SilenceTimeout, unknown_slots};
 use primacy_model::{
     Cluster, Member, Problem, ProblemKind, ReplicationState, Role, State, WalStatus, slot_name,
 };
@@ -59,6 +60,16 @@ pub(super) fn problems(status: &StatusSnapshot, use_pg_rewind: bool) -> Vec<Prob
             scope,
             "the cluster has no leader. `primacy why` prints the reason".into(),
         );
+    }
+    if cluster.is_led_by(name)
+        && let Some(alarm) = SilenceTimeout::false_alarm(&status.global, cluster, Timestamp::now())
+    {
+        let seconds = alarm.timeout.as_secs_f64();
+        let text = format!(
+            "a primary that was only silent for a short time was replaced, so the standbys wait {seconds} s for now. \
+             To keep that: `primacy edit-config -s primary_silence_timeout={seconds}`"
+        );
+        report(ProblemKind::FalseAlarm, scope, text);
     }
     if status.may_have_diverged && status.job.is_none() && !cluster.is_unlocked() {
         let cause = if use_pg_rewind {

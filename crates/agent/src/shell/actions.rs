@@ -26,7 +26,7 @@ use crate::peers::ask_members;
 use crate::steps::{self, StepContext};
 use crate::upstream::RecoveryContext;
 use crate::watchdog::{self};
-use crate::{clock, failsafe, pulse, slots};
+use crate::{clock, failsafe, seal_requests, slots};
 
 impl Shell {
     pub(super) fn perform(&mut self, action: Action) {
@@ -57,13 +57,13 @@ impl Shell {
             Action::AskPulses { members } => {
                 let client = self.peers.clone();
                 self.report(async move {
-                    Event::PulsesAnswered(pulse::ask_pulses(&client, members).await)
+                    Event::PulsesAnswered(seal_requests::ask_pulses(&client, members).await)
                 });
             }
             Action::AskSeals { request, members } => {
                 let client = self.peers.clone();
                 self.report(async move {
-                    Event::SealsAnswered(pulse::ask_seals(&client, members, &request).await)
+                    Event::SealsAnswered(seal_requests::ask_seals(&client, members, &request).await)
                 });
             }
             Action::AnswerSeal { id, answer } => {

@@ -216,7 +216,8 @@ impl Shell {
             events.clone(),
         ));
         tokio::spawn(pulse::watch(
-            parts.peers.clone(),
+            parts.server.clone(),
+            parts.peers.urgent(),
             parts.contact,
             parts.published.subscribe(),
             Arc::clone(&pulses_needed),

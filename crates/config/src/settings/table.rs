@@ -92,7 +92,7 @@ pub(super) static GROUPS: &[Group] = &[
             "primary_hang_timeout" Seconds(0), Is("60"), Live =>
                 "Maximum time for which a running primary may leave probes unanswered before another member takes over. The default is twice the time that Linux gives a disk for one command. With 0, there is no limit.";
             "primary_silence_timeout" Unchecked(&Positive), Is("1"), Live =>
-                "Maximum time for which the host of the primary may be silent before its synchronous standbys replace it, without a wait for its lease. At least 0.5. Raise it above the longest pause of your hosts, for example during a live migration or a snapshot. With 0, a failover waits until the lease has expired.";
+                "Maximum time for which the host of the primary may be silent before its synchronous standbys replace it, without a wait for its lease. At least 0.5. If it is not set, a primary that has neither `use_pg_rewind` nor `remove_data_directory_on_diverged_timelines` gets 5 s. Raise it above the longest pause of your hosts, for example during a live migration or a snapshot. With 0, a failover waits until the lease has expired.";
             "standby_silence_timeout" Unchecked(&Positive), Is("2.5"), Live =>
                 "Maximum time for which commits wait for a synchronous standby that has gone silent. Raise it if your hosts stand still for longer, for example during a live migration. With 0, commits wait until the member key expires or PostgreSQL's `wal_sender_timeout` is over.";
         },

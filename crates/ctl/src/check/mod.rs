@@ -13,7 +13,7 @@ use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_dcs::Majority;
-use primacy_ha::{Forecast, PeerReport, Rule};
+use primacy_ha::{Forecast, PeerReport, Rule, SilenceTimeout};
 use primacy_model::{Cluster, ConnUrl, Member, MemberName, Problem, ProblemKind, Severity};
 use serde_json::Value;
 
@@ -101,6 +101,9 @@ pub(crate) fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
     Report {
         failover: facts.failover(&forecast, &problems, is_switchover),
         is_switchover,
+        awaits_repair: !is_switchover
+            && facts.is_fast()
+            && SilenceTimeout::awaits_repair(&facts.global, facts.cluster),
         problems,
         untested,
     }
@@ -125,6 +128,17 @@ impl Facts<'_> {
             &self.members.keys().map(report).collect(),
             chosen,
         )
+    }
+
+    /// Returns whether the standbys would replace the leader before its lease has expired.
+    fn is_fast(&self) -> bool {
+        let (cluster, global) = (self.cluster, &self.global);
+        global.synchronous_mode != SynchronousMode::Off
+            && cluster
+                .leader_name()
+                .is_some_and(|it| cluster.sync.has_leader(it))
+            && !global.primary_silence_timeout.is_zero()
+            && cluster.members.iter().all(|it| it.data.seals)
     }
 
     fn failover(&self, forecast: &Forecast, problems: &[Problem], is_switchover: bool) -> Failover {
@@ -168,12 +182,12 @@ impl Facts<'_> {
         }
         let is_synchronous =
             global.synchronous_mode != SynchronousMode::Off && cluster.sync.has_leader(leader);
-        let seals = is_synchronous
-            && !global.primary_silence_timeout.is_zero()
-            && cluster.members.iter().all(|it| it.data.seals);
-        let time = match (is_switchover, seals) {
+        let time = match (is_switchover, self.is_fast()) {
             (true, _) => PROMOTION_TIME,
-            (false, true) => global.primary_silence_timeout + PROMOTION_TIME,
+            (false, true) => {
+                SilenceTimeout::of(global, cluster, jiff::Timestamp::now()).effective
+                    + PROMOTION_TIME
+            }
             (false, false) => global.ttl + global.primary_race_backoff.min(global.loop_wait),
         };
         let parameters = cluster

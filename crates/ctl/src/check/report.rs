@@ -11,6 +11,8 @@ pub(crate) struct Report {
     pub(crate) failover: Failover,
     /// The question was about a switchover.
     pub(crate) is_switchover: bool,
+    /// The standbys wait longer, because the leader could not rejoin by itself.
+    pub(crate) awaits_repair: bool,
     pub(crate) problems: Vec<Problem>,
     /// Members whose agents cannot test their servers.
     pub(crate) untested: Vec<MemberName>,
@@ -62,6 +64,9 @@ impl Report {
             }
             Failover::Fails(reason) => format!("A {change} would fail now: {reason}.\n"),
         };
+        if self.awaits_repair && matches!(self.failover, Failover::Works { .. }) {
+            text += "The standbys wait 5 s for a silent leader, because a replaced one would need `reinit`. With use_pg_rewind, they wait 1 s.\n";
+        }
         if !self.problems.is_empty() {
             text += &format!("\n{}\n", problem_lines(&self.problems).join("\n"));
         }

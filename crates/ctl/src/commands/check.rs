@@ -58,6 +58,7 @@ async fn failover_report(context: &Context) -> Result<Report, Failure> {
             return Ok(Report {
                 failover,
                 is_switchover: false,
+                awaits_repair: false,
                 problems: vec![*problem],
                 untested: Vec::new(),
             });

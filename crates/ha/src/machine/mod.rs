@@ -172,6 +172,7 @@ impl Machine {
         self.take(event, now, wall, &mut actions);
         let calls = |action: &Action| matches!(action, Action::Callback(..));
         self.callbacks.has_run |= actions.iter().any(calls);
+        self.note_false_alarm(now, wall, &mut actions);
         self.keep_lease(now, wall, &mut actions);
         self.record_changes(now, wall, &mut actions);
         self.set_fence(now, &mut actions);
@@ -291,7 +292,7 @@ impl Machine {
                 }
             }
             Event::LeaderSilent(silence) => self.leader_silent(silence, now, wall, actions),
-            Event::LeaderResponds => self.leader_responds(),
+            Event::LeaderResponds => self.leader_responds(now, wall),
             Event::SealAsked { id, request } => self.asked_to_seal(id, request),
             Event::Renewed { sent, result } => self.renewed(sent, result, now, wall, actions),
             Event::LeaseLimited(limit) => self.limit_lease(limit, now, actions),

@@ -60,7 +60,11 @@ impl Machine {
         if done
             && matches!(
                 step,
-                Step::Local(LocalStep::Seal(_) | LocalStep::SetSynchronousStandbyNames(_))
+                Step::Local(
+                    LocalStep::Seal(_)
+                        | LocalStep::CopyWal { .. }
+                        | LocalStep::SetSynchronousStandbyNames(_)
+                )
             )
         {
             // These steps do not change the store.
@@ -162,6 +166,11 @@ impl Machine {
             Step::Local(LocalStep::Seal(version)) => {
                 if let Some(seal) = &mut self.memory.seal.seal {
                     seal.is_effective = done && seal.version == version;
+                }
+            }
+            Step::Local(LocalStep::CopyWal { .. }) => {
+                if let Some(seal) = &mut self.memory.seal.seal {
+                    (seal.is_effective, seal.has_copied) = (done, true);
                 }
             }
             Step::Local(LocalStep::ActivateWatchdog { .. }) => {

@@ -433,6 +433,7 @@ impl Machine {
             | LocalStep::SetSynchronousStandbyNames(_)
             | LocalStep::ChangeSlots(_)
             | LocalStep::Follow(_) => self.observation_budget(),
+            LocalStep::CopyWal { .. } => 2 * self.observation_budget(),
             LocalStep::AbandonBootstrap => self.global.retry_timeout * 2,
             _ => self.global.retry_timeout,
         };

@@ -46,13 +46,14 @@ impl Machine {
 
     /// Publishes the member key after every regular pass, and immediately if a field changes on which other members act.
     pub(crate) fn publish_member(&mut self, now: Moment, actions: &mut Vec<Action>) {
-        let data = member::data(
+        let mut data = member::data(
             &self.local,
             &self.global,
             &self.memory,
             &self.server,
             self.job.as_ref(),
         );
+        data.is_settled = self.is_settled_leader(&data, now);
         let missing = self
             .view
             .as_ref()

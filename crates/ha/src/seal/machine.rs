@@ -1,7 +1,8 @@
 //! What the machine remembers for the rules in `seal`, and its responses to other members.
 
 use jiff::Timestamp;
-use primacy_model::{Cluster, JournalKind, TakeoverMethod, Version};
+use primacy_config::SynchronousMode;
+use primacy_model::{Cluster, JournalKind, MemberData, Role, TakeoverMethod, Version, WalReceiver};
 
 use super::{Seal, SealRequest, Silence, rules};
 use crate::machine::observation::comes_from;
@@ -26,8 +27,10 @@ impl Machine {
         self.memory.seal.silence = Some(silence);
     }
 
-    pub(crate) fn leader_responds(&mut self) {
-        self.memory.seal.silence = None;
+    pub(crate) fn leader_responds(&mut self, now: Moment, wall: Timestamp) {
+        if let Some(silence) = self.memory.seal.silence.take() {
+            self.prolong_false_alarm(now.since(silence.since), wall);
+        }
         self.passes.rerun_requested |= self.memory.seal.seal.is_some();
     }
 
@@ -71,7 +74,16 @@ impl Machine {
         };
         self.memory.seal.checked_at_start = true;
         let wal = self.server.wal.as_ref();
-        let receives = wal.is_some_and(|wal| wal.receiver.is_some() || wal.is_primary());
+        // A sealed member may have been copying WAL from another standby.
+        let is_from_leader = |receiver: &WalReceiver| {
+            let leader = cluster
+                .leader_member()
+                .filter(|it| it.data.connection().is_some());
+            receiver.sender_host.is_some() && leader.is_some_and(|it| comes_from(receiver, it))
+        };
+        let receives = wal.is_some_and(|wal| {
+            wal.receiver.as_ref().is_some_and(is_from_leader) || wal.is_primary()
+        });
         if self.local.takeover_method != TakeoverMethod::Unsupported
             && !receives
             && cluster.sync.has_standby(&self.local.name)
@@ -82,6 +94,7 @@ impl Machine {
                 since: now,
                 leader: cluster.leader_name().cloned(),
                 is_effective: false,
+                has_copied: false,
             });
         }
     }
@@ -98,6 +111,19 @@ impl Machine {
         {
             memory.leader_since = Some((leader.name.clone(), now));
         }
+    }
+
+    /// Returns whether this member has been the primary for `ttl`. A standby whose agent has just started relies on that.
+    pub(crate) fn is_settled_leader(&self, data: &MemberData, now: Moment) -> bool {
+        let me = &self.local.name;
+        let Some(view) = self.view.as_ref().filter(|view| view.is_led_by(me)) else {
+            return false;
+        };
+        let published = view.member(me).map(|member| &member.data);
+        self.global.synchronous_mode != SynchronousMode::Off
+            && data.role == Some(Role::Primary)
+            && published.is_some_and(|published| published.timeline == data.timeline)
+            && self.memory.seal.has_led_for_ttl(view, self.global.ttl, now)
     }
 
     /// Remembers the leader that this server streams from.
@@ -161,6 +187,7 @@ impl Machine {
             since: memory.seal.as_ref().map_or(now, |seal| seal.since),
             leader,
             is_effective: false,
+            has_copied: memory.seal.as_ref().is_some_and(|seal| seal.has_copied),
         });
         self.memory.follow.configured = None;
     }

@@ -14,6 +14,10 @@
 //!    sealed standbys only after it has changed `/sync`. The first write wins, and the other side reads the result.
 //! 4. Only a later version of `/sync` ends a seal, never time. A member writes `/sync` again if nothing else ends its seal.
 //!
+//! A leader that was only silent sends its last WAL when it wakes. A standby that got it would diverge from the new primary. So the other
+//! members seal too, and the candidate first copies the WAL of a sealed member that is ahead. Neither affects the argument: such seals
+//! do not count, and a copy confirms nothing to the leader.
+//!
 //! A wrong suspicion costs a failover and never a commit. The lease, the fence, and the watchdog work as without seals: they stop
 //! reads, and commits that wait for no standby.
 
@@ -21,19 +25,24 @@ mod contact;
 mod machine;
 pub(crate) mod rules;
 mod standbys;
+mod takeover;
 #[cfg(test)]
 mod tests;
+mod timeout;
 pub(crate) mod two_writes;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use primacy_model::{Cluster, Lsn, MemberName, PostmasterIdentity, SyncState, Timeline, Version};
+use primacy_model::{
+    Cluster, FalseAlarm, Lsn, MemberName, PostmasterIdentity, SyncState, Timeline, Version,
+};
 
 use crate::time::Moment;
 
 pub use contact::Contact;
 pub use standbys::{SilentStandby, StandbyWatch};
+pub use timeout::SilenceTimeout;
 
 /// What this member knows about the silence of the leader, and its own seal.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -56,6 +65,10 @@ pub struct SealProgress {
     pub may_claim_sync: bool,
     /// An earlier agent may have sealed this member. That was checked.
     pub checked_at_start: bool,
+    /// The end of this member's last lease as a primary that standbys could depose, and the silence that they would wait for.
+    pub led: Option<(Moment, Duration)>,
+    /// The needless failover that this member publishes.
+    pub false_alarm: Option<FalseAlarm>,
     /// What has happened since the agent started.
     pub counts: SealCounts,
 }
@@ -76,7 +89,7 @@ pub struct SealCounts {
 pub struct Silence {
     /// The silent leader.
     pub leader: MemberName,
-    /// Time of its last response.
+    /// Time of its last sign of life.
     pub since: Moment,
     /// The silence has reached the timeout of this member.
     pub is_suspicious: bool,
@@ -93,6 +106,8 @@ pub struct Seal {
     pub leader: Option<MemberName>,
     /// PostgreSQL has ended its stream and cannot start another one.
     pub is_effective: bool,
+    /// The member has tried to copy WAL from another sealed member.
+    pub has_copied: bool,
 }
 
 /// The source of the WAL of a running server.
@@ -106,7 +121,7 @@ pub struct FollowedLeader {
     pub server: PostmasterIdentity,
 }
 
-/// A member asks a voter to seal.
+/// A candidate asks another member to seal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealRequest {
     /// The silent leader.
@@ -162,6 +177,13 @@ pub struct TakeOver {
 }
 
 impl SealProgress {
+    /// Returns whether the leader has led for `ttl`, by its own account or by this member's.
+    pub(crate) fn has_led_for_ttl(&self, cluster: &Cluster, ttl: Duration, now: Moment) -> bool {
+        let seen = self.leader_since.as_ref();
+        seen.is_some_and(|(name, since)| cluster.is_led_by(name) && now.since(*since) >= ttl)
+            || cluster.leader_member().is_some_and(|it| it.data.is_settled)
+    }
+
     /// Returns the seal if `/sync` still has the version that it is for.
     pub(crate) fn current(&self, cluster: &Cluster) -> Option<&Seal> {
         let seal = self.seal.as_ref()?;

@@ -1,29 +1,24 @@
-//! Decides when a standby seals, and which member replaces the leader. A seal is a promise to receive no WAL until `/sync` has a later
-//! version.
+//! Decides when a standby seals, and when it is released. A seal is a promise to receive no WAL until `/sync` has a later version.
+//! `mod.rs` has the argument why this is safe, and `takeover.rs` chooses the member that replaces the leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use primacy_config::SynchronousMode;
-use primacy_model::{Cluster, Lsn, MemberName, Process, SyncState, TakeoverMethod, WalReceiver};
+use primacy_model::{Cluster, Lsn, MemberName, Process, TakeoverMethod, WalReceiver};
 
-use super::{Contact, FollowedLeader, Pulse, Seal, SealReport, SealRequest, TakeOver, two_writes};
+use super::{Contact, FollowedLeader, Pulse, Seal, SealReport, SealRequest, takeover, two_writes};
 use crate::decision::{Job, LocalStep, Step, StoreStep, Upstream};
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::{Situation, StoreView};
-use crate::time::Moment;
 use crate::{server, switchover};
 
 /// Maximum time of a seal while the member can write `/sync`. A takeover needs a tenth of it.
-const SEAL_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const SEAL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time between two requests for the seals of the other voters.
-const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Time that the preferred member has before the others act, from the moment when they refused WAL. It has to end its own stream,
-/// and to hear from the others.
-const PREFERENCE_DELAY: Duration = Duration::from_millis(600);
+/// Time between two requests for the seals of the other members.
+pub(super) const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns what to do about a silent leader, while another member holds the leader key.
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
@@ -37,10 +32,10 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         return None;
     }
     let silent_for = s.now.since(silence.since).as_secs_f64();
-    if !cluster.sync.has_standby(s.me()) {
+    if !cluster.sync.has_standby(s.me()) && !requested {
         return None;
     }
-    if let Some(reason) = closed(s, cluster) {
+    if let Some(reason) = why_fast_failover_is_off(s, cluster) {
         why.record(
             Rule::SealClosed,
             format!("{leader} has been silent for {silent_for:.1} s. The failover waits for its lease, because {reason}"),
@@ -86,18 +81,18 @@ pub(crate) fn refusal(s: &Situation<'_>, request: &SealRequest) -> Option<String
     if self::request(cluster).as_ref() != Some(request) {
         return Some("the leader key or /sync has changed".into());
     }
-    if !cluster.sync.has_standby(s.me()) {
-        return Some("this member is not a synchronous standby".into());
+    if !cluster.sync.has_standby(s.me()) && (s.wal().is_none() || s.job.is_some()) {
+        return Some("this member is not a synchronous standby, and does not stream".into());
     }
     let silence = s.memory.seal.silence.as_ref();
     if silence.is_none_or(|silence| silence.leader != request.leader) {
         return Some(format!("{} responds to this member", request.leader));
     }
-    closed(s, cluster)
+    why_fast_failover_is_off(s, cluster)
 }
 
-/// Returns the request that other voters get for this state of the store.
-fn request(cluster: &Cluster) -> Option<SealRequest> {
+/// Returns the request that other members get for this state of the store.
+pub(super) fn request(cluster: &Cluster) -> Option<SealRequest> {
     Some(SealRequest {
         leader: cluster.leader_name()?.clone(),
         version: cluster.sync.version?,
@@ -105,13 +100,11 @@ fn request(cluster: &Cluster) -> Option<SealRequest> {
 }
 
 /// Returns why the standbys of this cluster cannot depose the leader.
-fn closed(s: &Situation<'_>, cluster: &Cluster) -> Option<String> {
+fn why_fast_failover_is_off(s: &Situation<'_>, cluster: &Cluster) -> Option<String> {
     let leader = cluster.leader_name()?;
     let promise = s.memory.failsafe.promise.as_ref();
     let unsupported = cluster.members.iter().find(|member| !member.data.seals);
-    let seen = s.memory.seal.leader_since.as_ref();
-    let is_new =
-        seen.is_none_or(|(name, since)| name != leader || s.now.since(*since) < s.global.ttl);
+    let is_new = !s.memory.seal.has_led_for_ttl(cluster, s.global.ttl, s.now);
     let reason = if s.local.takeover_method == TakeoverMethod::Unsupported {
         "this store cannot change several keys together"
     } else if s.global.primary_silence_timeout.is_zero() {
@@ -165,7 +158,7 @@ fn disqualification(s: &Situation<'_>) -> Option<String> {
     own.or_else(|| server::limitation_of_self(s))
 }
 
-fn other_members(
+pub(super) fn other_members(
     s: &Situation<'_>,
     cluster: &Cluster,
     leader: &MemberName,
@@ -213,9 +206,9 @@ fn confirm(
 
 /// Returns the write that ends a seal without a takeover. It comes before all other work of a member, also without a server: the seal
 /// keeps the member from copying the leader.
-pub(crate) fn end(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
+pub(crate) fn release(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     let seal = s.memory.seal.current(cluster)?;
-    let reason = end_of_seal(s, cluster, seal)?;
+    let reason = reason_to_release(s, cluster, seal)?;
     why.record(Rule::SealEnd, reason);
     why.summary("writing /sync again, so that this member may receive WAL");
     Some(Step::Store(StoreStep::TouchSync(cluster.sync.clone())))
@@ -238,63 +231,23 @@ fn while_sealed(
         return Some(Step::Local(LocalStep::Seal(seal.version)));
     }
     why.summary(format!("waiting for the failover from {leader}"));
-    let wait = |at: Moment| Some(Step::WaitUntil(at.min(seal.since + SEAL_TIMEOUT)));
-    if let Some(reason) = closed(s, cluster).or_else(|| disqualification(s)) {
+    let wait = Some(Step::WaitUntil(seal.since + SEAL_TIMEOUT));
+    if !cluster.sync.has_standby(s.me()) {
+        why.record(
+            Rule::SealFollower,
+            "this member refuses WAL so that it can follow the next leader",
+        );
+        return wait;
+    }
+    if let Some(reason) = why_fast_failover_is_off(s, cluster).or_else(|| disqualification(s)) {
         why.record(Rule::SealIneligible, reason);
-        return wait(s.now + SEAL_TIMEOUT);
+        return wait;
     }
-    let voters: BTreeMap<MemberName, String> = other_members(s, cluster, leader)
-        .into_iter()
-        .filter(|(name, _)| cluster.sync.has_standby(name))
-        .collect();
-    let none = BTreeMap::new();
-    let seals = match &s.answers.seals {
-        Some(seals) => seals,
-        None if voters.is_empty() => &none,
-        None => {
-            return Some(Step::AskSeals {
-                request: request(cluster)?,
-                members: voters,
-            });
-        }
-    };
-    let mine = report(s, cluster, seal)?;
-    let needed = cluster.sync.quorum as usize + 1;
-    let counted = 1 + seals
-        .values()
-        .filter(|seal| seal.as_ref().is_ok_and(|seal| counts(seal, &mine)))
-        .count();
-    if mine.followed.is_none() || counted < needed {
-        let reason = match mine.followed {
-            Some(_) => format!("{counted} of {needed} necessary standbys refuse WAL from {leader}"),
-            None => format!("this server has not streamed from {leader} since it started"),
-        };
-        why.record(Rule::SealCount, reason);
-        return wait(s.now + REQUEST_INTERVAL);
-    }
-    let own_rank = rank(cluster, s.me(), mine.flushed);
-    let better = seals.iter().find(|(name, seal)| match seal {
-        Ok(seal) => seal.is_eligible && rank(cluster, name, seal.flushed) > own_rank,
-        // It may respond yet.
-        Err(_) => rank(cluster, name, mine.flushed).1 > own_rank.1,
-    });
-    let turn = seal.since + PREFERENCE_DELAY;
-    if let Some((name, _)) = better
-        && s.now < turn
-    {
-        why.record(Rule::SealPreference, format!("{name} should take over"));
-        return wait(turn.min(s.now + REQUEST_INTERVAL));
-    }
-    why.record(
-        Rule::SealTakeover,
-        format!("{counted} synchronous standbys refuse WAL from {leader}, and none of them is ahead of {}", mine.flushed),
-    );
-    why.summary(format!("taking over from {leader}, which does not respond"));
-    take_over(s, cluster, leader)
+    takeover::decide(s, cluster, seal, why)
 }
 
 /// Returns why this member should write `/sync` again.
-fn end_of_seal(s: &Situation<'_>, cluster: &Cluster, seal: &Seal) -> Option<String> {
+fn reason_to_release(s: &Situation<'_>, cluster: &Cluster, seal: &Seal) -> Option<String> {
     let leader = cluster.leader_name()?;
     let age = s.now.since(seal.since);
     let is_silent = s.memory.seal.silence.as_ref();
@@ -337,45 +290,6 @@ pub(crate) fn report(s: &Situation<'_>, cluster: &Cluster, seal: &Seal) -> Optio
         followed: followed.map(|followed| followed.name.clone()),
         is_eligible: disqualification(s).is_none(),
     })
-}
-
-/// A seal counts if its giver has followed the same leader as this member, and is not ahead of it.
-fn counts(theirs: &SealReport, mine: &SealReport) -> bool {
-    theirs.version == mine.version
-        && theirs.followed.is_some()
-        && theirs.followed == mine.followed
-        && theirs.timeline == mine.timeline
-        && theirs.flushed <= mine.flushed
-}
-
-/// Of two candidates, the one of the higher rank takes over.
-fn rank<'a>(
-    cluster: &'a Cluster,
-    name: &'a MemberName,
-    flushed: Lsn,
-) -> (Lsn, i64, std::cmp::Reverse<&'a MemberName>) {
-    let priority = cluster
-        .member(name)
-        .map_or(0, |member| member.data.tags.failover_priority());
-    (flushed, priority, std::cmp::Reverse(name))
-}
-
-fn take_over(s: &Situation<'_>, cluster: &Cluster, leader: &MemberName) -> Option<Step> {
-    let sync = &cluster.sync;
-    let mut standbys: Vec<MemberName> = sync.standbys.iter().chain([leader]).cloned().collect();
-    standbys.retain(|name| name != s.me());
-    standbys.sort();
-    Some(Step::Store(StoreStep::TakeOver(TakeOver {
-        deposed: leader.clone(),
-        leader: cluster.leader.as_ref()?.version,
-        config: cluster.config.as_ref().map(|config| config.version),
-        sync: SyncState {
-            leader: Some(s.me().clone()),
-            standbys,
-            quorum: sync.quorum,
-            version: sync.version,
-        },
-    })))
 }
 
 /// Changes a step so that a sealed member receives no WAL by it.

@@ -3,16 +3,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use jiff::{SignedDuration, Timestamp};
 use primacy_config::SynchronousMode;
 use primacy_model::{
-    ControlState, DataDirectory, Lsn, SyncState, TakeoverMethod, Timeline, Version, WalReceiver,
+    ControlState, DataDirectory, FalseAlarm, Lsn, ReplicationState, SyncState, TakeoverMethod,
+    Timeline, Version, WalReceiver,
 };
 use serde_json::json;
 
 use crate::tests::world::{NOW, POSITION, POSTMASTER, World};
 use crate::{
     FailsafeLeader, FailsafePromise, FollowedLeader, Job, LocalStep, Pulse, RewindState, Rule,
-    Seal, SealReport, SealRequest, Silence, Step, StoreStep, Upstream,
+    Seal, SealReport, SealRequest, Silence, SilenceTimeout, Step, StoreStep, Upstream,
 };
 
 /// Version of `/sync` in these worlds.
@@ -62,6 +64,7 @@ fn sealed(me: &str, millis: u64) -> World {
             since: NOW - Duration::from_millis(millis),
             leader: Some("pg1".into()),
             is_effective: true,
+            has_copied: false,
         });
     })
 }
@@ -183,10 +186,123 @@ fn seal_preference_of_the_longest_wal() {
     assert!(!takes_over(
         sealed("pg2", 10).with(answered("pg3", Ok(report(ahead))))
     ));
-    // One seal is enough in this mode, and pg3 has had its time.
+    // One seal is enough in this mode, pg3 has had its time, and its WAL could not be copied.
     assert!(takes_over(
-        sealed("pg2", 700).with(answered("pg3", Ok(report(ahead))))
+        sealed("pg2", 700)
+            .with(has_copied)
+            .with(answered("pg3", Ok(report(ahead))))
     ));
+}
+
+fn has_copied(w: &mut World) {
+    w.memory.seal.seal.as_mut().unwrap().has_copied = true;
+}
+
+fn pg3_is_asynchronous(w: &mut World) {
+    w.cluster.sync.standbys = vec!["pg2".into()];
+    w.cluster.members[2].data.replication_state = Some(ReplicationState::Streaming);
+}
+
+#[test]
+fn seal_copy_of_the_wal_that_another_member_has() {
+    let ahead = Lsn(POSITION.0 + 1);
+    let candidate = |report| {
+        sealed("pg2", 10)
+            .with(pg3_is_asynchronous)
+            .with(answered("pg3", Ok(report)))
+    };
+    let step = candidate(report(ahead)).because(Rule::SealCopy);
+    assert!(
+        matches!(&step, Step::Local(LocalStep::CopyWal { source: Upstream::Member { name, .. }, end }) if *name == *"pg3" && *end == ahead),
+        "{step:?}"
+    );
+    let stranger = SealReport {
+        followed: None,
+        ..report(ahead)
+    };
+    assert!(matches!(
+        candidate(stranger).step(),
+        Step::Store(StoreStep::TakeOver(_))
+    ));
+}
+
+#[test]
+fn seal_follower_stops_its_stream_before_the_takeover() {
+    let asked = silent("pg3", 600).with(pg3_is_asynchronous).with(|w| {
+        w.memory.seal.requested = Some(SealRequest {
+            leader: "pg1".into(),
+            version: SYNC,
+        });
+    });
+    assert_eq!(asked.step(), Step::Local(LocalStep::Seal(SYNC)));
+    let follower = sealed("pg3", 700).with(pg3_is_asynchronous);
+    assert!(matches!(
+        follower.because(Rule::SealFollower),
+        Step::WaitUntil(_)
+    ));
+
+    let candidate = |millis, answer| {
+        sealed("pg2", millis)
+            .with(pg3_is_asynchronous)
+            .with(answered("pg3", answer))
+    };
+    let takes_over = |world: World| matches!(world.step(), Step::Store(StoreStep::TakeOver(_)));
+    assert!(!takes_over(candidate(1400, Err("no response"))));
+    assert!(takes_over(candidate(1500, Err("no response"))));
+    assert!(takes_over(candidate(10, Ok(report(POSITION)))));
+    assert!(takes_over(
+        candidate(10, Err("stopped")).with(|w| w.cluster.members[2].data.replication_state = None)
+    ));
+    // Its seal does not count.
+    assert!(!takes_over(
+        candidate(10, Ok(report(POSITION))).with(quorum)
+    ));
+}
+
+#[test]
+fn seal_silence_after_a_restart_of_this_agent() {
+    let restarted = silent("pg2", 1000)
+        .with(confirmed_by("pg3", 600))
+        .with(|w| {
+            w.memory.seal.leader_since = Some(("pg1".into(), NOW));
+            w.cluster.members[0].data.is_settled = true;
+        });
+    assert_eq!(restarted.step(), Step::Local(LocalStep::Seal(SYNC)));
+}
+
+#[test]
+fn the_timeout_is_longer_after_a_false_alarm_and_without_a_repair() {
+    let wall = Timestamp::UNIX_EPOCH;
+    let alarm = |setting, minutes| {
+        move |w: &mut World| {
+            w.cluster.members[2].data.false_alarm = Some(FalseAlarm {
+                setting: Duration::from_secs(setting),
+                timeout: Duration::from_secs(3),
+                until: wall + SignedDuration::from_mins(minutes),
+            });
+        }
+    };
+    let seconds = |w: World| {
+        SilenceTimeout::of(&w.global, &w.cluster, wall)
+            .effective
+            .as_secs()
+    };
+    let world = || World::of("pg2");
+    assert_eq!(seconds(world()), 1);
+    assert_eq!(seconds(world().with(alarm(1, 60))), 3);
+    assert_eq!(seconds(world().with(alarm(1, -1))), 1, "it has ended");
+    assert_eq!(seconds(world().with(alarm(1, 600))), 1, "a wrong clock");
+    assert_eq!(
+        seconds(world().with(alarm(2, 60))),
+        1,
+        "the setting has changed"
+    );
+    let unrepairable = || world().with(|w| w.cluster.members[0].data.lacks_repair = true);
+    assert_eq!(seconds(unrepairable()), 5);
+    assert_eq!(
+        seconds(unrepairable().with(|w| w.global.has_primary_silence_timeout = true)),
+        1
+    );
 }
 
 #[test]

@@ -48,6 +48,8 @@ kinds! {
         => "Remove the obstacle that the text names for one of the members, or add a member.";
     NotPromoted "cluster.not-promoted" Critical: "The leader is still read-only, because replay has not ended or `pre_promote` still runs."
         => "The agent ends queries that block replay. Check whether `restore_command` or a script hangs.";
+    FalseAlarm "cluster.false-alarm" Warning: "Within the last hour, the standbys replaced a primary that was only silent for a short time. They wait longer for now."
+        => "Set `primary_silence_timeout` to the value in the text, or remove the cause of the pauses.";
     Untested "cluster.untested" Warning: "The leader has not changed for 180 days. Only `check` reports it."
         => "Run `primacy drill`.";
     Versions "cluster.versions" Warning: "The members run different releases of PostgreSQL. Only `check` reports it."

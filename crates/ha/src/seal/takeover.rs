@@ -1,0 +1,205 @@
+//! Decides when a sealed voter replaces the leader. The steps refer to the argument in `mod.rs`.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use primacy_model::{Cluster, Lsn, MemberName, ReplicationState, SyncState};
+
+use super::rules::{REQUEST_INTERVAL, SEAL_TIMEOUT, other_members, report, request};
+use super::{Seal, SealReport, TakeOver};
+use crate::decision::{LocalStep, Step, StoreStep, Upstream};
+use crate::reasons::Reasons;
+use crate::rules::Rule;
+use crate::situation::Situation;
+
+/// Time that the preferred member has before the others act, from the moment when they refused WAL. It has to end its own stream,
+/// and to hear from the others.
+const PREFERENCE_DELAY: Duration = Duration::from_millis(600);
+
+/// Maximum time from the seal to wait for a member that can follow. A busy host needs a third of it to end its stream.
+const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// The responses of the other members to the request for a seal.
+type Seals = BTreeMap<MemberName, Result<SealReport, String>>;
+
+/// Of two candidates, the one of the higher rank takes over.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank<'a> {
+    flushed: Lsn,
+    priority: i64,
+    name: Reverse<&'a MemberName>,
+}
+
+/// Returns the next step of an eligible voter that has ended its stream.
+pub(super) fn decide(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    seal: &Seal,
+    why: &mut Reasons,
+) -> Option<Step> {
+    let leader = cluster.leader_name()?;
+    let members = other_members(s, cluster, leader);
+    let none = Seals::new();
+    let seals = match &s.answers.seals {
+        Some(seals) => seals,
+        None if members.is_empty() => &none,
+        None => {
+            let request = request(cluster)?;
+            return Some(Step::AskSeals { request, members });
+        }
+    };
+    let ask_again = |age: Duration| {
+        let at = (seal.since + age).min(s.now + REQUEST_INTERVAL);
+        Some(Step::WaitUntil(at))
+    };
+    let age = s.now.since(seal.since);
+    let mine = report(s, cluster, seal)?;
+    if mine.followed.is_none() {
+        let reason = format!("this server has not streamed from {leader} since it started");
+        why.record(Rule::SealCount, reason);
+        return ask_again(SEAL_TIMEOUT);
+    }
+    if age < PREFERENCE_DELAY
+        && let Some(name) = preferred_candidate(s, cluster, seals, &mine)
+    {
+        why.record(Rule::SealPreference, format!("{name} should take over"));
+        return ask_again(PREFERENCE_DELAY);
+    }
+    if !seal.has_copied
+        && let Some((source, end)) = longer_wal(cluster, seals, &mine)
+    {
+        let reason = format!(
+            "{source} has WAL up to {end}, and this member up to {}",
+            mine.flushed
+        );
+        why.record(Rule::SealCopy, reason);
+        why.summary(format!("copying the last WAL of {leader} from {source}"));
+        return Some(Step::Local(LocalStep::CopyWal { source, end }));
+    }
+    // Step 1: after this many seals, the leader acknowledges nothing that their givers lack.
+    let needed = cluster.sync.quorum as usize + 1;
+    let counted = count_seals(cluster, seals, &mine);
+    if counted < needed {
+        let reason = format!("{counted} of {needed} necessary standbys refuse WAL from {leader}");
+        why.record(Rule::SealCount, reason);
+        return ask_again(SEAL_TIMEOUT);
+    }
+    if age < FOLLOWER_TIMEOUT
+        && let Some(name) = awaited_follower(cluster, seals, &mine)
+    {
+        let reason =
+            format!("{name} may still get WAL from {leader}, and no other member could follow");
+        why.record(Rule::SealFollower, reason);
+        return ask_again(FOLLOWER_TIMEOUT);
+    }
+    why.record(
+        Rule::SealTakeover,
+        format!("{counted} synchronous standbys refuse WAL from {leader}, and none of them is ahead of {}", mine.flushed),
+    );
+    why.summary(format!("taking over from {leader}, which does not respond"));
+    take_over(s, cluster, leader)
+}
+
+fn reports(seals: &Seals) -> impl Iterator<Item = (&MemberName, &SealReport)> {
+    let seals = seals.iter();
+    seals.filter_map(|(name, seal)| Some((name, seal.as_ref().ok()?)))
+}
+
+/// Returns whether the WAL of one member is a prefix of the other's, because both have it from the same leader.
+fn is_comparable(theirs: &SealReport, mine: &SealReport) -> bool {
+    theirs.version == mine.version
+        && theirs.followed.is_some()
+        && theirs.followed == mine.followed
+        && theirs.timeline == mine.timeline
+}
+
+/// Step 2: the seal of a voter counts if this member has all of its WAL. The result includes this member's own seal.
+fn count_seals(cluster: &Cluster, seals: &Seals, mine: &SealReport) -> usize {
+    let counts = |(name, theirs): &(&MemberName, &SealReport)| {
+        cluster.sync.has_standby(name)
+            && is_comparable(theirs, mine)
+            && theirs.flushed <= mine.flushed
+    };
+    1 + reports(seals).filter(counts).count()
+}
+
+/// Returns a voter that should take over instead of this member.
+fn preferred_candidate<'a>(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    seals: &'a Seals,
+    mine: &SealReport,
+) -> Option<&'a MemberName> {
+    let own = rank(cluster, s.me(), mine.flushed);
+    let mut voters = seals
+        .iter()
+        .filter(|(name, _)| cluster.sync.has_standby(name));
+    let better = voters.find(|(name, seal)| match seal {
+        Ok(seal) => seal.is_eligible && rank(cluster, name, seal.flushed) > own,
+        // It may respond yet.
+        Err(_) => rank(cluster, name, mine.flushed).priority > own.priority,
+    });
+    better.map(|(name, _)| name)
+}
+
+fn rank<'a>(cluster: &Cluster, name: &'a MemberName, flushed: Lsn) -> Rank<'a> {
+    let member = cluster.member(name);
+    Rank {
+        flushed,
+        priority: member.map_or(0, |member| member.data.tags.failover_priority()),
+        name: Reverse(name),
+    }
+}
+
+/// Returns the sealed member with the longest WAL and its position, if it is ahead of this member.
+fn longer_wal(cluster: &Cluster, seals: &Seals, mine: &SealReport) -> Option<(Upstream, Lsn)> {
+    let (name, longest) = reports(seals)
+        .filter(|(_, theirs)| is_comparable(theirs, mine) && theirs.flushed > mine.flushed)
+        .max_by_key(|(_, theirs)| theirs.flushed)?;
+    let source = Upstream::Member {
+        name: name.clone(),
+        connection: cluster.member(name)?.data.connection()?,
+    };
+    Some((source, longest.flushed))
+}
+
+/// Returns a streaming member that has not sealed yet, unless another one is certain to follow this member without a repair.
+fn awaited_follower<'a>(
+    cluster: &Cluster,
+    seals: &'a Seals,
+    mine: &SealReport,
+) -> Option<&'a MemberName> {
+    let can_follow = |(_, theirs): (&MemberName, &SealReport)| {
+        theirs.timeline == mine.timeline && theirs.flushed <= mine.flushed
+    };
+    if reports(seals).any(can_follow) {
+        return None;
+    }
+    let streams = |name: &MemberName| {
+        let member = cluster.member(name);
+        member.is_some_and(|it| it.data.replication_state == Some(ReplicationState::Streaming))
+    };
+    let mut unsealed = seals.iter().filter(|(_, seal)| seal.is_err());
+    unsealed
+        .find(|(name, _)| streams(name))
+        .map(|(name, _)| name)
+}
+
+fn take_over(s: &Situation<'_>, cluster: &Cluster, leader: &MemberName) -> Option<Step> {
+    let sync = &cluster.sync;
+    let mut standbys: Vec<MemberName> = sync.standbys.iter().chain([leader]).cloned().collect();
+    standbys.retain(|name| name != s.me());
+    standbys.sort();
+    Some(Step::Store(StoreStep::TakeOver(TakeOver {
+        deposed: leader.clone(),
+        leader: cluster.leader.as_ref()?.version,
+        config: cluster.config.as_ref().map(|config| config.version),
+        sync: SyncState {
+            leader: Some(s.me().clone()),
+            standbys,
+            quorum: sync.quorum,
+            version: sync.version,
+        },
+    })))
+}
