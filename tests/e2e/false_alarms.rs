@@ -41,9 +41,18 @@ async fn wal_is_contact_and_a_needless_failover_is_not_repeated() -> Result<()> 
     scenario.ensure_no_seal().await?;
 
     let wake = scenario.freeze();
-    let new = scenario.cluster.wait_new_leader(scenario.old).await;
+    let (cluster, standby) = (&scenario.cluster, (scenario.old + 1) % 3);
+    // The host must wake before its lease has expired.
+    let takeover = wait_until("the takeover", cluster.timing.failover(), async || {
+        let pulse = cluster.agents[standby].get("/pulse").await?;
+        let leader = pulse["leader"].as_str();
+        ensure!(leader.is_some_and(|it| it != cluster.agents[scenario.old].name));
+        Ok(())
+    })
+    .await;
     wake();
-    scenario.old = new?;
+    takeover?;
+    scenario.old = scenario.cluster.wait_new_leader(scenario.old).await?;
     let cluster = &scenario.cluster;
     wait_until(
         "the advice",
