@@ -33,6 +33,8 @@ pub struct GlobalConfig {
     pub max_timelines_history: usize,
     /// Maximum time for a failed primary to recover before a failover.
     pub primary_start_timeout: Duration,
+    /// `primary_start_timeout` is set. Otherwise a failover may replace a long crash recovery.
+    pub has_primary_start_timeout: bool,
     /// Maximum time for a primary to stop in synchronous mode before it is killed. `None` means no limit.
     pub primary_stop_timeout: Option<Duration>,
     /// Maximum time for which a primary may leave a probe unanswered before it steps down. Zero means no limit. Primacy only.
@@ -204,6 +206,9 @@ impl GlobalConfig {
                 .unwrap_or(0),
             primary_start_timeout: read
                 .whole_seconds("primary_start_timeout", Some("master_start_timeout")),
+            has_primary_start_timeout: ["primary_start_timeout", "master_start_timeout"]
+                .iter()
+                .any(|key| dynamic.get(*key).is_some_and(|value| !value.is_null())),
             primary_stop_timeout: positive(stop_timeout).map(Duration::from_secs),
             primary_hang_timeout: read.whole_seconds("primary_hang_timeout", None),
             standby_silence_timeout: read.seconds("standby_silence_timeout"),

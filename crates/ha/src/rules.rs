@@ -595,6 +595,12 @@ rules! {
         reason: "The configuration prefers a failover to crash recovery.",
         remedy: "To restart a crashed primary instead, raise `primary_start_timeout`.",
     }
+    StartLongRecovery = "start.long-recovery" {
+        condition: "In synchronous mode and without `primary_start_timeout`, a leader whose PostgreSQL server crashed hands over if that \
+                    saves the replay of 128 MB of WAL, `pg_rewind` can repair it, and the last promotion is ten minutes old.",
+        reason: "A synchronous standby has every acknowledged commit, and its promotion takes less time than a long crash recovery.",
+        remedy: "To always restart a crashed primary, set `primary_start_timeout`.",
+    }
     StartControlFile = "start.control-file" {
         condition: "PostgreSQL is not started while its control file cannot be read.",
         reason: "The control file states how the server was stopped, and what it needs before it starts.",
@@ -602,7 +608,7 @@ rules! {
     }
     StartRestartPrimary = "start.restart-primary" {
         condition: "A primary that crashed and still holds the leader lock is started again.",
-        reason: "Crash recovery is usually faster than a failover and loses nothing.",
+        reason: "A short crash recovery is faster than a failover, and no recovery loses a commit.",
         remedy: "None. It may take `primary_start_timeout` before another member takes over.",
     }
     StartCrashRecovery = "start.crash-recovery" {

@@ -19,6 +19,8 @@ pub struct Observation {
     pub wal: Option<WalStatus>,
     /// The control file, read when the process is absent or when the server did not answer.
     pub control: Option<ControlData>,
+    /// The estimated bytes of WAL since the redo position, if the server is a primary that has crashed and has not recovered yet.
+    pub wal_to_recover: Option<u64>,
     /// `standby.signal` or `recovery.signal` exists, so the server would start in recovery.
     pub recovery_signal: bool,
     /// The data is a point-in-time restore: it has `recovery.signal` and a recovery target.

@@ -16,6 +16,7 @@ mod connection;
 mod conninfo;
 mod control;
 mod copy_marker;
+mod crash;
 mod crash_recovery;
 mod describe;
 mod divergence;

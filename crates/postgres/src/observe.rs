@@ -136,6 +136,8 @@ impl Server {
                     if is_untouched && !observation.process.is_alive() {
                         observation.recovery_signal = false;
                     }
+                    observation.wal_to_recover =
+                        self.wal_to_recover(&observation, &control, deadline).await;
                     observation.system_identifier = control.data.system_identifier.clone();
                     observation.control = Some(control.data);
                 }

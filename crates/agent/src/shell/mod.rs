@@ -448,6 +448,11 @@ impl Shell {
             postmaster_death(identity).await;
             let _ = events.send(Event::PostmasterChanged);
         });
+        let (server, events) = (self.postgres.server.clone(), self.events.clone());
+        tokio::spawn(async move {
+            let changed = move || drop(events.send(Event::PostmasterChanged));
+            server.watch_crashes(identity, changed).await;
+        });
     }
 
     /// Runs `on_reload`, except during a bootstrap.

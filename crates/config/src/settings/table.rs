@@ -72,7 +72,7 @@ pub(super) static GROUPS: &[Group] = &[
             "pause" Unchecked(&Bool), Is("false"), Live =>
                 "Maintenance mode: the agents observe PostgreSQL, but do not start, stop, or promote it. Set it with `pause` and `resume`.";
             "primary_start_timeout" Seconds(0), Is("300"), Live =>
-                "Maximum time for a failed primary to start again before another member takes over. With 0, a failover starts at once if it is possible.";
+                "Maximum time for a failed primary to start again before another member takes over. With 0, a failover starts at once if it is possible. If the key is absent, a synchronous standby also takes over if crash recovery would take longer.";
             "master_start_timeout" OldName("primary_start_timeout"), Unset, Live => "";
             "primary_stop_timeout" Seconds(0), Is("0"), Live =>
                 "Maximum time for a primary to stop in synchronous mode before it is killed. With 0, there is no limit.";

@@ -243,6 +243,7 @@ impl Machine {
         self.note_leader_timeline(now);
         self.note_followed_leader();
         self.note_need_for_archive();
+        self.note_commit_mode();
         let promise = self.memory.failsafe.promise.as_ref();
         let promised = self
             .view

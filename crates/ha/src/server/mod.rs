@@ -1,5 +1,6 @@
 //! The local PostgreSQL server: its data, its start, and its failures.
 
+mod crash;
 pub(crate) mod data;
 pub(crate) mod hang;
 pub(crate) mod in_flight;

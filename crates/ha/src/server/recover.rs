@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use primacy_model::{Cluster, ControlState, Role, State};
 
-use super::restore;
+use super::{crash, restore};
 use crate::decision::{DemotionMode, Job, LogLevel, Step, Upstream};
 use crate::leader::demotion::demote;
 use crate::reasons::{Reasons, RuleResult};
@@ -25,6 +25,9 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         );
         why.summary("stopped PostgreSQL to fail over after a crash");
         return Ok(demote(s, DemotionMode::Immediate));
+    }
+    if let Some(step) = crash::decide(s, cluster, why)? {
+        return Ok(step);
     }
     let Some(control) = &s.server.control else {
         why.record(Rule::StartControlFile, "the control file cannot be read");

@@ -2,6 +2,7 @@
 
 use primacy_model::{Cluster, Process, Readiness};
 
+use super::crash;
 use crate::decision::{DemotionMode, Step};
 use crate::leader::demotion::demote;
 use crate::reasons::{Reasons, RuleResult};
@@ -14,6 +15,11 @@ pub(crate) fn decide(
     cluster: &Cluster,
     why: &mut Reasons,
 ) -> RuleResult<Option<Step>> {
+    if s.server.process.is_alive()
+        && let Some(step) = crash::decide(s, cluster, why)?
+    {
+        return Ok(Some(step));
+    }
     let starting = matches!(s.server.process, Process::Running(_))
         && s.server.wal.is_none()
         && s.server.readiness != Readiness::Accepting

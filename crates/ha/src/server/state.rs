@@ -38,6 +38,8 @@ pub struct StartProgress {
     pub failed_at: Option<Moment>,
     /// Single-user crash recovery has run since the last successful start.
     pub crash_recovery_tried: bool,
+    /// When the server last responded, its `synchronous_commit` made commits wait for standbys.
+    pub commits_wait: bool,
     /// The data directory is a new copy that has not been started.
     pub copied: bool,
     /// The agent is about to exit, and has tried to make the next start of its stopped primary read-only.

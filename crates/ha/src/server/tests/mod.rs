@@ -1,3 +1,4 @@
+mod crash;
 mod hang;
 mod in_flight;
 mod recover;

@@ -1,0 +1,128 @@
+//! Notices a crash that the postmaster survives, and measures the WAL that crash recovery must replay.
+//!
+//! If one of its children crashes, the postmaster ends all others and recovers by itself. Meanwhile it rejects connections, as it does
+//! during a shutdown. Only `postmaster.pid` distinguishes the two.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use primacy_model::{ControlState, Lsn, Observation, PostmasterIdentity, Process, Readiness};
+use tokio::time::{Instant, sleep};
+
+use crate::wal::segment_name;
+use crate::{ControlFile, Server, postmaster, read_lossy, session};
+
+/// Time between two checks whether the server accepts connections. PostgreSQL logs each rejected one.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time between two searches for a process to watch, each of which reads all of `/proc`.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time for one check. The probes handle a server or a disk that hangs.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The WAL for which one page is read, in bytes.
+const SAMPLE_DISTANCE: u64 = 8 << 20;
+/// Maximum number of pages to read. They stand for 8 GB, whose recovery takes far longer than any failover.
+const MAX_SAMPLES: usize = 1024;
+/// The largest size of a WAL page, and so a multiple of every other one.
+const MAX_PAGE_SIZE: u64 = 64 << 10;
+
+impl Server {
+    /// Calls `changed` when this postmaster begins to recover from a crash, and when it has finished. Returns after it has exited.
+    ///
+    /// It sends no query: the background writer exits with every crash, and is otherwise as old as the server.
+    pub async fn watch_crashes(&self, identity: PostmasterIdentity, changed: impl Fn()) {
+        let soon = || Instant::now() + CHECK_TIMEOUT;
+        while postmaster::is_alive(identity) {
+            let children = postmaster::children(identity.pid, &self.settings());
+            let writer = children.iter().find(|it| it.1 == "background writer");
+            let Some((writer, _)) = writer else {
+                sleep(SEARCH_INTERVAL).await;
+                continue;
+            };
+            postmaster::postmaster_death(*writer).await;
+            let read = |data_dir: &Path| Ok(is_stopping(data_dir));
+            let is_stopping = self.in_data_dir("reading postmaster.pid", soon(), read);
+            if is_stopping.await.unwrap_or(false) {
+                return;
+            }
+            // If the writer itself has crashed, the postmaster may not have noticed that yet.
+            for _ in 0..2 {
+                changed();
+                sleep(POLL_INTERVAL).await;
+            }
+            while session::readiness(&self.settings(), soon()).await == Readiness::Rejecting {
+                sleep(POLL_INTERVAL).await;
+            }
+            changed();
+        }
+    }
+
+    /// Returns the bytes of WAL since the redo position, if the server is a primary that has crashed and has not replayed them all.
+    pub(crate) async fn wal_to_recover(
+        &self,
+        seen: &Observation,
+        control: &ControlFile,
+        deadline: Instant,
+    ) -> Option<u64> {
+        let is_running = match seen.process {
+            Process::Absent => false,
+            Process::Running(_) if seen.readiness == Readiness::Rejecting => true,
+            _ => return None,
+        };
+        let is_unclean = match control.data.state {
+            ControlState::InProduction | ControlState::InCrashRecovery => true,
+            // The checkpoint at the end of a recovery has this state too.
+            ControlState::ShuttingDown => !is_running,
+            _ => false,
+        };
+        if !is_unclean || seen.recovery_signal || seen.backup_label {
+            return None;
+        }
+        let field = |label: &str| control.fields.get(label);
+        let redo = field("Latest checkpoint's REDO location")?.parse().ok()?;
+        let segment_size = field("Bytes per WAL segment")?.parse().ok();
+        let segment_size = segment_size.filter(|size| *size > 0)?;
+        let measure = move |data_dir: &Path| {
+            let has_crashed = !is_running || !is_stopping(data_dir);
+            Ok(has_crashed.then(|| written_since(&data_dir.join("pg_wal"), redo, segment_size)))
+        };
+        let measured = self.in_data_dir("measuring the WAL", deadline, measure);
+        measured.await.ok()?
+    }
+}
+
+/// Returns whether the postmaster has received a request to shut down.
+fn is_stopping(data_dir: &Path) -> bool {
+    let text = read_lossy(data_dir.join("postmaster.pid")).unwrap_or_default();
+    text.lines().nth(7).map(str::trim) == Some("stopping")
+}
+
+/// Estimates the bytes of WAL after `start` from samples. The distance to the end of the WAL would be too much: `archive_timeout` leaves
+/// segments that are almost empty.
+fn written_since(wal: &Path, start: Lsn, segment_size: u64) -> u64 {
+    let entries = std::fs::read_dir(wal).into_iter().flatten().flatten();
+    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    // A later timeline replaces an earlier one in the map.
+    paths.sort();
+    let segments: BTreeMap<&str, &PathBuf> = paths
+        .iter()
+        .filter_map(|path| Some((path.file_name()?.to_str()?.get(8..)?, path)))
+        .collect();
+    let sample = |number: u64| {
+        let page = number.checked_mul(SAMPLE_DISTANCE)? - MAX_PAGE_SIZE;
+        let path = segments.get(segment_name(Lsn(page), segment_size).as_str())?;
+        let file = File::open(path).ok()?;
+        // The header of a page has the page's position in bytes 8 to 16. In a recycled segment, that is an older one.
+        let is_written = |page: u64| {
+            let mut position = [0; 8];
+            let read = file.read_exact_at(&mut position, page % segment_size + 8);
+            read.is_ok() && u64::from_ne_bytes(position) == page
+        };
+        is_written(page - page % segment_size).then(|| is_written(page))
+    };
+    let samples = (start.0 / SAMPLE_DISTANCE + 1..).take(MAX_SAMPLES);
+    let written = samples.map_while(sample).filter(|is_written| *is_written);
+    written.count() as u64 * SAMPLE_DISTANCE
+}
