@@ -36,7 +36,20 @@ async fn diverged_primary_returns() -> Result<()> {
     );
     ensure_nowhere(&cluster).await?;
 
+    // A crashed primary needs no rewind if its successor has all its WAL.
     let ledger = TestCluster::collect([writer]).await?;
+    let port = cluster.agents[new].postgres_port;
+    cluster.synchronous_standby().await?;
+    sql::execute(port, "create table replicated as select 1").await?;
+    let log_before = cluster.agents[new].log().len();
+    cluster.agents[new].kill_node().await?;
+    cluster.wait_new_leader(new).await?;
+    cluster.start_agent(new)?;
+    cluster.wait_healthy().await?;
+    let log = cluster.agents[new].log().split_off(log_before);
+    ensure!(!log.contains("running pg_rewind"), "rewound: {log}");
+    sql::execute(port, "select from replicated").await?;
+
     cluster.finish(ledger).await
 }
 

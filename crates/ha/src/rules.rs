@@ -612,7 +612,8 @@ rules! {
         remedy: "None. It may take `primary_start_timeout` before another member takes over.",
     }
     StartCrashRecovery = "start.crash-recovery" {
-        condition: "A crashed primary completes its recovery in single-user mode before it becomes a standby.",
+        condition: "A crashed primary completes its recovery in single-user mode before it becomes a standby, unless the leader has all \
+                    its WAL.",
         reason: "`pg_rewind` requires a server that was shut down cleanly.",
         remedy: "None.",
     }

@@ -42,20 +42,19 @@ impl Server {
                 continue;
             };
             postmaster::postmaster_death(*writer).await;
-            let read = |data_dir: &Path| Ok(is_stopping(data_dir));
-            let is_stopping = self.in_data_dir("reading postmaster.pid", soon(), read);
-            if is_stopping.await.unwrap_or(false) {
+            if self.is_stopping(soon()).await {
                 return;
             }
-            // If the writer itself has crashed, the postmaster may not have noticed that yet.
-            for _ in 0..2 {
-                changed();
-                sleep(POLL_INTERVAL).await;
-            }
-            while session::readiness(&self.settings(), soon()).await == Readiness::Rejecting {
-                sleep(POLL_INTERVAL).await;
-            }
             changed();
+            // The first result is reported too: if the writer itself has crashed, the postmaster may not have noticed that before.
+            let mut last = None;
+            while last != Some(Readiness::Accepting) && postmaster::is_alive(identity) {
+                sleep(POLL_INTERVAL).await;
+                let readiness = session::readiness(&self.settings(), soon()).await;
+                if last.replace(readiness) != Some(readiness) {
+                    changed();
+                }
+            }
         }
     }
 
@@ -80,28 +79,40 @@ impl Server {
         if !is_unclean || seen.recovery_signal || seen.backup_label {
             return None;
         }
+        if is_running && self.is_stopping(deadline).await {
+            return None;
+        }
+        // The distance to the end of the WAL would be too much: `archive_timeout` leaves segments that are almost empty.
+        let pages = self.sample_wal(control, deadline).await?;
+        Some(pages.len() as u64 * SAMPLE_DISTANCE)
+    }
+
+    /// Returns the positions of the written pages among samples of the WAL since the redo position.
+    pub(crate) async fn sample_wal(
+        &self,
+        control: &ControlFile,
+        deadline: Instant,
+    ) -> Option<Vec<Lsn>> {
         let field = |label: &str| control.fields.get(label);
         let redo = field("Latest checkpoint's REDO location")?.parse().ok()?;
         let segment_size = field("Bytes per WAL segment")?.parse().ok();
         let segment_size = segment_size.filter(|size| *size > 0)?;
-        let measure = move |data_dir: &Path| {
-            let has_crashed = !is_running || !is_stopping(data_dir);
-            Ok(has_crashed.then(|| written_since(&data_dir.join("pg_wal"), redo, segment_size)))
-        };
-        let measured = self.in_data_dir("measuring the WAL", deadline, measure);
-        measured.await.ok()?
+        let read =
+            move |data_dir: &Path| Ok(written_pages(&data_dir.join("pg_wal"), redo, segment_size));
+        self.in_data_dir("reading the WAL", deadline, read)
+            .await
+            .ok()
+    }
+
+    /// Returns whether the postmaster has received a request to shut down.
+    async fn is_stopping(&self, deadline: Instant) -> bool {
+        let read = |data_dir: &Path| Ok(read_lossy(data_dir.join("postmaster.pid")));
+        let text = self.in_data_dir("reading postmaster.pid", deadline, read);
+        matches!(text.await, Ok(Ok(text)) if text.lines().nth(7).map(str::trim) == Some("stopping"))
     }
 }
 
-/// Returns whether the postmaster has received a request to shut down.
-fn is_stopping(data_dir: &Path) -> bool {
-    let text = read_lossy(data_dir.join("postmaster.pid")).unwrap_or_default();
-    text.lines().nth(7).map(str::trim) == Some("stopping")
-}
-
-/// Estimates the bytes of WAL after `start` from samples. The distance to the end of the WAL would be too much: `archive_timeout` leaves
-/// segments that are almost empty.
-fn written_since(wal: &Path, start: Lsn, segment_size: u64) -> u64 {
+fn written_pages(wal: &Path, start: Lsn, segment_size: u64) -> Vec<Lsn> {
     let entries = std::fs::read_dir(wal).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     // A later timeline replaces an earlier one in the map.
@@ -120,9 +131,8 @@ fn written_since(wal: &Path, start: Lsn, segment_size: u64) -> u64 {
             let read = file.read_exact_at(&mut position, page % segment_size + 8);
             read.is_ok() && u64::from_ne_bytes(position) == page
         };
-        is_written(page - page % segment_size).then(|| is_written(page))
+        is_written(page - page % segment_size).then(|| is_written(page).then_some(Lsn(page)))
     };
     let samples = (start.0 / SAMPLE_DISTANCE + 1..).take(MAX_SAMPLES);
-    let written = samples.map_while(sample).filter(|is_written| *is_written);
-    written.count() as u64 * SAMPLE_DISTANCE
+    samples.map_while(sample).flatten().collect()
 }

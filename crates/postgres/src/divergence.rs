@@ -36,7 +36,7 @@ pub enum Divergence {
     Diverged,
     /// The server can follow the primary. A stopped standby may have more WAL than was compared.
     Same,
-    /// All WAL in the files of a standby that accepts no connections is the primary's.
+    /// All WAL in the files of a crashed primary, or of a standby that accepts no connections, is the primary's.
     SameToEnd,
     /// Unknown at present; retry later.
     Undecided,
@@ -240,7 +240,10 @@ impl Server {
         let label = |data_dir: &Path| Ok(start_of_backup(data_dir));
         let backup = self.in_data_dir("reading backup_label", deadline, label);
         let Some(start) = recorded.or(backup.await?) else {
-            return Ok(Divergence::Undecided);
+            return match is_running {
+                true => Ok(Divergence::Undecided),
+                false => self.compare_crashed(primary, deadline).await,
+            };
         };
         let at_start = self.compare(start, primary, deadline).await?;
         // pg_rewind cannot work on a base backup that has never run, and the start of a backup is no position of its data.
@@ -269,6 +272,40 @@ impl Server {
             // pg_rewind sees only WAL that was replayed, so a stopped standby must run first.
             Divergence::Diverged if is_running && end.is_reached => Divergence::Diverged,
             _ => otherwise,
+        })
+    }
+
+    /// Finds out whether the primary has all WAL of a former primary that has crashed. Its data then contains no change that the
+    /// primary lacks, because PostgreSQL writes the WAL first. Any other result needs a crash recovery, and is `Undecided`.
+    async fn compare_crashed(
+        &self,
+        primary: &Conninfo,
+        deadline: Instant,
+    ) -> Result<Divergence, Error> {
+        // A backend that has outlived its postmaster may still write WAL.
+        if self.kill_leftovers(deadline).await? > 0 {
+            return Ok(Divergence::Undecided);
+        }
+        let control = self.control_file(deadline).await?;
+        let timeline = control.data.checkpoint_timeline;
+        let Some(timeline) = timeline.filter(|_| control.data.state.is_a_primarys()) else {
+            return Ok(Divergence::Undecided);
+        };
+        // Only the end of the WAL matters, and gigabytes may lie before it.
+        let pages = self.sample_wal(&control, deadline).await.into_iter();
+        let start = LocalPosition {
+            timeline,
+            lsn: pages.flatten().fold(control.data.checkpoint_lsn, Lsn::max),
+            in_recovery: true,
+        };
+        let limit = deadline.min(Instant::now() + WAL_READ_TIMEOUT);
+        let end = self.end_of_wal(start, limit).await?;
+        let is_same = end.is_reached
+            && end.position.timeline == timeline
+            && self.compare(end.position, primary, deadline).await? == Divergence::Same;
+        Ok(match is_same {
+            true => Divergence::SameToEnd,
+            false => Divergence::Undecided,
         })
     }
 

@@ -8,9 +8,13 @@ use super::{crash, restore};
 use crate::decision::{DemotionMode, Job, LogLevel, Step, Upstream};
 use crate::leader::demotion::demote;
 use crate::reasons::{Reasons, RuleResult};
+use crate::rewind::state::RewindState;
 use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::{follow, promotion, rewind, switchover};
+
+/// Maximum time for which a crash recovery waits for the promotion of this member's successor. Most promotions take a tenth of it.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<Step> {
     let leads = cluster.is_led_by(s.me()) && s.lease.is_held(s.now);
@@ -88,7 +92,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     Ok(Step::StartJob(Job::Start { upstream }))
 }
 
-/// Runs crash recovery. A primary without a clean shutdown needs it before it can become a standby or be rewound.
+/// Runs crash recovery. A primary without a clean shutdown needs it before it can be rewound, or take part in a race.
 fn crash_recovery(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -104,6 +108,26 @@ fn crash_recovery(
     }
     if !cluster.is_unlocked() && !s.can_rewind() {
         return None;
+    }
+    // The recovery ends with a checkpoint, after which the WAL has diverged in any case. If the leader has all WAL so far, a start as a
+    // standby recovers as well, and needs no rewind.
+    let leader = cluster.leader_member().filter(|it| it.name != *s.me());
+    if let Some(leader) = leader
+        && s.global.standby_cluster.is_none()
+        && !s.memory.start.copied
+    {
+        let released_at = s.memory.demotion.and_then(|demotion| demotion.released_at);
+        let may_compare = leader.data.role == Some(Role::Primary)
+            || released_at.is_some_and(|at| s.now.since(at) < PROMOTION_TIMEOUT);
+        match s.memory.rewind {
+            RewindState::NotNeeded => return None,
+            RewindState::Initial | RewindState::Check { undecided: None } if may_compare => {
+                if let Some(step) = rewind::decide(s, cluster, why) {
+                    return Some(step);
+                }
+            }
+            _ => {}
+        }
     }
     why.record(
         Rule::StartCrashRecovery,

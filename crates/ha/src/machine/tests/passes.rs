@@ -879,7 +879,7 @@ fn an_unresponsive_server_is_killed_at_lease_expiry_unless_it_is_a_starting_stan
 /// Another member may lead by then.
 #[test]
 fn start_crash_recovery_is_followed_by_a_new_cluster_view() {
-    let mut driver = Driver::starting(World::of("pg2").stopped(ControlState::InProduction));
+    let mut driver = Driver::starting(World::unlocked("pg2").stopped(ControlState::InProduction));
     let mut queue = driver.step(Event::Tick);
     let recovers = |action: &Action| matches!(action, Action::StartJob(Job::CrashRecovery));
     while !queue.iter().any(recovers) {

@@ -47,17 +47,33 @@ fn start_failover_with_primary_start_timeout_0() {
 }
 
 #[test]
-fn start_crash_recovery_comes_first() {
+fn start_crash_recovery_comes_first_unless_the_leader_has_all_wal() {
     for state in [
         ControlState::InProduction,
         ControlState::ShuttingDown,
         ControlState::InCrashRecovery,
     ] {
-        let world = World::of("pg2").stopped(state);
+        let world = |rewind| {
+            World::of("pg2")
+                .stopped(state)
+                .with(|w| w.memory.rewind = rewind)
+        };
+        let undecided = Some((NOW, 1));
         assert_eq!(
-            world.because(Rule::StartCrashRecovery),
+            world(RewindState::Check { undecided }).because(Rule::StartCrashRecovery),
             Step::StartJob(Job::CrashRecovery)
         );
+        assert!(matches!(
+            world(RewindState::Initial).step(),
+            Step::StartJob(Job::CheckDivergence { .. })
+        ));
+        assert!(matches!(
+            world(RewindState::NotNeeded).step(),
+            Step::StartJob(Job::Start { .. })
+        ));
+        let unpromoted = world(RewindState::Initial)
+            .with(|w| w.cluster.members[0].data.role = Some(Role::Replica));
+        assert_eq!(unpromoted.step(), Step::StartJob(Job::CrashRecovery));
         let tried = World::of("pg2")
             .stopped(state)
             .with(|w| w.memory.start.crash_recovery_tried = true);
