@@ -13,7 +13,10 @@ use crate::synchrony::configure;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn through_the_rest_api() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded)
-        .postgresql("parameters_primary", json!({"work_mem": "5MB"}))
+        .postgresql(
+            "parameters_primary",
+            json!({"work_mem": "5MB", "log_checkpoints": "on"}),
+        )
         .postgresql("parameters_replica", json!({"work_mem": "6MB"}))
         .start()
         .await?;
@@ -22,9 +25,29 @@ async fn through_the_rest_api() -> Result<()> {
 
     let first = cluster.leader().await?;
     let request = json!({ "leader": cluster.agents[first].name });
-    let answer = cluster.agents[first]
-        .send("POST", "/switchover", &request)
-        .await?;
+    // A slow checkpoint before the stop is repeated.
+    let port = cluster.agents[first].postgres_port;
+    let checkpointer = "select pid::text from pg_stat_activity where backend_type = 'checkpointer'";
+    let checkpointer = Pid::from_raw(sql::text(port, checkpointer).await?.parse()?);
+    let checkpoints = || -> Result<usize> {
+        let log = std::fs::read_to_string(cluster.agents[first].dir.join("log/postgresql.log"))?;
+        let is_requested =
+            |line: &&str| line.contains("checkpoint starting") && line.contains(" force wait");
+        Ok(log.lines().filter(is_requested).count())
+    };
+    let before = checkpoints()?;
+    processes::signal(checkpointer, Signal::SIGSTOP);
+    let delay = wait_until("a slow checkpoint", cluster.timing.failover(), async || {
+        let slow = "select pid::text from pg_stat_activity \
+                    where query = 'CHECKPOINT' and state = 'active' and query_start < now() - interval '0.3 s'";
+        sql::text(port, slow).await?;
+        processes::signal(checkpointer, Signal::SIGCONT);
+        Ok(())
+    });
+    let (answer, ()) = tokio::try_join!(
+        cluster.agents[first].send("POST", "/switchover", &request),
+        delay
+    )?;
     ensure!(
         answer.status == 200
             && answer
@@ -32,6 +55,7 @@ async fn through_the_rest_api() -> Result<()> {
                 .starts_with("Successfully switched over to \"pg"),
         "without a candidate: {answer:?}"
     );
+    ensure!(checkpoints()? >= before + 2, "only one checkpoint");
     let second = cluster.wait_healthy().await?;
     ensure!(second != first, "the lead did not move");
     writer.wait_progress(cluster.timing.failover()).await?;

@@ -4,7 +4,7 @@
 //!
 //! | The shutdown waits for | It ends |
 //! |---|---|
-//! | the CHECKPOINT and `before_stop` | after the request's timeout, or [`CHECKPOINT_TIMEOUT`] and [`HOOK_TIMEOUT`] |
+//! | the checkpoints and `before_stop` | after the request's timeout, or [`CHECKPOINT_TIMEOUT`] and [`HOOK_TIMEOUT`] |
 //! | client backends, the shutdown checkpoint | after the request's timeout. Without one, only the disk or a stuck process can delay them, and an immediate shutdown could lose commits that no standby has. The HA loop cancels a demotion if the postmaster hangs |
 //! | logical consumers, before that checkpoint | after [`CONSUMER_TIMEOUT`]: their walsenders are terminated |
 //! | a physical consumer that does not read, before that checkpoint | after PostgreSQL's `wal_sender_timeout` |
@@ -26,7 +26,7 @@ use crate::{Error, OperationLimit, Server, postmaster, session};
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to read facts that the stop does not depend on.
 const REMEMBER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time for the CHECKPOINT before the signal, if the request has no timeout. The shutdown checkpoint writes the rest.
+/// Maximum time for the checkpoints before the signal, if the request has no timeout. The shutdown checkpoint writes the rest.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum time for the `before_stop` hook, if the request has no timeout.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(300);
@@ -48,8 +48,10 @@ const BLOCKED_CHECK_DELAY: Duration = Duration::from_secs(1);
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between checks for client backends.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Time between reads of the control file.
-const CONTROL_FILE_INTERVAL: Duration = Duration::from_millis(200);
+/// Time between reads of the control file. In a switchover, no member accepts writes meanwhile.
+const CONTROL_FILE_INTERVAL: Duration = Duration::from_millis(10);
+/// Maximum duration of a checkpoint that is not repeated. Clients change few pages in this time.
+const SHORT_CHECKPOINT: Duration = Duration::from_millis(200);
 
 /// PostgreSQL's shutdown modes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -317,10 +319,25 @@ impl Server {
         }
     }
 
+    /// Runs checkpoints while clients can still write. Each leaves the pages that they have changed meanwhile, so it is repeated for as
+    /// long as that halves its duration.
+    async fn shorten_shutdown_checkpoint(&self, deadline: Instant) -> Result<(), Error> {
+        let mut previous = Duration::MAX;
+        loop {
+            let began = Instant::now();
+            self.checkpoint(deadline).await?;
+            let took = began.elapsed();
+            if took <= SHORT_CHECKPOINT || took > previous / 2 || Instant::now() + took > deadline {
+                return Ok(());
+            }
+            previous = took;
+        }
+    }
+
     async fn before_signal(&self, request: &StopRequest) {
         if request.checkpoint {
             let deadline = Instant::now() + request.timeout.unwrap_or(CHECKPOINT_TIMEOUT);
-            if let Err(error) = self.checkpoint(deadline).await {
+            if let Err(error) = self.shorten_shutdown_checkpoint(deadline).await {
                 tracing::warn!("no checkpoint before the stop: {error}");
             }
         }

@@ -9,7 +9,7 @@ use super::state::JobInFlight;
 use crate::decision::{Job, Step, StopMode, StopReason, StoreStep};
 use crate::lease::state::Lease;
 use crate::operation::state::PendingOperation;
-use crate::reasons::{Reasons, RuleResult};
+use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::{follow, switchover};
@@ -43,7 +43,8 @@ pub(crate) fn decide(
         && cluster.is_led_by(s.me())
         && s.lease != Lease::None
         && let Some(lsn) = job.shutdown_lsn
-        && switchover::failover_is_possible(s, cluster, Some(lsn), why)?
+        && switchover::failover_is_possible(s, cluster, Some(lsn), why)
+            .map_err(|members| only_candidates(s, cluster, members))?
     {
         // A candidate has the shutdown checkpoint, so no commit can be lost, even if the postmaster is still archiving.
         why.record(
@@ -136,4 +137,21 @@ pub(crate) fn decide(
     }
 
     Ok(Step::Wait)
+}
+
+/// Leaves out the members that cannot take over. If one of them did not respond, the pass would outlast the shutdown.
+fn only_candidates(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    NeedsPeerReports(mut members): NeedsPeerReports,
+) -> NeedsPeerReports {
+    let request = cluster.failover.as_ref();
+    match request.and_then(|request| request.candidate.as_ref()) {
+        Some(candidate) => members.retain(|name, _| name == candidate),
+        None if s.sync_is_active(cluster) && request.is_none_or(|it| it.is_switchover()) => {
+            members.retain(|name, _| cluster.sync.has_standby(name));
+        }
+        None => {}
+    }
+    NeedsPeerReports(members)
 }

@@ -116,3 +116,21 @@ fn demotion_waits_for_the_current_operation() {
         assert_eq!(away().job(job.clone()).step(), Step::Wait, "{job:?}");
     }
 }
+
+#[test]
+fn demotion_early_release_asks_only_candidates() {
+    let asked = |world: World| {
+        let stop = crate::leader::demotion::demote_within(DemotionMode::Graceful, None);
+        let Step::StartJob(stop) = stop else { panic!() };
+        let mut world = world.job(stop);
+        world.job.as_mut().unwrap().shutdown_lsn = Some(POSITION);
+        match world.step() {
+            Step::AskPeers(members) => members.keys().map(ToString::to_string).collect::<Vec<_>>(),
+            step => panic!("{step:?}"),
+        }
+    };
+    let switchover = |candidate| World::of("pg1").failover(Some("pg1"), candidate);
+    assert_eq!(asked(switchover(Some("pg3"))), ["pg3"]);
+    assert_eq!(asked(switchover(None).sync("pg1", &["pg2"])), ["pg2"]);
+    assert_eq!(asked(switchover(None)), ["pg2", "pg3"]);
+}
