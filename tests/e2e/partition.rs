@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use primacy_testkit::{
-    ClusterBuilder, Network, StoreKind, TestCluster, Writer, account, wait_until,
+    ClusterBuilder, Network, StoreKind, TestCluster, Writer, account, sql, wait_until,
 };
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -99,7 +99,8 @@ async fn cut_between_two() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// The synchronous standby's host becomes unreachable. Commits resume within seconds, before its member key or connection times out.
+/// The synchronous standby's host becomes unreachable. Commits resume within seconds, before its member key or connection times out, also if
+/// unsent WAL has filled the socket.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_standby_is_replaced() -> Result<()> {
     if !account::may_act_as_root()? {
@@ -130,8 +131,13 @@ async fn a_silent_standby_is_replaced() -> Result<()> {
         .await?;
         let standby = cluster.synchronous_standby().await?;
         lost = Some(standby);
+        let client = sql::connect(cluster.agents[leader].postgres_port, "bulk").await?;
         cluster.network()?.cut_off(standby, ports)?;
+        let bulk = "SET synchronous_commit = local; SELECT pg_logical_emit_message(true, '', repeat('x', 12000000))";
+        client.batch_execute(bulk).await?;
         writer.wait_progress(Duration::from_secs(10)).await?;
+        let log = cluster.agents[leader].log();
+        ensure!(!log.contains("cannot end the connection"), "{log}");
         ensure!(cluster.leader().await? == leader, "the lead moved");
     }
     cluster.network()?.heal()?;

@@ -7,7 +7,7 @@ use primacy_config::SynchronousMode;
 use primacy_ha::{Event, StandbyWatch};
 use primacy_model::{Cluster, StandbyConnection, State};
 use primacy_net::HttpClient;
-use primacy_postgres::{Error, Server};
+use primacy_postgres::Server;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -15,8 +15,11 @@ use crate::clock;
 use crate::peers::responds;
 use crate::published::StatusSnapshot;
 
-/// Time between two checks whether a terminated connection is still listed.
-const LISTED_INTERVAL: Duration = Duration::from_millis(20);
+/// Time between two signals to a walsender that is still listed. Commits wait meanwhile.
+const SIGNAL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Maximum time for a walsender to exit, which normally takes milliseconds. The next observation tries again.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum time for a query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -90,8 +93,7 @@ pub(crate) async fn watch(
                 "no confirmation from synchronous standby {name} for {:.1} s: ending its connection, so that commits need not wait for it",
                 clock::now().since(standby.since).as_secs_f64()
             );
-            let deadline = Instant::now() + QUERY_TIMEOUT;
-            if let Err(error) = end(&server, &standby.connection, deadline).await {
+            if let Err(error) = end(&server, &standby.connection).await {
                 tracing::warn!("cannot end the connection to {name}: {error}");
             }
             has_ended = true;
@@ -103,21 +105,19 @@ pub(crate) async fn watch(
 }
 
 /// Ends a connection, and waits until PostgreSQL no longer lists it: only then does the HA logic see the change.
-async fn end(
-    server: &Server,
-    connection: &StandbyConnection,
-    deadline: Instant,
-) -> Result<(), Error> {
-    server.end_standby_connection(connection, deadline).await?;
-    while server
-        .standby_connections(deadline)
-        .await?
-        .iter()
-        .any(|it| it.pid == connection.pid && it.flushed == connection.flushed)
-    {
-        sleep(LISTED_INTERVAL).await;
+async fn end(server: &Server, connection: &StandbyConnection) -> Result<(), String> {
+    let deadline = Instant::now() + EXIT_TIMEOUT;
+    while Instant::now() < deadline {
+        let signal = server.end_standby_connection(connection, clock::within(QUERY_TIMEOUT));
+        if !signal.await.map_err(|error| error.to_string())? {
+            return Ok(());
+        }
+        sleep(SIGNAL_INTERVAL).await;
     }
-    Ok(())
+    Err(format!(
+        "its walsender (process {}) does not react to signals. Check whether it waits for a disk",
+        connection.pid
+    ))
 }
 
 /// Returns the cluster if this member is a primary that must watch its synchronous standbys.

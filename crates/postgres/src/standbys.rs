@@ -26,18 +26,20 @@ impl Server {
         Ok(rows.iter().filter_map(connection).collect())
     }
 
-    /// Terminates a connection to a standby. A live standby reconnects.
+    /// Signals the walsender of a connection to end. Returns false if the connection is no longer listed. A live standby reconnects.
+    ///
+    /// A walsender whose socket is full blocks while it sends its last message, and ends only at a second signal.
     pub async fn end_standby_connection(
         &self,
         connection: &StandbyConnection,
         deadline: Instant,
-    ) -> Result<(), Error> {
+    ) -> Result<bool, Error> {
         // The PID may have been reused, so compare the flush position too.
         let sql = format!(
             "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_replication \
              WHERE pid = {} AND flush_lsn = '{}'",
             connection.pid, connection.flushed
         );
-        self.query(&sql, deadline).await.map(drop)
+        Ok(!self.query(&sql, deadline).await?.is_empty())
     }
 }

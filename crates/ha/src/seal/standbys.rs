@@ -66,7 +66,15 @@ impl StandbyWatch {
     pub fn next_observation(&self) -> Moment {
         let earliest = self.observed_at + INTERVAL;
         if self.is_busy {
-            return earliest;
+            // Commits may wait, so observe at the moment from which a host counts as lost.
+            let lost =
+                |pulse: &LastPulse| pulse.overdue_at.max(pulse.received_at + LOST_HOST_TIMEOUT);
+            let ahead = self
+                .pulses
+                .values()
+                .map(lost)
+                .filter(|at| *at > self.observed_at);
+            return ahead.fold(earliest, Moment::min);
         }
         let overdue = self.pulses.values().map(|pulse| pulse.overdue_at);
         let first = overdue.fold(self.observed_at + IDLE_INTERVAL, Moment::min);
@@ -196,7 +204,8 @@ mod tests {
         for millis in (0..30_000).step_by(10) {
             let now = Moment(Duration::from_millis(millis));
             for (name, until) in [("pg2", Some(case.pulses_until)), ("pg3", case.spare_until)] {
-                if millis % 250 == 0 && until.is_some_and(|until| millis <= until) {
+                // Pulses and observations are not in step.
+                if millis % 250 == 20 && until.is_some_and(|until| millis <= until) {
                     watch.record_pulse(&name.into(), &world.global, now);
                 }
             }
@@ -244,6 +253,19 @@ mod tests {
     }
 
     #[test]
+    fn a_busy_primary_keeps_a_quarter_of_a_second_for_the_replacement() {
+        for lost_at in (10_000..10_500).step_by(10) {
+            let (end, _) = run(&Case {
+                writes_from: 0,
+                pulses_until: lost_at,
+                confirms_until: lost_at,
+                spare_until: Some(NEVER),
+            });
+            assert!(end.unwrap() - lost_at <= 750, "{end:?} from {lost_at}");
+        }
+    }
+
+    #[test]
     fn a_standby_that_confirms_stays_although_its_agent_is_down() {
         for writes_from in [0, 20_000] {
             let (end, _) = run(&Case {
@@ -277,7 +299,8 @@ mod tests {
             confirms_until: 10_000,
             spare_until: Some(10_010),
         });
-        assert_eq!(end, Some(12_500));
+        // The last pulse came at 9,770.
+        assert_eq!(end, Some(12_270));
     }
 
     #[test]
