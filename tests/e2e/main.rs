@@ -34,6 +34,7 @@ mod configurations;
 mod consul;
 mod control;
 mod dns;
+mod doubt;
 mod drill;
 mod failsafe;
 mod false_alarms;

@@ -8,6 +8,7 @@ mod config_commands;
 mod configuration;
 mod consul_service;
 pub mod diagnosis;
+mod doubt;
 
 mod failsafe;
 mod fencing;

@@ -31,7 +31,7 @@ pub(crate) async fn ask_pulses(
     join_all(pulses).await.into_iter().collect()
 }
 
-fn read_pulse(body: &[u8]) -> Option<Pulse> {
+pub(crate) fn read_pulse(body: &[u8]) -> Option<Pulse> {
     let value: Value = serde_json::from_slice(body).ok()?;
     Some(Pulse {
         leader: value.get("leader")?.as_str().map(Into::into),

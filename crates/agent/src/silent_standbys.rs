@@ -12,6 +12,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::clock;
+use crate::doubt::SharedDoubt;
 use crate::peers::responds;
 use crate::published::StatusSnapshot;
 
@@ -22,25 +23,29 @@ const SIGNAL_INTERVAL: Duration = Duration::from_millis(10);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum time for a query.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The agent's record of its standbys. The REST API adds their pulses.
 #[derive(Clone, Default)]
-pub(crate) struct SharedStandbys(watch::Sender<StandbyWatch>);
+pub(crate) struct SharedStandbys {
+    watch: watch::Sender<StandbyWatch>,
+    pub(crate) doubt: SharedDoubt,
+}
 
 impl SharedStandbys {
     /// Records a pulse, if its sender is a member.
     pub(crate) fn record_pulse(&self, sender: &str, status: &StatusSnapshot) {
+        self.doubt.record_contact(sender);
         let view = status.view.as_deref();
         if let Some(member) = view.and_then(|view| view.member(sender)) {
-            self.0
+            self.watch
                 .send_modify(|it| it.record_pulse(&member.name, &status.global, clock::now()));
         }
     }
 
     /// Waits until an observation is due. Each pulse sets the timer again, so that an idle agent does not wake up for it.
     async fn wait_until_due(&self) {
-        let mut changes = self.0.subscribe();
+        let mut changes = self.watch.subscribe();
         loop {
             let due = changes.borrow_and_update().next_observation();
             let time = due.since(clock::now());
@@ -61,7 +66,7 @@ pub(crate) async fn watch(
     needed: Arc<Notify>,
     events: mpsc::UnboundedSender<Event>,
 ) {
-    let standbys = &shared.0;
+    let standbys = &shared.watch;
     loop {
         shared.wait_until_due().await;
         let status = Arc::clone(&published.borrow());

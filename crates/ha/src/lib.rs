@@ -62,7 +62,7 @@ pub use replication::state::SyncProgress;
 pub use rewind::state::{Divergence, RewindState};
 pub use rules::Rule;
 pub use seal::{
-    Contact, FollowedLeader, Pulse, Seal, SealAnswers, SealCounts, SealProgress, SealReport,
+    Contact, Doubt, FollowedLeader, Leadership, Pulse, Seal, SealAnswers, SealCounts, SealProgress, SealReport,
     SealRequest, Silence, SilenceTimeout, SilentStandby, StandbyWatch, TakeOver,
 };
 pub use server::state::{JobInFlight, StartOptions, StartProgress};

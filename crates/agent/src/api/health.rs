@@ -88,8 +88,9 @@ impl Base {
             };
         }
         // Check the lease deadline at response time: an agent that was frozen must not claim a lock that another member may now hold.
+        // A takeover does not wait for the lease, so the same holds for the deadline of a doubt.
         match (
-            published.holds_lock(status.now),
+            published.holds_lock(status.now) && !status.is_doubted,
             published.global.standby_cluster.is_some(),
         ) {
             (true, true) => {

@@ -79,9 +79,13 @@ impl Api {
 
     /// A health check; `document` is false for HEAD and OPTIONS.
     pub(super) async fn health(&self, path: &str, query: &Query, document: bool) -> Answer {
+        let doubt = &self.standbys.doubt;
+        let was_doubted = doubt.remains().await;
         let observed = self.observe_for_health().await;
         self.respond(&observed, |status| {
-            let code = health::check(path, query, status);
+            let mut checked = status.clone();
+            checked.is_doubted = was_doubted || doubt.is_doubted();
+            let code = health::check(path, query, &checked);
             if document {
                 Answer::json(code, status.to_json())
             } else {

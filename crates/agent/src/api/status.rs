@@ -24,6 +24,8 @@ pub(crate) struct Status<'a> {
     pub(crate) role: Role,
     /// Whether PostgreSQL accepts writes, as far as is known.
     pub(crate) accepts_writes: bool,
+    /// This leader may have been deposed. Only health checks set the field.
+    pub(crate) is_doubted: bool,
     /// The answer to the status query.
     pub(crate) wal: Option<&'a WalStatus>,
     pub(crate) probes: Probes,
@@ -75,6 +77,7 @@ impl<'a> Status<'a> {
             state,
             role,
             accepts_writes: accepts_writes(published, fresh.unwrap_or(&published.observation)),
+            is_doubted: false,
             wal,
             probes,
             standby: standby(published, role, now),

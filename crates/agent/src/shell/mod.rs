@@ -32,6 +32,7 @@ use crate::api::ApiServer;
 use crate::configuration::Configuration;
 use crate::consul_service::Registrar;
 use crate::diagnosis::{Diagnosis, Failures};
+use crate::doubt::{SharedDoubt, Verifier};
 use crate::fencing::{FenceSupervisor, Fencing};
 use crate::journal::Journal;
 use crate::logging::Logging;
@@ -107,6 +108,7 @@ struct Outputs {
     /// These wake the tasks that only synchronous replication needs. Waiting for `published` would wake them after every event.
     pulses_needed: Arc<Notify>,
     standby_watch_needed: Arc<Notify>,
+    doubt: SharedDoubt,
     supervisor: SystemdNotifier,
     announcements: mpsc::UnboundedSender<Announcement>,
     callbacks: CallbackRunner,
@@ -206,6 +208,16 @@ impl Shell {
         tokio::spawn(crate::member_addresses::keep_resolved(
             parts.published.subscribe(),
         ));
+        let doubt = parts.standbys.doubt.clone();
+        let verifier = Verifier {
+            doubt: doubt.clone(),
+            store: parts.store.clone(),
+            server: parts.server.clone(),
+            peers: parts.peers.urgent(),
+            published: parts.published.subscribe(),
+            events: events.clone(),
+        };
+        tokio::spawn(verifier.run());
         let (pulses_needed, standby_watch_needed) = (Arc::default(), Arc::default());
         tokio::spawn(silent_standbys::watch(
             parts.server.clone(),
@@ -263,6 +275,7 @@ impl Shell {
                 published: parts.published,
                 pulses_needed,
                 standby_watch_needed,
+                doubt,
                 supervisor: parts.supervisor,
                 announcements,
                 callbacks: CallbackRunner::new(),

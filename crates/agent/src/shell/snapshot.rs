@@ -64,6 +64,7 @@ impl Shell {
                 diagnosis: Arc::clone(&self.diagnosis),
             }));
         let status = self.outputs.published.borrow();
+        self.outputs.doubt.follow(machine, &status.name);
         if pulse::leader(&status).is_some() {
             self.outputs.pulses_needed.notify_one();
         }

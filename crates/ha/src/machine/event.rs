@@ -88,6 +88,8 @@ pub enum Event {
     PostmasterChanged,
     /// The connection to a synchronous standby was ended, because nothing happened on it.
     StandbyDisconnected,
+    /// This leader may have been deposed ([`crate::Doubt`]), or that doubt has ended.
+    Doubted(bool),
     /// The state of the fence has changed.
     Fence(FenceState),
     /// A key of the cluster changed.

@@ -368,6 +368,7 @@ impl Machine {
             Event::PostmasterChanged | Event::StandbyDisconnected => {
                 self.passes.rerun_requested = true
             }
+            Event::Doubted(is_doubted) => self.announce_doubt(is_doubted, now, wall, actions),
             Event::Fence(state) => {
                 let text = match state {
                     FenceState::Fired => Some("the fence killed PostgreSQL: the lease had ended"),

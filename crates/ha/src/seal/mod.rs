@@ -22,6 +22,7 @@
 //! reads, and commits that wait for no standby.
 
 mod contact;
+mod doubt;
 mod machine;
 pub(crate) mod rules;
 mod standbys;
@@ -41,6 +42,7 @@ use primacy_model::{
 use crate::time::Moment;
 
 pub use contact::Contact;
+pub use doubt::{Doubt, Leadership};
 pub use standbys::{SilentStandby, StandbyWatch};
 pub use timeout::SilenceTimeout;
 

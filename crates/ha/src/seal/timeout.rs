@@ -80,6 +80,13 @@ fn strongest(
 }
 
 impl Machine {
+    /// Returns the silence after which the standbys replace the leader, or zero if they never do.
+    pub fn silence_timeout(&self, wall: Timestamp) -> Duration {
+        let setting = self.global.primary_silence_timeout;
+        let view = self.view.as_ref().filter(|_| !setting.is_zero());
+        view.map_or(setting, |it| SilenceTimeout::of(&self.global, it, wall).effective)
+    }
+
     /// Raises the timeout if this member learns of its successor while its lease as a primary is still valid.
     pub(crate) fn note_false_alarm(
         &mut self,
