@@ -89,7 +89,9 @@ async fn a_leader_without_members_and_store_fails_its_checks() -> Result<()> {
     if !account::may_act_as_root()? {
         return Ok(());
     }
-    let (cluster, old) = start(on_network(StoreKind::Embedded)).await?;
+    // Promises from the first outage of the store would prevent the takeover.
+    let builder = on_network(StoreKind::Embedded).dynamic("failsafe_mode", json!(false));
+    let (cluster, old) = start(builder).await?;
     let (network, leader) = (cluster.network()?, &cluster.agents[old]);
 
     // The store needs one of the standbys. They were frozen, so they suspect no leader when they wake.
