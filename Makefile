@@ -2,7 +2,7 @@
 
 CARGO := scripts/cargo.sh
 
-.PHONY: help setup build deb demo test test-container test-deb test-kubernetes test-patroni test-stores test-upgrade test-versions test-all fuzz sim sim-mutants bench docs fmt lint lint-scripts
+.PHONY: help setup build deb demo test test-container test-deb test-kubernetes test-patroni test-stores test-upgrade test-versions test-all fuzz sim sim-mutants seal-model bench docs fmt lint lint-scripts
 
 help:
 	@echo 'make demo      a three-node cluster that survives losing its primary'
@@ -20,6 +20,7 @@ help:
 	@echo 'make test-kubernetes  run the sample on a complete Kubernetes with one node (as root)'
 	@echo 'make sim       simulate clusters by the hour: make sim ARGS="--hours 1000"'
 	@echo 'make sim-mutants    break rules on purpose, one at a time, and have the simulator find each'
+	@echo 'make seal-model  search all orders of the steps of a fast failover, in a model'
 	@echo 'make fuzz      spoiled inputs for every parser of what comes from outside'
 	@echo 'make bench     measure Primacy and Patroni side by side, as ratios'
 	@echo 'make docs      write the generated pages of the manual'
@@ -109,6 +110,11 @@ sim:
 # See docs/develop/simulator.md. MUTANTS="NAME ..." selects a subset.
 sim-mutants:
 	@scripts/sim-mutants.sh $(MUTANTS)
+
+# See crates/seal-model/src/lib.rs. One search needs up to 4 GB of memory.
+seal-model:
+	@scripts/setup.sh --with-tests
+	$(CARGO) nextest run --locked -p primacy-seal-model --run-ignored all --no-capture
 
 # Fuzzes every parser of external input, with EXECUTIONS inputs per target (docs/develop/testing.md).
 EXECUTIONS ?= 1000000
