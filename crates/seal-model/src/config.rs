@@ -1,5 +1,7 @@
 //! The size of a search, and the deliberate mistakes.
 
+use crate::state::Event;
+
 /// A rule of the protocol that is left out or broken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mistake {
@@ -84,6 +86,8 @@ pub struct Config {
     pub no_late_answers: bool,
     /// The search also counts the states from which the cluster cannot recover without further faults.
     pub liveness: bool,
+    /// The steps before the search begins. They reach states that are too deep for a complete search.
+    pub prefix: &'static [Event],
     pub mistake: Option<Mistake>,
 }
 

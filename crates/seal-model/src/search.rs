@@ -140,7 +140,16 @@ pub fn search(config: &Config) -> Found {
 
 fn search_with<const N: usize>(config: &Config) -> Found {
     let names = permutations::<N>();
-    let first = State::<N>::initial(config);
+    let first = config
+        .prefix
+        .iter()
+        .fold(State::<N>::initial(config), |state, event| {
+            let mut next = vec![];
+            state.next(config, &mut next);
+            let step = next.into_iter().find(|step| step.0 == *event);
+            step.unwrap_or_else(|| panic!("{event:?} is not possible at its place in the prefix"))
+                .1
+        });
     let mut states = vec![first];
     let mut parents: Vec<(u32, Event)> = vec![(0, Event::Read(0))];
     let mut edges: Vec<(u32, u32)> = vec![];

@@ -1,5 +1,6 @@
 use crate::config::{Config, Mistake};
 use crate::search::search;
+use crate::state::Event::{Acknowledge, Commit, Promote, Publish, Read, Receive, Release, WinRace};
 use crate::state::Violation;
 
 const ON: Config = Config {
@@ -17,6 +18,7 @@ const ON: Config = Config {
     two_writes: false,
     no_late_answers: false,
     liveness: false,
+    prefix: &[],
     mistake: None,
 };
 const QUORUM: Config = Config {
@@ -30,19 +32,28 @@ const WEAK_STORE: Config = Config {
     torn_views: true,
     ..QUORUM
 };
-/// Several leader races in a row, in which timelines get the same number.
-const RACES: Config = Config {
-    seals: false,
-    lease_race: true,
-    faults: 3,
+/// Member 0 has promoted itself again without a standby. Member 1 is about to create a timeline of the same number.
+#[rustfmt::skip]
+const LOST_PROMOTION: Config = Config {
+    seals: false, lease_race: true, faults: 4, versions: 2,
+    prefix: &[Release(0), WinRace(0), Promote(0), Commit(0), Release(0), Read(1), WinRace(1), Publish(1)],
     ..QUORUM
+};
+/// Members 1 and 2 are on one timeline. Members 0, 3, and 4 are on another one of the same number, with an acknowledged commit.
+#[rustfmt::skip]
+const TWO_TIMELINES: Config = Config {
+    members: 5, copies: 2, faults: 3, versions: 3,
+    prefix: &[
+        Release(0), Read(1), WinRace(1), Publish(1), Promote(1), Commit(1), Read(2), Receive(2), Release(1),
+        Read(3), WinRace(3), Publish(3), Promote(3), Commit(3), Read(0), Receive(0), Read(4), Receive(4), Acknowledge(3, 1), Release(3),
+    ],
+    ..LOST_PROMOTION
 };
 
 /// Declares one test for each mistake, which must lose an acknowledged commit.
 macro_rules! loses_a_commit {
-    ($($(#[$attribute:meta])* $name:ident: $mistake:ident in $config:expr;)*) => {$(
+    ($($name:ident: $mistake:ident in $config:expr;)*) => {$(
         #[test]
-        $(#[$attribute])*
         fn $name() {
             let found = search(&Config { mistake: Some(Mistake::$mistake), ..$config });
             println!("{found:?}");
@@ -71,10 +82,8 @@ loses_a_commit! {
     non_voter_counts: NonVoterCounts in Config { copying: true, ..ON };
     copy_hides_seal: CopyHidesSeal in Config { commits: 1, copying: true, ..QUORUM };
     former_primary_always_votes: FormerPrimaryAlwaysVotes in Config { commits: 1, versions: 2, lease_race: true, ..QUORUM };
-    #[ignore = "a long search, `make seal-model` runs it"]
-    former_primary_trusts_numbers: FormerPrimaryTrustsNumbers in RACES;
-    #[ignore = "a long search, `make seal-model` runs it"]
-    strangers_vote: StrangersVote in Config { members: 5, copies: 2, ..RACES };
+    former_primary_trusts_numbers: FormerPrimaryTrustsNumbers in LOST_PROMOTION;
+    strangers_vote: StrangersVote in TWO_TIMELINES;
 }
 
 #[test]
@@ -131,8 +140,9 @@ holds! {
     holds_with_copying_in_quorum_mode: Config { versions: 2, faults: 1, copying: true, ..QUORUM };
     holds_with_copying_on_a_weak_store: Config { quorum_mode: false, versions: 2, changes: 1, copying: true, ..WEAK_STORE };
     holds_with_a_race_after_a_takeover: Config { versions: 2, lease_race: true, ..QUORUM };
-    holds_with_races_and_a_crash: Config { commits: 1, faults: 1, lease_race: true, ..QUORUM };
-    holds_with_races_in_a_row: RACES;
+    holds_with_races_and_a_crash: Config { versions: 2, commits: 1, faults: 1, lease_race: true, ..QUORUM };
+    holds_after_a_lost_promotion: LOST_PROMOTION;
+    holds_with_two_timelines: TWO_TIMELINES;
     recovers: Config { versions: 4, commits: 0, faults: 1, lease_race: true, liveness: true, ..ON };
     recovers_with_copying: Config { versions: 4, commits: 0, copying: true, liveness: true, ..ON };
 }
