@@ -1,10 +1,12 @@
-//! The store loses its quorum, and gets it back.
+//! The store loses its quorum, and gets it back. The members of `/sync` lose a new leader, and keep their quorum.
 
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
-use primacy_testkit::{StoreKind, TestCluster, wait_until};
-use serde_json::Value;
+use anyhow::{Context, Result, ensure};
+use primacy_testkit::{StoreKind, TestCluster, sql, wait_until};
+use serde_json::{Value, json};
+
+use crate::mixed_matrix::wait_all_synchronous;
 
 on_both_stores!(store_loses_quorum);
 
@@ -67,4 +69,64 @@ async fn store_loses_quorum(store: StoreKind) -> Result<()> {
         );
     }
     cluster.finish(ledger).await
+}
+
+/// The former primary and the third member have every acknowledged commit, and only the former primary may have the last one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
+async fn two_of_three_members_elect_a_leader_after_a_lost_promotion() -> Result<()> {
+    let block = "sh -c 'mkdir {dir}/../first && touch {dir}/blocked && exec sleep 600; true'";
+    let mut cluster = crate::cluster(StoreKind::Embedded)
+        .dynamic("synchronous_mode", json!("quorum"))
+        .dynamic("synchronous_mode_strict", json!(true))
+        .postgresql("pre_promote", json!(block))
+        .start()
+        .await?;
+    let writer = cluster.writer().await?;
+    for is_takeover in [false, true] {
+        let old = cluster.wait_healthy().await?;
+        let silence = format!("primary_silence_timeout={}", u8::from(is_takeover));
+        cluster
+            .control_ok(&["edit-config", "--force", "--set", &silence])
+            .await?;
+        if is_takeover {
+            // The standbys replace a leader only after it has led for `ttl`.
+            tokio::time::sleep(cluster.timing.ttl + cluster.timing.loop_wait).await;
+        }
+        wait_all_synchronous(&cluster).await?;
+        let third = cluster.others(old)[0];
+        let (port, name) = (
+            cluster.agents[old].postgres_port,
+            &cluster.agents[third].name,
+        );
+        let stop_sender = format!(
+            "COPY (SELECT pid FROM pg_stat_replication WHERE application_name = '{name}') TO PROGRAM 'xargs kill -STOP'"
+        );
+        sql::execute(port, &stop_sender).await?;
+        sql::execute(port, &format!("CREATE TABLE last_{is_takeover} ()")).await?;
+        cluster.agents[old].kill_node().await?;
+
+        let candidate = wait_until("a candidate", cluster.timing.recovery(), async || {
+            let mut agents = cluster.agents.iter();
+            agents
+                .position(|agent| std::fs::remove_file(agent.dir.join("blocked")).is_ok())
+                .context("no member runs pre_promote")
+        })
+        .await?;
+        ensure!(cluster.agents[candidate].log().contains("taking over from") == is_takeover);
+        cluster.agents[candidate].kill_node().await?;
+        cluster.start_agent(old)?;
+        let new = cluster
+            .wait_leader_other_than(candidate, cluster.timing.recovery())
+            .await?;
+        writer.wait_progress(cluster.timing.recovery()).await?;
+        sql::execute(
+            cluster.agents[new].postgres_port,
+            &format!("TABLE last_{is_takeover}"),
+        )
+        .await?;
+        cluster.start_agent(candidate)?;
+        std::fs::remove_dir(cluster.scratch().path().join("first"))?;
+    }
+    cluster.finish(TestCluster::collect([writer]).await?).await
 }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use primacy_config::GlobalConfig;
 use primacy_ha::SealCounts;
 use primacy_model::{
-    Cluster, MemberName, Observation, PendingRestart, Role, ScheduledRestart, State, Tags, Version,
+    Cluster, MemberName, Observation, PendingRestart, Role, ScheduledRestart, State, Tags,
+    Timeline, Version,
 };
 use serde_json::Value;
 use tokio::time::Instant;
@@ -45,6 +46,8 @@ pub struct StatusSnapshot {
     pub configured_tags: Tags,
     /// The rows of the server may differ from the leader's, so it must serve no reads.
     pub may_have_diverged: bool,
+    /// The primary that wrote the end of the local WAL, and its timeline.
+    pub wal_writer: Option<(MemberName, Timeline)>,
     /// Seconds since the epoch of the last successful DCS read.
     pub dcs_last_seen: i64,
     /// Parameters that wait for a restart.

@@ -417,6 +417,7 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         failsafe_map: None,
         member_urls: BTreeSet::new(),
         may_have_diverged: observation.diverged,
+        wal_writer: None,
         state: if observation.wal.is_some() {
             State::Running
         } else {

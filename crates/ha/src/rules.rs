@@ -84,7 +84,7 @@ rules! {
         remedy: "If the member runs, check whether the other members can connect to its REST API at `restapi.connect_address`.",
     }
     RacePeerIneligible = "race.peer-ineligible" {
-        condition: "A member that may not be promoted is ignored in the leader race: it has the `nofailover` tag, or no watchdog \
+        condition: "A member that may not be promoted keeps no other from the leader lock: it has the `nofailover` tag, or no watchdog \
                     although its configuration requires one.",
         reason: "The cluster would wait for a member that never takes the lock.",
         remedy: "If the member should be a candidate, remove the tag or make its watchdog device available.",
@@ -107,7 +107,7 @@ rules! {
         remedy: "To prefer another member, change the tags.",
     }
     RaceVotes = "race.votes" {
-        condition: "In quorum mode, a replica takes the leader lock only if enough members in `/sync` respond and are not ahead of it. A restarted member counts after it has replayed its WAL.",
+        condition: "In quorum mode, a replica takes the leader lock only if enough members in `/sync` respond and are not ahead of it. A restarted member counts after it has replayed its WAL. A member does not count if another primary wrote its timeline of the same number.",
         reason: "Every group of that many members contains one that has all acknowledged commits. After a restart, PostgreSQL reports only the WAL that it has replayed.",
         remedy: "Start more of the members in `/sync`. To accept the loss of commits, run `primacy failover --candidate MEMBER`.",
     }
@@ -172,7 +172,7 @@ rules! {
     }
     RaceReplacedPrimary = "race.replaced-primary" {
         condition: "A member that is or was a primary does not take the leader lock while `/sync` names another primary and their WAL \
-                    was not compared.",
+                    was not compared. In quorum mode, it may win with the votes of members that last streamed from it.",
         reason: "The primary in `/sync` may have acknowledged commits that this member lacks.",
         remedy: "Start a member that is in `/sync`. To accept the loss of commits, run `primacy failover --candidate MEMBER`.",
     }

@@ -191,6 +191,11 @@ impl<'a> Status<'a> {
         if wal.is_replaying_local_wal {
             positions["replaying_local_wal"] = true.into();
         }
+        if let Some((name, timeline)) = &self.published.wal_writer
+            && self.timeline == Some(*timeline)
+        {
+            positions["written_by"] = name.as_str().into();
+        }
         positions
     }
 

@@ -158,6 +158,7 @@ pub(super) fn forecast(status: &StatusSnapshot) -> Option<Forecast> {
             in_recovery: data.role != Some(Role::Primary),
             position,
             timeline: data.timeline,
+            wal_writer: None,
             tags: data.tags.clone(),
             watchdog_failed: false,
             failsafe_active: false,

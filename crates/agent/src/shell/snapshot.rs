@@ -49,6 +49,7 @@ impl Shell {
                 tags: machine.effective_tags(),
                 configured_tags: effective.local.tags.published(),
                 may_have_diverged: memory.may_have_diverged().is_some(),
+                wal_writer: machine.wal_writer(),
                 dcs_last_seen: self.store.last_seen,
                 pending_restart: memory.pending_restart.clone(),
                 scheduled_restart: memory.scheduled_restart.clone(),

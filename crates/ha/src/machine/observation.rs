@@ -236,6 +236,12 @@ impl Machine {
             self.compared_with = None;
             return;
         }
+        if leader.data.role == Some(Role::Primary) {
+            // WAL of this leader may arrive before an observation shows the stream. Only a later timeline would reveal its writer.
+            self.memory.seal.followed.take_if(|followed| {
+                followed.name != leader.name && leader.data.timeline <= Some(followed.timeline)
+            });
+        }
         let job = self.job.as_ref().map(|job| &job.job);
         // The result of a running comparison applies to the leader with which it started.
         if leader.data.role != Some(Role::Primary)

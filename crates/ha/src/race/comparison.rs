@@ -1,4 +1,4 @@
-//! Compares this member's WAL with that of the other candidates, and counts the votes of quorum mode.
+//! Compares this member's WAL with that of the other candidates.
 
 use std::collections::BTreeMap;
 
@@ -6,6 +6,7 @@ use primacy_model::{Cluster, Lsn, MemberName, Role, State};
 
 use super::members::failover_limitation;
 use super::position::WalPosition;
+use super::votes::Votes;
 use crate::decision::LogLevel;
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
@@ -78,8 +79,11 @@ pub(super) fn compare_with_peers(
         if let Some(failover_limitation) = failover_limitation(peer) {
             why.record(
                 Rule::RacePeerIneligible,
-                format!("{name} does not count: {failover_limitation}"),
+                format!("{name} is no candidate: {failover_limitation}"),
             );
+            if s.needs_votes(cluster) && peer.in_recovery {
+                votes.add(s, cluster, mine, name, peer, why);
+            }
             continue;
         }
         if !peer.in_recovery {
@@ -130,25 +134,7 @@ pub(super) fn compare_with_peers(
             );
             return Ok(false);
         }
-        if peer.is_replaying_local_wal && s.needs_votes(cluster) {
-            why.record(
-                Rule::RaceVotes,
-                format!(
-                    "{name} cannot vote before it has replayed the WAL from before its restart"
-                ),
-            );
-            continue;
-        }
-        why.record(
-            Rule::RacePeerAhead,
-            format!(
-                "{name} is not ahead of my wal position ({})",
-                theirs.compared_with(mine)
-            ),
-        );
-        if peer.position > Lsn::ZERO && cluster.sync.has_member(name) {
-            votes.count += 1;
-        }
+        votes.add(s, cluster, mine, name, peer, why);
     }
     Ok(votes.suffice(s, cluster, mine, why))
 }
@@ -202,62 +188,4 @@ fn replaced_upstream<'a>(s: &Situation<'a>, cluster: &Cluster) -> Option<&'a Mem
     let is_same_server = s.server.process.postmaster() == Some(followed.server);
     (is_synchronous && is_same_server && cluster.sync.has_standby(&followed.name))
         .then_some(&followed.name)
-}
-
-/// The votes of quorum mode: a candidate must find enough voters that are not ahead of it.
-struct Votes {
-    count: i64,
-    is_peer_ahead: bool,
-}
-
-impl Votes {
-    fn begin(s: &Situation<'_>, cluster: &Cluster) -> Self {
-        let own = if cluster.sync.has_member(s.me()) {
-            0
-        } else {
-            -1
-        };
-        Votes {
-            count: own,
-            is_peer_ahead: false,
-        }
-    }
-
-    fn suffice(
-        &self,
-        s: &Situation<'_>,
-        cluster: &Cluster,
-        mine: WalPosition,
-        why: &mut Reasons,
-    ) -> bool {
-        if !s.needs_votes(cluster) {
-            why.record(
-                Rule::RaceWon,
-                format!("no member is ahead of my WAL position {}", mine.position),
-            );
-            return true;
-        }
-        let needed = i64::from(cluster.sync.quorum);
-        if self.count >= needed {
-            why.record(
-                Rule::RaceVotes,
-                format!("{} votes >= quorum {needed}", self.count),
-            );
-            return true;
-        }
-        let led_last = s.last_healthy.and_then(Cluster::leader_name);
-        let led_last = led_last.is_none_or(|leader| leader == s.me());
-        if !self.is_peer_ahead && cluster.sync.has_leader(s.me()) && led_last {
-            why.record(
-                Rule::RaceVotes,
-                "I was the primary, and no member is ahead of me",
-            );
-            return true;
-        }
-        why.record(
-            Rule::RaceVotes,
-            format!("{} votes < quorum {needed}", self.count),
-        );
-        false
-    }
 }

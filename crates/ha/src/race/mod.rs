@@ -9,6 +9,7 @@ mod request;
 pub(crate) mod state;
 #[cfg(test)]
 mod tests;
+mod votes;
 
 use std::time::Duration;
 
@@ -228,9 +229,20 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
     if s.local.tags.nofailover() {
         return no(Rule::RaceNofailover, "tagged nofailover".into());
     }
-    if let Some((rule, text)) = s.memory.disqualification() {
+    if let Some((rule, text)) = s.memory.disqualification()
+        && !votes::races_as_former_primary(s, cluster)
+    {
         return no(rule, text);
     }
+    if let Some(successor) = &s.memory.divergence.superseded_by
+        && votes::races_as_former_primary(s, cluster)
+    {
+        why.record(Rule::RaceReplacedPrimary, format!("I was a primary, and the leader in /sync is {successor}: only members that last streamed from me can vote"));
+    }
+    let mut no = |rule: Rule, text: String| {
+        why.record(rule, text);
+        Ok(false)
+    };
     let sync_active = s.sync_is_active(cluster);
     if let Some(request) = &cluster.failover {
         if request.is_switchover() && sync_active && !cluster.sync.has_member(s.me()) {

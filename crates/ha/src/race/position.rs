@@ -7,7 +7,7 @@ use super::state::PeerReport;
 /// The end of a member's WAL. The LSN alone is not enough: a deposed primary may have any amount of WAL that no other member has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WalPosition {
-    timeline: Option<Timeline>,
+    pub(super) timeline: Option<Timeline>,
     pub(crate) position: Lsn,
 }
 

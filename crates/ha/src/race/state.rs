@@ -25,6 +25,8 @@ pub struct PeerReport {
     /// The server has restarted, and its WAL may go beyond `position`.
     pub is_replaying_local_wal: bool,
     pub timeline: Option<Timeline>,
+    /// The primary that wrote the end of this standby's WAL, if its agent knows it.
+    pub wal_writer: Option<MemberName>,
     pub tags: Tags,
     /// The member's watchdog is required but does not work.
     pub watchdog_failed: bool,
@@ -49,6 +51,10 @@ impl PeerReport {
             },
             is_replaying_local_wal: wal.get("replaying_local_wal").is_some_and(truthy),
             timeline: document["timeline"].as_u64().and_then(Timeline::known),
+            wal_writer: wal
+                .get("written_by")
+                .and_then(Value::as_str)
+                .map(Into::into),
             tags: document
                 .get("tags")
                 .map(Tags::from_json)

@@ -152,6 +152,7 @@ impl World {
             in_recovery: position.is_some(),
             position: Lsn(position.unwrap_or(0)),
             timeline: Some(Timeline(1)),
+            wal_writer: None,
             tags: Tags::default(),
             watchdog_failed: false,
             failsafe_active: false,

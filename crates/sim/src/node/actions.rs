@@ -299,6 +299,11 @@ impl World {
                         position: wal.position(),
                         is_replaying_local_wal: wal.is_replaying_local_wal,
                         timeline: wal.timeline_in_use(),
+                        wal_writer: world
+                            .machine(peer)
+                            .and_then(Machine::wal_writer)
+                            .filter(|(_, timeline)| wal.timeline_in_use() == Some(*timeline))
+                            .map(|(name, _)| name),
                         tags: world
                             .machine(peer)
                             .map_or_else(Tags::default, Machine::effective_tags),

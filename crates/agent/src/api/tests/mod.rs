@@ -46,6 +46,7 @@ pub(super) fn replica() -> StatusSnapshot {
         tags: Default::default(),
         configured_tags: Default::default(),
         may_have_diverged: false,
+        wal_writer: None,
         dcs_last_seen: 1_795_216_450,
         pending_restart: None,
         scheduled_restart: None,

@@ -3,3 +3,4 @@ mod late_lock;
 mod machine;
 mod new_store;
 mod rules;
+mod votes;

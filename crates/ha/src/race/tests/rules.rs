@@ -81,10 +81,11 @@ fn race_replaced_primary_does_not_take_the_lock() {
 
 /// A later leader listed this member as a standby in /sync. Their timelines may have the same number.
 #[test]
-fn race_replaced_primary_is_no_candidate_before_a_comparison() {
+fn race_replaced_primary_gets_no_votes_by_positions_alone() {
     let world = |superseded_by: Option<&'static str>| {
         let mut world = World::unlocked("pg2").sync("pg1", &["pg2", "pg3"]);
         world.global.synchronous_mode = SynchronousMode::Quorum;
+        world.cluster.sync.quorum = 1;
         world.memory.divergence.superseded_by = superseded_by.map(Into::into);
         world.peers(&[("pg3", Some(HERE))])
     };
