@@ -10,6 +10,7 @@ pub mod citus;
 mod decide;
 mod decision;
 mod describe;
+mod eligibility;
 mod failsafe;
 mod follow;
 mod forecast;

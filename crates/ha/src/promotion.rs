@@ -6,6 +6,7 @@ use std::time::Duration;
 use primacy_model::{Cluster, Lsn, Role};
 
 use crate::decision::{DemotionMode, LogLevel, Step};
+use crate::eligibility::excess_lag;
 use crate::leader::demotion::demote;
 use crate::machine::Machine;
 use crate::reasons::{Reasons, RuleResult};
@@ -85,7 +86,7 @@ impl Machine {
             return false;
         };
         wal.receive_lsn >= wal.replay_lsn
-            && wal.position().behind(view.status.optime) <= self.global.maximum_lag_on_failover
+            && excess_lag(wal.position(), view, &self.global).is_none()
     }
 }
 

@@ -8,6 +8,7 @@ use super::members::failover_limitation;
 use super::position::WalPosition;
 use super::votes::Votes;
 use crate::decision::LogLevel;
+use crate::eligibility::excess_lag;
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
@@ -162,7 +163,7 @@ fn ahead_by_its_key(
 fn is_lagging(s: &Situation<'_>, cluster: &Cluster, mine: Lsn, why: &mut Reasons) -> bool {
     let lag = mine.behind(cluster.status.optime);
     let limit = s.global.maximum_lag_on_failover;
-    let lagging = lag > limit;
+    let lagging = excess_lag(mine, cluster, s.global).is_some();
     let relation = if lagging { ">" } else { "<=" };
     why.record(
         Rule::RaceLag,

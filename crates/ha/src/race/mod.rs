@@ -23,14 +23,12 @@ use self::request::{drop_schedule, failover_after_winning, manual_failover};
 use self::state::RACE_INTERVAL;
 use crate::decision::{DemotionMode, Reason, Step, StoreStep};
 use crate::leader::demotion::demote;
-use crate::lease::fence;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rewind::state::RewindState;
 use crate::rules::Rule;
-use crate::server::hang;
 use crate::situation::Situation;
 use crate::time::Moment;
-use crate::{failsafe, follow, slots, watchdog};
+use crate::{eligibility, failsafe, follow, slots};
 
 pub(crate) use former_leader::recheck_unconfirmed_lock;
 pub(crate) use members::failover_limitation;
@@ -143,23 +141,38 @@ pub(crate) fn lost_race(s: &Situation<'_>, cluster: &Cluster) -> Option<Reason> 
     why.reasons.pop().filter(|_| !wins)
 }
 
+/// The members that an obstacle keeps from the lock.
+#[derive(PartialEq)]
+enum Scope {
+    Everybody,
+    /// Not a running primary, and not the operator's candidate in a paused cluster.
+    Standby,
+    /// A standby, unless `/failover` contains a request.
+    WithoutRequest,
+}
+
+/// Records the first obstacle of this scope, and returns whether there is one.
+fn has_obstacle(s: &Situation<'_>, cluster: &Cluster, scope: Scope, why: &mut Reasons) -> bool {
+    let scope_of = |rule| match rule {
+        Rule::RacePrePromoteFailed => Some(Scope::Everybody),
+        Rule::RaceFence | Rule::RaceWatchdog => Some(Scope::WithoutRequest),
+        Rule::RaceDiverged | Rule::RaceReplacedPrimary
+            if votes::races_as_former_primary(s, cluster) =>
+        {
+            None
+        }
+        _ => Some(Scope::Standby),
+    };
+    let obstacle = eligibility::obstacles(s).find(|it| scope_of(it.rule).as_ref() == Some(&scope));
+    let is_found = obstacle.is_some();
+    why.reasons.extend(obstacle);
+    is_found
+}
+
 /// Returns whether this member may take the free lock. The first rule that applies decides.
 fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<bool> {
-    let mut no = |rule: Rule, text: String| {
-        why.record(rule, text);
-        Ok(false)
-    };
-    if let Some(at) = s.memory.promotion.pre_promote_failed_at
-        && s.now.since(at) < s.global.ttl
-    {
-        return no(
-            Rule::RacePrePromoteFailed,
-            format!(
-                "pre_promote failed here {:.0} s ago, less than ttl {} s",
-                s.now.since(at).as_secs_f64(),
-                s.global.ttl.as_secs()
-            ),
-        );
+    if has_obstacle(s, cluster, Scope::Everybody, why) {
+        return Ok(false);
     }
     if !s.is_primary()
         && failsafe::others_may_have_promised(s, cluster, || race_members(s, cluster), why)?
@@ -185,10 +198,7 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
         Ok(false)
     };
     let Some(wal) = s.wal() else {
-        return no(
-            Rule::RaceNotResponding,
-            "PostgreSQL does not answer yet".into(),
-        );
+        return no(Rule::RaceNotResponding, eligibility::NOT_RESPONDING.into());
     };
     if let Some((rule, text)) = primary_disqualification(s, cluster, wal) {
         return no(rule, text);
@@ -223,46 +233,33 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
     if s.global.pause {
         return no(Rule::RacePaused, "paused: replicas do not race".into());
     }
-    if let Some(hang) = hang::failover_limitation(s) {
-        return no(Rule::RaceNotResponding, hang);
-    }
-    if s.local.tags.nofailover() {
-        return no(Rule::RaceNofailover, "tagged nofailover".into());
-    }
-    if let Some((rule, text)) = s.memory.disqualification()
-        && !votes::races_as_former_primary(s, cluster)
-    {
-        return no(rule, text);
+    if has_obstacle(s, cluster, Scope::Standby, why) {
+        return Ok(false);
     }
     if let Some(successor) = &s.memory.divergence.superseded_by
         && votes::races_as_former_primary(s, cluster)
     {
         why.record(Rule::RaceReplacedPrimary, format!("I was a primary, and the leader in /sync is {successor}: only members that last streamed from me can vote"));
     }
-    let mut no = |rule: Rule, text: String| {
-        why.record(rule, text);
-        Ok(false)
-    };
     let sync_active = s.sync_is_active(cluster);
     if let Some(request) = &cluster.failover {
         if request.is_switchover() && sync_active && !cluster.sync.has_member(s.me()) {
-            return no(
+            why.record(
                 Rule::RaceNotSynchronous,
                 format!("a switchover, and I am not in /sync: {}", in_sync(cluster)),
             );
+            return Ok(false);
         }
         // Only in a paused cluster does a request leave the decision to other rules.
         return Ok(manual_failover(s, cluster, request, why)?.unwrap_or(false));
     }
-    if let Some(problem) = fence::failover_limitation(s) {
-        return no(Rule::RaceFence, problem.into());
+    if has_obstacle(s, cluster, Scope::WithoutRequest, why) {
+        return Ok(false);
     }
-    if let Some(problem) = watchdog::failover_limitation(s) {
-        return no(
-            Rule::RaceWatchdog,
-            format!("watchdog.mode is required: {problem}"),
-        );
-    }
+    let mut no = |rule: Rule, text: String| {
+        why.record(rule, text);
+        Ok(false)
+    };
     // This applies even if failsafe mode is now off. A leader without the store learns of the change only
     // when a member in `/failsafe` refuses to promise.
     if !cluster.failsafe.is_empty()

@@ -164,7 +164,7 @@ fn wal_writer<'a>(
 pub(super) fn races_as_former_primary(s: &Situation<'_>, cluster: &Cluster) -> bool {
     let divergence = &s.memory.divergence;
     divergence.superseded_by.is_some()
-        && !(s.has_diverged() || divergence.found_earlier || s.memory.sync.names_prevent_promotion)
+        && !(s.has_diverged() || divergence.found_earlier)
         && s.needs_votes(cluster)
         && cluster.sync.quorum > 0
         && cluster.failover.is_none()

@@ -12,7 +12,7 @@ use crate::decision::{Job, LocalStep, Step, StoreStep, Upstream};
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::{Situation, StoreView};
-use crate::{server, switchover};
+use crate::{eligibility, switchover};
 
 /// Maximum time of a seal while the member can write `/sync`. A takeover needs a tenth of it.
 pub(super) const SEAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -144,18 +144,7 @@ fn why_fast_failover_is_off(s: &Situation<'_>, cluster: &Cluster) -> Option<Stri
 
 /// Returns why this member cannot be promoted.
 fn disqualification(s: &Situation<'_>) -> Option<String> {
-    let pre_promote = s.memory.promotion.pre_promote_failed_at;
-    if pre_promote.is_some_and(|at| s.now.since(at) < s.global.ttl) {
-        return Some("pre_promote has failed here".into());
-    }
-    if s.wal().is_none() {
-        return Some("PostgreSQL does not respond".into());
-    }
-    if s.local.tags.nofailover() {
-        return Some("this member has the tag nofailover".into());
-    }
-    let own = s.memory.disqualification().map(|(_, reason)| reason);
-    own.or_else(|| server::limitation_of_self(s))
+    eligibility::obstacles(s).next().map(|reason| reason.text)
 }
 
 pub(super) fn other_members(

@@ -16,19 +16,11 @@ use primacy_model::{Cluster, Role};
 
 use self::state::StartOptions;
 use crate::decision::{Step, StoreStep};
-use crate::lease::fence;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rewind::state::RewindState;
 use crate::rules::Rule;
 use crate::situation::{Situation, StoreView};
-use crate::{follow, promotion, watchdog};
-
-/// Why this member may not lead, as far as its server, fence, and watchdog are concerned.
-pub(crate) fn limitation_of_self(s: &Situation<'_>) -> Option<String> {
-    hang::failover_limitation(s)
-        .or_else(|| fence::failover_limitation(s).map(str::to_owned))
-        .or_else(|| watchdog::failover_limitation(s))
-}
+use crate::{follow, promotion};
 
 pub(crate) fn start_options(s: &Situation<'_>) -> StartOptions {
     let StoreView::Seen(cluster) = s.store else {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use primacy_model::{Cluster, FailoverRequest, Lsn, MemberName};
 
 use crate::decision::Reason;
+use crate::eligibility::excess_lag;
 use crate::race::members::{everybody, failover_limitation};
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
@@ -161,12 +162,13 @@ fn is_able(
     } else {
         let lag = peer.position.behind(cluster.status.optime);
         let limit = s.global.maximum_lag_on_failover;
-        let relation = if lag > limit { ">" } else { "<=" };
+        let is_lagging = excess_lag(peer.position, cluster, s.global).is_some();
+        let relation = if is_lagging { ">" } else { "<=" };
         why.record(
             Rule::SwitchoverLag,
             format!("{name} lags {lag} {relation} maximum_lag_on_failover {limit}"),
         );
-        if lag > limit {
+        if is_lagging {
             return false;
         }
     }
