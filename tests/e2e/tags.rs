@@ -1,7 +1,7 @@
 //! The effects of member tags on failover and replication.
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{StoreKind, TestCluster, wait_until};
+use primacy_testkit::{StoreKind, TestCluster, sql, wait_until};
 use serde_json::{Value, json};
 
 use crate::mixed_matrix::wait_all_synchronous;
@@ -161,6 +161,46 @@ async fn tags_choose_the_upstream() -> Result<()> {
     }
     ensure!(cluster.wait_healthy().await? == leader, "the lead moved");
     wait_slot(&cluster, leader, cut_off, "true").await?;
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "half a minute, `make test-all` runs it"]
+async fn a_cascading_standby_avoids_a_deposed_primary() -> Result<()> {
+    let mut cluster = crate::cluster(StoreKind::Embedded)
+        .merge_dynamic("postgresql", &json!({"use_pg_rewind": false}))
+        .start()
+        .await?;
+    let old = cluster.leader().await?;
+    let new = cluster.synchronous_standby().await?;
+    let last = 3 - old - new;
+    let name = cluster.agents[old].name.clone();
+    set_tags(&cluster, last, json!({"replicatefrom": name})).await?;
+    let port = cluster.agents[old].postgres_port;
+    sql::execute(
+        port,
+        "COPY (SELECT pid FROM pg_stat_replication) TO PROGRAM 'xargs kill -STOP'",
+    )
+    .await?;
+    sql::execute(port, "SET synchronous_commit = local; CREATE TABLE lost ()").await?;
+    cluster.agents[old].kill_node().await?;
+    ensure!(cluster.wait_new_leader(old).await? == new);
+    wait_upstream(&cluster, last, Some(new)).await?;
+
+    cluster.start_agent(old)?;
+    wait_journal_entry(&cluster, old, "cannot be repaired automatically").await?;
+    // New tags are published after a pass, which has seen the former primary.
+    set_tags(&cluster, last, json!({"replicatefrom": name, "pass": 2})).await?;
+    let upstream = sql::text(cluster.agents[last].postgres_port, "SHOW primary_conninfo").await?;
+    ensure!(!upstream.contains(&format!("port={port}")), "{upstream}");
+    wait_upstream(&cluster, last, Some(new)).await?;
+
+    let answer = cluster.agents[old]
+        .send("POST", "/reinitialize", &json!({}))
+        .await?;
+    ensure!(answer.status == 200, "{answer:?}");
+    wait_upstream(&cluster, last, Some(old)).await?;
     cluster.pass();
     Ok(())
 }

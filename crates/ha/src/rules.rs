@@ -509,7 +509,7 @@ rules! {
         remedy: "If this lasts, end such a transaction on the primary. PostgreSQL's log on the standby shows what it waits for.",
     }
     FollowUpstream = "follow.upstream" {
-        condition: "A standby streams from the leader, or from the member in its `replicatefrom` tag.",
+        condition: "A standby streams from the leader, or from the member in its `replicatefrom` tag once that member streams on the leader's timeline.",
         reason: "The upstream has changed, or PostgreSQL was restarted.",
         remedy: "None.",
     }

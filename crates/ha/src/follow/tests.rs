@@ -2,11 +2,16 @@
 
 use std::time::Duration;
 
-use primacy_model::{ControlState, PendingRestart, PendingRestartReasons, Role};
+use primacy_model::{
+    ControlState, History, Lsn, MemberData, PendingRestart, PendingRestartReasons,
+    ReplicationState, Role, State, Tags, Timeline,
+};
 use serde_json::json;
 
-use crate::tests::world::{NOW, World, leader};
-use crate::{Job, LocalStep, RewindState, Rule, Step, Upstream};
+use super::upstream::reachable;
+use crate::tests::driver::Driver;
+use crate::tests::world::{NOW, POSITION, POSTMASTER, World, leader};
+use crate::{Action, Job, LocalStep, RewindState, Rule, Step, Upstream};
 
 fn follows(step: &Step) -> String {
     match step {
@@ -33,6 +38,9 @@ fn follow_upstream_depends_on_the_tags() {
         World::of("pg2")
             .tags(tags)
             .with(|w| w.memory.follow.configured = None)
+            .with(|w| {
+                w.cluster.members[2].data.replication_state = Some(ReplicationState::Streaming)
+            })
     };
     assert_eq!(follows(&forgetful(json!({})).step()), "pg1");
     assert_eq!(
@@ -51,6 +59,66 @@ fn follow_upstream_depends_on_the_tags() {
         follows(&forgetful(json!({"nostream": true})).step()),
         "nobody"
     );
+}
+
+#[test]
+fn follow_upstream_is_the_leader_until_the_named_member_has_its_timeline() {
+    // pg1 leads on timeline 2. The result is the upstream of pg2 if it had none before, and if it had pg3.
+    let upstreams = |change: fn(&mut MemberData)| {
+        [false, true].map(|is_cascading| {
+            let mut w = World::of("pg2").tags(json!({"replicatefrom": "pg3"}));
+            w.cluster.history = History::from_json(r#"[[1,100,"r","t","pg1"]]"#);
+            w.cluster.members[0].data.timeline = Some(Timeline(2));
+            let named = &mut w.cluster.members[2];
+            named.data.timeline = Some(Timeline(2));
+            named.data.replication_state = Some(ReplicationState::Streaming);
+            change(&mut named.data);
+            w.memory.follow.configured = reachable(named)
+                .filter(|_| is_cascading)
+                .map(|it| (it, POSTMASTER));
+            match w.step() {
+                Step::Wait | Step::Local(LocalStep::Reconnect) if is_cascading => "pg3".into(),
+                step => follows(&step),
+            }
+        })
+    };
+    assert_eq!(upstreams(|_| ()), ["pg3", "pg3"]);
+    assert_eq!(
+        upstreams(|it| it.timeline = Some(Timeline(1))),
+        ["pg1", "pg3"]
+    );
+    assert_eq!(upstreams(|it| it.replication_state = None), ["pg1", "pg3"]);
+    let from_archive = |it: &mut MemberData| {
+        it.replication_state = Some(ReplicationState::InArchiveRecovery);
+        it.tags = Tags::from_json(&json!({"nostream": true}));
+    };
+    assert_eq!(upstreams(from_archive), ["pg3", "pg3"]);
+    let unusable: [fn(&mut MemberData); 5] = [
+        |it| it.role = Some(Role::Primary),
+        |it| it.role = Some(Role::Demoted),
+        |it| it.state = Some(State::CreatingReplica),
+        |it| it.withdrawn = Some("my WAL has diverged".into()),
+        |it| (it.timeline, it.xlog_location) = (Some(Timeline(1)), Some(Lsn(101))),
+    ];
+    for change in unusable {
+        assert_eq!(upstreams(change), ["pg1", "pg1"]);
+    }
+}
+
+#[test]
+fn divergence_compare_at_once_when_the_wal_passes_the_switch_point() {
+    let compares =
+        |action: &Action| matches!(action, Action::StartJob(Job::CheckDivergence { .. }));
+    let cycle = Duration::from_secs(11);
+    let mut world = World::of("pg2");
+    world.cluster.history = History::from_json(&format!(r#"[[1,{},"r","t","pg1"]]"#, POSITION.0));
+    world.cluster.members[0].data.timeline = Some(Timeline(2));
+    (world.wal().receiver, world.wal().replay_timeline) = (None, Some(Timeline(1)));
+    let mut driver = Driver::starting(world);
+    assert!(driver.pass_time(cycle, compares));
+    driver.server.wal.as_mut().expect("a server").replay_lsn = Lsn(POSITION.0 + 1);
+    assert!(driver.pass_time(cycle, compares));
+    assert!(!driver.pass_time(cycle, compares), "/history may be wrong");
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Chooses the server from which a standby receives WAL.
 
-use primacy_model::{Cluster, Member};
+use primacy_model::{Cluster, Member, ReplicationState, Role, State};
 
+use super::primary_timeline;
 use crate::decision::Upstream;
 use crate::situation::Situation;
 use crate::standby_cluster::remote;
@@ -21,6 +22,7 @@ pub(crate) fn upstream(s: &Situation<'_>, cluster: &Cluster) -> Upstream {
     let named = s.local.tags.replicatefrom().filter(|name| *s.me() != *name);
     named
         .and_then(|name| cluster.member(name))
+        .filter(|member| relays_leader(s, cluster, member))
         .and_then(reachable)
         .or_else(|| {
             cluster
@@ -29,6 +31,33 @@ pub(crate) fn upstream(s: &Situation<'_>, cluster: &Cluster) -> Upstream {
                 .and_then(reachable)
         })
         .unwrap_or_default()
+}
+
+/// Returns whether the member in `replicatefrom` passes on the leader's WAL. A deposed primary, or a standby that followed it, would make
+/// this member diverge.
+///
+/// A stream begins only when that member streams on the leader's timeline itself. It then continues through a restart of either member,
+/// until a comparison with the leader disconnects it.
+fn relays_leader(s: &Situation<'_>, cluster: &Cluster, member: &Member) -> bool {
+    let data = &member.data;
+    let position = data.xlog_location.unwrap_or_default();
+    if data.role != Some(Role::Replica)
+        || data.state == Some(State::CreatingReplica)
+        || data.withdrawn.is_some()
+        || cluster
+            .left_timeline_before(data.timeline, position)
+            .is_some()
+    {
+        return false;
+    }
+    let configured = s.memory.follow.configured.as_ref();
+    if matches!(configured, Some((Upstream::Member { name, .. }, _)) if *name == member.name) {
+        return true;
+    }
+    // The number alone may belong to another timeline.
+    let receives =
+        data.replication_state == Some(ReplicationState::Streaming) || data.tags.nostream();
+    receives && primary_timeline(cluster).is_none_or(|timeline| data.timeline == Some(timeline))
 }
 
 pub(super) fn reachable(member: &Member) -> Option<Upstream> {

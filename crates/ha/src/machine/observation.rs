@@ -211,10 +211,15 @@ impl Machine {
         let Some(view) = &self.view else { return };
         let wal = self.server.wal.as_ref();
         if let Some(wal) = wal {
-            self.memory.divergence.left_history = match wal.is_primary() {
+            let left_history = match wal.is_primary() {
                 true => None,
                 false => view.left_timeline_before(wal.timeline_in_use(), wal.position()),
             };
+            if left_history.is_some() && self.memory.divergence.left_history.is_none() {
+                // The next comparison is due at once, because it starts the repair.
+                self.compared_at = None;
+            }
+            self.memory.divergence.left_history = left_history;
         }
         let votes_count = view.is_unlocked()
             && self.global.synchronous_mode != SynchronousMode::Off
