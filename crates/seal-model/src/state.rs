@@ -194,7 +194,8 @@ impl<const N: usize> State<N> {
             upstream: 0,
             is_copying: false,
             copied: 0,
-            writer: 0,
+            // Without races, a name here would only keep symmetric states apart.
+            writer: if config.lease_race { 0 } else { NOBODY },
             timeline: 0,
             log: 0,
             length: 0,
