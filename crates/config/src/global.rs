@@ -19,6 +19,8 @@ const PRIMARY_SILENCE_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 pub struct GlobalConfig {
     /// Lifetime of the leader lock.
     pub ttl: Duration,
+    /// A shorter lifetime of the leader lock. Primacy only.
+    pub leader_ttl: Option<Duration>,
     /// Time between two passes.
     pub loop_wait: Duration,
     /// Budget for the retries of one operation on the store or on PostgreSQL.
@@ -140,6 +142,7 @@ impl GlobalConfig {
     pub fn longest_fencing_margin(&self) -> Duration {
         self.lease_time()
             .saturating_sub(self.loop_wait + self.retry_timeout)
+            .min(self.leader_ttl.map_or(self.ttl, timing::renewal_interval))
     }
 
     /// Parses an updated dynamic configuration. If a timing is not a number, all three timings keep their current values, and
@@ -197,6 +200,7 @@ impl GlobalConfig {
         let stop_timeout = read.int("primary_stop_timeout", Some("master_stop_timeout"));
         let global = GlobalConfig {
             ttl,
+            leader_ttl: timing::leader_ttl(&dynamic, &mut read.warnings),
             loop_wait,
             retry_timeout,
             limited: None,

@@ -44,7 +44,7 @@ pub use guc_map::GucMap;
 pub use local::{DcsSection, LocalConfig, Watchdog, WatchdogMode};
 
 pub use primacy_model::Secret;
-pub use timing::{LeaseLimit, TimingLimits};
+pub use timing::{LeaseLimit, TimingLimits, renewal_interval};
 pub use warning::Warning;
 pub use witness::WitnessConfig;
 

@@ -45,7 +45,38 @@ pub struct LeaseLimit {
     retry_timeout: Duration,
 }
 
+/// Returns the time between two renewals of a lease of `leader_ttl`, which is also the timeout of each. After a failed renewal, half of
+/// the lease is left for another attempt and for failsafe promises.
+pub fn renewal_interval(lease: Duration) -> Duration {
+    Duration::from_secs((lease.as_secs() / 4).max(1))
+}
+
+/// Parses `leader_ttl`. Returns `None` unless it is shorter than `ttl`.
+pub(crate) fn leader_ttl(dynamic: &Map, warnings: &mut Vec<Warning>) -> Option<Duration> {
+    let value = dynamic.get("leader_ttl").filter(|it| !it.is_null())?;
+    let (least, ttl) = (TimingLimits::EMBEDDED.ttl, get(dynamic, "ttl"));
+    let given = parse_int(value);
+    let Some(seconds) = given.filter(|it| *it > 0 && least.max(*it) < ttl) else {
+        warnings.push(Warning(format!(
+            "leader_ttl={} has no effect: expected a whole number of seconds from {least} to less than ttl={ttl}",
+            python_repr(value)
+        )));
+        return None;
+    };
+    if seconds < least {
+        warnings.push(Warning(format!(
+            "leader_ttl={seconds} can't be smaller than {least}, adjusting..."
+        )));
+    }
+    Some(Duration::from_secs(seconds.max(least).unsigned_abs()))
+}
+
 impl GlobalConfig {
+    /// Returns the shortest lease that a previous agent of this member may have held.
+    pub fn shortest_lease(&self) -> Duration {
+        self.lease_time().min(self.leader_ttl.unwrap_or(self.ttl))
+    }
+
     /// Returns how long a lease lasts after a renewal was sent. Waits for other members use `ttl`, because their leases may be longer.
     pub fn lease_time(&self) -> Duration {
         self.ttl.min(self.lease_limit().unwrap_or(self.ttl))
@@ -176,6 +207,26 @@ mod tests {
             ([4, 1, 2], TimingLimits::EMBEDDED, [4, 1, 1], 1),
         ] {
             assert_eq!(clamped(given, limits), (expected, warnings), "{given:?}");
+        }
+    }
+
+    #[test]
+    fn leader_ttl_is_between_its_minimum_and_ttl() {
+        for (given, expected, warnings) in [
+            (json!({"ttl": 10}), None, 1),
+            (json!({"leader_ttl": null}), None, 0),
+            (json!({"leader_ttl": "5"}), Some(5), 0),
+            (json!({"leader_ttl": 1}), Some(4), 1),
+            (json!({"leader_ttl": 0}), None, 1),
+            (json!({"leader_ttl": 30}), None, 1),
+            (json!({"leader_ttl": "5s"}), None, 1),
+            (json!({"leader_ttl": 15, "ttl": 10}), Some(15), 1),
+        ] {
+            let mut dynamic = given.as_object().cloned().unwrap_or_default();
+            dynamic.insert("retry_timeout".into(), 5.into());
+            let (global, found) = GlobalConfig::from_dynamic(&dynamic, TimingLimits::PATRONI);
+            let seconds = global.leader_ttl.map(|it| it.as_secs());
+            assert_eq!((seconds, found.len()), (expected, warnings), "{given}");
         }
     }
 

@@ -17,6 +17,7 @@ mod kubernetes;
 mod majority;
 mod memory;
 mod migration;
+mod minimum;
 mod mirror;
 mod store;
 mod takeover;

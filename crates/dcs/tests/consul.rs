@@ -148,6 +148,9 @@ async fn default_settings() {
     let lease = store.grant_lease(Duration::from_secs(8), soon()).await;
     let lease = lease.unwrap();
     assert!(store.renew_lease(&lease, soon()).await.is_ok());
+    assert!(store.problems()[0].to_string().contains("at least 20 s"));
+    let long = store.grant_lease(Duration::from_secs(30), soon()).await;
+    assert!(long.is_ok() && store.problems().is_empty());
 
     let key = "/service/my cluster?/members/ä 100%41#1";
     store.write(put(key), soon()).await.unwrap();

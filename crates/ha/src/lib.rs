@@ -50,6 +50,7 @@ pub use follow::state::FollowProgress;
 pub use forecast::Forecast;
 pub use leader::history::merge as merge_history;
 pub use leader::state::{Demotion, PromotionProgress};
+pub use lease::short::{members_without_short_lease, short_lease};
 pub use lease::state::{FenceState, Lease};
 pub use machine::{
     Action, Answer, CallbackEvent, Event, FenceOrder, JobProgress, JobReport, JournalEntry,
@@ -63,8 +64,8 @@ pub use replication::state::SyncProgress;
 pub use rewind::state::{Divergence, RewindState};
 pub use rules::Rule;
 pub use seal::{
-    Contact, Doubt, FollowedLeader, Leadership, Pulse, Seal, SealAnswers, SealCounts, SealProgress, SealReport,
-    SealRequest, Silence, SilenceTimeout, SilentStandby, StandbyWatch, TakeOver,
+    Contact, Doubt, FollowedLeader, Leadership, Pulse, Seal, SealAnswers, SealCounts, SealProgress,
+    SealReport, SealRequest, Silence, SilenceTimeout, SilentStandby, StandbyWatch, TakeOver,
 };
 pub use server::state::{JobInFlight, StartOptions, StartProgress};
 pub use situation::{Local, Memory, Situation, StoreView};

@@ -80,6 +80,8 @@ pub struct MemberData {
     pub false_alarm: Option<FalseAlarm>,
     /// The member gives failsafe promises although `failsafe_mode` is not set. Patroni ignores the field.
     pub bridges: bool,
+    /// `leader_ttl` is set, and the member can lead with it. Patroni ignores the field.
+    pub short_lease: bool,
     /// The problems that the agent has found. Patroni ignores the field.
     pub problems: Vec<Problem>,
     /// Fields that this version does not know, kept as they are.
@@ -272,6 +274,7 @@ impl MemberData {
         data.lacks_repair = map.shift_remove("repair") == Some(Value::Bool(false));
         data.false_alarm =
             FalseAlarm::from_json(&map.shift_remove("false_alarm").unwrap_or_default());
+        data.short_lease = map.shift_remove("short_lease") == Some(json!(1));
         data.bridges = map.shift_remove("bridge").as_ref().and_then(Value::as_u64) == Some(1);
         let reasons = map.shift_remove("pending_restart_reason");
         if map.shift_remove("pending_restart") == Some(Value::Bool(true)) {
@@ -353,6 +356,7 @@ impl MemberData {
         put("repair", self.lacks_repair.then_some(Value::Bool(false)));
         put("false_alarm", self.false_alarm.map(FalseAlarm::to_json));
         put("bridge", self.bridges.then(|| json!(1)));
+        put("short_lease", self.short_lease.then(|| json!(1)));
         put(
             "problems",
             (!self.problems.is_empty()).then(|| json!(self.problems)),

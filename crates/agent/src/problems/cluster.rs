@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use primacy_config::SynchronousMode;
-use primacy_ha::{Forecast, PeerReport, SilenceTimeout, unknown_slots};
+use primacy_ha::{
+    Forecast, PeerReport, SilenceTimeout, members_without_short_lease, unknown_slots,
+};
 use primacy_model::{
     Cluster, Member, Problem, ProblemKind, ReplicationState, Role, State, WalStatus, slot_name,
 };
@@ -84,6 +86,15 @@ pub(super) fn problems(status: &StatusSnapshot, use_pg_rewind: bool) -> Vec<Prob
                 "{name} has rows that the leader does not have, and cannot be repaired ({cause}). Run `primacy reinit {scope} {name}`"
             ),
         );
+    }
+    if status.global.leader_ttl.is_some() && cluster.is_led_by(name) {
+        for Member { name, .. } in members_without_short_lease(cluster) {
+            let text = format!(
+                "leader_ttl has no effect because of {name}. Update {name} if it runs Patroni or an earlier Primacy. Otherwise its \
+                 watchdog is not active, or needs a watchdog.safety_margin of less than half of leader_ttl"
+            );
+            report(ProblemKind::LeaderTtl, name, text);
+        }
     }
     for slot in unknown_slots(cluster, &status.global, &status.observation.foreign_slots) {
         report(

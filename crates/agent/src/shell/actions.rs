@@ -95,7 +95,7 @@ impl Shell {
                 deadline,
             } => {
                 let leases = Arc::clone(&self.store.leases);
-                let ttl = self.machine.global().ttl;
+                let ttl = self.machine.requested_ttl();
                 self.report(async move {
                     let by = clock::instant(deadline);
                     let result = leases.renew(adopting, ttl, by).await;

@@ -91,6 +91,8 @@ pub(super) static GROUPS: &[Group] = &[
         settings: settings! {
             "primary_hang_timeout" Seconds(0), Is("60"), Live =>
                 "Maximum time for which a running primary may leave probes unanswered before another member takes over. The default is twice the time that Linux gives a disk for one command. With 0, there is no limit.";
+            "leader_ttl" Seconds(4), Unset, Live =>
+                "A shorter lifetime than `ttl` for the leader key alone, on any store that grants it. It speeds up the failovers that wait for the lease, as in asynchronous mode. It applies while every member supports it, and not in the first `ttl` of a leader. A primary that stands still for more than half of this time may be stopped.";
             "primary_silence_timeout" Unchecked(&Positive), Is("1"), Live =>
                 "Maximum time for which the host of the primary may be silent before its synchronous standbys replace it, without a wait for its lease. At least 0.5. If it is not set, a primary that has neither `use_pg_rewind` nor `remove_data_directory_on_diverged_timelines` gets 5 s. Raise it above the longest pause of your hosts, for example during a live migration or a snapshot. With 0, a failover waits until the lease has expired.";
             "standby_silence_timeout" Unchecked(&Positive), Is("2.5"), Live =>

@@ -188,7 +188,10 @@ impl Facts<'_> {
                 SilenceTimeout::of(global, cluster, jiff::Timestamp::now()).effective
                     + PROMOTION_TIME
             }
-            (false, false) => global.ttl + global.primary_race_backoff.min(global.loop_wait),
+            (false, false) => {
+                primacy_ha::short_lease(global, cluster).unwrap_or(global.ttl)
+                    + global.primary_race_backoff.min(global.loop_wait)
+            }
         };
         let parameters = cluster
             .config

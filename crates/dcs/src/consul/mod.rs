@@ -23,7 +23,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use primacy_config::local::ConsulSection;
-use primacy_model::{Session, TakeoverMethod, Version};
+use primacy_model::{Problem, Session, TakeoverMethod, Version};
 use primacy_net::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -35,6 +35,7 @@ pub use self::services::{Service, Services};
 use self::transaction::{Guard, Transaction};
 use crate::budget::Backoff;
 use crate::http::Repeat;
+use crate::minimum::Minimum;
 use crate::{
     Change, Condition, Credentials, Outcome, Renewal, Snapshot, Store, StoreError, StoreMember,
     StoreMemberState, Unchanged, WatchEvent, Write,
@@ -60,7 +61,7 @@ pub struct Consul {
     /// The last matching value and version of each key used in a value condition. Consul can compare only versions, not values.
     seen: Mutex<HashMap<String, (Vec<u8>, Version)>>,
     renewals: Arc<Renewals>,
-    warned_of_ttl: AtomicBool,
+    minimum: Minimum,
     checked_agent: AtomicBool,
 }
 
@@ -73,7 +74,7 @@ impl Consul {
             session_name,
             seen: Mutex::default(),
             renewals: Arc::default(),
-            warned_of_ttl: AtomicBool::new(false),
+            minimum: Minimum::default(),
             checked_agent: AtomicBool::new(false),
         }
     }
@@ -240,8 +241,12 @@ impl Store for Consul {
             tokio::spawn(check_agent(Arc::clone(&self.api)));
         }
         self.renewals.granting(ttl);
+        let option = "Consul's session_ttl_min";
         match self.create_session(ttl / 2, deadline).await? {
-            Ok(session) => Ok(session),
+            Ok(session) => {
+                self.minimum.record(ttl, ttl, option);
+                Ok(session)
+            }
             // The same error names the minimum if the request exceeds the maximum. So short a session would end before the lease.
             Err(minimum) if minimum <= ttl / 2 => Err(StoreError::refused(
                 KIND,
@@ -251,7 +256,7 @@ impl Store for Consul {
                 ),
             )),
             Err(minimum) => {
-                if !self.warned_of_ttl.swap(true, Ordering::Relaxed) {
+                if self.minimum.record(ttl, minimum * 2, option) {
                     tracing::warn!(
                         "Consul ends sessions after {} s at the earliest, not after {} s as requested, so a failover takes \
                          longer than ttl. Raise ttl, or lower Consul's session_ttl_min",
@@ -349,6 +354,10 @@ impl Store for Consul {
     /// A token is a password without a user name.
     fn authenticate_as(&self, user: Option<Credentials>) {
         self.api.use_token(user.map(|user| user.password));
+    }
+
+    fn problems(&self) -> Vec<Problem> {
+        self.minimum.problems()
     }
 
     fn kind(&self) -> &'static str {

@@ -101,6 +101,11 @@ impl<A: Api> Pool<A> {
             let mut found_other_store = false;
             let left = deadline.saturating_duration_since(Instant::now());
             let (count, each) = share(left, order.len());
+            // Repeatable attempts overlap, so even the timeout of a short lease has room for several endpoints.
+            let count = match repeat {
+                Repeat::Freely => order.len(),
+                Repeat::Never => count,
+            };
             for endpoint in order.iter().take(count) {
                 let now = Instant::now();
                 if now >= deadline {

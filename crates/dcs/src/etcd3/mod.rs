@@ -8,7 +8,6 @@ mod watch;
 mod wire;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -20,6 +19,7 @@ use tokio::time::Instant;
 use self::call::{Call, Gateway};
 use crate::etcd::{Api, EtcdConfig, EtcdError, Pool};
 use crate::http::Repeat;
+use crate::minimum::Minimum;
 use crate::{
     Change, Credentials, Outcome, Renewal, Snapshot, Store, StoreError, StoreMember, Unchanged,
     WatchEvent, Write,
@@ -30,8 +30,7 @@ const KIND: &str = "etcd3";
 /// A store in an etcd cluster.
 pub struct Etcd3 {
     pool: Arc<Pool<Gateway>>,
-    /// Whether a lease that is longer than requested was reported.
-    has_warned_of_ttl: AtomicBool,
+    minimum: Minimum,
 }
 
 impl Etcd3 {
@@ -42,7 +41,7 @@ impl Etcd3 {
     pub fn new(config: EtcdConfig) -> Result<Self, EtcdError> {
         Ok(Etcd3 {
             pool: config.pool()?,
-            has_warned_of_ttl: AtomicBool::new(false),
+            minimum: Minimum::default(),
         })
     }
 
@@ -124,7 +123,11 @@ impl Store for Etcd3 {
             .call("/lease/grant", &body, Repeat::Freely, deadline)
             .await?;
         let granted = wire::number(&answer["TTL"]);
-        if u128::from(granted) > seconds && !self.has_warned_of_ttl.swap(true, Ordering::Relaxed) {
+        let option = "etcd's --election-timeout";
+        if self
+            .minimum
+            .record(ttl, Duration::from_secs(granted), option)
+        {
             tracing::warn!(
                 "etcd grants leases of at least {granted} s, not of {seconds} s as requested, so a failover takes \
                  longer than ttl. Raise ttl, or lower etcd's --election-timeout"
@@ -211,7 +214,9 @@ impl Store for Etcd3 {
             );
             Problem::new(ProblemKind::StoreRelease, Problem::STORE, text)
         };
-        oldest.map(problem).into_iter().collect()
+        let mut problems = self.minimum.problems();
+        problems.extend(oldest.map(problem));
+        problems
     }
 
     fn authenticate_as(&self, user: Option<Credentials>) {

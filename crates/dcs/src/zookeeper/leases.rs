@@ -29,6 +29,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::client::{Client, Failure, SHARED_SESSION_TIMEOUT, confirm};
 use super::connection::{Connection, Limit, SessionKey};
 use super::wire::operation;
+use crate::minimum::Minimum;
 use crate::{Renewal, StoreError};
 
 /// Time for which a renewal only waits for its new connection. It is far more than a healthy server needs.
@@ -50,7 +51,7 @@ pub(super) struct Leases {
     all: Mutex<HashMap<Session, Arc<Lease>>>,
     /// See [`crate::Store::lease_limit`].
     pub(super) shortest: watch::Sender<Option<Duration>>,
-    warned_of_ttl: AtomicBool,
+    pub(super) minimum: Minimum,
     warned_of_connections: AtomicBool,
 }
 
@@ -60,7 +61,7 @@ impl Leases {
             client,
             all: Mutex::default(),
             shortest: watch::Sender::default(),
-            warned_of_ttl: AtomicBool::new(false),
+            minimum: Minimum::default(),
             warned_of_connections: AtomicBool::new(false),
         }
     }
@@ -73,7 +74,8 @@ impl Leases {
         let attempt = |limit| self.client.open_lease(None, None, ttl, limit);
         let connection = self.client.retry(deadline, attempt).await?;
         let timeout = connection.timeout;
-        if timeout > ttl && !self.warned_of_ttl.swap(true, Ordering::Relaxed) {
+        let option = "minSessionTimeout on all ZooKeeper servers";
+        if self.minimum.record(ttl, timeout, option) {
             let (wanted, granted) = (ttl.as_secs_f64(), timeout.as_secs_f64());
             tracing::warn!(
                 "ZooKeeper ends sessions after {granted} s at the earliest, not after {wanted} s as requested, so a failover \

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use primacy_config::local::ZookeeperSection;
-use primacy_model::{Session, TakeoverMethod, Version};
+use primacy_model::{Problem, Session, TakeoverMethod, Version};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -248,6 +248,10 @@ impl Store for ZooKeeper {
 
     fn clears_sync_key(&self) -> bool {
         true
+    }
+
+    fn problems(&self) -> Vec<Problem> {
+        self.leases.minimum.problems()
     }
 
     fn kind(&self) -> &'static str {

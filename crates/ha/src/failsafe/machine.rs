@@ -155,7 +155,7 @@ impl Machine {
                 (asked + self.global.loop_wait).min(self.bridge_stop_time(since))
             }
             Some((asked, _)) => asked + self.global.loop_wait,
-            None => since + self.global.retry_timeout,
+            None => since + self.renewal_timeout(),
         })
     }
 

@@ -23,6 +23,7 @@ impl Machine {
     /// Renews the lease on schedule, and kills the server shortly before the lease expires. Killing too early is safer than acknowledging a
     /// commit too late.
     pub(crate) fn keep_lease(&mut self, now: Moment, wall: Timestamp, actions: &mut Vec<Action>) {
+        self.follow_short_lease(now);
         self.ask_for_promises(now, wall, actions);
         let Lease::Held { until, .. } = self.lease else {
             self.cancel_unentitled_start(actions);
@@ -50,9 +51,9 @@ impl Machine {
         }
         if !self.heartbeat.renewing && now >= self.heartbeat.next_renewal {
             self.heartbeat.renewing = true;
-            self.heartbeat.requested_ttl = self.global.ttl;
-            self.heartbeat.next_renewal = now + self.global.loop_wait;
-            let deadline = (now + self.global.retry_timeout).min(until - KILL_MARGIN);
+            self.choose_lease(now);
+            self.heartbeat.next_renewal = now + self.renewal_interval();
+            let deadline = (now + self.renewal_timeout()).min(until - KILL_MARGIN);
             actions.push(Action::Renew {
                 adopting: false,
                 sent: now,
@@ -118,7 +119,8 @@ impl Machine {
                         until: self.lease_end(sent),
                         failing_since: None,
                     };
-                    self.heartbeat.next_renewal = sent + self.global.loop_wait;
+                    self.confirm_lease(actions);
+                    self.heartbeat.next_renewal = sent + self.renewal_interval();
                 }
             }
             RenewalResult::Expired if self.survives_expiry(now) => {}
@@ -176,7 +178,7 @@ impl Machine {
             }
             Lease::Held { until, .. } => Some(FenceOrder::Until(until)),
             Lease::None if self.is_primary_without_fence() => {
-                Some(FenceOrder::AtMost(now + self.global.lease_time()))
+                Some(FenceOrder::AtMost(now + self.global.shortest_lease()))
             }
             Lease::None if self.may_accept_writes() => self.heartbeat.fence,
             Lease::None => self.heartbeat.fence.map(|_| FenceOrder::Disarm),

@@ -2,10 +2,14 @@
 
 pub(crate) mod fence;
 mod machine;
+pub(crate) mod short;
 pub(crate) mod state;
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
+use primacy_config::renewal_interval;
 use primacy_model::{Cluster, DataDirectory};
 
 use self::state::Lease;
@@ -58,7 +62,9 @@ pub(crate) fn unreachable_store(s: &Situation<'_>, why: &mut Reasons) -> Step {
         // A leader key left by the previous agent expires within `ttl`. Stop waiting for the store `retry_timeout` before that
         // point, so that PostgreSQL has time for a clean shutdown.
         Lease::None => {
-            let time_limit = s.global.lease_time().saturating_sub(s.global.retry_timeout);
+            let short = s.global.leader_ttl.map_or(Duration::MAX, renewal_interval);
+            let margin = s.global.retry_timeout.min(short);
+            let time_limit = s.global.shortest_lease().saturating_sub(margin);
             s.memory.store_seen || s.now.since(s.memory.began) >= time_limit
         }
     };

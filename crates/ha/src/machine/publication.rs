@@ -54,6 +54,7 @@ impl Machine {
             self.job.as_ref(),
         );
         data.is_settled = self.is_settled_leader(&data, now);
+        data.short_lease = self.accepts_short_lease();
         let missing = self
             .view
             .as_ref()

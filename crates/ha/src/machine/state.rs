@@ -7,6 +7,7 @@ use primacy_model::{FailoverRequest, MemberData, MemberName, Role, State, Status
 use super::action::{CallbackEvent, FenceOrder};
 use super::rate_limiter::RateLimiter;
 use crate::decision::LogLevel;
+use crate::lease::short::ShortLease;
 use crate::race::state::Peers;
 use crate::seal::SealAnswers;
 use crate::time::Moment;
@@ -18,6 +19,7 @@ pub(crate) struct Heartbeat {
     pub(crate) renewing: bool,
     /// The `ttl` in the pending request. The configuration may change meanwhile.
     pub(crate) requested_ttl: Duration,
+    pub(crate) short: ShortLease,
     /// When the next renewal is due.
     pub(crate) next_renewal: Moment,
     /// When the store confirmed the lock again in failsafe mode.

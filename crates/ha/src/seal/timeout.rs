@@ -84,7 +84,9 @@ impl Machine {
     pub fn silence_timeout(&self, wall: Timestamp) -> Duration {
         let setting = self.global.primary_silence_timeout;
         let view = self.view.as_ref().filter(|_| !setting.is_zero());
-        view.map_or(setting, |it| SilenceTimeout::of(&self.global, it, wall).effective)
+        view.map_or(setting, |it| {
+            SilenceTimeout::of(&self.global, it, wall).effective
+        })
     }
 
     /// Raises the timeout if this member learns of its successor while its lease as a primary is still valid.

@@ -29,7 +29,7 @@ impl Machine {
         {
             self.heartbeat.watched_until = Some(until);
             // After a late response, the remaining lease may be shorter than the device's timeout.
-            let left = until.since(now);
+            let left = until.since(now).min(self.watchdog_limit());
             let timeout = watchdog::timeout(&self.local.watchdog, &self.global)
                 .map_or(left, |timeout| timeout.min(left));
             actions.push(Action::PingWatchdog { timeout, until });

@@ -133,6 +133,8 @@ kinds! {
         => "Run `ALTER SYSTEM RESET` on that member, then `primacy reload`.";
     NoEffect "config.no-effect" Warning: "The configuration or `ALTER SYSTEM` sets a parameter that the agent manages."
         => "Remove it. Change parameters such as `max_connections` with `primacy edit-config`.";
+    LeaderTtl "config.leader-ttl" Warning: "`leader_ttl` does not shorten a failover, because a member does not support it or the store grants no such lease."
+        => "The text names the member, or the setting of the store.";
     NoReplicationRule "config.no-replication-rule" Warning: "No line of `postgresql.pg_hba` permits replication, so a replica that restarts cannot connect."
         => "Add a line such as `host replication replicator 10.0.0.0/24 scram-sha-256`.";
 

@@ -1,3 +1,4 @@
 mod fence;
 mod granted;
 mod rules;
+mod short;
