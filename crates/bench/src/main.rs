@@ -2,7 +2,7 @@
 //! machine, printed as ratios. Numbers of different runs or machines say little; ratios of one run do.
 
 mod idle;
-
+mod isolation;
 mod outage;
 mod report;
 mod requests;
@@ -50,18 +50,42 @@ struct Options {
     /// The value of primary_silence_timeout in the default table; 0 shows the cost without the fast failover
     #[arg(long, default_value_t = 1.0)]
     silence_timeout: f64,
-    /// Measure only write outages, this many for each fault; --faults for Patroni and for faults of the store. Needs root
+    /// Measure only write outages, this many for each fault; --faults for faults of the store. Needs root
     #[arg(long, default_value_t = 0)]
     outages: usize,
-    /// With --outages: only the rows whose names contain this text
-    #[arg(long, default_value = "")]
-    only: String,
+    /// With --outages: only the rows whose names contain this text; may be repeated
+    #[arg(long)]
+    only: Vec<String>,
+    /// With --outages: the runs of each row for Patroni, or 0 [default: --faults]
+    #[arg(long)]
+    patroni: Option<usize>,
+    /// With --outages: how many clusters may exist at the same time, for rows that mostly wait
+    #[arg(long, default_value_t = 4)]
+    parallel: usize,
+    /// With --outages: the WAL since the last checkpoint of a busy primary, in MB
+    #[arg(long, default_value_t = 1500)]
+    wal: u32,
+    /// With --outages: the runs of each row that wait for the rewind of a busy primary; later runs get a new cluster [default: all]
+    #[arg(long)]
+    recoveries: Option<usize>,
+    /// With --outages: pgbench's scale for a busy primary
+    #[arg(long, default_value_t = 30)]
+    scale: u32,
+    /// With --outages: the number of pauses in a series
+    #[arg(long, default_value_t = 10)]
+    pauses: usize,
     /// Measure what idle agents cost each store, and what many clusters cost one etcd, instead
     #[arg(long)]
     stores: bool,
     /// Measure what this many clusters cost one etcd, instead; 1000 with --stores
     #[arg(long, default_value_if("stores", "true", "1000"))]
     clusters: Option<usize>,
+}
+
+impl Options {
+    fn patroni_runs(&self) -> usize {
+        self.patroni.unwrap_or(self.faults)
+    }
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -77,8 +101,7 @@ async fn main() -> Result<()> {
         return Ok(());
     }
     if options.outages > 0 {
-        print!("{}", targets::measure(&options).await?);
-        return Ok(());
+        return targets::measure(&options).await;
     }
     let mut report = Report::default();
     for implementation in [Implementation::Primacy, Implementation::Patroni] {

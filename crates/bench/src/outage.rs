@@ -65,6 +65,10 @@ pub(crate) async fn median_of(
         }
         writer.wait_progress(cluster.timing.failover()).await?;
         if matches!(fault, Fault::NodeKilled) {
+            if implementation == Implementation::Primacy {
+                // A host that returns within its lease makes the next failover slower.
+                tokio::time::sleep(cluster.timing.ttl).await;
+            }
             cluster.start_agent(leader)?;
         }
         let primary = cluster.wait_healthy().await?;

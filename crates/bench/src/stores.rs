@@ -3,15 +3,15 @@
 
 use std::fmt::Write as _;
 use std::io::Write as _;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use primacy_testkit::{StoreKind, TestCluster, account};
+use primacy_testkit::{StoreKind, TestCluster};
 use serde_json::{Value, json};
 
+use crate::isolation::isolate;
 use crate::{idle, start};
 
 const STORES: [(&str, StoreKind); 7] = [
@@ -23,9 +23,6 @@ const STORES: [(&str, StoreKind); 7] = [
     ("Kubernetes, ConfigMaps", StoreKind::ConfigMaps),
     ("embedded", StoreKind::Embedded),
 ];
-
-/// Is set in the process that has the network namespace.
-const ISOLATED: &str = "PRIMACY_BENCH_ISOLATED";
 
 /// What was sent to and from the store since the counters exist.
 #[derive(Clone, Copy, Debug, Default)]
@@ -86,25 +83,6 @@ async fn measure_store(kind: StoreKind, executable: &Path, period: Duration) -> 
     Ok(format!(
         "{requests:.0} | {kilobytes:.1} | {resident_mb:.1} | {start:.0}"
     ))
-}
-
-/// Runs this program again in a network namespace where nothing else runs. It disappears with the last process in it.
-fn isolate() -> Result<()> {
-    if std::env::var_os(ISOLATED).is_some() {
-        return Ok(());
-    }
-    ensure!(
-        account::is_root(),
-        "only root can count the packets between agents and store: run `make bench` as root"
-    );
-    let error = Command::new("unshare")
-        .args(["--net", "--", "sh", "-c"])
-        .arg("ip link set lo up && exec \"$0\" \"$@\"")
-        .arg(std::env::current_exe()?)
-        .args(std::env::args_os().skip(1))
-        .env(ISOLATED, "1")
-        .exec();
-    Err(error).context("cannot run unshare")
 }
 
 /// Counts the packets to and from these addresses from now on.
