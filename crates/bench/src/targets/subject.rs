@@ -119,8 +119,12 @@ impl Subject {
         for (member, agent) in cluster.agents.iter().enumerate() {
             let mut text = std::fs::read_to_string(&agent.config)?;
             if case.uses_dns() {
-                let address = format!("connect_address: {}", dns::name(&cluster, member));
-                text = text.replace("connect_address: 127.0.0.1", &address);
+                // With one name for both, a lookup for the REST API would also give the last known address of PostgreSQL.
+                for service in ["api", "db"] {
+                    let name = dns::name(&cluster, member);
+                    let address = format!("connect_address: {service}.{name}");
+                    text = text.replacen("connect_address: 127.0.0.1", &address, 1);
+                }
             }
             if case.has(Variant::Busy) {
                 text = text.replace("shared_buffers: 16MB", "shared_buffers: 1GB");
