@@ -10,7 +10,7 @@ use serde_json::json;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "waits for the first ttl of the leader"]
 async fn a_lost_host_is_replaced_after_leader_ttl() -> Result<()> {
-    let builder = crate::cluster(StoreKind::Etcd3).members(2);
+    let builder = TestCluster::builder(StoreKind::Etcd3, crate::EXECUTABLE).members(2);
     let builder = builder.dynamic("synchronous_mode", json!(false));
     let mut cluster = builder.start().await?;
     let old = cluster.leader().await?;
