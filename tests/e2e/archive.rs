@@ -1,7 +1,7 @@
-//! Files in the archive that must not keep a standby from starting, or from being promoted.
+//! Neither the files of the archive nor a slow `restore_command` keep a standby from starting, or from being promoted.
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{StoreKind, TestCluster, sql, wait_until};
+use primacy_testkit::{Signal, StoreKind, TestCluster, processes, sql, wait_until};
 use serde_json::json;
 
 use crate::procedures::{shell, switch_over};
@@ -77,4 +77,90 @@ async fn a_foreign_timeline_is_avoided() -> Result<()> {
     ensure!(status["timeline"] == 3, "{status}");
     let ledger = TestCluster::collect([writer]).await?;
     cluster.finish(ledger).await
+}
+
+/// Stops all processes of a member, until the returned function is called.
+pub(crate) fn freeze(cluster: &TestCluster, member: usize) -> impl FnOnce() + use<> {
+    let node = cluster.agents[member].node();
+    let send = move |signal| {
+        for pid in node.server.iter().chain(&node.agent) {
+            processes::signal(*pid, signal);
+        }
+    };
+    send(Signal::SIGSTOP);
+    move || send(Signal::SIGCONT)
+}
+
+/// Freezes the leader of a strict cluster whose `restore_command` records each call, and then runs `delay`. Returns the new timeline and
+/// the calls until commits were acknowledged again. The archive has `history` as the file of timeline 2.
+async fn fail_over_with(delay: &str, history: Option<&str>) -> Result<(u64, String)> {
+    let command =
+        format!("test -e ../../calls && echo %f >> ../../calls && {delay}; cp ../../archive/%f %p");
+    let cluster = crate::cluster(StoreKind::Embedded)
+        .dynamic("synchronous_mode_strict", json!(true))
+        .postgresql("recovery_conf", json!({"restore_command": command}))
+        .start()
+        .await?;
+    // The standbys replace a leader only after it has led for `ttl`.
+    tokio::time::sleep(cluster.timing.ttl + cluster.timing.loop_wait).await;
+    let old = cluster.wait_healthy().await?;
+    let writers = cluster.direct_writers();
+    cluster.create_ledger(old).await?;
+    let timeout = cluster.timing.failover();
+    writers[old].wait_progress(timeout).await?;
+    let scratch = cluster.scratch().path();
+    shell(&cluster, 0, "mkdir ../archive; touch ../calls")?;
+    if let Some(history) = history {
+        std::fs::write(scratch.join("archive/00000002.history"), history)?;
+    }
+
+    let wake = freeze(&cluster, old);
+    let failover = async {
+        let new = cluster.wait_new_leader(old).await?;
+        writers[new].wait_progress(timeout).await?;
+        anyhow::Ok(new)
+    };
+    let new = failover.await;
+    let calls = std::fs::read_to_string(scratch.join("calls"));
+    let removed = std::fs::remove_file(scratch.join("calls"));
+    wake();
+    let (new, calls, ()) = (new?, calls?, removed?);
+    let journal = cluster.agents[new].get("/journal").await?.to_string();
+    ensure!(journal.contains("seal.takeover"), "{journal}");
+
+    cluster.wait_healthy().await?;
+    wait_until("restore_command to return", timeout, async || {
+        for agent in cluster.others(old).iter().map(|it| &cluster.agents[*it]) {
+            let found = sql::text(agent.postgres_port, "show restore_command").await?;
+            ensure!(found == command, "{} has {found:?}", agent.name);
+        }
+        Ok(())
+    })
+    .await?;
+    let status = cluster.agents[new].get("/patroni").await?;
+    let ledger = TestCluster::collect(writers).await?;
+    cluster.finish(ledger).await?;
+    Ok((status["timeline"].as_u64().unwrap_or_default(), calls))
+}
+
+/// The standbys request no WAL file, which the deposed primary might have archived, and only the agents ask for timelines.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fast_failover_asks_a_slow_archive_only_for_later_timelines() -> Result<()> {
+    let history = "1\t0/1800000\tno recovery target specified\n";
+    let (timeline, calls) = fail_over_with("sleep 1", Some(history)).await?;
+    ensure!(timeline == 3, "timeline {timeline}");
+    let is_later = |call| matches!(call, "00000002.history" | "00000003.history");
+    ensure!(calls.lines().all(is_later), "{calls}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "half a minute each, `make test-all` runs it"]
+async fn a_fast_failover_waits_for_one_call_of_a_slow_or_lost_archive() -> Result<()> {
+    for delay in ["sleep 2", "sleep 600"] {
+        let (timeline, calls) = fail_over_with(delay, None).await?;
+        ensure!(timeline == 2, "timeline {timeline}");
+        ensure!(calls == "00000002.history\n".repeat(2), "{calls}");
+    }
+    Ok(())
 }

@@ -408,6 +408,11 @@ async fn promote(context: &JobContext, job: &Job) -> Result<JobReport, postgres:
     if context.cancel.is_cancelled() {
         return Ok(JobReport::Cancelled);
     }
+    let skipped = server.skip_archived_timelines(within(context.retry_timeout));
+    match context.cancel.run_until_cancelled(skipped).await {
+        Some(result) => result?,
+        None => return Ok(JobReport::Cancelled),
+    }
     let resumed = match context.start_options.keeps_restore {
         // Resuming would promote a restore before the lease is checked. The promotion itself ends that pause.
         true => Ok(false),

@@ -34,6 +34,7 @@ mod steps;
 pub mod store_keys;
 mod stores;
 mod supervisor;
+mod transient;
 mod upstream;
 mod watchdog;
 mod witness;

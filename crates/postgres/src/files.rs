@@ -28,6 +28,7 @@ pub(crate) struct FilePlan {
     pub(crate) recovery: Option<IndexMap<String, String>>,
     /// Overrides of the configured parameters; `None` removes a parameter.
     pub(crate) overrides: IndexMap<String, Option<String>>,
+    pub(crate) transient: crate::TransientSettings,
     pub(crate) bootstrap: Option<BootstrapFiles>,
     /// Content of the password file of the replication user, if there is one to write.
     pub(crate) pgpass: Option<String>,
@@ -43,6 +44,9 @@ impl Server {
         target: Option<&RecoveryTarget>,
         deadline: Instant,
     ) -> Result<bool, Error> {
+        let _writing = tokio::time::timeout_at(deadline, self.inner.writing.lock())
+            .await
+            .map_err(|_| Error::deadline("writing the configuration files"))?;
         let plan = self.file_plan(target, deadline).await?;
         self.write_plan(plan, deadline).await
     }
@@ -92,6 +96,7 @@ impl Server {
             settings,
             recovery,
             overrides,
+            transient: self.memory(|memory| memory.transient.clone()),
             bootstrap,
             pgpass,
         })
@@ -256,7 +261,7 @@ impl FilePlan {
                 text.push_str(&format!("{name} = {}\n", quote(value)));
             }
         }
-        text
+        text + self.transient.last_lines()
     }
 
     /// Writes `pg_hba.conf` and `pg_ident.conf`. Returns whether one of them changed.
@@ -435,6 +440,7 @@ mod tests {
             settings: settings.into(),
             recovery: None,
             overrides: IndexMap::new(),
+            transient: crate::TransientSettings::default(),
             bootstrap: None,
             pgpass: None,
             agent_parameters: BTreeSet::new(),

@@ -49,7 +49,7 @@ impl Server {
         {
             return Ok(FollowChange::RestartNeeded(vec!["standby.signal".into()]));
         }
-        let actual = match self.recovery_rows(deadline).await {
+        let mut actual = match self.recovery_rows(deadline).await {
             Ok(rows) => rows,
             Err(error) => {
                 let alive = matches!(self.process(deadline).await?, Process::Running(_));
@@ -59,6 +59,13 @@ impl Server {
                 self.written_rows(major, deadline).await?
             }
         };
+        if self.memory(|memory| memory.transient.withholds_archive) {
+            // The command that returns after the failover counts.
+            let is_command = |row: &SettingRow| row.name == "restore_command";
+            let written = self.written_rows(major, deadline).await?;
+            actual.retain(|row| !is_command(row));
+            actual.extend(written.into_iter().filter(is_command));
+        }
         let config_file = settings.config_file().display().to_string();
         let mut reload = Vec::new();
         let mut restart = Vec::new();

@@ -11,12 +11,22 @@ use tokio::time::Instant;
 
 use crate::archive::run_command;
 use crate::history::{HistoryLine, parse_history};
-use crate::{Error, OperationLimit, RecoveryTarget, Server, read_lossy};
+use crate::{Error, OperationLimit, RecoveryTarget, Server, TransientSettings, read_lossy};
 
 pub(crate) const TARGET_TIMELINE: &str = "recovery_target_timeline";
 
-/// Maximum time to ask the archive for history files. An archive that does not respond must not prevent the start.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time to ask the archive for history files. An archive that does not respond must not prevent a start or a promotion.
+pub(crate) const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A timeline with a higher number than the local one.
+#[derive(Clone)]
+pub(crate) struct LaterTimeline {
+    pub(crate) timeline: Timeline,
+    /// Empty if the file is damaged.
+    pub(crate) history: Vec<HistoryLine>,
+    /// The text of the history file, if only the archive has it.
+    pub(crate) archived: Option<String>,
+}
 
 impl Server {
     /// Chooses the timeline of a standby that is about to start, if it must not be the latest. `leaders` is the timeline of the primary.
@@ -34,14 +44,19 @@ impl Server {
         let position = control
             .min_recovery_lsn
             .max(Lsn(control.checkpoint_lsn.0 + 1));
-        let later = self.later_timelines(own, target).await;
-        let can_follow = |(timeline, history): &&(Timeline, Vec<HistoryLine>)| {
+        let command = match target.settings.get("restore_command") {
+            Some(command) => command.clone(),
+            None => self.restore_command(""),
+        };
+        let later = self.later_timelines(own, &command).await;
+        let can_follow = |later: &&LaterTimeline| {
             let continues =
                 |line: &HistoryLine| line.timeline == own && line.switch_lsn >= position;
-            leaders.is_none_or(|leaders| *timeline <= leaders) && history.iter().any(continues)
+            leaders.is_none_or(|leaders| later.timeline <= leaders)
+                && later.history.iter().any(continues)
         };
-        let chosen = later.iter().rfind(can_follow).map_or(own, |it| it.0);
-        let latest = later.last().map_or(own, |it| it.0);
+        let chosen = later.iter().rfind(can_follow).map_or(own, |it| it.timeline);
+        let latest = later.last().map_or(own, |it| it.timeline);
         if chosen != latest {
             tracing::warn!(
                 "{} describes a timeline that this standby cannot follow, or that the leader does not have: starting on timeline {chosen}",
@@ -49,6 +64,8 @@ impl Server {
             );
         }
         self.memory(|memory| memory.fixed_timeline = (chosen != latest).then_some(chosen));
+        // The standby may need its archive to become consistent.
+        self.set_transient_settings(TransientSettings::default());
         Ok(())
     }
 
@@ -64,44 +81,42 @@ impl Server {
 
     /// Returns the name of the latest history file in the archive or in `pg_wal` that belongs to a later timeline than this one.
     pub async fn later_history_file(&self, timeline: Timeline) -> Option<String> {
-        let standby = RecoveryTarget::default();
-        let later = self.later_timelines(timeline, &standby).await;
-        later.last().map(|(timeline, _)| history_file(*timeline))
+        let later = self
+            .later_timelines(timeline, &self.restore_command(""))
+            .await;
+        later.last().map(|later| history_file(later.timeline))
     }
 
     /// Returns the timelines after `own` with their histories. Like PostgreSQL, it stops at the first number that has no file.
-    async fn later_timelines(
-        &self,
-        own: Timeline,
-        target: &RecoveryTarget,
-    ) -> Vec<(Timeline, Vec<HistoryLine>)> {
-        let settings = self.settings();
-        let command = [&target.settings, &settings.recovery_conf]
-            .into_iter()
-            .find_map(|settings| settings.get("restore_command"))
-            .filter(|command| !command.is_empty());
+    pub(crate) async fn later_timelines(&self, own: Timeline, command: &str) -> Vec<LaterTimeline> {
         let deadline = Instant::now() + SEARCH_TIMEOUT;
         let mut found = Vec::new();
         let mut timeline = own.next();
         loop {
-            let history = match (self.local_history(timeline, deadline).await, command) {
-                (Ok(Some((history, _))), _) => Some(history),
-                (_, Some(command)) => self.archived_history(timeline, command, deadline).await,
-                (_, None) => None,
+            let (history, archived) = match self.local_history(timeline, deadline).await {
+                Ok(Some((history, _))) => (history, None),
+                _ if command.is_empty() => return found,
+                _ => match self.archived_history(timeline, command, deadline).await {
+                    Some(text) => (parse_history(&text).unwrap_or_default(), Some(text)),
+                    None => return found,
+                },
             };
-            let Some(history) = history else { return found };
-            found.push((timeline, history));
+            found.push(LaterTimeline {
+                timeline,
+                history,
+                archived,
+            });
             timeline = timeline.next();
         }
     }
 
-    /// Fetches a history file without leaving it in `pg_wal`, where PostgreSQL would find it. A damaged file has no lines.
+    /// Fetches a history file without leaving it in `pg_wal`, where PostgreSQL would find it.
     async fn archived_history(
         &self,
         timeline: Timeline,
         command: &str,
         deadline: Instant,
-    ) -> Option<Vec<HistoryLine>> {
+    ) -> Option<String> {
         let create = || Ok(tempfile::tempdir().ok());
         let directory = self.disk("creating a temporary directory", deadline, create);
         let directory = directory.await.ok()??;
@@ -111,10 +126,10 @@ impl Server {
         let read = move || Ok(read_lossy(directory.path().join(name)).ok());
         let text = self.disk("reading a history file", deadline, read).await;
         fetched.ok()?;
-        Some(parse_history(&text.ok()??).unwrap_or_default())
+        text.ok()?
     }
 }
 
-fn history_file(timeline: Timeline) -> String {
+pub(crate) fn history_file(timeline: Timeline) -> String {
     format!("{:08X}.history", timeline.0)
 }

@@ -56,6 +56,7 @@ mod stop;
 mod survey;
 mod synchronous;
 mod text_file;
+mod transient;
 mod trial_start;
 mod unfinished;
 mod version;
@@ -98,6 +99,7 @@ pub use survey::{
     AlteredParameter, Archiver, DiskSpace, InvalidLine, ReplayBlocker, RetainedWal, Survey,
 };
 pub use text_file::read_lossy;
+pub use transient::TransientSettings;
 
 pub use wal_marker::WalMarker;
 pub use walsender_client::{SystemIdentity, WalsenderClient};

@@ -3,8 +3,10 @@
 
 mod replay;
 mod restore;
+mod timeline;
 
 pub(crate) use replay::blocking_sessions;
+pub(crate) use timeline::TimelineSearch;
 
 use std::path::{Path, PathBuf};
 

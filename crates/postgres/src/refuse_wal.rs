@@ -7,7 +7,7 @@
 //! 2. The startup process starts a new WAL receiver with the settings that it has read. The postmaster signals a reload to all
 //!    processes before it accepts another connection. After the response to a new connection, the startup process has read the
 //!    new settings if it waits between two attempts, or has replayed WAL since. If something blocks it, it reads them before it
-//!    does anything else.
+//!    does anything else. A call of `restore_command` is no such proof: after it, the process may start a receiver at once.
 
 use std::time::Duration;
 
@@ -20,6 +20,9 @@ use crate::{Error, RecoveryTarget, Server};
 
 /// Time between checks of the processes.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Time after which the log names a `restore_command` that delays the end of the stream. Without one, it takes a tenth of this time.
+const RESTORE_WARNING_DELAY: Duration = Duration::from_millis(300);
 
 /// The WAL receiver, what the startup process waits for, and how far it has replayed.
 const PROCESSES: &str = "SELECT r.pid, \
@@ -36,6 +39,19 @@ impl Server {
         target: &RecoveryTarget,
         deadline: Instant,
     ) -> Result<(), Error> {
+        let result = self.end_stream(target, deadline).await;
+        if result.is_err()
+            && Instant::now() >= deadline
+            && let Some(pid) = self.running_restore()
+        {
+            return Err(Error::NotPossible(format!(
+                "PostgreSQL waits for restore_command (process {pid}), and may receive WAL after it. Check the archive"
+            )));
+        }
+        result
+    }
+
+    async fn end_stream(&self, target: &RecoveryTarget, deadline: Instant) -> Result<(), Error> {
         let target = self.on_fixed_timeline(target);
         self.write_files(Some(&target), deadline).await?;
         self.reload(deadline).await?;
@@ -47,6 +63,7 @@ impl Server {
             sleep(POLL_INTERVAL).await;
         }
         let mut replayed = None;
+        let mut warn_at = Some(Instant::now() + RESTORE_WARNING_DELAY);
         loop {
             let rows = self.query(PROCESSES, deadline).await?;
             let Some(row) = rows.first() else {
@@ -60,10 +77,17 @@ impl Server {
                 None if has_read_settings => return Ok(()),
                 None => {}
             }
+            if warn_at.take_if(|at| Instant::now() >= *at).is_some()
+                && let Some(pid) = self.running_restore()
+            {
+                tracing::warn!(
+                    "restore_command (process {pid}) delays the failover: PostgreSQL reads no new settings until it ends"
+                );
+            }
+            sleep(POLL_INTERVAL).await;
             if Instant::now() >= deadline {
                 return Err(late());
             }
-            sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -32,6 +32,8 @@ pub(crate) struct Inner {
     memory: Mutex<Memory>,
     disk: Arc<Semaphore>,
     reloads: watch::Sender<u64>,
+    /// Held while the configuration files are planned and written, so that an older plan never replaces a newer one.
+    pub(crate) writing: tokio::sync::Mutex<()>,
     pub(crate) session: Session,
     /// The latest probe results.
     pub(crate) probes: Mutex<Probes>,
@@ -50,6 +52,10 @@ pub(crate) struct Memory {
     pub(crate) places: Vec<PathBuf>,
     /// Overrides of the configured parameters; `None` removes a parameter.
     pub(crate) overrides: IndexMap<String, Option<String>>,
+    pub(crate) transient: crate::TransientSettings,
+    /// The last attempt to apply `transient` has failed.
+    pub(crate) transient_has_failed: bool,
+    pub(crate) timeline_search: crate::promoting::TimelineSearch,
     /// The postmaster seen last; it may be dead by now.
     pub(crate) postmaster: Option<PostmasterIdentity>,
     /// The latest configured settings, including address changes that wait for a restart.
@@ -103,6 +109,7 @@ impl Server {
                 memory: Mutex::default(),
                 disk: Arc::new(Semaphore::new(DISK_THREADS)),
                 reloads: watch::Sender::default(),
+                writing: tokio::sync::Mutex::default(),
                 session: Session::default(),
                 probes: Mutex::default(),
             }),

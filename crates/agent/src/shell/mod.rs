@@ -410,6 +410,7 @@ impl Shell {
         let actions = self.machine.step(event, clock::now(), Timestamp::now());
         self.guards.lease.send_replace(self.machine.lease());
         self.follow_role();
+        crate::transient::follow(&self.machine, &self.postgres.server);
         for action in actions {
             self.perform(action);
         }

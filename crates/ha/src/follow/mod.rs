@@ -1,5 +1,6 @@
 //! Chooses and changes the upstream of a standby.
 
+mod archive;
 mod raise_parameters;
 pub(crate) mod state;
 #[cfg(test)]
@@ -31,6 +32,9 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Time between observations of a standby that accepts no connections yet.
 const OPENING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time between observations of a standby from which the archive is withheld.
+const ARCHIVE_HOLD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Decides the next step while another member holds the lock.
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<Step> {
@@ -137,7 +141,10 @@ pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Rea
             s.me()
         ),
     });
-    Step::Wait
+    match s.memory.follow.archive_hold {
+        Some(_) => Step::WaitUntil(s.now + ARCHIVE_HOLD_INTERVAL),
+        None => Step::Wait,
+    }
 }
 
 /// Disconnects a diverged standby from all upstreams, and a possibly diverged standby from all but the leader. PostgreSQL would stream

@@ -2,6 +2,7 @@
 
 use primacy_model::PostmasterIdentity;
 
+use super::archive::ArchiveHold;
 use crate::decision::Upstream;
 use crate::time::Moment;
 
@@ -16,4 +17,6 @@ pub struct FollowProgress {
     pub needs_restart: Option<Upstream>,
     /// When PostgreSQL paused its replay.
     pub replay_paused_since: Option<Moment>,
+    /// The standby must not call `restore_command`.
+    pub archive_hold: Option<ArchiveHold>,
 }

@@ -244,6 +244,7 @@ impl Machine {
         self.note_followed_leader();
         self.note_need_for_archive();
         self.note_commit_mode();
+        self.hold_archive(now);
         let promise = self.memory.failsafe.promise.as_ref();
         let promised = self
             .view

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::TimelineSearch;
 use crate::{Error, Server, postmaster};
 
 /// Time between two checks for the end of recovery. Clients wait meanwhile.
@@ -42,8 +43,18 @@ impl Server {
             if running != command {
                 (command, since) = (running, Instant::now());
             } else if command.is_some() && since.elapsed() >= timeout {
+                self.memory(|memory| memory.timeline_search = TimelineSearch::Pointless);
                 return Ok(command);
             }
         }
+    }
+
+    /// Returns the id of a process of the `restore_command` that a standby waits for.
+    pub(crate) fn running_restore(&self) -> Option<i32> {
+        let postmaster = self.memory(|memory| memory.postmaster)?;
+        let startup = postmaster::startup_process(postmaster.pid, &self.settings())?;
+        postmaster::descendants(startup.identity.pid)
+            .first()
+            .copied()
     }
 }
