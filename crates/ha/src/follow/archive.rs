@@ -61,7 +61,8 @@ impl Machine {
             .seal
             .as_ref()
             .is_some_and(|seal| seal.is_effective || silence.is_some());
-        let timeout = self.global.primary_silence_timeout;
+        // A silence that no failover follows may last, and the archive is then the only source of WAL.
+        let timeout = self.global.primary_silence_timeout + STREAM_TIMEOUT;
         if is_sealed || silence.is_some_and(|silence| now.since(silence.since) < timeout) {
             return busy;
         }
@@ -122,7 +123,7 @@ mod tests {
 
     #[test]
     fn the_archive_is_withheld_from_the_silence_until_the_standby_streams() {
-        // Whether the archive is withheld a second after the change, and a minute later.
+        // Whether the archive is withheld soon after the change, and a minute later.
         let rows: [(&str, Change, [bool; 2]); 9] = [
             ("the silence lasts without a seal", |_| {}, [true, false]),
             ("false alarm", |m| m.memory.seal.silence = None, [false; 2]),
@@ -175,7 +176,7 @@ mod tests {
             machine.hold_archive(now + Duration::from_millis(500));
             assert!(machine.memory.follow.archive_hold.is_some());
             change(machine);
-            let found = [2, 60].map(|seconds| {
+            let found = [7, 60].map(|seconds| {
                 machine.hold_archive(now + Duration::from_secs(seconds));
                 machine.memory.follow.archive_hold.is_some()
             });

@@ -429,6 +429,7 @@ impl Machine {
     fn begin_local_step(&mut self, step: LocalStep, now: Moment, actions: &mut Vec<Action>) {
         if let LocalStep::Seal(version) = step {
             self.begin_seal(version, now);
+            self.hold_archive(now);
         }
         let timeout = match step {
             LocalStep::Seal(_)
