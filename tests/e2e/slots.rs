@@ -1,5 +1,6 @@
 //! Replication slots: external consumers survive a failover, absent members keep their WAL, and unknown slots are dropped.
 
+mod consumers;
 mod copies;
 mod shutdown;
 

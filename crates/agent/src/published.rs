@@ -65,6 +65,8 @@ pub struct StatusSnapshot {
     pub leader_silent_since: Option<Instant>,
     /// Failovers before the lease has expired.
     pub seal_counts: SealCounts,
+    /// Logical slots whose consumers may have read WAL that a failover has removed, and when that was found.
+    pub diverged_consumers: Option<(Instant, Vec<String>)>,
     /// When the next pass of the loop is due.
     pub next_pass: Instant,
     pub postmaster_alive: bool,

@@ -440,6 +440,7 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         sealed: None,
         leader_silent_since: None,
         seal_counts: SealCounts::default(),
+        diverged_consumers: None,
         next_pass: now,
         failures: Failures::default(),
         diagnosis: Arc::default(),

@@ -233,7 +233,8 @@ impl FilePlan {
             .custom_conf
             .clone()
             .unwrap_or_else(|| format!("{}.base.conf", settings.config_base_name));
-        let mut text = format!("{HEADER}include {}\n\n", quote(&include));
+        let defaults = self.transient.first_lines();
+        let mut text = format!("{HEADER}{defaults}include {}\n\n", quote(&include));
         let mut line = |name: &str, value: &str| {
             text.push_str(&format!("{name} = {}\n", quote(value)));
         };

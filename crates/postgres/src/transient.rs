@@ -3,6 +3,7 @@
 
 use tokio::time::Instant;
 
+use crate::recovery::quote;
 use crate::{Error, Server};
 
 /// The first major version that reads `restore_command` on a reload.
@@ -13,9 +14,20 @@ const RELOADS_RESTORE_COMMAND: u32 = 14;
 pub struct TransientSettings {
     /// The standby does not call `restore_command`. Has no effect before PostgreSQL 14.
     pub withholds_archive: bool,
+    /// The default of `synchronized_standby_slots`. Must be empty before PostgreSQL 17.
+    pub standby_slots: Vec<String>,
 }
 
 impl TransientSettings {
+    /// Returns the lines before all others in the configuration file. A value of the operator takes precedence, in whichever file.
+    pub(crate) fn first_lines(&self) -> String {
+        if self.standby_slots.is_empty() {
+            return String::new();
+        }
+        let slots = quote(&self.standby_slots.join(","));
+        format!("synchronized_standby_slots = {slots}\n")
+    }
+
     /// Returns the end of the configuration file. Because of its comment, the line is not read as a part of the recovery section.
     pub(crate) fn last_lines(&self) -> &'static str {
         match self.withholds_archive {

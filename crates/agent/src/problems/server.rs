@@ -18,6 +18,8 @@ const MAX_RETAINED_WAL_SIZES: u64 = 4;
 const MIN_FREE_PERCENT: u64 = 5;
 /// Time for which a gap in the archive is reported. The agent cannot see the next base backup, which usually runs daily.
 const ARCHIVE_GAP_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+/// Time for which a diverged logical consumer is reported. The agent cannot see its repair, and a failover at night must be seen by day.
+const DIVERGED_CONSUMER_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// Returns the problems that these facts, and the results of the server's earlier operations, show.
 pub(super) fn problems(
@@ -34,6 +36,7 @@ pub(super) fn problems(
     findings.process(server, disk);
     findings.logins(server);
     findings.recovery();
+    findings.consumers();
     findings.archive(server, survey);
     if let Some(survey) = survey {
         findings.files(&server.settings(), survey);
@@ -317,6 +320,14 @@ impl Findings<'_> {
             if slot.bytes > limit {
                 self.report(ProblemKind::SlotRetainsWal, format!("slot {} retains {} of WAL on {name}; {cause}. Drop it, or limit it with max_slot_wal_keep_size", slot.slot, readable_size(slot.bytes)));
             }
+        }
+    }
+
+    fn consumers(&mut self) {
+        if let Some((at, slots)) = &self.status.diverged_consumers
+            && at.elapsed() < DIVERGED_CONSUMER_MAX_AGE
+        {
+            self.report(ProblemKind::SlotDiverged, format!("the consumers of {} may have read changes from the former primary {} that a failover has removed, and may miss later ones. Compare their data with the primary's", slots.join(", "), self.name));
         }
     }
 

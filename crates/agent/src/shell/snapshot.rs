@@ -26,6 +26,7 @@ impl Shell {
             .failsafe_map()
             .and_then(|map| serde_json::to_value(map).ok());
         let (_, observed_at) = machine.server();
+        let consumers = memory.slots.diverged_consumers.clone();
         let silence = memory.seal.silence.as_ref();
         self.outputs
             .published
@@ -59,6 +60,7 @@ impl Shell {
                 sealed: memory.seal.seal.as_ref().map(|seal| seal.version),
                 leader_silent_since: silence.map(|silence| clock::instant(silence.since)),
                 seal_counts: memory.seal.counts,
+                diverged_consumers: consumers.map(|(at, slots)| (clock::instant(at), slots)),
                 next_pass: clock::instant(machine.next_regular_pass()),
                 postmaster_alive: self.observations.last.process.is_alive(),
                 failures: self.failures.clone(),

@@ -229,6 +229,7 @@ impl Machine {
     pub(crate) fn decide(&mut self, now: Moment, wall: Timestamp, actions: &mut Vec<Action>) {
         self.record_changes(now, wall, actions);
         self.note_slot_uses(now, actions);
+        self.note_consumers(now, actions);
         let is_amended = std::mem::take(&mut self.read.is_amended);
         let compared_at = self.compared_at;
         let before = self

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use primacy_model::{Observation, Process};
+use primacy_model::{Observation, Process, SlotKind};
 
-use super::state::{SlotFindings, SlotsProgress};
+use super::state::{PrimaryConsumers, SlotFindings, SlotsProgress};
 use crate::decision::{BackgroundStep, Job, LogLevel};
 use crate::machine::{Action, CallbackEvent, JobReport, Machine, PrimarySlots};
 use crate::slots as rules;
@@ -21,7 +21,13 @@ pub(crate) fn observe(slots: &mut SlotsProgress, observation: &Observation) {
     let Some(existing) = &wal.slots else {
         return;
     };
-    if wal.is_primary() {
+    if let Some(timeline) = wal.timeline {
+        let logical = existing.iter().filter(|it| it.kind != SlotKind::Physical);
+        slots.as_primary = Some(PrimaryConsumers {
+            timeline,
+            flushed: wal.flush_lsn,
+            logical: logical.cloned().collect(),
+        });
         slots.unready.clear();
         slots.unready_in = None;
         slots.stuck.clear();

@@ -5,6 +5,7 @@
 //! both run in the background, one task per database. A standby copies a missing logical slot from the primary, which needs a restart.
 
 pub(crate) mod change;
+mod consumers;
 mod foreign;
 mod logical;
 pub(crate) mod machine;

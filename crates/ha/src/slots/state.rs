@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use primacy_model::{Lsn, PostmasterIdentity};
+use primacy_model::{Lsn, PostmasterIdentity, ReplicationSlot, Timeline};
 
 use crate::time::Moment;
 
@@ -36,6 +36,20 @@ pub struct SlotsProgress {
     pub compared_at: Option<Moment>,
     /// `hot_standby_feedback` must be on.
     pub hot_standby_feedback: bool,
+    /// The slots for `synchronized_standby_slots`.
+    pub standby_slots: Vec<String>,
+    /// The last observation of this server as a primary.
+    pub as_primary: Option<PrimaryConsumers>,
+    /// Logical slots whose consumers may have read WAL that a failover has removed, and when that was found.
+    pub diverged_consumers: Option<(Moment, Vec<String>)>,
+}
+
+/// The logical slots of a primary, with the end of its WAL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PrimaryConsumers {
+    pub timeline: Timeline,
+    pub flushed: Lsn,
+    pub logical: Vec<ReplicationSlot>,
 }
 
 /// How the logical slots of a standby relate to the primary's.

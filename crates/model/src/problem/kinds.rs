@@ -117,6 +117,8 @@ kinds! {
         => "If the member returns and does not stream, run `primacy reinit` for it.";
     SlotIncomplete "slot.incomplete" Warning: "A logical slot needs WAL that the member lacks, or a standby lacks a failover slot of the primary. The consumer cannot continue on this member."
         => "Let the consumer catch up before a switchover. For failover slots, set `sync_replication_slots` and `hot_standby_feedback`.";
+    SlotDiverged "slot.diverged" Warning: "A logical consumer may have read WAL of a former primary that the new one lacks. It may then also miss changes of the new primary. It is reported for a day, or until the agent restarts."
+        => "Compare the consumer's data with the primary's, or copy it again. From PostgreSQL 17 on, synchronous mode protects slots with the option `failover`.";
     SlotUnknown "slot.unknown" Warning: "A slot existed before the server joined the cluster. The agent keeps it, and a failover loses it."
         => "Add it to `slots` or `ignore_slots`, or drop it.";
 

@@ -33,8 +33,10 @@ server_test!(archive, a_withheld_command_returns_with_the_next_agent, {
     wait_for(&standby, show, &command).await;
     standby.observe().await;
 
-    let mut transient = TransientSettings::default();
-    transient.withholds_archive = true;
+    let transient = TransientSettings {
+        withholds_archive: true,
+        ..TransientSettings::default()
+    };
     assert!(server.set_transient_settings(transient));
     server.apply_transient_settings(soon()).await.unwrap();
     let nobody = RecoveryTarget::default();

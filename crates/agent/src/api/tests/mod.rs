@@ -58,6 +58,7 @@ pub(super) fn replica() -> StatusSnapshot {
         diagnosis: Arc::default(),
         leader_silent_since: None,
         seal_counts: primacy_ha::SealCounts::default(),
+        diverged_consumers: None,
         next_pass: later,
         postmaster_alive: true,
     }

@@ -1,0 +1,112 @@
+//! Logical consumers that could read WAL which a failover removes.
+
+use anyhow::{Result, ensure};
+use primacy_testkit::{StoreKind, TestCluster, sql, wait_until};
+use serde_json::json;
+
+use super::{consume, create_feed, decoding, feed, wait_log};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_primary_reports_a_consumer_beyond_the_switch_point() -> Result<()> {
+    let cluster = crate::cluster(StoreKind::Embedded)
+        .members(2)
+        .witness()
+        .dynamic("synchronous_mode", json!(false))
+        .dynamic("postgresql", decoding())
+        .dynamic("primary_start_timeout", json!(0))
+        .dynamic("ignore_slots", json!([{"type": "logical"}]))
+        .start()
+        .await?;
+    let old = cluster.wait_healthy().await?;
+    let port = cluster.agents[old].postgres_port;
+    create_feed(port).await?;
+    for slot in ["idle", "cdc"] {
+        let sql = format!("select pg_create_logical_replication_slot('{slot}', 'test_decoding')");
+        sql::execute(port, &sql).await?;
+    }
+    let created = sql::text(port, "select pg_current_wal_flush_lsn()::text").await?;
+    let has_slots = format!("select (flush_lsn >= '{created}')::text from pg_stat_replication");
+    wait_for(&cluster, old, &has_slots, "true").await?;
+
+    // The standby gets no more WAL, and the consumer does.
+    let sender = sql::text(port, "select pid::text from pg_stat_replication").await?;
+    crate::procedures::shell(&cluster, old, &format!("kill -STOP {sender}"))?;
+    feed(port, 1..=3).await?;
+    ensure!(consume(port, "cdc").await? == [1, 2, 3]);
+    wait_until("an observation", cluster.timing.failover(), async || {
+        let list = cluster.agents[1 - old].get("/cluster").await?;
+        let members = list["members"].as_array().into_iter().flatten();
+        ensure!(
+            members
+                .filter_map(|it| it["lag"].as_u64())
+                .any(|lag| lag > 0),
+            "{list}"
+        );
+        Ok(())
+    })
+    .await?;
+    crate::procedures::shell(
+        &cluster,
+        old,
+        &format!("kill -KILL $(head -1 data/postmaster.pid) {sender}"),
+    )?;
+    cluster.wait_new_leader(old).await?;
+
+    wait_log(&cluster, old, "has ended: cdc. They may have").await?;
+    cluster.wait_healthy().await?;
+    wait_until("the problem", cluster.timing.recovery(), async || {
+        let list = cluster.control_ok(&["list"]).await?;
+        ensure!(list.contains("the consumers of cdc may"), "{list}");
+        Ok(())
+    })
+    .await?;
+    cluster.pass();
+    Ok(())
+}
+
+async fn wait_for(cluster: &TestCluster, member: usize, query: &str, expected: &str) -> Result<()> {
+    wait_until(query, cluster.timing.recovery(), async || {
+        let found = sql::text(cluster.agents[member].postgres_port, query).await?;
+        ensure!(found == expected, "{found:?} instead of {expected:?}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL 17 or later, run by `make test-versions`"]
+async fn consumers_of_failover_slots_wait_for_the_standbys_in_sync() -> Result<()> {
+    let mut cluster = crate::cluster(StoreKind::Embedded)
+        .dynamic("synchronous_mode", json!("quorum"))
+        .dynamic("postgresql", decoding())
+        .start()
+        .await?;
+    let leader = cluster.wait_healthy().await?;
+    let port = cluster.agents[leader].postgres_port;
+    create_feed(port).await?;
+    let create =
+        "select pg_create_logical_replication_slot('cdc', 'test_decoding', false, false, true)";
+    sql::execute(port, create).await?;
+    let show = "show synchronized_standby_slots";
+    let others = cluster.others(leader);
+    let [lost, kept] = [0, 1].map(|it| cluster.agents[others[it]].name.clone());
+    wait_for(&cluster, leader, show, &format!("{lost},{kept}")).await?;
+
+    cluster.agents[others[0]].kill_node().await?;
+    feed(port, 1..=3).await?;
+    wait_for(&cluster, leader, show, &kept).await?;
+    ensure!(consume(port, "cdc").await? == [1, 2, 3]);
+
+    let name = &cluster.agents[leader].name;
+    let restart = ["restart", "e2e", name, "--force"];
+    ensure!(cluster.control_ok(&restart).await?.contains("Success"));
+    wait_for(&cluster, leader, show, &kept).await?;
+
+    let config = json!({"postgresql": {"parameters": {"synchronized_standby_slots": ""}}});
+    cluster.agents[leader]
+        .send("PATCH", "/config", &config)
+        .await?;
+    wait_for(&cluster, leader, show, "").await?;
+    cluster.pass();
+    Ok(())
+}
