@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use primacy_testkit::{StoreKind, TestCluster, sql, wait_until};
 use serde_json::json;
 
-use super::{consume, create_feed, decoding, feed, wait_log};
+use super::{consume, create_feed, decoding, feed, wait_log, wait_slot};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_former_primary_reports_a_consumer_beyond_the_switch_point() -> Result<()> {
@@ -33,18 +33,11 @@ async fn a_former_primary_reports_a_consumer_beyond_the_switch_point() -> Result
     crate::procedures::shell(&cluster, old, &format!("kill -STOP {sender}"))?;
     feed(port, 1..=3).await?;
     ensure!(consume(port, "cdc").await? == [1, 2, 3]);
-    wait_until("an observation", cluster.timing.failover(), async || {
-        let list = cluster.agents[1 - old].get("/cluster").await?;
-        let members = list["members"].as_array().into_iter().flatten();
-        ensure!(
-            members
-                .filter_map(|it| it["lag"].as_u64())
-                .any(|lag| lag > 0),
-            "{list}"
-        );
-        Ok(())
-    })
-    .await?;
+    // The pass that creates this slot has observed the consumer's position.
+    let config = json!({"slots": {"marker": {"type": "physical"}}});
+    let leader = &cluster.agents[old];
+    leader.send("PATCH", "/config", &config).await?;
+    wait_slot(&cluster, old, "marker", true).await?;
     crate::procedures::shell(
         &cluster,
         old,
