@@ -12,6 +12,8 @@ async fn with_archive() -> Result<TestCluster> {
     let parameters = json!({"archive_mode": "on", "archive_command": "case %f in *.history) cp %p ../../archive; esac"});
     let builder = crate::cluster(StoreKind::Embedded).members(2).witness();
     let cluster = builder
+        // A fast failover would read no WAL from the archive.
+        .dynamic("primary_silence_timeout", json!(0))
         .postgresql("recovery_conf", recovery)
         .merge_dynamic("postgresql", &json!({"parameters": parameters}))
         .start()
