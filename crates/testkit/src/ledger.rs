@@ -88,8 +88,8 @@ impl Ledger {
             .copied()
     }
 
-    /// Checks that the server at `port` has every acknowledged commit.
-    pub async fn verify_durable(&self, port: u16) -> Result<()> {
+    /// Returns the acknowledged commits that the server at `port` lacks.
+    pub async fn missing(&self, port: u16) -> Result<Vec<&Acknowledged>> {
         let rows = sql::rows(port, "select writer, seq from ledger").await?;
         let present: BTreeSet<Entry> = rows
             .iter()
@@ -98,11 +98,13 @@ impl Ledger {
                 seq: row.get(1),
             })
             .collect();
-        let lost: Vec<&Acknowledged> = self
-            .acknowledged
-            .iter()
-            .filter(|acknowledged| !present.contains(&acknowledged.entry))
-            .collect();
+        let all = self.acknowledged.iter();
+        Ok(all.filter(|it| !present.contains(&it.entry)).collect())
+    }
+
+    /// Checks that the server at `port` has every acknowledged commit.
+    pub async fn verify_durable(&self, port: u16) -> Result<()> {
+        let lost = self.missing(port).await?;
         ensure!(
             lost.is_empty(),
             "{} of {} acknowledged commits are missing, the first is {:?}, the last {:?}",
@@ -118,7 +120,7 @@ impl Ledger {
     ///
     /// A deposed primary gives them if the standby's confirmation was on its way. That is correct only if the successor has these
     /// commits, so [`Self::verify_durable`] comes first.
-    pub(crate) fn remove_late_acknowledgements(&mut self) {
+    pub fn remove_late_acknowledgements(&mut self) {
         let mut newest: Option<Acknowledged> = None;
         self.acknowledged.retain(|it| {
             let is_late =

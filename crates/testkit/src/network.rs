@@ -5,15 +5,18 @@
 //!
 //! A cut is a firewall rule on the receiver that drops packets silently. With a one-way cut, requests arrive but responses are lost.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::net::Ipv4Addr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use nix::unistd::Pid;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
@@ -44,6 +47,16 @@ pub struct Machine {
     pub(crate) namespace: PathBuf,
     /// The tasks that forward the test's connections to this machine.
     forwarders: Arc<Mutex<JoinSet<()>>>,
+}
+
+/// Packets that one machine drops from another.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Loss {
+    pub from: usize,
+    pub to: usize,
+    /// Limits the loss to TCP packets from or to these ports.
+    pub ports: Option<Vec<u16>>,
+    pub percent: u8,
 }
 
 impl Network {
@@ -104,6 +117,10 @@ impl Network {
         &self.machines[index]
     }
 
+    pub fn machines(&self) -> usize {
+        self.machines.len()
+    }
+
     /// Returns the subnet in CIDR notation.
     pub fn addresses(&self) -> String {
         format!("198.18.{}.0/24", self.number)
@@ -121,21 +138,33 @@ impl Network {
 
     /// Drops packets from `from` to `to`. If `ports` is given, drops only TCP packets from or to those ports.
     pub fn cut(&self, from: usize, to: usize, ports: Option<&[u16]>) -> Result<()> {
+        self.machines[to].filter(&self.rules(from, ports, 100))
+    }
+
+    /// Replaces all cuts with `losses`. Each machine changes its rules in one step, so a cut that stays lets no packet through.
+    pub fn set_losses(&self, losses: &[Loss]) -> Result<()> {
+        for (index, machine) in self.machines.iter().enumerate() {
+            let incoming = losses.iter().filter(|loss| loss.to == index);
+            let rules = incoming.map(|it| self.rules(it.from, it.ports.as_deref(), it.percent));
+            let rules: String = rules.collect();
+            machine.filter(&format!("flush chain ip cut input\n{rules}"))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the firewall rules with which a receiver drops packets of `from`.
+    fn rules(&self, from: usize, ports: Option<&[u16]>, percent: u8) -> String {
         let sender = self.machines[from].address;
-        let rules = match ports {
-            None => format!("add rule ip cut input ip saddr {sender} drop\n"),
-            Some(ports) => {
-                let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
-                let rule = |side| {
-                    let ports = ports.join(", ");
-                    format!(
-                        "add rule ip cut input ip saddr {sender} tcp {side} {{ {ports} }} drop\n"
-                    )
-                };
-                rule("sport") + &rule("dport")
-            }
+        let share = match percent {
+            100.. => String::new(),
+            _ => format!("numgen random mod 100 < {percent}"),
         };
-        self.machines[to].filter(&rules)
+        let rule =
+            |only: &str| format!("add rule ip cut input ip saddr {sender} {only} {share} drop\n");
+        let Some(ports) = ports else { return rule("") };
+        let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
+        let ports = ports.join(", ");
+        rule(&format!("tcp sport {{ {ports} }}")) + &rule(&format!("tcp dport {{ {ports} }}"))
     }
 
     /// Cuts a machine off from all others, in both directions: everything, or these ports.
@@ -201,8 +230,7 @@ impl Network {
 
     /// Ends all cuts.
     pub fn heal(&self) -> Result<()> {
-        let mut machines = self.machines.iter();
-        machines.try_for_each(|machine| machine.filter("flush chain ip cut input\n"))
+        self.set_losses(&[])
     }
 }
 
@@ -217,6 +245,18 @@ impl Drop for Network {
 }
 
 impl Machine {
+    /// Returns all live processes on this machine, including orphans and servers of the store.
+    pub fn processes(&self) -> Result<BTreeSet<Pid>> {
+        let identity = |path: &Path| path.metadata().map(|it| (it.dev(), it.ino()));
+        let own = identity(&self.namespace)?;
+        let entries = std::fs::read_dir("/proc")?.flatten();
+        Ok(entries
+            .filter(|entry| identity(&entry.path().join("ns/net")).is_ok_and(|it| it == own))
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+            .map(Pid::from_raw)
+            .collect())
+    }
+
     fn filter(&self, rules: &str) -> Result<()> {
         let mut nft = Command::new("nsenter")
             .arg(format!("--net={}", self.namespace.display()))

@@ -53,11 +53,17 @@ impl Writer {
 
     /// Starts a writer that waits for `retry` if a standby refuses its write. That limits the precision of a measured outage.
     pub fn with_retry(number: i32, target: Target, retry: Duration) -> Self {
+        Self::paced(number, target, WRITE_INTERVAL, retry)
+    }
+
+    /// Like [`Self::with_retry`], with `interval` between transactions.
+    pub fn paced(number: i32, target: Target, interval: Duration, retry: Duration) -> Self {
         let shared = Arc::new(Mutex::new(Ledger::default()));
         let (stop, stopped) = watch::channel(false);
         let task = tokio::spawn(write_until_stopped(
             number,
             target,
+            interval,
             retry,
             Arc::clone(&shared),
             stopped,
@@ -105,6 +111,7 @@ fn lock(shared: &Mutex<Ledger>) -> std::sync::MutexGuard<'_, Ledger> {
 async fn write_until_stopped(
     number: i32,
     target: Target,
+    interval: Duration,
     retry: Duration,
     shared: Arc<Mutex<Ledger>>,
     mut stopped: watch::Receiver<bool>,
@@ -119,7 +126,7 @@ async fn write_until_stopped(
             seq,
         };
         let pause = match write(&mut client, &target, entry, &shared).await {
-            Ok(()) => WRITE_INTERVAL,
+            Ok(()) => interval,
             Err(error) if matches!(target, Target::Server(_)) && is_read_only(&error) => retry,
             Err(_) => {
                 client = None;
