@@ -2,7 +2,7 @@
 
 CARGO := scripts/cargo.sh
 
-.PHONY: help setup build deb demo test test-container test-deb test-kubernetes test-patroni test-stores test-upgrade test-versions test-all fuzz sim sim-mutants seal-model bench docs fmt lint lint-scripts
+.PHONY: help setup build deb demo test test-container test-deb test-kubernetes test-patroni test-stores test-upgrade test-versions test-all fuzz sim sim-mutants seal-model chaos bench docs fmt lint lint-scripts
 
 help:
 	@echo 'make demo      a three-node cluster that survives losing its primary'
@@ -21,6 +21,7 @@ help:
 	@echo 'make sim       simulate clusters by the hour: make sim ARGS="--hours 1000"'
 	@echo 'make sim-mutants    break rules on purpose, one at a time, and have the simulator find each'
 	@echo 'make seal-model  search all orders of the steps of a fast failover, in a model'
+	@echo 'make chaos     overlapping faults on real clusters (as root): make chaos ARGS="--minutes 60"'
 	@echo 'make fuzz      spoiled inputs for every parser of what comes from outside'
 	@echo 'make bench     measure Primacy and Patroni side by side, as ratios'
 	@echo 'make docs      write the generated pages of the manual'
@@ -115,6 +116,13 @@ sim-mutants:
 seal-model:
 	@scripts/setup.sh --with-tests
 	$(CARGO) nextest run --locked -p primacy-seal-model --run-ignored all --no-capture
+
+# See docs/develop/testing.md. Builds as the calling user, and runs as root.
+chaos:
+	@scripts/setup.sh --with-tests
+	$(CARGO) build --locked -p primacy -p primacy-chaos
+	@as_root=; [ "$$(id -u)" = 0 ] || as_root="sudo --preserve-env=PRIMACY_AGENT_COMMAND,PRIMACY_TEST_PG_BIN"; \
+	    exec $$as_root "$${CARGO_TARGET_DIR:-target}/debug/primacy-chaos" $(ARGS)
 
 # Fuzzes every parser of external input, with EXECUTIONS inputs per target (docs/develop/testing.md).
 EXECUTIONS ?= 1000000

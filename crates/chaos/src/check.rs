@@ -1,0 +1,142 @@
+//! Checks that a cluster heals, and that it keeps its commits.
+//!
+//! No lost commit is excused: in synchronous mode, the manual allows a loss only after actions that no schedule contains.
+
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use primacy_testkit::{Ledger, TestCluster, Writer, wait_until};
+
+use crate::{clock, log};
+
+/// Maximum time from the end of the last fault until the cluster is healthy. It allows for a lease, the 90 s that a member may wait for
+/// absent ones, and a new copy on a busy machine.
+const HEALING_TIMEOUT: Duration = Duration::from_secs(180);
+/// Maximum time for a healthy cluster to acknowledge a commit, or to replay it.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The figures of one round, or of several.
+#[derive(Debug, Default)]
+pub(crate) struct Summary {
+    faults: usize,
+    leader_changes: usize,
+    takeovers: usize,
+    rows: usize,
+    longest_outage: Duration,
+    longest_healing: Duration,
+    late_acknowledgements: usize,
+    new_copies: usize,
+}
+
+/// Waits until one member leads, all others stream, and the leader acknowledges commits. Returns how long that took.
+pub(crate) async fn healed(cluster: &TestCluster, writers: &[Writer]) -> Result<Duration> {
+    let start = Instant::now();
+    wait_until("the cluster to heal", HEALING_TIMEOUT, async || {
+        let leader = cluster.wait_healthy().await?;
+        if writers.iter().all(|it| it.acknowledged() == 0) {
+            cluster.create_ledger(leader).await?;
+        }
+        writers[leader].wait_progress(COMMIT_TIMEOUT).await
+    })
+    .await?;
+    Ok(start.elapsed())
+}
+
+/// Checks the commits of a round. `longest_healing` is an error if the round has failed already.
+pub(crate) async fn commits(
+    cluster: &TestCluster,
+    writers: Vec<Writer>,
+    faults: usize,
+    longest_healing: Result<Duration>,
+) -> Result<Summary> {
+    let mut ledger = TestCluster::collect(writers).await?;
+    // A cluster that has not healed may have lost commits as well.
+    let durable = verify_rows(cluster, &ledger).await;
+    let longest_healing = longest_healing?;
+    durable?;
+
+    let (rows, longest_outage) = (ledger.acknowledged.len(), ledger.longest_outage());
+    ledger.remove_late_acknowledgements();
+    ledger.verify_single_writer()?;
+    let logs: String = cluster.agents.iter().map(|agent| agent.log()).collect();
+    let copies = logs.matches("replica has been created using").count();
+    let pairs = ledger.acknowledged.windows(2);
+    Ok(Summary {
+        faults,
+        leader_changes: pairs.filter(|pair| pair[0].port != pair[1].port).count(),
+        takeovers: logs.matches("taking over from").count(),
+        rows,
+        longest_outage,
+        longest_healing,
+        late_acknowledgements: rows - ledger.acknowledged.len(),
+        new_copies: copies.saturating_sub(cluster.agents.len() - 1),
+    })
+}
+
+/// Checks that every member has every acknowledged row, and prints the missing ones.
+async fn verify_rows(cluster: &TestCluster, ledger: &Ledger) -> Result<()> {
+    let mut failures = Vec::new();
+    for agent in &cluster.agents {
+        let (name, port) = (&agent.name, agent.postgres_port);
+        let what = format!("{name} to have all rows");
+        let Err(error) = wait_until(&what, COMMIT_TIMEOUT, || ledger.verify_durable(port)).await
+        else {
+            continue;
+        };
+        let Ok(missing) = ledger.missing(port).await else {
+            failures.push(format!("{error:#}"));
+            continue;
+        };
+        let runs = missing.chunk_by(|a, b| a.port == b.port && a.entry.seq + 1 == b.entry.seq);
+        for run in runs {
+            let (first, last) = (run[0], run.last().context("an empty run")?);
+            log(&format!(
+                "{name} lacks rows {} to {} of writer {}, acknowledged on timeline {} from {} to {}",
+                first.entry.seq,
+                last.entry.seq,
+                first.entry.writer,
+                first.timeline,
+                clock(first.at),
+                clock(last.at),
+            ));
+        }
+        failures.push(format!("{name} lacks {} acknowledged rows", missing.len()));
+    }
+    match failures.is_empty() {
+        true => Ok(()),
+        false => bail!(failures.join("; ")),
+    }
+}
+
+impl Summary {
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.faults += other.faults;
+        self.leader_changes += other.leader_changes;
+        self.takeovers += other.takeovers;
+        self.rows += other.rows;
+        self.longest_outage = self.longest_outage.max(other.longest_outage);
+        self.longest_healing = self.longest_healing.max(other.longest_healing);
+        self.late_acknowledgements += other.late_acknowledgements;
+        self.new_copies += other.new_copies;
+    }
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} faults, {} changes of the leader, {} attempts at a fast failover, {} acknowledged rows, none lost, \
+             longest outage {:.1} s, longest healing {:.1} s. \
+             Allowed by the manual: {} late acknowledgements of a deposed primary, {} new copies of a member",
+            self.faults,
+            self.leader_changes,
+            self.takeovers,
+            self.rows,
+            self.longest_outage.as_secs_f64(),
+            self.longest_healing.as_secs_f64(),
+            self.late_acknowledgements,
+            self.new_copies,
+        )
+    }
+}

@@ -1,0 +1,290 @@
+//! Applies a burst of faults to a cluster.
+//!
+//! Faults overlap, so the end of one must not undo another. The state of the network, the frozen processes, and the stopped agents
+//! therefore follow from the list of active faults.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use primacy_testkit::network::Loss;
+use primacy_testkit::{Pid, Signal, TestCluster, Writer, http, processes};
+use serde_json::json;
+
+use crate::log;
+use crate::schedule::{Direction, Fault, Kind, Part, Traffic};
+
+/// Time between checks for faults that begin or end.
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum time for a switchover, or for an agent's exit after the last fault. PostgreSQL's shutdown may wait for a minute.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(120);
+
+struct Active {
+    kind: Kind,
+    member: usize,
+    until: Instant,
+    frozen: BTreeSet<Pid>,
+}
+
+#[derive(Default)]
+struct Injector {
+    active: Vec<Active>,
+    /// The members whose agents a fault has ended, and which have not started again.
+    down: BTreeSet<usize>,
+    losses: Vec<Loss>,
+    delays: BTreeMap<usize, Duration>,
+}
+
+/// Returns when all faults have ended and all agents run. `writers` has the writer of each member.
+pub(crate) async fn run(
+    cluster: &mut TestCluster,
+    writers: &[Writer],
+    burst: &[Fault],
+) -> Result<()> {
+    let start = Instant::now();
+    let mut last_fault = start;
+    let mut injector = Injector::default();
+    let mut faults = burst.iter().peekable();
+    while faults.peek().is_some() || !injector.active.is_empty() || !injector.down.is_empty() {
+        tokio::time::sleep(TICK_INTERVAL).await;
+        if let Some(fault) = faults.next_if(|fault| fault.at <= start.elapsed()) {
+            let mut ranking = ranking(cluster, writers);
+            // A fault on a dead host would have no effect. This way, it hits the candidate.
+            ranking.sort_by_key(|member| injector.has(*member, ends_host));
+            let member = ranking[fault.rank % ranking.len()];
+            log(&format!("{}: {fault}", cluster.agents[member].name));
+            injector.begin(cluster, fault, member, ranking[0]).await?;
+            last_fault = Instant::now();
+        }
+        injector.end_due(cluster)?;
+        injector.restart_agents(cluster).await?;
+        ensure!(
+            last_fault.elapsed() < 2 * cluster.timing.ttl + OPERATION_TIMEOUT,
+            "an agent does not exit after SIGTERM"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the member with the newest acknowledged commit, its synchronous standbys, and the others. Sends no request, which could hang.
+fn ranking(cluster: &TestCluster, writers: &[Writer]) -> Vec<usize> {
+    let newest = |member: &usize| writers[*member].last().map(|it| (it.timeline, it.at));
+    let leader = (0..writers.len()).max_by_key(newest).unwrap_or(0);
+    let file = cluster.agents[leader].data_dir().join("postgresql.conf");
+    let text = std::fs::read_to_string(file).unwrap_or_default();
+    let mut lines = text.lines();
+    let names = lines.find(|line| line.starts_with("synchronous_standby_names"));
+    let mut ranking = cluster.others(leader);
+    ranking.sort_by_key(|it| !names.unwrap_or("").contains(&cluster.agents[*it].name));
+    ranking.insert(0, leader);
+    ranking
+}
+
+impl Injector {
+    fn has(&self, member: usize, is_wanted: impl Fn(Kind) -> bool) -> bool {
+        let mut active = self.active.iter();
+        active.any(|it| it.member == member && is_wanted(it.kind))
+    }
+
+    async fn begin(
+        &mut self,
+        cluster: &mut TestCluster,
+        fault: &Fault,
+        member: usize,
+        leader: usize,
+    ) -> Result<()> {
+        let kind = fault.kind;
+        let frozen = match kind {
+            Kind::Freeze(part) => signal(cluster, member, part, Signal::SIGSTOP)?,
+            _ => BTreeSet::new(),
+        };
+        self.active.push(Active {
+            kind,
+            member,
+            until: Instant::now() + fault.lasts,
+            frozen,
+        });
+        self.update_network(cluster)?;
+        match kind {
+            Kind::Kill(part) => drop(signal(cluster, member, part, Signal::SIGKILL)?),
+            Kind::PowerOff => drop(signal(cluster, member, Part::Host, Signal::SIGKILL)?),
+            Kind::StopAgent => drop(signal(cluster, member, Part::Agent, Signal::SIGTERM)?),
+            Kind::Switchover => {
+                let port = cluster.agents[member].rest_port;
+                let body = json!({"leader": cluster.agents[leader].name});
+                tokio::spawn(async move {
+                    let body = Some(&body);
+                    match http::request(port, "POST", "/switchover", body, OPERATION_TIMEOUT).await
+                    {
+                        Ok(response) => log(&format!("switchover: status {}", response.status)),
+                        Err(error) => log(&format!("switchover: {error:#}")),
+                    }
+                });
+            }
+            Kind::Loss { .. } | Kind::Delay(_) | Kind::Freeze(_) => {}
+        }
+        if ends_agent(kind) {
+            self.down.insert(member);
+        }
+        Ok(())
+    }
+
+    fn end_due(&mut self, cluster: &TestCluster) -> Result<()> {
+        let now = Instant::now();
+        let ended: Vec<Active> = self.active.extract_if(.., |it| it.until <= now).collect();
+        for pid in ended.iter().flat_map(|it| &it.frozen) {
+            if !self.active.iter().any(|it| it.frozen.contains(pid)) {
+                processes::signal(*pid, Signal::SIGCONT);
+            }
+        }
+        self.update_network(cluster)
+    }
+
+    /// Starts the agents whose faults have ended, and fails if an agent has exited without a fault.
+    async fn restart_agents(&mut self, cluster: &mut TestCluster) -> Result<()> {
+        for member in 0..cluster.agents.len() {
+            let agent = &cluster.agents[member];
+            if agent.pid().is_some() {
+                continue;
+            }
+            let name = &agent.name;
+            ensure!(
+                self.down.contains(&member),
+                "the agent of {name} has exited by itself"
+            );
+            if !self.has(member, |it| {
+                ends_agent(it) || it == Kind::Freeze(Part::Host)
+            }) {
+                log(&format!("{name}: the agent starts"));
+                let status = cluster.agents[member].wait_exit(OPERATION_TIMEOUT).await?;
+                ensure!(status.code() != Some(101), "an agent had an internal error");
+                cluster.start_agent(member)?;
+                self.down.remove(&member);
+            }
+        }
+        Ok(())
+    }
+
+    fn update_network(&mut self, cluster: &TestCluster) -> Result<()> {
+        let network = cluster.network()?;
+        let (mut losses, mut delays) = (Vec::new(), BTreeMap::new());
+        for &Active { kind, member, .. } in &self.active {
+            let (percent, direction, peer, traffic) = match kind {
+                Kind::Loss {
+                    percent,
+                    direction,
+                    peer,
+                    traffic,
+                } => (percent, direction, peer, traffic),
+                Kind::PowerOff => (100, Direction::Both, None, Traffic::All),
+                Kind::Delay(delay) => {
+                    delays.insert(member, delay);
+                    continue;
+                }
+                _ => continue,
+            };
+            let others = (0..network.machines()).filter(|other| *other != member);
+            for (position, other) in others.enumerate() {
+                let links = [
+                    (other, member, Direction::Incoming),
+                    (member, other, Direction::Outgoing),
+                ];
+                for (from, to, way) in links {
+                    if peer.is_none_or(|it| it == position)
+                        && [way, Direction::Both].contains(&direction)
+                    {
+                        losses.push(Loss {
+                            from,
+                            to,
+                            ports: ports(cluster, traffic),
+                            percent,
+                        });
+                    }
+                }
+            }
+        }
+        if losses != self.losses {
+            network.set_losses(&losses)?;
+        }
+        if delays != self.delays {
+            network.end_delays()?;
+            let ports = [cluster.member_ports(), cluster.store.ports()].concat();
+            for (member, delay) in &delays {
+                network.delay(*member, *delay, &ports)?;
+            }
+        }
+        (self.losses, self.delays) = (losses, delays);
+        Ok(())
+    }
+}
+
+fn ends_host(kind: Kind) -> bool {
+    matches!(kind, Kind::Kill(Part::Host) | Kind::PowerOff)
+}
+
+fn ends_agent(kind: Kind) -> bool {
+    ends_host(kind) || matches!(kind, Kind::Kill(Part::Agent) | Kind::StopAgent)
+}
+
+fn ports(cluster: &TestCluster, traffic: Traffic) -> Option<Vec<u16>> {
+    let agents = cluster.agents.iter();
+    match traffic {
+        Traffic::All => None,
+        Traffic::Store => Some(cluster.store.ports()),
+        Traffic::Members => Some(cluster.member_ports()),
+        Traffic::Postgres => Some(agents.map(|it| it.postgres_port).collect()),
+        Traffic::Rest => Some(agents.map(|it| it.rest_port).collect()),
+    }
+}
+
+/// Signals the processes of `part`, and returns them.
+fn signal(
+    cluster: &TestCluster,
+    member: usize,
+    part: Part,
+    signal: Signal,
+) -> Result<BTreeSet<Pid>> {
+    let agent = &cluster.agents[member];
+    let postmaster = agent.postmaster_pid();
+    let pids: BTreeSet<Pid> = match part {
+        Part::Agent => agent.pid().into_iter().collect(),
+        Part::Postmaster => postmaster.into_iter().collect(),
+        Part::Server => agent.node().server,
+        Part::Backend(position) => {
+            let children = postmaster.map(processes::descendants).unwrap_or_default();
+            let child = children.iter().cycle().nth(position);
+            let title = child.and_then(|pid| std::fs::read(format!("/proc/{pid}/cmdline")).ok());
+            let title = String::from_utf8_lossy(&title.unwrap_or_default()).replace('\0', "");
+            log(&format!(
+                "{}: the backend is {:?}",
+                agent.name,
+                title.trim()
+            ));
+            child.into_iter().copied().collect()
+        }
+        Part::Host => {
+            // A server of an external store is only frozen, because it could not be started again on its own.
+            let spared = match signal {
+                Signal::SIGKILL => cluster.store.pids(),
+                _ => Vec::new(),
+            };
+            // Repeat until no process has forked, so that no child survives the host.
+            let (machine, mut stopped) = (cluster.network()?.machine(member), BTreeSet::new());
+            loop {
+                let mut running = machine.processes()?;
+                running.retain(|pid| !stopped.contains(pid) && !spared.contains(pid));
+                if running.is_empty() {
+                    break stopped;
+                }
+                for pid in running {
+                    processes::signal(pid, Signal::SIGSTOP);
+                    stopped.insert(pid);
+                }
+            }
+        }
+    };
+    for pid in &pids {
+        processes::signal(*pid, signal);
+    }
+    Ok(pids)
+}

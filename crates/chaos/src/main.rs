@@ -1,0 +1,236 @@
+//! Injects seeded, overlapping faults into real clusters, and checks that they keep every acknowledged commit and heal by themselves.
+
+mod check;
+mod inject;
+mod schedule;
+
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use clap::{Parser, ValueEnum};
+use primacy_testkit::{ClusterBuilder, StoreKind, Target, TestCluster, Writer, account, programs};
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use serde_json::{Value, json};
+
+use check::Summary;
+use schedule::{Fault, burst, pick};
+
+/// The number of bursts of faults in a round, which then takes three to six minutes.
+const BURSTS: usize = 5;
+/// Time between commits. About 20 per second leave the machine free for other work.
+const WRITE_INTERVAL: Duration = Duration::from_millis(45);
+/// Time before a writer tries a standby again. It limits the precision of the longest outage.
+const STANDBY_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Inject overlapping faults into real clusters. The seed chooses each setting that is not given. Needs root
+#[derive(Debug, Parser)]
+struct Options {
+    /// The seed of the first round; each later round adds 1 [default: random]
+    #[arg(long)]
+    seed: Option<u64>,
+    /// No round starts after this time; 0 runs one round
+    #[arg(long, default_value_t = 10)]
+    minutes: u64,
+    /// The value of synchronous_mode. The seed never chooses off, which loses commits and fails the check
+    #[arg(long)]
+    mode: Option<Mode>,
+    /// The value of synchronous_mode_strict
+    #[arg(long)]
+    strict: Option<bool>,
+    /// The number of members
+    #[arg(long, value_parser = clap::value_parser!(u8).range(2..=7))]
+    members: Option<u8>,
+    /// raft or etcd3; with three members also etcd, consul, zookeeper, or kubernetes
+    #[arg(long, value_parser = |name: &str| StoreKind::of_section(name).ok_or("unknown store"))]
+    store: Option<StoreKind>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Mode {
+    On,
+    Quorum,
+    Off,
+}
+
+#[tokio::main(flavor = "multi_thread", worker_threads = 2)]
+async fn main() -> Result<()> {
+    let options = Options::parse();
+    ensure!(account::is_root(), "network namespaces need root");
+    let first = options.seed.unwrap_or_else(|| rand::random::<u32>().into());
+    let (start, mut total, mut rounds) = (Instant::now(), Summary::default(), 0);
+    loop {
+        let seed = first.wrapping_add(rounds);
+        let summary = round(&options, seed).await.with_context(|| {
+            format!(
+                "the round failed; repeat it with the same options and --seed {seed} --minutes 0"
+            )
+        })?;
+        log(&format!("seed {seed} passed: {summary}"));
+        total.add(&summary);
+        rounds += 1;
+        if start.elapsed().as_secs() / 60 >= options.minutes {
+            log(&format!(
+                "{rounds} rounds from seed {first} passed: {total}"
+            ));
+            return Ok(());
+        }
+    }
+}
+
+/// Runs one schedule on a new cluster.
+async fn round(options: &Options, seed: u64) -> Result<Summary> {
+    let mut dice = ChaCha8Rng::seed_from_u64(seed);
+    let (builder, settings) = configure(options, &mut dice)?;
+    log(&format!("seed {seed}: {settings}"));
+    let mut cluster = builder.prepare().await?;
+    let ttl = cluster.timing.ttl;
+    let schedule: Vec<Vec<Fault>> = (0..BURSTS).map(|_| burst(&mut dice, ttl)).collect();
+    let writers = (1..).zip(&cluster.agents).map(|(number, agent)| {
+        let target = Target::Server(agent.postgres_port);
+        Writer::paced(number, target, WRITE_INTERVAL, STANDBY_RETRY_DELAY)
+    });
+    let writers: Vec<Writer> = writers.collect();
+    let longest_healing = disturb(&mut cluster, &writers, &schedule).await;
+    let faults = schedule.iter().map(Vec::len).sum();
+    let result = check::commits(&cluster, writers, faults, longest_healing).await;
+    if result.is_err() {
+        log(&format!("seed {seed} FAILED: {settings}"));
+        keep_evidence(&cluster, seed, &schedule).await;
+    }
+    // The ends of the logs, which a failed test prints, rarely show a cause that is minutes old.
+    cluster.pass();
+    result
+}
+
+/// Starts the cluster, injects each burst, and returns the longest time that the cluster needed to heal.
+async fn disturb(
+    cluster: &mut TestCluster,
+    writers: &[Writer],
+    schedule: &[Vec<Fault>],
+) -> Result<Duration> {
+    cluster.start_all()?;
+    check::healed(cluster, writers)
+        .await
+        .context("the new cluster does not start")?;
+    let mut longest = Duration::ZERO;
+    for (number, burst) in (1..).zip(schedule) {
+        inject::run(cluster, writers, burst).await?;
+        let healing = check::healed(cluster, writers).await?;
+        log(&format!(
+            "healed {:.1} s after burst {number}",
+            healing.as_secs_f64()
+        ));
+        longest = longest.max(healing);
+    }
+    Ok(longest)
+}
+
+/// Returns the cluster's builder and a description. Draws the same numbers whatever the options are, so they do not shift the schedule.
+fn configure(options: &Options, dice: &mut impl Rng) -> Result<(ClusterBuilder, String)> {
+    use StoreKind::{Embedded, Etcd3};
+    let is_flexible = options
+        .store
+        .is_none_or(|it| [Embedded, Etcd3].contains(&it));
+    let members = pick(dice, &[2, 3, 3, 3, 3, 4, 5]);
+    let members = options
+        .members
+        .unwrap_or(if is_flexible { members } else { 3 });
+    ensure!(is_flexible || members == 3, "this store needs --members 3");
+    let store = pick(dice, &[Embedded, Embedded, Etcd3]);
+    // An embedded store of two members would stop with each of them.
+    let store = options
+        .store
+        .unwrap_or(if members == 2 { Etcd3 } else { store });
+    let mode = match options
+        .mode
+        .unwrap_or(pick(dice, &[Mode::On, Mode::Quorum]))
+    {
+        Mode::On => json!(true),
+        Mode::Quorum => json!("quorum"),
+        Mode::Off => json!(false),
+    };
+    let dynamic = [
+        ("synchronous_mode", mode),
+        (
+            "synchronous_mode_strict",
+            json!(options.strict.unwrap_or(dice.random())),
+        ),
+        (
+            "synchronous_node_count",
+            json!(pick(dice, &[1, 1, 2]).min(members - 1)),
+        ),
+        (
+            "failsafe_mode",
+            json!(pick(dice, &[None, None, Some(true), Some(false)])),
+        ),
+    ];
+
+    // Each commit that waits beyond its writer's timeout keeps a connection.
+    let parameters = json!({"parameters": {"max_connections": 100}});
+    let mut builder = TestCluster::builder(store, executable()?)
+        .on_network()
+        .members(members.into())
+        .merge_dynamic("postgresql", &parameters)
+        // Without this setting, an interrupted pg_rewind needs an operator.
+        .postgresql("remove_data_directory_on_rewind_failure", Value::Bool(true));
+    if members == 2 && store == Etcd3 {
+        builder = builder.store_apart();
+    }
+    let mut description = format!("{members} members, store {}", store.section_name());
+    for (key, value) in dynamic.into_iter().filter(|(_, value)| !value.is_null()) {
+        description += &format!(", {key} {value}");
+        builder = builder.dynamic(key, value);
+    }
+    Ok((builder, description))
+}
+
+/// Returns the `primacy` beside this program. If another command is set, the test kit still installs a file, but never runs it.
+fn executable() -> Result<PathBuf> {
+    let own = std::env::current_exe()?;
+    Ok(match std::env::var_os(programs::AGENT_COMMAND) {
+        Some(_) => own,
+        None => own.with_file_name("primacy"),
+    })
+}
+
+/// Prints the schedule and the members' states, and copies their directories with logs, journals, and data.
+async fn keep_evidence(cluster: &TestCluster, seed: u64, schedule: &[Vec<Fault>]) {
+    for (number, burst) in (1..).zip(schedule) {
+        for fault in burst {
+            println!("burst {number}: {fault}");
+        }
+    }
+    for agent in &cluster.agents {
+        match agent.get("/patroni").await {
+            Ok(status) => println!("{}: {status}", agent.name),
+            Err(error) => println!("{}: {error:#}", agent.name),
+        }
+    }
+    let kept = format!("/var/tmp/primacy-chaos-{seed}-{}", std::process::id());
+    let directories = cluster.agents.iter().map(|agent| &agent.dir);
+    // The servers still run, so `cp` may report a file that has vanished.
+    let copied = std::fs::create_dir(&kept).and_then(|()| {
+        Command::new("cp")
+            .arg("-a")
+            .args(directories)
+            .arg(&kept)
+            .status()
+    });
+    match copied {
+        Ok(_) => println!("logs, journals, and data are in {kept}"),
+        Err(error) => println!("cannot copy the members' directories to {kept}: {error}"),
+    }
+}
+
+fn log(text: &str) {
+    println!("{} {text}", clock(Instant::now()));
+}
+
+/// Returns the local time of day of a past instant, for comparison with the members' logs.
+fn clock(instant: Instant) -> String {
+    let time = jiff::Zoned::now().time() - instant.elapsed();
+    format!("{time:.3}")
+}

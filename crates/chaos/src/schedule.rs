@@ -1,0 +1,155 @@
+//! Draws bursts of faults. The schedule depends only on the seed and the lease, and names roles instead of members.
+
+use std::fmt;
+use std::time::Duration;
+
+use rand::Rng;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Fault {
+    /// Time from the start of the burst.
+    pub(crate) at: Duration,
+    pub(crate) lasts: Duration,
+    /// 0 is the leader. The synchronous standbys follow, then the other members. The ranks wrap around.
+    pub(crate) rank: usize,
+    pub(crate) kind: Kind,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// Drops packets between the member and one other machine, or all others. 100 percent is a partition.
+    Loss {
+        percent: u8,
+        direction: Direction,
+        peer: Option<usize>,
+        traffic: Traffic,
+    },
+    Delay(Duration),
+    Freeze(Part),
+    /// Sends SIGKILL. A killed agent starts again when the fault ends.
+    Kill(Part),
+    /// Kills the host after cutting it off, so that no connection is reset.
+    PowerOff,
+    StopAgent,
+    Switchover,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Direction {
+    Both,
+    Incoming,
+    Outgoing,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Traffic {
+    All,
+    Store,
+    /// PostgreSQL and the REST API.
+    Members,
+    Postgres,
+    Rest,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Part {
+    Agent,
+    Postmaster,
+    /// One child of the postmaster, by its position.
+    Backend(usize),
+    Server,
+    Host,
+}
+
+pub(crate) fn pick<T: Copy>(dice: &mut impl Rng, choices: &[T]) -> T {
+    choices[dice.random_range(0..choices.len())]
+}
+
+/// Returns one to five faults for a healthy cluster, in order. With more, the cluster would rarely have commits to lose.
+pub(crate) fn burst(dice: &mut impl Rng, ttl: Duration) -> Vec<Fault> {
+    let ttl_ms = ttl.as_secs() * 1000;
+    let (short, medium, long) = ((500, 2000), (2000, ttl_ms), (ttl_ms, 2 * ttl_ms));
+    // Most bursts begin late, because only a leader that has led for `ttl` is replaced fast.
+    let settled = ttl + Duration::from_secs(2);
+    let mut at = pick(dice, &[Duration::ZERO, settled, settled, settled]);
+    let mut faults = Vec::new();
+    for _ in 0..pick(dice, &[1, 2, 3, 3, 4, 4, 5]) {
+        let lasts = time(dice, &[short, short, medium, long, long]);
+        faults.push(Fault {
+            at,
+            lasts,
+            rank: pick(dice, &[0, 0, 0, 0, 0, 0, 1, 1, 1, 2, 3, 4]),
+            kind: kind(dice),
+        });
+        // The next fault hits a fast failover, the expiry of the lease, or the repair after this fault.
+        let after = pick(dice, &[Duration::ZERO, Duration::ZERO, ttl * 3 / 4, lasts]);
+        at += after + time(dice, &[(0, 1500), (1000, 3000)]);
+    }
+    faults
+}
+
+fn time(dice: &mut impl Rng, ranges_ms: &[(u64, u64)]) -> Duration {
+    let (least, most) = pick(dice, ranges_ms);
+    Duration::from_millis(dice.random_range(least..most))
+}
+
+fn kind(dice: &mut impl Rng) -> Kind {
+    use {Direction::*, Part::*, Traffic::*};
+    let backend = Backend(dice.random_range(0..100));
+    let part = pick(dice, &[Agent, Postmaster, backend, Server, Host, Host]);
+    let direction = pick(dice, &[Both, Both, Incoming, Outgoing]);
+    match dice.random_range(0..26) {
+        // An isolated primary still has its clients, so this fault is the most likely to lose commits.
+        0..6 => Kind::Loss {
+            percent: 100,
+            direction,
+            peer: None,
+            traffic: All,
+        },
+        6..12 => Kind::Loss {
+            percent: pick(dice, &[100, 100, 100, 60, 30, 10]),
+            direction,
+            peer: pick(dice, &[None, None, Some(0), Some(1)]),
+            traffic: pick(dice, &[All, All, Store, Members, Postgres, Rest]),
+        },
+        12 | 13 => Kind::Delay(time(dice, &[(20, 150), (150, 600)])),
+        14..18 => Kind::Freeze(part),
+        18..22 => Kind::Kill(part),
+        22 | 23 => Kind::PowerOff,
+        24 => Kind::StopAgent,
+        _ => Kind::Switchover,
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (at, lasts) = (self.at.as_secs_f64(), self.lasts.as_secs_f64());
+        let Self { rank, kind, .. } = self;
+        write!(f, "at {at:5.1} s for {lasts:4.1} s, rank {rank}: {kind:?}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng;
+    use rand_chacha::ChaCha8Rng;
+
+    use super::*;
+
+    #[test]
+    fn a_seed_determines_short_long_and_overlapping_faults() {
+        let ttl = Duration::from_secs(8);
+        let of = |seed| -> Vec<Fault> {
+            let mut dice = ChaCha8Rng::seed_from_u64(seed);
+            (0..30).flat_map(|_| burst(&mut dice, ttl)).collect()
+        };
+        let faults = of(1);
+        assert_eq!(faults, of(1));
+        assert_ne!(faults, of(2));
+        assert!(faults.iter().any(|it| it.lasts < Duration::from_secs(1)));
+        assert!(faults.iter().any(|it| it.lasts > ttl));
+        let overlap =
+            |pair: &[Fault]| pair[0].at < pair[1].at && pair[1].at < pair[0].at + pair[0].lasts;
+        assert!(faults.windows(2).any(overlap));
+    }
+}
