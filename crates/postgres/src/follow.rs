@@ -80,6 +80,17 @@ impl Server {
                 list.push(row.name.clone());
             }
         }
+        if reload.is_empty() && restart.is_empty() {
+            // The file may hold another upstream that the next reload applies, for example if the postmaster stalled during a seal.
+            let written = self.written_rows(major, deadline).await?;
+            let pending = written.into_iter().filter(|row| {
+                let wanted = wanted.get(&row.name).map(String::as_str);
+                row.name == "primary_conninfo"
+                    && row.setting.is_some()
+                    && differs(row, wanted, &config_file, major)
+            });
+            reload.extend(pending.map(|row| row.name));
+        }
         if self.password_differs(target, deadline).await? {
             reload.push("passfile".into());
         }

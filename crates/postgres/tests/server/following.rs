@@ -51,6 +51,18 @@ server_test!(following, a_base_backup_streams_and_changes_its_source, {
         .await
         .unwrap();
     assert_eq!(change, FollowChange::NoChange);
+    // A seal has removed the upstream from the file, and the postmaster has not handled the reload yet.
+    let file = standby.server.settings().data_dir.join("postgresql.conf");
+    let text = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(&file, text + "primary_conninfo = ''\n").unwrap();
+    assert_eq!(
+        standby
+            .server
+            .compare_follow(&target, soon())
+            .await
+            .unwrap(),
+        FollowChange::ReloadNeeded(vec!["primary_conninfo".into()])
+    );
     target.slot = Some("pg2".into());
     let change = standby
         .server
