@@ -3,7 +3,7 @@
 #
 #     scripts/sim-mutants.sh [NAME...]
 #
-# The first line of a patch says which invariants must find the mutant, and optionally the first seed and a theme. It is found when a seed violates one of them with it,
+# The first line of a patch says which invariants must find the mutant, and optionally a theme. It is found when a seed violates one of them with it,
 # and nothing without it. One that no seed finds within so many cluster-hours (PRIMACY_MUTANT_HOURS, 2000), that does not
 # compile, or whose patch does not apply, fails the run. Prints a table that says how soon each was found.
 set -euo pipefail
@@ -43,7 +43,6 @@ first_failure() {
 row() {
     local expected rule seed=0 theme='' spent=0 invariant failure
     IFS=: read -r expected rule <<< "$(sed -n '1s/^# //p' "$mutants/$1.patch")"
-    [[ ! $expected =~ from\ ([0-9]+) ]] || seed=$((BASH_REMATCH[1] - 1))
     [[ ! $expected =~ with\ (.+) ]] || theme=${BASH_REMATCH[1]}
     build mutant || { echo "$1 does not compile" >&2; return 1; }
     while true; do

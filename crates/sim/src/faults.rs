@@ -34,18 +34,12 @@ pub struct Plan {
     /// `fencing.mode` is `required`.
     #[serde(default)]
     pub fence_required: bool,
-    /// pg_rewind is interrupted if its agent or its source fails, and leaves unusable data.
-    #[serde(default)]
-    pub rewinds_break: bool,
     /// Some commits are cancelled while they wait for standbys, or their backends are terminated.
     #[serde(default)]
     pub impatient_clients: bool,
     /// The store has no transactions, like Kubernetes.
     #[serde(default)]
     pub two_writes: bool,
-    /// Primaries end their connections to silent standbys.
-    #[serde(default)]
-    pub watches_standbys: bool,
     /// The member whose server reports `synchronous_commit: local`.
     #[serde(default)]
     pub local_commits: Option<usize>,
@@ -159,7 +153,7 @@ mod millis {
 }
 
 impl Plan {
-    /// Generates the plan of a seed.
+    /// Generates the plan of a seed. Another commit may generate another plan.
     pub fn draw(seed: u64, length: Duration) -> Plan {
         let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed_0f91_a25e_ed00);
         let nodes = [3, 3, 3, 3, 2, 5, 4][rng.random_range(0..7)];
@@ -181,27 +175,25 @@ impl Plan {
         });
         let remove_diverged = rng.random_bool(0.5);
         let mut dynamic = dynamic.as_object().cloned().unwrap_or_default();
-        // A separate generator keeps the faults of existing seeds unchanged.
-        let mut apart = ChaCha8Rng::seed_from_u64(seed ^ 0x0dd5_e771_a65b_a11e);
-        let without_rewind = remove_diverged && apart.random_bool(0.2);
+        let without_rewind = remove_diverged && rng.random_bool(0.2);
         let tags = [
             json!({"nofailover": true}),
             json!({"nosync": true}),
             json!({"failover_priority": 2}),
         ];
-        let tags = apart.random_bool(0.3).then(|| {
-            let tags = &tags[apart.random_range(0..tags.len())];
-            (apart.random_range(0..nodes), tags.clone())
+        let tags = rng.random_bool(0.3).then(|| {
+            let tags = &tags[rng.random_range(0..tags.len())];
+            (rng.random_range(0..nodes), tags.clone())
         });
-        if apart.random_bool(0.5) {
-            let timeout = [10, 20][apart.random_range(0..2)];
+        if rng.random_bool(0.5) {
+            let timeout = [10, 20][rng.random_range(0..2)];
             dynamic.insert("primary_hang_timeout".into(), json!(timeout));
         }
-        if apart.random_bool(0.2) {
+        if rng.random_bool(0.2) {
             dynamic.insert("primary_race_backoff".into(), json!(5));
         }
-        let fence_required = apart.random_bool(0.2);
-        if dynamic["failsafe_mode"] == false && !seed.is_multiple_of(3) {
+        let fence_required = rng.random_bool(0.2);
+        if dynamic["failsafe_mode"] == false && rng.random_ratio(2, 3) {
             dynamic.shift_remove("failsafe_mode");
         }
         // Some runs have one fault at a time, some have storms.
@@ -228,21 +220,14 @@ impl Plan {
                 faults.push(draw_fault(&mut rng, whole_millis(at + offset), nodes));
             }
         }
-        for what in [What::ScheduledSwitchover, What::ReinitializeAtOnce] {
-            for _ in 0..apart.random_range(0..4) {
-                let at = apart.random_range(0.0..length.as_secs_f64());
-                let fault = draw_fault(&mut apart, whole_millis(at), nodes);
-                let what = what.clone();
-                faults.push(Fault { what, ..fault });
-            }
-        }
+        add_rare_faults(&mut faults, &mut rng, length, nodes);
         // A link becomes congested and then fails completely.
-        for _ in 0..apart.random_range(0..3) {
-            let at = apart.random_range(0.0..length.as_secs_f64());
-            let late = draw_fault(&mut apart, whole_millis(at), nodes);
+        for _ in 0..rng.random_range(0..3) {
+            let at = rng.random_range(0.0..length.as_secs_f64());
+            let late = draw_fault(&mut rng, whole_millis(at), nodes);
             let cut = Fault {
                 at: late.at + late.lasts,
-                lasts: whole_millis(apart.random_range(10.0..90.0)),
+                lasts: whole_millis(rng.random_range(10.0..90.0)),
                 target: late.target,
                 what: What::CutFromStore,
             };
@@ -258,73 +243,56 @@ impl Plan {
             remove_diverged,
             without_rewind,
             fence_required,
-            rewinds_break: false,
-            impatient_clients: false,
-            two_writes: seed >= TAKEOVERS && apart.random_bool(0.4),
-            watches_standbys: seed >= TAKEOVERS,
-            local_commits: (seed >= TAKEOVERS && apart.random_bool(0.08))
-                .then(|| apart.random_range(0..nodes)),
+            impatient_clients: rng.random_bool(0.5),
+            two_writes: rng.random_bool(0.4),
+            local_commits: rng.random_bool(0.08).then(|| rng.random_range(0..nodes)),
             tags,
             theme: None,
             faults,
         };
-        if seed >= LATER {
-            add_later(&mut plan);
-        }
-        themes::direct(&mut plan);
+        themes::direct(&mut plan, &mut rng);
         plan
     }
 }
 
-/// The first seed with the faults of [`add_later`]. Earlier seeds keep their plans, so that their recorded findings stay reproducible.
-pub(crate) const LATER: u64 = 990_000;
-
-/// The first seed with takeovers in two writes, silent standbys, and the themes for them.
-pub(crate) const TAKEOVERS: u64 = 10_000_000;
-
-/// The first seed with the themes that restart a server or an agent at a harmful moment.
-pub(crate) const RESTARTS: u64 = 20_000_000;
-
-/// The first seed with switchovers whose leader is lost.
-pub(crate) const SWITCHOVERS: u64 = 30_000_000;
-
-/// Adds the faults that only seeds from [`LATER`] on have.
-fn add_later(plan: &mut Plan) {
-    let mut rng = ChaCha8Rng::seed_from_u64(plan.seed ^ 0x1a7e_2fa0_1750_0b0e);
-    plan.rewinds_break = true;
-    plan.impatient_clients = rng.random_bool(0.5);
-    let (length, before) = (plan.length.as_secs_f64(), plan.faults.len());
-    let other = rng.random_range(0..plan.nodes);
+/// Adds up to three of each fault that [`draw_fault`] omits.
+fn add_rare_faults(faults: &mut Vec<Fault>, rng: &mut ChaCha8Rng, length: Duration, nodes: usize) {
+    let before = faults.len();
+    let other = rng.random_range(0..nodes);
     for what in [
+        What::ScheduledSwitchover,
+        What::ReinitializeAtOnce,
         What::SlowStart,
+        What::StallReplay,
         What::CrashBackend,
         What::FillWal,
         What::SlowNetwork,
         What::LossyNetwork,
         What::SlowLink(other),
         What::LossyLink(other),
+        What::SilenceApi,
+        What::RequestsToStoreLate,
     ] {
         for _ in 0..rng.random_range(0..4) {
             // Half of them come with another fault.
             let at = match before > 0 && rng.random_bool(0.5) {
-                true => plan.faults[rng.random_range(0..before)].at.as_secs_f64(),
-                false => rng.random_range(0.0..length),
+                true => faults[rng.random_range(0..before)].at,
+                false => whole_millis(rng.random_range(0.0..length.as_secs_f64())),
             };
-            let fault = draw_fault(&mut rng, whole_millis(at), plan.nodes);
+            let fault = draw_fault(rng, at, nodes);
             let lasts = match what {
                 // Sometimes longer than primary_start_timeout, which is at most 300 s.
                 What::SlowStart => whole_millis(5.0 * 80f64.powf(rng.random::<f64>())),
                 _ => fault.lasts,
             };
             let what = what.clone();
-            plan.faults.push(Fault {
+            faults.push(Fault {
                 what,
                 lasts,
                 ..fault
             });
         }
     }
-    plan.faults.sort_by_key(|fault| fault.at);
 }
 
 /// Truncates to the precision of plan files, so that a saved plan replays identically.

@@ -310,37 +310,7 @@ impl World {
             });
         }
         let delay = self.millis(500, 10_000);
-        if self.plan.rewinds_break {
-            return self.rewind(run, source, delay);
-        }
-        self.later(run, delay, move |world| {
-            let possible = source.filter(|source| {
-                world.is_source(node, *source) && world.servers[*source].is_primary()
-            });
-            match possible {
-                _ if world.servers[node].running.is_some() => {
-                    world.done(run, JobReport::RewindLater("a server runs".into()));
-                }
-                Some(source) if !world.pg_rewind_finds(node, source) => {
-                    let report = if world.is_part_of(node, source) {
-                        JobReport::Done
-                    } else {
-                        let text = "no rewind required, and yet the WAL differs";
-                        JobReport::RewindFailed(text.into())
-                    };
-                    world.done(run, report);
-                }
-                Some(source) => {
-                    invariants::last_copy::rewound(world, node, source);
-                    world.copy_database(node, source);
-                    world.done(run, JobReport::Done);
-                }
-                None => world.done(
-                    run,
-                    JobReport::RewindLater("the source cannot be reached".into()),
-                ),
-            }
-        });
+        self.rewind(run, source, delay);
     }
 
     /// Simulates an interruptible pg_rewind, which first finds the differences and then writes. As in `Server::rewind`, the marker exists

@@ -29,4 +29,5 @@ pub use minimise::minimise;
 pub use modelled::{ClientAnswer, ModelledServers};
 pub use postgres::Level;
 pub use report::Report;
+pub use themes::theme_names;
 pub use world::{Outcome, run};

@@ -8,16 +8,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use clap::builder::PossibleValuesParser;
 use clap::{Parser, Subcommand};
 use primacy_ha::Rule;
-use primacy_sim::{Plan, Report, Violation, minimise, run};
+use primacy_sim::{Plan, Report, Violation, minimise, run, theme_names};
 
 /// With the system's allocator, a third of the time is spent in malloc.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-/// The number of seeds among which every theme occurs. The rarest has about one seed in 75.
-const THEME_SEARCH: usize = 2000;
 
 /// Run the high-availability machine in a simulated world
 #[derive(Debug, Parser)]
@@ -46,7 +44,7 @@ enum Command {
         #[arg(long, default_value_t = 1)]
         failures: usize,
         /// Run only the seeds with this theme (see themes.rs)
-        #[arg(long)]
+        #[arg(long, value_parser = PossibleValuesParser::new(theme_names()))]
         theme: Option<String>,
     },
     /// Run one seed, or one case from a file, and print what happens
@@ -85,10 +83,6 @@ fn main() -> Result<ExitCode> {
                 Some(Plan::draw(seed, hours(length)))
                     .filter(|plan| theme.is_none() || plan.theme == theme)
             };
-            (seed..)
-                .take(THEME_SEARCH)
-                .find_map(draw)
-                .context("these seeds have no such theme")?;
             println!("seeds from {seed} on, {length} hours of faults each");
             Ok(run_many(seed, total, draw, jobs, failures))
         }

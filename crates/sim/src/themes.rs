@@ -5,17 +5,14 @@
 
 use std::time::Duration;
 
-use rand::{Rng, SeedableRng};
+use rand::Rng;
+use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
-use crate::faults::{
-    Fault, LATER, Plan, RESTARTS, SWITCHOVERS, TAKEOVERS, Target, What, whole_millis,
-};
+use crate::faults::{Fault, Plan, Target, What, whole_millis};
 use crate::invariants::short_outage::SETTLING;
 
-/// The last seed that never has a theme. Every test run uses the seeds up to this one, so their faults must not change.
-const WITHOUT_THEME: u64 = 120;
 /// The share of independent faults that a seed with a theme keeps.
 const KEPT: f64 = 0.1;
 /// Minimum seconds between two storms, in which the cluster recovers.
@@ -34,6 +31,8 @@ struct Storm<'a> {
 /// The settings that a theme needs, and its storm.
 struct Theme {
     name: &'static str,
+    /// How often it is drawn, relative to the others.
+    weight: u32,
     prepare: fn(&mut Plan, &mut ChaCha8Rng),
     storm: fn(&mut Storm<'_>),
 }
@@ -41,60 +40,67 @@ struct Theme {
 const THEMES: &[Theme] = &[
     Theme {
         name: "agent-away-when-a-pause-ends",
+        weight: 1,
         prepare: |_, _| {},
         storm: agent_away_when_a_pause_ends,
     },
     Theme {
         name: "former-primary-of-a-pause",
+        weight: 1,
         prepare: |_, _| {},
         storm: former_primary_of_a_pause,
     },
     Theme {
         name: "frozen-as-soon-as-it-leads",
+        weight: 1,
         prepare: patient,
         storm: frozen_as_soon_as_it_leads,
     },
     Theme {
         name: "late-writes-of-sync",
+        weight: 1,
         prepare: synchronous,
         storm: late_writes_of_sync,
     },
     Theme {
         name: "standbys-come-and-go",
+        weight: 1,
         prepare: quorum_of_many,
         storm: standbys_come_and_go,
     },
     Theme {
         name: "promises-that-end",
+        weight: 1,
         prepare: |plan, _| set(plan, "failsafe_mode", json!(true)),
         storm: promises_that_end,
     },
     Theme {
         name: "only-a-diverged-member-is-left",
+        weight: 1,
         prepare: |plan, _| set(plan, "synchronous_mode", json!(false)),
         storm: only_a_diverged_member_is_left,
     },
-];
-
-/// Additional themes for the seeds from [`LATER`] on.
-const LATER_THEMES: &[Theme] = &[
     Theme {
         name: "slow-recovery",
+        weight: 1,
         prepare: |_, _| {},
         storm: slow_recovery,
     },
     Theme {
         name: "weak-network",
+        weight: 1,
         prepare: synchronous,
         storm: weak_network,
     },
     Theme {
         name: "no-space-for-wal",
+        weight: 1,
         prepare: |_, _| {},
         storm: no_space_for_wal,
     },
     Theme {
         name: "commits-that-are-not-waited-for",
+        weight: 1,
         prepare: |plan, rng| {
             synchronous(plan, rng);
             plan.impatient_clients = true;
@@ -103,33 +109,34 @@ const LATER_THEMES: &[Theme] = &[
     },
     Theme {
         name: "rewinds-that-break-off",
+        weight: 1,
         prepare: |_, _| {},
         storm: rewinds_that_break_off,
     },
     Theme {
         name: "promises-that-hold",
+        weight: 1,
         prepare: |plan, _| set(plan, "failsafe_mode", json!(true)),
         storm: promises_that_hold,
     },
     Theme {
         name: "promotions-that-outlive-their-agent",
+        weight: 1,
         prepare: |_, _| {},
         storm: promotions_that_outlive_their_agent,
     },
     Theme {
         name: "return-during-a-bridge",
+        weight: 1,
         prepare: |plan, _| {
             asynchronous_pair(plan);
             plan.dynamic.shift_remove("failsafe_mode");
         },
         storm: return_during_a_bridge,
     },
-];
-
-/// Half of the themes from [`TAKEOVERS`] on.
-const TAKEOVER_THEMES: &[Theme] = &[
     Theme {
         name: "slow-takeover",
+        weight: 3,
         prepare: |plan, rng| {
             patient(plan, rng);
             set(plan, "synchronous_mode", json!("quorum"));
@@ -140,6 +147,7 @@ const TAKEOVER_THEMES: &[Theme] = &[
     },
     Theme {
         name: "successor-leaves",
+        weight: 3,
         prepare: |plan, rng| {
             patient(plan, rng);
             set(plan, "synchronous_mode", json!(true));
@@ -149,28 +157,24 @@ const TAKEOVER_THEMES: &[Theme] = &[
     },
     Theme {
         name: "one-host-lost",
+        weight: 3,
         prepare: synchronous,
         storm: one_host_lost,
     },
     Theme {
         name: "disturbed-takeover",
-        prepare: synchronous,
-        storm: disturbed_takeover,
-    },
-    Theme {
-        name: "disturbed-takeover",
+        weight: 6,
         prepare: |plan, rng| {
             synchronous(plan, rng);
-            quorum_of_many(plan, rng);
+            if rng.random_bool(0.5) {
+                quorum_of_many(plan, rng);
+            }
         },
         storm: disturbed_takeover,
     },
-];
-
-/// A fifth of the themes from [`RESTARTS`] on.
-const RESTART_THEMES: &[Theme] = &[
     Theme {
         name: "voter-restarts-before-replay",
+        weight: 2,
         prepare: |plan, _| {
             plan.nodes = 3;
             set(plan, "synchronous_mode", json!("quorum"));
@@ -180,6 +184,7 @@ const RESTART_THEMES: &[Theme] = &[
     },
     Theme {
         name: "agent-dies-after-a-late-renewal",
+        weight: 2,
         prepare: |plan, rng| {
             patient(plan, rng);
             asynchronous_pair(plan);
@@ -188,46 +193,42 @@ const RESTART_THEMES: &[Theme] = &[
     },
     Theme {
         name: "promise-is-forgotten",
+        weight: 2,
         prepare: |plan, _| {
             asynchronous_pair(plan);
             set(plan, "failsafe_mode", json!(true));
         },
         storm: promise_is_forgotten,
     },
+    Theme {
+        name: "switchover-without-leader",
+        weight: 2,
+        prepare: synchronous,
+        storm: switchover_without_leader,
+    },
 ];
 
-const SWITCHOVER_THEME: Theme = Theme {
-    name: "switchover-without-leader",
-    prepare: synchronous,
-    storm: switchover_without_leader,
-};
+/// Returns the names of all themes.
+pub fn theme_names() -> impl Iterator<Item = &'static str> {
+    THEMES.iter().map(|theme| theme.name)
+}
 
 /// Gives every second plan a theme.
-pub(crate) fn direct(plan: &mut Plan) {
-    let mut rng = ChaCha8Rng::seed_from_u64(plan.seed ^ 0x7e3e_5707_12a9_c0de);
-    if plan.seed <= WITHOUT_THEME || rng.random_bool(0.5) {
+pub(crate) fn direct(plan: &mut Plan, rng: &mut ChaCha8Rng) {
+    if rng.random_bool(0.5) {
         return;
     }
-    let later = match plan.seed < LATER {
-        true => &[],
-        false => LATER_THEMES,
-    };
-    let themes: Vec<&Theme> = match plan.seed >= TAKEOVERS && rng.random_bool(0.5) {
-        _ if plan.seed >= SWITCHOVERS && rng.random_bool(0.05) => vec![&SWITCHOVER_THEME],
-        _ if plan.seed >= RESTARTS && rng.random_bool(0.2) => RESTART_THEMES.iter().collect(),
-        true => TAKEOVER_THEMES.iter().collect(),
-        false => THEMES.iter().chain(later).collect(),
-    };
-    let theme = themes[rng.random_range(0..themes.len())];
+    let theme = THEMES.choose_weighted(rng, |theme| theme.weight);
+    let theme = theme.expect("the weights are positive");
     plan.theme = Some(theme.name.into());
-    (theme.prepare)(plan, &mut rng);
+    (theme.prepare)(plan, rng);
     plan.faults.retain(|_| rng.random_bool(KEPT));
     let ttl = plan.dynamic.get("ttl").and_then(Value::as_f64);
     let ttl = ttl.unwrap_or(30.0);
     let mut begin = 60.0;
     while whole_millis(begin) < plan.length {
         let mut storm = Storm {
-            rng: &mut rng,
+            rng,
             ttl,
             nodes: plan.nodes,
             begin,

@@ -1,10 +1,9 @@
 //! The simulations of every test run: fixed seeds, new seeds, and every case that failed once.
 
-use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use primacy_sim::{Plan, run};
+use primacy_sim::{Plan, run, theme_names};
 
 const HOURS: Duration = Duration::from_secs(2 * 3600);
 
@@ -31,26 +30,18 @@ fn a_seed_is_one_run_to_the_letter() {
     }
 }
 
-/// Themes begin after 120, and further faults at the thresholds in `faults.rs`.
-const ALWAYS: [RangeInclusive<u64>; 12] = [
-    1..=38,
-    48..=48,
-    53..=53,
-    60..=60,
-    79..=79,
-    106..=106,
-    121..=172,
-    188..=188,
-    334..=334,
-    990_000..=990_034,
-    10_000_025..=10_000_034,
-    20_000_056..=20_000_056,
-];
-
+/// The first hundred seeds, and the first seed of each theme that they lack.
 #[test]
 fn seeds_that_are_always_run() {
-    for seed in ALWAYS.into_iter().flatten() {
-        holds(&format!("seed {seed}"), Plan::draw(seed, HOURS));
+    let mut missing: Vec<&str> = theme_names().collect();
+    for seed in 1.. {
+        let plan = Plan::draw(seed, HOURS);
+        let found = missing.extract_if(.., |name| plan.theme.as_deref() == Some(*name));
+        if found.count() > 0 || seed <= 100 {
+            holds(&format!("seed {seed}"), plan);
+        } else if missing.is_empty() {
+            break;
+        }
     }
 }
 

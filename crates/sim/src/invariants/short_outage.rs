@@ -65,8 +65,7 @@ fn is_promised(world: &World) -> bool {
     let plan = &world.plan;
     let mut agents = world.nodes.iter().map(|node| node.agent.as_ref());
     let sync = world.store.sync.as_ref();
-    plan.watches_standbys
-        && sync.is_some_and(|sync| !sync.standbys.is_empty())
+    sync.is_some_and(|sync| !sync.standbys.is_empty())
         && plan.tags.is_none()
         && plan.local_commits.is_none()
         && world.synchronous_mode() != SynchronousMode::Off

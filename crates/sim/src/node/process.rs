@@ -63,11 +63,9 @@ impl World {
         );
         self.for_agent(task, move |world| world.step(task, Event::Tick));
         self.agent_after(task, Duration::ZERO, move |world| world.send_pulse(task));
-        if self.plan.watches_standbys {
-            self.agent_after(task, Duration::ZERO, move |world| {
-                world.watch_standbys(task)
-            });
-        }
+        self.agent_after(task, Duration::ZERO, move |world| {
+            world.watch_standbys(task)
+        });
     }
 
     /// Kills the agent with SIGKILL. The fence and the server keep running.

@@ -202,7 +202,7 @@ impl World {
         let Some(running) = self.servers[node].running.take() else {
             return;
         };
-        // A standby's last restartpoint may be old. Drawing a random number here would change the runs of existing seeds.
+        // A standby's last restartpoint may be old.
         let disk = &mut self.servers[node].disk;
         if disk.was_standby() && disk.flushed.is_multiple_of(3) {
             disk.min_recovery = disk.flushed;
