@@ -28,7 +28,7 @@ build() {
         cp "$CARGO_TARGET_DIR/sim/primacy-sim" "$work/$1"
 }
 
-# The first seed from $1 on, within $2 cluster-hours of theme $3, that fails with the mutant, and the violated invariant's number; nothing if none does.
+# The first seed from $1 on, within $2 cluster-hours of theme $3, that fails with the mutant, and the violated invariant's name; nothing if none does.
 first_failure() {
     local code=0
     "$work/mutant" run --seed "$1" --hours "$2" ${3:+--theme "$3"} > "$work/output" 2>&1 || code=$?
@@ -36,7 +36,7 @@ first_failure() {
         tail -5 "$work/output" >&2
     fi
     # Seeds run side by side and are begun in their order: of those that failed, the lowest is the first.
-    sed -n 's/^seed \([0-9]*\): \(I[1-7]\) .*/\1 \2/p' "$work/output" | sort -n | head -1
+    sed -n 's/^seed \([0-9]*\): \([a-z-]*\) at .*/\1 \2/p' "$work/output" | sort -n | head -1
 }
 
 # The table's row for the mutant that the sources have.
@@ -55,7 +55,7 @@ row() {
         read -r seed invariant <<< "$failure"
         spent=$((spent + $(sed -n 's/^\([0-9]*\)\.[0-9] cluster-hours,.*/\1/p' "$work/output")))
         # A seed that also fails without the mutant proves nothing.
-        if [[ $expected == *$invariant* ]] && "$work/original" replay "$seed" > /dev/null 2>&1; then
+        if [[ " ${expected%% with *}," == *" $invariant,"* ]] && "$work/original" replay "$seed" > /dev/null 2>&1; then
             break
         fi
     done

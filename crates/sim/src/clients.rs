@@ -127,7 +127,7 @@ impl World {
     }
 
     /// Handles a commit whose wait for standbys was interrupted. It is visible but may be lost with its primary. The client got a warning
-    /// or no response, so I2 and I3 ignore it. A response still counts as a write for the single-writer check.
+    /// or no response, so it is not guaranteed. A response still counts as a write for the single-writer check.
     pub(crate) fn interrupted(&mut self, node: NodeId, position: u64, terminated: bool) {
         let branch = self.branch_of(node);
         self.trace(

@@ -24,7 +24,7 @@ mod themes;
 mod world;
 
 pub use faults::{Fault, Plan, Target, What};
-pub use invariants::Violation;
+pub use invariants::{Invariant, Violation};
 pub use minimise::minimise;
 pub use modelled::{ClientAnswer, ModelledServers};
 pub use postgres::Level;

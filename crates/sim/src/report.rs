@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use primacy_ha::{JournalEntry, Rule};
 
+use crate::invariants::Invariant;
+
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// Simulated time of one cluster.
@@ -28,6 +30,10 @@ pub struct Report {
     pub takeovers: u64,
     /// Servers that the fence killed.
     pub fenced: u64,
+    /// How often each invariant had to hold.
+    pub judged: BTreeMap<Invariant, u64>,
+    /// How often each invariant did not apply, by reason.
+    pub excused: BTreeMap<(Invariant, &'static str), u64>,
     /// Faults by kind.
     pub faults: BTreeMap<&'static str, u64>,
     /// How often each rule was applied, with the kind of step that it led to.
@@ -61,12 +67,16 @@ impl Report {
         self.promotions += other.promotions;
         self.takeovers += other.takeovers;
         self.fenced += other.fenced;
-        for (kind, count) in &other.faults {
-            *self.faults.entry(kind).or_default() += count;
-        }
-        for (rule, count) in &other.rules {
-            *self.rules.entry(rule.clone()).or_default() += count;
-        }
+        add_counts(&mut self.judged, &other.judged);
+        add_counts(&mut self.excused, &other.excused);
+        add_counts(&mut self.faults, &other.faults);
+        add_counts(&mut self.rules, &other.rules);
+    }
+}
+
+fn add_counts<K: Clone + Ord>(sum: &mut BTreeMap<K, u64>, counts: &BTreeMap<K, u64>) {
+    for (key, count) in counts {
+        *sum.entry(key.clone()).or_default() += count;
     }
 }
 
@@ -86,6 +96,14 @@ impl fmt::Display for Report {
             self.returns,
             self.longest_return.as_secs_f64()
         )?;
+        writeln!(f, "invariants:")?;
+        for invariant in Invariant::ALL {
+            let judged = self.judged.get(invariant).unwrap_or(&0);
+            writeln!(f, "  {judged:>8} {invariant}: judged")?;
+            for ((_, why), count) in self.excused.iter().filter(|((of, _), _)| of == invariant) {
+                writeln!(f, "  {count:>8} {invariant}: excused, {why}")?;
+            }
+        }
         writeln!(f, "faults:")?;
         for (kind, count) in &self.faults {
             writeln!(f, "  {count:>8} {kind}")?;

@@ -16,7 +16,7 @@ use crate::clients::Clients;
 use crate::faults::{self, Plan, What};
 use crate::history::{Branch, History};
 use crate::invariants::single_writer::Deposed;
-use crate::invariants::{self, Violation};
+use crate::invariants::{self, Invariant, Violation};
 use crate::network::Network;
 use crate::node::Node;
 use crate::postgres::Server;
@@ -182,6 +182,7 @@ impl World {
     /// Runs until a member leads after the faults.
     fn await_primary(&mut self, end: Instant) {
         self.run_until(end);
+        self.judged(Invariant::LeaderInTime);
         let latest = end + invariants::liveness::allowed(self);
         while self.violation.is_none() && !invariants::liveness::has_leader(self) {
             if self.now >= latest {
@@ -272,7 +273,7 @@ impl World {
     }
 
     /// Records the first violation, which ends the run.
-    pub(crate) fn violate(&mut self, invariant: &'static str, text: String) {
+    pub(crate) fn violate(&mut self, invariant: Invariant, text: String) {
         if self.violation.is_none() {
             self.trace(|_| format!("VIOLATION of {invariant}: {text}"), [99, 0, 0]);
             self.violation = Some(Violation {

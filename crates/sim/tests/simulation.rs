@@ -3,18 +3,20 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use primacy_sim::{Plan, run, theme_names};
+use primacy_sim::{Invariant, Plan, Report, run, theme_names};
 
 const HOURS: Duration = Duration::from_secs(2 * 3600);
 
-fn holds(name: &str, plan: Plan) {
+fn holds(name: &str, plan: Plan) -> Report {
     let text = serde_json::to_string(&plan).unwrap_or_default();
-    if let Some(violation) = run(plan, false).violation {
+    let outcome = run(plan, false);
+    if let Some(violation) = outcome.violation {
         panic!(
             "{name}: {} at {:?}: {}\nreplay with `primacy-sim replay`; the plan: {text}",
             violation.invariant, violation.at, violation.text
         );
     }
+    outcome.report
 }
 
 /// Everything that is found depends on it.
@@ -34,14 +36,22 @@ fn a_seed_is_one_run_to_the_letter() {
 #[test]
 fn seeds_that_are_always_run() {
     let mut missing: Vec<&str> = theme_names().collect();
+    let mut sum = Report::default();
     for seed in 1.. {
         let plan = Plan::draw(seed, HOURS);
         let found = missing.extract_if(.., |name| plan.theme.as_deref() == Some(*name));
         if found.count() > 0 || seed <= 100 {
-            holds(&format!("seed {seed}"), plan);
+            sum.add(&holds(&format!("seed {seed}"), plan));
         } else if missing.is_empty() {
             break;
         }
+    }
+    println!("{sum}");
+    for invariant in Invariant::ALL {
+        assert!(
+            sum.judged.contains_key(invariant),
+            "no seed has judged {invariant}"
+        );
     }
 }
 
@@ -70,5 +80,23 @@ fn seeds_that_were_never_run() {
     while begin.elapsed() < Duration::from_secs(seconds) {
         holds(&format!("seed {seed}"), Plan::draw(seed, HOURS));
         seed += 1;
+    }
+}
+
+#[test]
+fn mutants_name_invariants_and_themes_that_exist() {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("mutants");
+    for entry in std::fs::read_dir(&directory).expect("the mutants") {
+        let text = std::fs::read_to_string(entry.expect("a mutant").path()).expect("a mutant");
+        let (head, _) = text[2..].split_once(':').expect("a first line");
+        let (invariants, theme) = head.split_once(" with ").unwrap_or((head, ""));
+        assert!(
+            theme.is_empty() || theme_names().any(|name| name == theme),
+            "{head}"
+        );
+        for name in invariants.split(", ") {
+            let mut known = Invariant::ALL.iter();
+            assert!(known.any(|known| known.to_string() == name), "{head}");
+        }
     }
 }

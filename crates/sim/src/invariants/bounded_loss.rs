@@ -1,8 +1,9 @@
-//! I4: without synchronous mode, a member that takes a free lock lacks at most `maximum_lag_on_failover` of the leader's WAL up to the last
+//! Without synchronous mode, a member that takes a free lock lacks at most `maximum_lag_on_failover` of the leader's WAL up to the last
 //! published position. Its own diverged WAL does not count.
 
 use primacy_config::SynchronousMode;
 
+use super::Invariant;
 use crate::world::{NodeId, World};
 
 pub(crate) fn leader_taken(world: &mut World, node: NodeId) {
@@ -41,14 +42,18 @@ pub(crate) fn leader_taken(world: &mut World, node: NodeId) {
         false => same,
     };
     let lacking = published.saturating_sub(reach);
-    let requested = cluster.failover.is_some();
-    if lacking > limit && !requested {
+    if cluster.failover.is_some() {
+        return world.excused(Invariant::BoundedLoss, "an operator has requested it");
+    }
+    let flushed = disk.flushed;
+    world.judged(Invariant::BoundedLoss);
+    if lacking > limit {
         let text = format!(
             "{} took the lock at {:X}, with the leader's WAL up to {same:X}, {} bytes short of {published:X}; maximum_lag_on_failover is {limit}",
             World::name(node),
-            disk.flushed,
+            flushed,
             lacking
         );
-        world.violate("I4 bounded loss", text);
+        world.violate(Invariant::BoundedLoss, text);
     }
 }

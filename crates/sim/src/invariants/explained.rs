@@ -1,8 +1,9 @@
-//! I7: the journal has a reason for every step and for every omitted failover. A standby that sees no leader and does not race records the
+//! The journal has a reason for every step and for every omitted failover. A standby that sees no leader and does not race records the
 //! rule and the compared values.
 
 use primacy_ha::{Event, JournalEntry};
 
+use super::Invariant;
 use crate::world::{NodeId, World};
 
 /// Maximum consecutive views without a leader before an agent must have recorded why it does nothing. One usually suffices, but the agent
@@ -30,10 +31,11 @@ impl Leaderless {
 }
 
 pub(crate) fn journaled(world: &mut World, node: NodeId, entry: &JournalEntry) {
+    world.judged(Invariant::Explained);
     // Entries without a step record events or reasons for waiting.
     if !entry.step.is_empty() && entry.reasons.is_empty() {
         let text = format!("{}: {} without a reason", World::name(node), entry.step);
-        world.violate("I7 explainable", text);
+        world.violate(Invariant::Explained, text);
     }
     let mut reasons = entry.reasons.iter();
     let has_reason = reasons.any(|reason| !reason.text.is_empty());
@@ -81,6 +83,6 @@ pub(crate) fn heard(world: &mut World, node: NodeId, event: &Event) {
             leaderless.passes - 1,
             agent.machine.outcome()
         );
-        world.violate("I7 explainable", text);
+        world.violate(Invariant::Explained, text);
     }
 }

@@ -1,4 +1,4 @@
-//! I5 in failsafe mode: a leader that relied on promises keeps leading when the store returns, even if its key has expired. All members
+//! In failsafe mode, a leader that relied on promises keeps leading when the store returns, even if its key has expired. All members
 //! that could have taken the key have promised not to.
 //!
 //! The check covers one `ttl` after the store's first response, and only if no fault occurs and all agents have run for a `ttl`. A starting
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use primacy_ha::{Event, FailsafeReply, FailsafeVerdict, Lease, RenewalResult};
 
+use super::Invariant;
 use crate::world::{Instant, NodeId, World};
 
 /// The outage that a leader must survive if `failsafe_mode` is not set.
@@ -48,8 +49,16 @@ pub(crate) fn heard(world: &mut World, node: NodeId, event: &Event) {
     if !answers || is_beyond_bridge {
         agent.returned = Returned::default();
     } else if by_promises && primary && !machine.global().pause && machine.lease().is_held(now) {
+        let ttl = machine.global().ttl;
         agent.returned = Returned(Some(at));
         world.report.returns += 1;
+        world.after(ttl, move |world| {
+            let agent = world.nodes[node].agent.as_ref();
+            let is_latest = agent.is_some_and(|agent| agent.returned.0 == Some(at));
+            if is_latest && is_undisturbed(world, at, ttl) {
+                world.judged(Invariant::FailsafeReturn);
+            }
+        });
     }
 }
 
@@ -60,9 +69,7 @@ pub(crate) fn demoted(world: &mut World, node: NodeId, how: &str) {
     };
     let ttl = agent.machine.global().ttl;
     let Some(at) = agent.returned.0 else { return };
-    let mut agents = world.nodes.iter().map(|node| node.agent.as_ref());
-    let settled = agents.all(|agent| agent.is_some_and(|agent| agent.since + ttl <= at));
-    let undisturbed = settled && world.active.is_empty() && world.disturbed_at <= at;
+    let undisturbed = is_undisturbed(world, at, ttl);
     let leader = world.store.leader.as_ref().map(|leader| leader.value);
     let others = leader.is_some_and(|leader| leader != node);
     let named = world
@@ -84,12 +91,28 @@ pub(crate) fn demoted(world: &mut World, node: NodeId, how: &str) {
     let verdict = &agent.machine.memory().failsafe.verdict;
     let is_too_late = agent.machine.global().bridges_outages
         && matches!(verdict, Some(FailsafeVerdict::Refused(_)));
-    if undisturbed && !has_hung && !is_too_late && !others && !is_deposed && world.now() <= at + ttl
-    {
-        let text = format!(
-            "{} lived by promises until the store answered at {at:?}, and is not let lead on: {how}",
-            World::name(node)
-        );
-        world.violate("I5 liveness", text);
+    if world.now() > at + ttl {
+        return;
     }
+    let excuses = [
+        (!undisturbed, "another fault, or a new agent"),
+        (has_hung, "the server has hung"),
+        (is_too_late, "the bridge has reached its limit"),
+        (others || is_deposed, "another member leads"),
+    ];
+    if let Some(why) = super::first(excuses) {
+        return world.excused(Invariant::FailsafeReturn, why);
+    }
+    let text = format!(
+        "{} lived by promises until the store answered at {at:?}, and is not let lead on: {how}",
+        World::name(node)
+    );
+    world.violate(Invariant::FailsafeReturn, text);
+}
+
+/// Returns whether no fault has occurred since the store responded `at`, and all agents had run for a `ttl` by then.
+fn is_undisturbed(world: &World, at: Instant, ttl: Duration) -> bool {
+    let mut agents = world.nodes.iter().map(|node| node.agent.as_ref());
+    let settled = agents.all(|agent| agent.is_some_and(|agent| agent.since + ttl <= at));
+    settled && world.active.is_empty() && world.disturbed_at <= at
 }

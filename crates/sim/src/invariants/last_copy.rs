@@ -1,39 +1,42 @@
-//! I6: a data directory is deleted or rewound only if an operator requested it, or the source has all its guaranteed commits. The data of
+//! A data directory is deleted or rewound only if an operator requested it, or the source has all its guaranteed commits. The data of
 //! an interrupted pg_rewind is never used.
 
+use super::Invariant;
 use crate::world::{NodeId, World};
 
 pub(crate) fn wiped(world: &mut World, node: NodeId, source: Option<NodeId>) {
     let asked = std::mem::take(&mut world.nodes[node].reinitialize_asked);
     let configured = world.removes_diverged(node);
     match source {
-        _ if asked => {}
+        _ if asked => world.excused(Invariant::LastCopy, "an operator has requested it"),
         Some(source) if configured => rewound(world, node, source),
         _ => world.violate(
-            "I6 last copy",
+            Invariant::LastCopy,
             format!("{} was wiped without a request", World::name(node)),
         ),
     }
 }
 
 pub(crate) fn rewound(world: &mut World, node: NodeId, source: NodeId) {
+    world.judged(Invariant::LastCopy);
     if let Some((branch, end)) = world.first_given_up(node, source) {
         let text = format!(
             "{} is rewound to {}, which lacks what it has of branch {branch}, acknowledged up to {end:X}",
             World::name(node),
             World::name(source)
         );
-        world.violate("I6 last copy", text);
+        world.violate(Invariant::LastCopy, text);
     }
 }
 
 /// Checks the invariant when the data is used for a start, a comparison, or a race.
 pub(crate) fn used(world: &mut World, node: NodeId, how: &str) {
+    world.judged(Invariant::UsableData);
     if world.servers[node].disk.half_rewound {
         let text = format!(
             "what an interrupted pg_rewind left on {} is {how}",
             World::name(node)
         );
-        world.violate("I6 last copy", text);
+        world.violate(Invariant::UsableData, text);
     }
 }

@@ -1,8 +1,9 @@
-//! I5: after the last fault, a member leads within `ttl`, `loop_wait`, and the time for a promotion. Eventually there is one primary, which
+//! After the last fault, a member leads within `ttl`, `loop_wait`, and the time for a promotion. Eventually there is one primary, which
 //! holds the lock and from which all other members stream.
 
 use std::time::Duration;
 
+use super::Invariant;
 use crate::world::{Instant, NodeId, World};
 
 /// Time allowed for a promotion and its preparation. A stopping server waits up to `wal_sender_timeout` for its standbys, and recovery and
@@ -32,12 +33,13 @@ pub(crate) fn late(world: &mut World, since: Instant) {
         "no member leads {waited:?} after the faults; {}",
         summary(world)
     );
-    world.violate("I5 liveness", text);
+    world.violate(Invariant::LeaderInTime, text);
 }
 
 pub(crate) fn check(world: &mut World) {
+    world.judged(Invariant::Healed);
     if let Err(text) = healed(world) {
-        world.violate("I5 liveness", text);
+        world.violate(Invariant::Healed, text);
     }
 }
 

@@ -1,4 +1,4 @@
-//! The invariants I1 to I7, with one property per file.
+//! The invariants. Each check counts whether it has judged a situation or excused it, because an invariant that never applies passes.
 
 pub(crate) mod bounded_loss;
 pub(crate) mod explained;
@@ -11,14 +11,75 @@ pub(crate) mod sealed;
 pub(crate) mod short_outage;
 pub(crate) mod single_writer;
 
-use crate::world::Instant;
+use std::fmt;
+
+use crate::world::{Instant, World};
+
+macro_rules! invariants {
+    ($($variant:ident $name:literal,)*) => {
+        /// A property of every run. docs/develop/simulator.md describes each.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Invariant {
+            $($variant,)*
+        }
+
+        impl Invariant {
+            pub const ALL: &[Invariant] = &[$(Invariant::$variant,)*];
+        }
+
+        /// The name in reports and in the first lines of mutants.
+        impl fmt::Display for Invariant {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(match self {
+                    $(Invariant::$variant => $name,)*
+                })
+            }
+        }
+    };
+}
+
+invariants! {
+    SingleWriter "single-writer",
+    NoLostCommit "no-lost-commit",
+    SealKept "seal-kept",
+    LocalCommits "local-commits",
+    DeposedLeavesSync "deposed-leaves-sync",
+    PublishedFirst "published-first",
+    BoundedLoss "bounded-loss",
+    LeaderInTime "leader-in-time",
+    Healed "healed",
+    FailsafeReturn "failsafe-return",
+    JustifiedTakeover "justified-takeover",
+    ShortOutage "short-outage",
+    LastCopy "last-copy",
+    UsableData "usable-data",
+    Explained "explained",
+}
 
 /// A property that did not hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    pub invariant: &'static str,
+    pub invariant: Invariant,
     /// When, in true time.
     pub at: Instant,
     /// A description of the violation.
     pub text: String,
+}
+
+impl World {
+    /// Counts a situation in which the invariant must hold.
+    pub(crate) fn judged(&mut self, invariant: Invariant) {
+        *self.report.judged.entry(invariant).or_default() += 1;
+    }
+
+    /// Counts a situation that is exempt from the invariant.
+    pub(crate) fn excused(&mut self, invariant: Invariant, why: &'static str) {
+        *self.report.excused.entry((invariant, why)).or_default() += 1;
+    }
+}
+
+/// Returns the text of the first condition that holds.
+fn first<const N: usize>(conditions: [(bool, &'static str); N]) -> Option<&'static str> {
+    let mut conditions = conditions.into_iter();
+    conditions.find_map(|(holds, text)| holds.then_some(text))
 }

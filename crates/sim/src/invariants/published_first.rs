@@ -1,8 +1,9 @@
-//! I3: a standby counts for a failover only after it has confirmed all acknowledged commits.
+//! A standby counts for a failover only after it has confirmed all acknowledged commits.
 //!
 //! The check is stronger than the order of two writes: at every instant, every set of `/sync` members that can elect a leader contains a
 //! member with all acknowledged commits.
 
+use super::Invariant;
 use crate::world::World;
 
 pub(crate) fn sync_written(world: &mut World) {
@@ -16,6 +17,7 @@ pub(crate) fn check(world: &mut World) {
     if world.synchronous_mode() == primacy_config::SynchronousMode::Off {
         return;
     }
+    world.judged(Invariant::PublishedFirst);
     let lacking: Vec<String> = sync
         .standbys
         .iter()
@@ -35,6 +37,6 @@ pub(crate) fn check(world: &mut World) {
             sync.to_json(),
             lacking.join(", ")
         );
-        world.violate("I3 published before relied upon", text);
+        world.violate(Invariant::PublishedFirst, text);
     }
 }

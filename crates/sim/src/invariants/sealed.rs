@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use primacy_model::Version;
 
+use super::Invariant;
 use crate::faults::What;
 use crate::world::{NodeId, World};
 
@@ -21,13 +22,14 @@ pub(crate) fn received(world: &mut World, node: NodeId) {
     let Some(version) = world.nodes[node].refuses_until_after else {
         return;
     };
+    world.judged(Invariant::SealKept);
     let now = world.store.sync.as_ref().and_then(|sync| sync.version);
     if now == Some(version) {
         let text = format!(
             "{} gets WAL, and has promised to refuse it while /sync has version {version:?}",
             World::name(node)
         );
-        world.violate("I2 no lost commit", text);
+        world.violate(Invariant::SealKept, text);
     } else {
         world.nodes[node].refuses_until_after = None;
     }
@@ -35,6 +37,7 @@ pub(crate) fn received(world: &mut World, node: NodeId) {
 
 /// A member has decided to take over. A wrong suspicion would lose the commits that wait for no standby.
 pub(crate) fn takeover_begins(world: &mut World, node: NodeId) {
+    world.judged(Invariant::LocalCommits);
     let Some(name) = world.plan.local_commits.map(World::name) else {
         return;
     };
@@ -45,12 +48,13 @@ pub(crate) fn takeover_begins(world: &mut World, node: NodeId) {
             "{} takes over although {name} has synchronous_commit: local",
             World::name(node)
         );
-        world.violate("I2 no lost commit", text);
+        world.violate(Invariant::LocalCommits, text);
     }
 }
 
 /// A member is about to replace the leader in the store.
 pub(crate) fn taken_over(world: &mut World, node: NodeId, ttl: Duration) {
+    world.judged(Invariant::JustifiedTakeover);
     let now = world.now();
     let config = world.store.config.as_ref();
     // Without a transaction, a pause may begin between the last read and the writes.
@@ -74,16 +78,20 @@ pub(crate) fn taken_over(world: &mut World, node: NodeId, ttl: Duration) {
         }
     };
     let text = format!("{} takes over from the leader {why}", World::name(node));
-    world.violate("I5 liveness", text);
+    world.violate(Invariant::JustifiedTakeover, text);
 }
 
 /// Checks that a deposed leader does not free itself from its standbys while the second write of the takeover can still apply.
 pub(crate) fn sync_replaced(world: &mut World, writer: NodeId) {
-    if let (Some((candidate, version)), Some(leader)) = (world.half_taken_over, &world.store.leader)
+    let Some((candidate, version)) = world.half_taken_over else {
+        return;
+    };
+    world.judged(Invariant::DeposedLeavesSync);
+    if let Some(leader) = &world.store.leader
         && (leader.value, leader.version) == (writer, version)
     {
         let (writer, candidate) = (World::name(writer), World::name(candidate));
         let text = format!("{writer} writes /sync although {candidate} has deposed it");
-        world.violate("I2 no lost commit", text);
+        world.violate(Invariant::DeposedLeavesSync, text);
     }
 }

@@ -1,10 +1,11 @@
-//! I5, for a single fault: if a synchronous cluster loses one host, commits are acknowledged again within seconds.
+//! If a synchronous cluster loses one host and has no other fault, commits are acknowledged again within seconds.
 
 use std::time::Duration;
 
 use primacy_config::SynchronousMode;
 use primacy_model::ScheduledAt;
 
+use super::Invariant;
 use super::liveness;
 use crate::faults::What;
 use crate::world::{NodeId, World};
@@ -27,22 +28,33 @@ pub(crate) fn is_settled(world: &World) -> bool {
 
 pub(crate) fn fault_begins(world: &mut World, node: NodeId, what: &What, lasts: Duration) {
     let is_lost = matches!(what, What::KillNode | What::Isolate | What::SuspendNode);
-    if !is_lost || lasts <= OUTAGE_MAX || !world.is_single_fault || !is_promised(world) {
+    if !is_lost || lasts <= OUTAGE_MAX || world.synchronous_mode() == SynchronousMode::Off {
         return;
+    }
+    if let Some(why) = excuse(world) {
+        return world.excused(Invariant::ShortOutage, why);
     }
     let lost_at = world.now();
     world.hurry_clients();
     world.after(OUTAGE_MAX, move |world| {
-        if !has_due_request(world)
-            && world.is_single_fault
-            && world.clients.confirmed_at < lost_at + IN_FLIGHT
-        {
+        let excuses = [
+            (has_due_request(world), "a request in /failover is due"),
+            (
+                !world.is_single_fault,
+                "a second fault, or a stalled checkpointer",
+            ),
+        ];
+        if let Some(why) = super::first(excuses) {
+            return world.excused(Invariant::ShortOutage, why);
+        }
+        world.judged(Invariant::ShortOutage);
+        if world.clients.confirmed_at < lost_at + IN_FLIGHT {
             let text = format!(
                 "no commit {OUTAGE_MAX:?} after the loss of {}; {}",
                 World::name(node),
                 liveness::summary(world)
             );
-            world.violate("I5 liveness", text);
+            world.violate(Invariant::ShortOutage, text);
         }
     });
 }
@@ -60,18 +72,20 @@ fn has_due_request(world: &World) -> bool {
     world.nodes.iter().any(|node| node.wall_offset >= remaining)
 }
 
-/// Returns whether the settings permit a short outage. In strict mode, commits may have to wait for a rewind.
-fn is_promised(world: &World) -> bool {
-    let plan = &world.plan;
-    let mut agents = world.nodes.iter().map(|node| node.agent.as_ref());
+/// Returns why the outage may be longer. In strict mode, commits may have to wait for a rewind.
+fn excuse(world: &World) -> Option<&'static str> {
+    let agents = || world.nodes.iter().filter_map(|node| node.agent.as_ref());
+    let is_strict = agents().any(|agent| agent.machine.global().synchronous_mode_strict);
+    let is_backing_off = agents().any(|agent| agent.contact.is_backing_off());
     let sync = world.store.sync.as_ref();
-    sync.is_some_and(|sync| !sync.standbys.is_empty())
-        && plan.tags.is_none()
-        && plan.local_commits.is_none()
-        && world.synchronous_mode() != SynchronousMode::Off
-        && agents.all(|agent| {
-            agent.is_some_and(|agent| {
-                !agent.contact.is_backing_off() && !agent.machine.global().synchronous_mode_strict
-            })
-        })
+    let is_alone = sync.is_none_or(|sync| sync.standbys.is_empty());
+    super::first([
+        (is_strict, "strict mode"),
+        (world.plan.tags.is_some(), "a member has tags"),
+        (world.plan.local_commits.is_some(), "local commits"),
+        (!world.is_single_fault, "the cluster has not settled"),
+        (agents().count() < world.nodes.len(), "an agent is down"),
+        (is_alone, "no synchronous standby"),
+        (is_backing_off, "a false alarm has raised the timeout"),
+    ])
 }

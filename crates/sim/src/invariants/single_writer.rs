@@ -1,12 +1,14 @@
-//! I1: at no instant do two servers both acknowledge commits to clients.
+//! No two servers acknowledge commits to clients at the same time, except in a pause, and a deposed leader until its lease expires.
 //!
 //! Each promotion begins a branch, and branches are numbered in the order of their promotions. So once a commit was
 //! acknowledged on a branch, none may be on an earlier one: that would be an old primary which goes on after its
 //! successor's first. In pause a parallel primary is tolerated.
 //!
 //! A leader that was deposed by its standbys may live until its lease expires. It may still acknowledge a commit whose confirmation
-//! was on its way, if the new primary has the commit. The lease stops commits that wait for no standby.
+//! was on its way, if the new primary has the commit. It also acknowledges commits that wait for no standby (`synchronous_commit`
+//! `off` or `local`, or a cancelled wait), and those are lost.
 
+use super::Invariant;
 use crate::history::Branch;
 use crate::world::{Instant, NodeId, World};
 
@@ -27,15 +29,20 @@ pub(crate) fn is_deposed(world: &World, node: NodeId) -> bool {
 /// `waited` is the position of a commit that standbys have confirmed.
 pub(crate) fn acknowledged(world: &mut World, node: NodeId, branch: Branch, waited: Option<u64>) {
     if world.takes_for_paused(node) {
-        return;
+        return world.excused(Invariant::SingleWriter, "pause");
     }
     let newest = world.clients.newest.unwrap_or(branch);
     let is_known = |position| world.history.contains(newest, u64::MAX, branch, position);
     // A leader that was deposed during a promotion may complete it after its successor's.
     let is_replaced = branch < newest || !world.store.is_led_by(node);
     if is_replaced && is_deposed(world, node) && waited.is_none_or(is_known) {
-        return;
+        let why = match waited {
+            Some(_) => "the successor of a deposed leader has the commit",
+            None => "the commit of a deposed leader waits for no standby",
+        };
+        return world.excused(Invariant::SingleWriter, why);
     }
+    world.judged(Invariant::SingleWriter);
     match world.clients.newest {
         Some(newest) if branch < newest => {
             let (old, new) = (
@@ -46,7 +53,7 @@ pub(crate) fn acknowledged(world: &mut World, node: NodeId, branch: Branch, wait
                 "{} acknowledged a commit on timeline {old} (branch {branch}) after one was on timeline {new} (branch {newest})",
                 World::name(node)
             );
-            world.violate("I1 single writer", text);
+            world.violate(Invariant::SingleWriter, text);
         }
         _ => world.clients.newest = Some(branch),
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use primacy_model::{Lsn, StandbyConnection};
 
 use super::{Phase, RETRIEVE_RETRY, Receiver, STREAM_TIMEOUT, Sender};
-use crate::invariants;
+use crate::invariants::{self, Invariant};
 use crate::world::{NodeId, World};
 
 impl World {
@@ -99,7 +99,7 @@ impl World {
                 Self::name(node),
                 Self::name(upstream)
             );
-            return self.violate("I6 last copy", text);
+            return self.violate(Invariant::UsableData, text);
         }
         let possible = reached && fits && mine.identifier == theirs.identifier;
         if !possible {
