@@ -12,6 +12,7 @@
 
 mod action;
 mod callbacks;
+mod check;
 mod event;
 mod journal;
 mod journal_entry;
@@ -169,6 +170,7 @@ impl Machine {
     /// Processes an event and returns the actions to perform. Never blocks or fails.
     pub fn step(&mut self, event: Event, now: Moment, wall: Timestamp) -> Vec<Action> {
         let mut actions = Vec::new();
+        let lease = self.lease;
         self.take(event, now, wall, &mut actions);
         let calls = |action: &Action| matches!(action, Action::Callback(..));
         self.callbacks.has_run |= actions.iter().any(calls);
@@ -180,6 +182,7 @@ impl Machine {
         if self.pass == Pass::Idle && (self.passes.rerun_requested || now >= self.passes.next) {
             self.begin_pass(now, &mut actions);
         }
+        self.check(lease, now, &actions);
         actions
     }
 

@@ -54,6 +54,7 @@ invariants! {
     LastCopy "last-copy",
     UsableData "usable-data",
     Explained "explained",
+    MachineState "machine-state",
 }
 
 /// A property that did not hold.

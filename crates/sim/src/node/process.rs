@@ -1,6 +1,7 @@
 //! The agent's process: its start, its end, and the events that reach its machine.
 
 use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use primacy_config::{GlobalConfig, TimingLimits};
@@ -14,7 +15,7 @@ use super::keys::SimulatedKeys;
 use super::{Agent, AgentTask};
 use crate::invariants::explained::Leaderless;
 use crate::invariants::failsafe_return::Returned;
-use crate::invariants::{explained, failsafe_return};
+use crate::invariants::{Invariant, explained, failsafe_return};
 use crate::world::{NodeId, World};
 
 impl World {
@@ -164,7 +165,13 @@ impl World {
             }
         }
 
-        let actions = agent.machine.step(event, moment, wall);
+        // As a violation, a failed assertion has a seed and can be minimized.
+        let actions = catch_unwind(AssertUnwindSafe(|| agent.machine.step(event, moment, wall)));
+        self.judged(Invariant::MachineState);
+        let Ok(actions) = actions else {
+            let text = format!("the machine of {} has panicked", Self::name(task.node));
+            return self.violate(Invariant::MachineState, text);
+        };
         if paused && !self.believes_in_pause(task.node) {
             self.nodes[task.node].pause_left_at = now;
         }
