@@ -14,6 +14,8 @@ const PAUSE_MS: u64 = 3_000;
 /// Average time between attempts during a burst around a leader change.
 const EAGER_PAUSE_MS: u64 = 150;
 const EAGER_TRIES: u32 = 120;
+/// Maximum time between attempts of busy clients.
+const BUSY_PAUSE_MS: u64 = 100;
 
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
@@ -59,6 +61,17 @@ impl World {
             world.try_commit(node);
             world.schedule_eager(node, left - 1);
         });
+    }
+
+    /// Clients write to all servers continuously until then.
+    pub(crate) fn keep_busy(&mut self, until: Instant) {
+        for node in 0..self.nodes.len() {
+            self.try_commit(node);
+        }
+        if self.now() < until {
+            let pause = self.millis(BUSY_PAUSE_MS / 2, BUSY_PAUSE_MS);
+            self.after(pause, move |world| world.keep_busy(until));
+        }
     }
 
     pub(crate) fn try_commit(&mut self, node: NodeId) {
@@ -152,6 +165,7 @@ impl World {
     /// A server takes writes from now on.
     pub(crate) fn became_primary(&mut self, node: NodeId) {
         invariants::no_lost_commit::became_primary(self, node);
+        invariants::false_alarm::became_primary(self, node);
         self.hurry_clients();
     }
 

@@ -33,10 +33,9 @@ impl World {
             let Some(peer) = Self::node_of(&name) else {
                 continue;
             };
-            if !self.network.reaches_api(task.node, peer) {
+            let Some(there) = self.request_delay(task.node, peer) else {
                 continue;
-            }
-            let there = self.delay_between(task.node, peer);
+            };
             let back = self.delay_between(peer, task.node);
             let leader = leader.clone();
             let (answers, left, done) = (Rc::clone(&answers), Rc::clone(&left), Rc::clone(&done));

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use crate::invariants::short_outage;
 use crate::network::{End, Network};
 use crate::themes;
-use crate::world::{NodeId, World};
+use crate::world::{Instant, NodeId, World};
 
 /// The complete input of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -40,6 +40,9 @@ pub struct Plan {
     /// The store has no transactions, like Kubernetes.
     #[serde(default)]
     pub two_writes: bool,
+    /// Connections to the REST API have a TLS handshake.
+    #[serde(default)]
+    pub tls: bool,
     /// The member whose server reports `synchronous_commit: local`.
     #[serde(default)]
     pub local_commits: Option<usize>,
@@ -116,6 +119,17 @@ pub enum What {
     LossyLink(usize),
     /// The node's API does not respond, but its own requests work.
     SilenceApi,
+    /// The node's name lookups take up to seconds.
+    SlowDns,
+    /// The node's name lookups fail.
+    NoDns,
+    /// A round trip to or from the node takes 150 ms longer.
+    Delay,
+    /// New connections to the node's API and PostgreSQL get no response, and established ones work. With `FreezeAgent`, this is a host
+    /// whose agent and postmaster are frozen.
+    IgnoreConnections,
+    /// Clients commit more than ten times per second.
+    BusyClients,
     Isolate,
     MissWatches,
     JumpWallClock(i64),
@@ -136,6 +150,30 @@ pub enum What {
     /// A forced reinitialization, which cancels the running job.
     ReinitializeAtOnce,
     Configure(String, Value),
+}
+
+impl What {
+    /// Returns whether the fault is no reason for a failover, however long it lasts.
+    pub(crate) fn is_harmless(&self) -> bool {
+        matches!(
+            self,
+            What::SlowDns | What::NoDns | What::Delay | What::BusyClients
+        )
+    }
+
+    /// Returns whether the fault affects all members, whatever its target.
+    pub(crate) fn affects_all(&self) -> bool {
+        matches!(
+            self,
+            What::StoreWithoutMajority
+                | What::StoreSlow
+                | What::StoreLosesAnswers(_)
+                | What::Switchover { .. }
+                | What::ScheduledSwitchover
+                | What::Pause
+                | What::Configure(..)
+        )
+    }
 }
 
 mod millis {
@@ -244,6 +282,7 @@ impl Plan {
             without_rewind,
             fence_required,
             impatient_clients: rng.random_bool(0.5),
+            tls: rng.random_bool(0.5),
             two_writes: rng.random_bool(0.4),
             local_commits: rng.random_bool(0.08).then(|| rng.random_range(0..nodes)),
             tags,
@@ -272,6 +311,11 @@ fn add_rare_faults(faults: &mut Vec<Fault>, rng: &mut ChaCha8Rng, length: Durati
         What::LossyLink(other),
         What::SilenceApi,
         What::RequestsToStoreLate,
+        What::SlowDns,
+        What::NoDns,
+        What::Delay,
+        What::IgnoreConnections,
+        What::BusyClients,
     ] {
         for _ in 0..rng.random_range(0..4) {
             // Half of them come with another fault.
@@ -432,7 +476,16 @@ fn end(world: &mut World, index: usize) {
         world.disturbed_at = world.now();
         let (_, node, what) = world.active.remove(position);
         apply(world, node, &what, Duration::ZERO, false);
+        world.ended.push((world.now(), node, what));
     }
+}
+
+/// Returns the faults that are active, or have ended since then.
+pub(crate) fn since(world: &World, since: Instant) -> impl Iterator<Item = (NodeId, &What)> {
+    let ended = world.ended.iter().rev();
+    let ended = ended.take_while(move |(at, ..)| *at >= since);
+    let active = world.active.iter().map(|(_, node, what)| (*node, what));
+    active.chain(ended.map(|(_, node, what)| (*node, what)))
 }
 
 /// Ends all active faults.
@@ -440,6 +493,7 @@ pub(crate) fn end_all(world: &mut World) {
     world.disturbed_at = world.now();
     for (_, node, what) in std::mem::take(&mut world.active) {
         apply(world, node, &what, Duration::ZERO, false);
+        world.ended.push((world.now(), node, what));
     }
     world.network.mend_all();
     for node in 0..world.nodes.len() {
@@ -525,6 +579,17 @@ fn apply(world: &mut World, node: NodeId, what: &What, lasts: Duration, begins: 
         What::SlowLink(other) => weaken(world, node, &[End::Node(*other)], Network::slow, begins),
         What::LossyLink(other) => weaken(world, node, &[End::Node(*other)], Network::lossy, begins),
         What::SilenceApi => count_fault(&mut world.network.silent_api[node], begins),
+        What::SlowDns => count_fault(&mut world.network.slow_dns[node], begins),
+        What::NoDns => count_fault(&mut world.network.no_dns[node], begins),
+        What::Delay => count_fault(&mut world.network.distant[node], begins),
+        What::IgnoreConnections => {
+            count_fault(&mut world.network.ignores_connections[node], begins)
+        }
+        What::BusyClients => {
+            if begins {
+                world.keep_busy(world.now() + lasts);
+            }
+        }
         What::Isolate => {
             for other in (0..count).filter(|other| *other != node) {
                 both(world, node, other, begins);
@@ -701,6 +766,11 @@ fn kind(what: &What) -> &'static str {
         What::SlowLink(_) => "link slow",
         What::LossyLink(_) => "link lossy",
         What::SilenceApi => "API silent",
+        What::SlowDns => "DNS slow",
+        What::NoDns => "DNS down",
+        What::Delay => "lasting delay",
+        What::IgnoreConnections => "new connections ignored",
+        What::BusyClients => "clients busy",
         What::Isolate => "isolated",
         What::MissWatches => "watches missed",
         What::JumpWallClock(_) => "wall clock jumps",

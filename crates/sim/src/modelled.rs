@@ -49,6 +49,7 @@ impl ModelledServers {
             fence_required: false,
             impatient_clients: false,
             two_writes: false,
+            tls: false,
             local_commits: None,
             tags: None,
             theme: None,

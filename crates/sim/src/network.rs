@@ -10,6 +10,8 @@ const FIRST_RETRANSMISSION: Duration = Duration::from_millis(200);
 const LAST_RETRANSMISSION: Duration = Duration::from_secs(30);
 /// Packet loss of a lossy link, per thousand.
 const LOSS: u32 = 400;
+/// The lasting delay in each direction.
+const DELAY: Duration = Duration::from_millis(75);
 
 /// One end of a message: a node, or the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +37,14 @@ pub(crate) struct Network {
     pub(crate) late_requests: Vec<u32>,
     /// The number of faults that silence the API, by node.
     pub(crate) silent_api: Vec<u32>,
+    /// The number of faults that slow name lookups, by node.
+    pub(crate) slow_dns: Vec<u32>,
+    /// The number of faults that make name lookups fail, by node.
+    pub(crate) no_dns: Vec<u32>,
+    /// The number of faults that add [`DELAY`] to all links, by node.
+    pub(crate) distant: Vec<u32>,
+    /// The number of faults that leave new connections without a response, by node.
+    pub(crate) ignores_connections: Vec<u32>,
     /// Lost responses of the store, per thousand.
     pub(crate) lossy_store: u32,
 }
@@ -51,6 +61,10 @@ impl Network {
             late_store: vec![0; nodes],
             late_requests: vec![0; nodes],
             silent_api: vec![0; nodes],
+            slow_dns: vec![0; nodes],
+            no_dns: vec![0; nodes],
+            distant: vec![0; nodes],
+            ignores_connections: vec![0; nodes],
             lossy_store: 0,
         }
     }
@@ -83,6 +97,10 @@ impl Network {
         self.late_store.fill(0);
         self.late_requests.fill(0);
         self.silent_api.fill(0);
+        self.slow_dns.fill(0);
+        self.no_dns.fill(0);
+        self.distant.fill(0);
+        self.ignores_connections.fill(0);
         self.lossy_store = 0;
     }
 
@@ -129,9 +147,54 @@ impl World {
         delay + self.held_up(End::Node(from), End::Node(to))
     }
 
+    pub(crate) fn round_trip(&mut self, from: NodeId, to: NodeId) -> Duration {
+        self.delay_between(from, to) + self.delay_between(to, from)
+    }
+
+    /// Returns the duration of a name lookup, or `None` if it fails.
+    pub(crate) fn lookup_delay(&mut self, node: NodeId) -> Option<Duration> {
+        if self.network.no_dns[node] > 0 {
+            return None;
+        }
+        Some(match self.network.slow_dns[node] {
+            0 => Duration::ZERO,
+            _ => self.millis(250, 3_000),
+        })
+    }
+
+    /// Returns the duration of the handshakes for a new connection, or `None` if they get no response.
+    pub(crate) fn handshake_delay(&mut self, from: NodeId, to: NodeId) -> Option<Duration> {
+        if self.network.ignores_connections[to] > 0 {
+            return None;
+        }
+        let tcp = self.round_trip(from, to);
+        Some(match self.plan.tls {
+            true => tcp + self.round_trip(from, to),
+            false => tcp,
+        })
+    }
+
+    /// Returns the time to open a connection to a host name, or `None` if that fails.
+    pub(crate) fn connection_delay(&mut self, from: NodeId, to: NodeId) -> Option<Duration> {
+        Some(self.lookup_delay(from)? + self.handshake_delay(from, to)?)
+    }
+
+    /// Returns the time until a request on a new connection reaches the API of `to`, or `None` if it never does.
+    pub(crate) fn request_delay(&mut self, from: NodeId, to: NodeId) -> Option<Duration> {
+        if !self.network.reaches_api(from, to) {
+            return None;
+        }
+        Some(self.connection_delay(from, to)? + self.delay_between(from, to))
+    }
+
     /// Returns the delay that faults add on a link. Lost packets are retransmitted with exponential backoff.
     fn held_up(&mut self, from: End, to: End) -> Duration {
         let mut delay = Duration::ZERO;
+        for end in [from, to] {
+            if matches!(end, End::Node(node) if self.network.distant[node] > 0) {
+                delay += DELAY;
+            }
+        }
         if *self.network.slow(from, to) > 0 {
             delay += self.millis(50, 2_500);
         }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use primacy_config::SynchronousMode;
 use primacy_ha::{Contact, Event, Pulse, SealReport, SealRequest, StepOutcome};
-use primacy_model::MemberName;
+use primacy_model::{MemberName, Version};
 
-use crate::invariants::sealed;
+use crate::invariants::{false_alarm, sealed};
 use crate::network::End;
 use crate::node::AgentTask;
 use crate::world::{Instant, NodeId, World};
@@ -55,7 +55,8 @@ impl World {
         };
         let interval = Contact::interval(timeout);
         let sent = self.nodes[task.node].moment(self.now());
-        let delay = self.delay_between(task.node, leader) + self.delay_between(leader, task.node);
+        let opening = self.connection_delay(task.node, leader).unwrap_or(interval);
+        let delay = opening + self.round_trip(task.node, leader);
         if delay >= interval {
             self.pulse_late_at = self.now();
         } else {
@@ -104,13 +105,13 @@ impl World {
             let Some(peer) = Self::node_of(&name) else {
                 continue;
             };
-            if !self.network.reaches_api(task.node, peer) {
+            let Some(there) = self.request_delay(task.node, peer) else {
                 continue;
-            }
-            let there = self.delay_between(task.node, peer);
-            let answered = self.answer_to(task, peer, name, Rc::clone(&collected), |answers| {
-                Event::PulsesAnswered(answers)
-            });
+            };
+            let answered =
+                self.answer_to(task, peer, there, name, Rc::clone(&collected), |answers| {
+                    Event::PulsesAnswered(answers)
+                });
             self.after(there, move |world| {
                 let Some(asked) = world.nodes[peer].agent.as_ref().map(|agent| agent.task()) else {
                     return;
@@ -145,13 +146,13 @@ impl World {
             let Some(peer) = Self::node_of(&name) else {
                 continue;
             };
-            if !self.network.reaches_api(task.node, peer) {
+            let Some(there) = self.request_delay(task.node, peer) else {
                 continue;
-            }
-            let there = self.delay_between(task.node, peer);
+            };
             let answered = self.answer_to(
                 task,
                 peer,
+                there,
                 name,
                 Rc::clone(&collected),
                 Event::SealsAnswered,
@@ -203,11 +204,15 @@ impl World {
         &mut self,
         task: AgentTask,
         peer: NodeId,
+        there: Duration,
         name: MemberName,
         collected: Rc<RefCell<Collected<T>>>,
         event: impl Fn(BTreeMap<MemberName, T>) -> Event + 'static,
     ) -> impl FnOnce(&mut World, T) + 'static {
         let back = self.delay_between(peer, task.node);
+        if there + back >= RESPONSE_TIMEOUT / 2 {
+            self.request_late_at = self.now();
+        }
         move |world: &mut World, answer: T| {
             if !world.network.passes(End::Node(peer), End::Node(task.node)) {
                 return;
@@ -246,8 +251,9 @@ impl World {
     }
 
     /// `Server::refuse_wal`.
-    pub(crate) fn seal_step(&mut self, task: AgentTask, deadline: Instant) {
+    pub(crate) fn seal_step(&mut self, task: AgentTask, version: Version, deadline: Instant) {
         let node = task.node;
+        false_alarm::seals(self, node, version);
         let delay = self.millis(20, 150);
         self.agent_after(task, delay, move |world| {
             let outcome = match world.servers[node].answers() && world.now() < deadline {

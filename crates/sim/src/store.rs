@@ -398,6 +398,7 @@ impl World {
             return false;
         }
         invariants::sealed::taken_over(self, node, ttl);
+        invariants::false_alarm::taken_over(self, node);
         invariants::last_copy::used(self, node, "a leader's");
         self.report.takeovers += 1;
         self.depose_leader();

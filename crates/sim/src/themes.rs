@@ -206,6 +206,27 @@ const THEMES: &[Theme] = &[
         prepare: synchronous,
         storm: switchover_without_leader,
     },
+    Theme {
+        name: "slow-dns-or-link",
+        weight: 1,
+        prepare: synchronous,
+        storm: slow_dns_or_link,
+    },
+    Theme {
+        name: "no-new-connections",
+        weight: 2,
+        prepare: synchronous,
+        storm: no_new_connections,
+    },
+    Theme {
+        name: "short-pauses",
+        weight: 3,
+        prepare: |plan, rng| {
+            synchronous(plan, rng);
+            plan.nodes = plan.nodes.max(3);
+        },
+        storm: short_pauses,
+    },
 ];
 
 /// Returns the names of all themes.
@@ -817,4 +838,43 @@ fn switchover_without_leader(storm: &mut Storm<'_>) {
         Target::Leader,
         What::Switchover { candidate },
     );
+}
+
+/// The leader is healthy, but name lookups are slow or fail, or its link has a delay.
+fn slow_dns_or_link(storm: &mut Storm<'_>) {
+    let lasts = storm.between(2.0, 40.0);
+    match storm.one_of(&[What::SlowDns, What::NoDns, What::Delay]) {
+        What::Delay => storm.add(0.0, lasts, Target::Leader, What::Delay),
+        what => {
+            for node in 0..storm.nodes {
+                storm.add(0.0, lasts, Target::Node(node), what.clone());
+            }
+        }
+    }
+}
+
+/// Commits flow, but the leader accepts no connections. Its agent may be frozen, and one standby may have lost it completely.
+fn no_new_connections(storm: &mut Storm<'_>) {
+    let lasts = storm.between(2.0, 5.0);
+    storm.add(0.0, lasts + 3.0, Target::Leader, What::BusyClients);
+    storm.add(2.0, lasts, Target::Leader, What::IgnoreConnections);
+    if storm.rng.random_bool(0.7) {
+        storm.add(2.0, lasts, Target::Leader, What::FreezeAgent);
+    }
+    if storm.rng.random_bool(0.3) {
+        let peer = storm.rng.random_range(0..storm.nodes);
+        storm.add(2.0, lasts, Target::Leader, What::CutFromOne(peer));
+    }
+}
+
+/// The host of a busy leader pauses, and sends more WAL when it wakes. One standby may have missed the last commits.
+fn short_pauses(storm: &mut Storm<'_>) {
+    // After a false alarm, only a longer pause causes a takeover.
+    let lasts = storm.between(1.0, 3.0) + storm.one_of(&[0.0, 2.0]);
+    storm.add(0.0, lasts + 4.0, Target::Leader, What::BusyClients);
+    if storm.rng.random_bool(0.5) {
+        let peer = storm.rng.random_range(0..storm.nodes);
+        storm.add(0.7, lasts + 0.3, Target::Leader, What::CutFromOne(peer));
+    }
+    storm.add(1.0, lasts, Target::Leader, What::SuspendNode);
 }

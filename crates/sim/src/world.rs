@@ -15,6 +15,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::clients::Clients;
 use crate::faults::{self, Plan, What};
 use crate::history::{Branch, History};
+use crate::invariants::false_alarm::Alarms;
 use crate::invariants::single_writer::Deposed;
 use crate::invariants::{self, Invariant, Violation};
 use crate::network::Network;
@@ -72,12 +73,17 @@ pub(crate) struct World {
     pub(crate) violation: Option<Violation>,
     /// The active faults, each with its index in the plan and its node.
     pub(crate) active: Vec<(usize, NodeId, What)>,
+    /// The faults that have ended, each with the time of its end and its node.
+    pub(crate) ended: Vec<(Instant, NodeId, What)>,
     /// When a fault began or ended last.
     pub(crate) disturbed_at: Instant,
     /// The last fault began in a cluster that had recovered from all earlier ones, and no checkpointer has stalled since.
     pub(crate) is_single_fault: bool,
     /// When the network last delayed the leader's response beyond its deadline. That also happens without a fault.
     pub(crate) pulse_late_at: Instant,
+    /// When the network last took up half of the time that a member has to respond about a silent leader.
+    pub(crate) request_late_at: Instant,
+    pub(crate) alarms: Alarms,
     /// The leader that was replaced last because it was silent.
     pub(crate) deposed: Option<Deposed>,
     /// The candidate that last made the first of two writes, and the version of the leader key that it may still replace.
@@ -140,9 +146,12 @@ impl World {
             report: Report::default(),
             violation: None,
             active: Vec::new(),
+            ended: Vec::new(),
             disturbed_at: Duration::ZERO,
             is_single_fault: false,
             pulse_late_at: Duration::ZERO,
+            request_late_at: Duration::ZERO,
+            alarms: Alarms::default(),
             deposed: None,
             half_taken_over: None,
             taken_over_at: None,

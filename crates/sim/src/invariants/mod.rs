@@ -3,6 +3,7 @@
 pub(crate) mod bounded_loss;
 pub(crate) mod explained;
 pub(crate) mod failsafe_return;
+pub(crate) mod false_alarm;
 pub(crate) mod last_copy;
 pub(crate) mod liveness;
 pub(crate) mod no_lost_commit;
@@ -50,6 +51,8 @@ invariants! {
     Healed "healed",
     FailsafeReturn "failsafe-return",
     JustifiedTakeover "justified-takeover",
+    WalIsContact "wal-is-contact",
+    StandbyCanFollow "standby-can-follow",
     ShortOutage "short-outage",
     LastCopy "last-copy",
     UsableData "usable-data",

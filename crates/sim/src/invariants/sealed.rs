@@ -1,16 +1,16 @@
 //! Takeovers from silent leaders: a member that has promised to refuse WAL gets none before `/sync` has changed, and no leader is
-//! deposed in a pause, within a `ttl` after another one, or while it responds to other members.
+//! deposed in a pause, within a `ttl` after another one, or while it responds to other members, however slow DNS is.
 
 use std::time::Duration;
 
 use primacy_model::Version;
 
 use super::Invariant;
-use crate::faults::What;
+use crate::faults::{self, What};
 use crate::world::{NodeId, World};
 
 /// After a fault, members may still suspect each other for this time.
-const AFTERMATH: Duration = Duration::from_secs(10);
+pub(super) const AFTERMATH: Duration = Duration::from_secs(10);
 
 /// Records that the member has promised to refuse WAL.
 pub(crate) fn promised(world: &mut World, node: NodeId, version: Version) {
@@ -62,11 +62,12 @@ pub(crate) fn taken_over(world: &mut World, node: NodeId, ttl: Duration) {
         && config.is_some_and(|config| config.value.get("pause") == Some(&true.into()));
     let again = world.taken_over_at.is_some_and(|at| now < at + ttl);
     let calm = match world.active[..] {
-        [] => now > world.disturbed_at + AFTERMATH,
         [(_, _, What::CutFromOne(_))] => {
             world.is_single_fault && world.nodes.len() > 2 && now > world.pulse_late_at + AFTERMATH
         }
-        _ => false,
+        _ => {
+            faults::since(world, now.saturating_sub(AFTERMATH)).all(|(_, what)| what.is_harmless())
+        }
     };
     let why = match (paused, again, calm) {
         (true, ..) => "in a pause",

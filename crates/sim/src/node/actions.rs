@@ -282,10 +282,9 @@ impl World {
             let Some(peer) = Self::node_of(&name) else {
                 continue;
             };
-            if !self.network.reaches_api(node, peer) {
+            let Some(there) = self.request_delay(node, peer) else {
                 continue;
-            }
-            let there = self.delay_between(node, peer);
+            };
             let (look, back) = (self.millis(1, 30), self.delay_between(peer, node));
             let (answers, left, finish) =
                 (Rc::clone(&answers), Rc::clone(&left), Rc::clone(&finish));

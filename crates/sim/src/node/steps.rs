@@ -28,7 +28,7 @@ impl World {
             LocalStep::SetSynchronousStandbyNames(value) => {
                 self.set_names(task, value.unwrap_or_default(), deadline)
             }
-            LocalStep::Seal(_) => self.seal_step(task, deadline),
+            LocalStep::Seal(version) => self.seal_step(task, version, deadline),
             LocalStep::WriteHistory(_) => self.write_history_step(task, deadline),
             LocalStep::Follow(upstream) => {
                 let delay = self.millis(5, 100);

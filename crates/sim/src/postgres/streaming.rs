@@ -63,9 +63,21 @@ impl World {
         running.connection += 1;
         let connection = running.connection;
         let Some(upstream) = upstream else { return };
-        let delay = self.delay_between(node, upstream) + self.delay_between(upstream, node);
+        let Some(opening) = self.connection_delay(node, upstream) else {
+            return self.connect_later(node, connection);
+        };
+        let delay = opening + self.round_trip(node, upstream);
         self.server_after(node, delay, move |world| {
             world.connected(node, upstream, connection)
+        });
+    }
+
+    fn connect_later(&mut self, node: NodeId, connection: u64) {
+        self.server_after(node, RETRIEVE_RETRY, move |world| {
+            let running = world.servers[node].running.as_ref();
+            if running.is_some_and(|running| running.connection == connection) {
+                world.connect(node);
+            }
         });
     }
 
@@ -103,12 +115,7 @@ impl World {
         }
         let possible = reached && fits && mine.identifier == theirs.identifier;
         if !possible {
-            return self.server_after(node, RETRIEVE_RETRY, move |world| {
-                let running = world.servers[node].running.as_ref();
-                if running.is_some_and(|running| running.connection == connection) {
-                    world.connect(node);
-                }
-            });
+            return self.connect_later(node, connection);
         }
         let branch = self.servers[upstream].disk.branch;
         if self.servers[node].disk.branch != branch {
@@ -193,6 +200,9 @@ impl World {
         if !self.is_connected(node, upstream, connection) {
             return;
         }
+        if self.servers[node].hung == 0 {
+            invariants::false_alarm::wal_arrives(self, node, upstream);
+        }
         let delay = self.fsync(node);
         self.server_after(node, delay, move |world| {
             if world.servers[node].full > 0 {
@@ -207,6 +217,7 @@ impl World {
             invariants::sealed::received(world, node);
             let disk = &mut world.servers[node].disk;
             disk.flushed = disk.flushed.max(end);
+            invariants::false_alarm::flushed(world, node);
             world.pump(node);
             let delay = world.delay_between(node, upstream);
             world.after(delay, move |world| {
