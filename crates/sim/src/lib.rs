@@ -15,6 +15,7 @@ mod modelled;
 mod network;
 mod node;
 mod postgres;
+mod pulse;
 mod report;
 mod seal;
 mod silent_standbys;

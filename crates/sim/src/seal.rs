@@ -1,23 +1,24 @@
-//! A silent leader, as the members see it, and what synchronous standbys do about it (`pulse.rs` of the agent).
+//! What the members do about a silent leader (`seal_requests.rs` and `steps.rs` of the agent).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use primacy_config::SynchronousMode;
-use primacy_ha::{Contact, Event, Pulse, SealReport, SealRequest, StepOutcome};
-use primacy_model::{MemberName, Version};
+use primacy_ha::{Event, SealReport, SealRequest, StepOutcome};
+use primacy_model::{Lsn, MemberName};
 
-use crate::invariants::{false_alarm, sealed};
+use crate::invariants::sealed;
 use crate::network::End;
 use crate::node::AgentTask;
 use crate::world::{Instant, NodeId, World};
 
-/// Time between checks while there is no leader to send messages to.
-const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for the other members to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
+/// Maximum time to copy WAL before a takeover.
+const COPY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time between checks whether the copy is complete.
+const COPY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The callback for the response to a seal request.
 pub(crate) type SealAnswered = Box<dyn FnOnce(&mut World, Result<SealReport, String>)>;
@@ -30,69 +31,20 @@ struct Collected<T> {
 }
 
 impl World {
-    /// Sends one message to the leader, and the next one later.
-    pub(crate) fn send_pulse(&mut self, task: AgentTask) {
-        let Some(machine) = self.machine(task.node) else {
-            return;
-        };
-        let global = machine.global();
-        let (timeout, ttl) = (global.primary_silence_timeout, global.ttl);
-        let wanted = global.synchronous_mode != SynchronousMode::Off && !global.pause;
-        let leader = machine
-            .view()
-            .and_then(|(view, _)| view.leader_member())
-            .filter(|leader| wanted && leader.data.seals)
-            .map(|leader| leader.name.clone())
-            .filter(|name| Self::node_of(name) != Some(task.node));
-        let Some((name, leader)) =
-            leader.and_then(|name| Some((name.clone(), Self::node_of(&name)?)))
-        else {
-            let agent = self.nodes[task.node].agent.as_mut();
-            if let Some(event) = agent.and_then(|agent| agent.contact.suspend()) {
-                self.step(task, event);
-            }
-            return self.agent_after(task, IDLE_INTERVAL, move |world| world.send_pulse(task));
-        };
-        let interval = Contact::interval(timeout);
-        let sent = self.nodes[task.node].moment(self.now());
-        let opening = self.connection_delay(task.node, leader).unwrap_or(interval);
-        let delay = opening + self.round_trip(task.node, leader);
-        if delay >= interval {
-            self.pulse_late_at = self.now();
-        } else {
-            self.receive_pulse(leader, task.node);
-        }
-        let responds = delay < interval && self.responds(task.node, leader);
-        // The model records a response only with the next pulse. That must stay below half of the timeout on a fast clock too.
-        self.agent_after(task, interval - interval / 250, move |world| {
-            let now = world.nodes[task.node].moment(world.now());
-            let Some(agent) = world.nodes[task.node].agent.as_mut() else {
-                return;
-            };
-            let response = responds.then_some(sent);
-            let change = agent
-                .contact
-                .record(Some(&name), response, timeout, ttl, now);
-            if let Some(event) = change {
-                world.step(task, event);
-            }
-            world.send_pulse(task);
-        });
-    }
-
-    /// The agent of the leader, or its PostgreSQL, responds to a member.
-    fn responds(&self, node: NodeId, leader: NodeId) -> bool {
-        let server =
-            self.nodes[leader].suspended == 0 && self.servers[leader].accepts_connections();
-        self.agent_responds(node, leader) || server && self.network.connects(node, leader)
-    }
-
     pub(crate) fn agent_responds(&self, node: NodeId, peer: NodeId) -> bool {
         let place = &self.nodes[peer];
         place.agent.is_some()
             && !place.still()
             && self.network.reaches_api(node, peer)
             && self.network.connects(node, peer)
+    }
+
+    /// Like [`World::request_delay`], but to the last known address.
+    fn urgent_request_delay(&mut self, node: NodeId, peer: NodeId) -> Option<Duration> {
+        if !self.knows_addresses(node) || !self.network.reaches_api(node, peer) {
+            return None;
+        }
+        Some(self.handshake_delay(node, peer)? + self.delay_between(node, peer))
     }
 
     pub(crate) fn ask_pulses(&mut self, task: AgentTask, members: Vec<MemberName>) {
@@ -105,7 +57,7 @@ impl World {
             let Some(peer) = Self::node_of(&name) else {
                 continue;
             };
-            let Some(there) = self.request_delay(task.node, peer) else {
+            let Some(there) = self.urgent_request_delay(task.node, peer) else {
                 continue;
             };
             let answered =
@@ -117,18 +69,8 @@ impl World {
                     return;
                 };
                 world.for_agent(asked, move |world| {
-                    let now = world.nodes[peer].moment(world.now());
-                    let Some(agent) = &world.nodes[peer].agent else {
-                        return;
-                    };
-                    let view = agent.machine.view();
-                    let leader = view.and_then(|(view, _)| view.leader_name()).cloned();
-                    let leads = leader.as_ref().and_then(|name| Self::node_of(name)) == Some(peer);
-                    let silence = match leads {
-                        true => Duration::ZERO,
-                        false => agent.contact.silence(now),
-                    };
-                    answered(world, Some(Pulse { leader, silence }));
+                    let pulse = world.pulse_document(peer);
+                    answered(world, pulse);
                 });
             });
         }
@@ -146,7 +88,7 @@ impl World {
             let Some(peer) = Self::node_of(&name) else {
                 continue;
             };
-            let Some(there) = self.request_delay(task.node, peer) else {
+            let Some(there) = self.urgent_request_delay(task.node, peer) else {
                 continue;
             };
             let answered = self.answer_to(
@@ -250,10 +192,37 @@ impl World {
         }
     }
 
+    /// `Server::stream_until`, and then `Server::refuse_wal`.
+    pub(crate) fn copy_step(
+        &mut self,
+        task: AgentTask,
+        source: Option<NodeId>,
+        end: Lsn,
+        deadline: Instant,
+    ) {
+        let limit = self.now() + COPY_TIMEOUT;
+        let delay = self.millis(5, 100);
+        self.agent_after(task, delay, move |world| {
+            if world.servers[task.node].answers() {
+                world.nodes[task.node].copies_from = source;
+                world.follow(task.node, source);
+            }
+            world.await_copy(task, end, limit, deadline);
+        });
+    }
+
+    fn await_copy(&mut self, task: AgentTask, end: Lsn, limit: Instant, deadline: Instant) {
+        if self.servers[task.node].disk.flushed >= end.0 || self.now() >= limit {
+            return self.seal_step(task, deadline);
+        }
+        self.agent_after(task, COPY_INTERVAL, move |world| {
+            world.await_copy(task, end, limit, deadline)
+        });
+    }
+
     /// `Server::refuse_wal`.
-    pub(crate) fn seal_step(&mut self, task: AgentTask, version: Version, deadline: Instant) {
+    pub(crate) fn seal_step(&mut self, task: AgentTask, deadline: Instant) {
         let node = task.node;
-        false_alarm::seals(self, node, version);
         let delay = self.millis(20, 150);
         self.agent_after(task, delay, move |world| {
             let outcome = match world.servers[node].answers() && world.now() < deadline {

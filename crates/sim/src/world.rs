@@ -240,6 +240,11 @@ impl World {
         start + self.now
     }
 
+    /// The wall clock of a node.
+    pub(crate) fn wall_of(&self, node: NodeId) -> Timestamp {
+        self.wall() + jiff::SignedDuration::from_secs(self.nodes[node].wall_offset)
+    }
+
     /// Schedules an event.
     pub(crate) fn after(&mut self, delay: Duration, what: impl FnOnce(&mut World) + 'static) {
         self.next_number += 1;

@@ -143,21 +143,23 @@ pub(crate) fn became_primary(world: &mut World, node: NodeId) {
         return;
     };
     let seal = &takeover.seal;
-    let mut followers = seal.standbys.clone();
-    followers.retain(|member| is_reachable(world, seal, *member));
+    let mut standbys = seal.standbys.iter();
+    let has_standby = standbys.any(|member| is_reachable(world, seal, *member));
     let excuses = [
         (seal.standbys.is_empty(), "no other standby"),
         (
             !is_reachable(world, seal, node),
             "the candidate has a fault, or its network is late",
         ),
-        (followers.is_empty(), "all other standbys have faults"),
+        (!has_standby, "all other standbys have faults"),
     ];
     if let Some(why) = super::first(excuses) {
         return world.excused(Invariant::StandbyCanFollow, why);
     }
     world.judged(Invariant::StandbyCanFollow);
-    takeover.followers = followers;
+    let runs =
+        |member: &NodeId| ![node, seal.leader].contains(member) && world.servers[*member].answers();
+    takeover.followers = (0..world.nodes.len()).filter(runs).collect();
     check_followers(world, takeover);
 }
 

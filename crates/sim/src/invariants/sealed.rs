@@ -14,17 +14,42 @@ pub(super) const AFTERMATH: Duration = Duration::from_secs(10);
 
 /// Records that the member has promised to refuse WAL.
 pub(crate) fn promised(world: &mut World, node: NodeId, version: Version) {
-    world.nodes[node].refuses_until_after = Some(version);
+    world.nodes[node].refuses_until_after = Some((version, world.now()));
 }
 
 /// The member gets WAL from another one.
-pub(crate) fn received(world: &mut World, node: NodeId) {
-    let Some(version) = world.nodes[node].refuses_until_after else {
+pub(crate) fn received(world: &mut World, node: NodeId, upstream: NodeId) {
+    let place = &world.nodes[node];
+    let Some((version, promised_at)) = place.refuses_until_after else {
         return;
     };
+    let sync = world
+        .store
+        .sync
+        .as_ref()
+        .filter(|sync| sync.version == Some(version));
+    let is_current = sync.is_some();
+    if let Some(sync) = sync {
+        // A standby passes no confirmation on to the leader.
+        let is_copy = place.copies_from == Some(upstream) && !world.servers[upstream].is_primary();
+        let is_voter = sync.has_standby(&World::name(node));
+        let has_restarted = place
+            .agent
+            .as_ref()
+            .is_none_or(|agent| agent.since > promised_at);
+        let excuses = [
+            (is_copy, "a candidate copies from another standby"),
+            (
+                !is_voter && has_restarted,
+                "a member whose seal does not count has a new agent",
+            ),
+        ];
+        if let Some(why) = super::first(excuses) {
+            return world.excused(Invariant::SealKept, why);
+        }
+    }
     world.judged(Invariant::SealKept);
-    let now = world.store.sync.as_ref().and_then(|sync| sync.version);
-    if now == Some(version) {
+    if is_current {
         let text = format!(
             "{} gets WAL, and has promised to refuse it while /sync has version {version:?}",
             World::name(node)
@@ -32,6 +57,7 @@ pub(crate) fn received(world: &mut World, node: NodeId) {
         world.violate(Invariant::SealKept, text);
     } else {
         world.nodes[node].refuses_until_after = None;
+        world.nodes[node].copies_from = None;
     }
 }
 

@@ -10,7 +10,7 @@ use super::liveness;
 use crate::faults::What;
 use crate::world::{NodeId, World};
 
-/// Maximum time without an acknowledged commit.
+/// Maximum time without an acknowledged commit, unless a needless failover has raised the silence timeout.
 const OUTAGE_MAX: Duration = Duration::from_secs(4);
 
 /// Time for confirmations that were on their way when the host was lost.
@@ -28,7 +28,8 @@ pub(crate) fn is_settled(world: &World) -> bool {
 
 pub(crate) fn fault_begins(world: &mut World, node: NodeId, what: &What, lasts: Duration) {
     let is_lost = matches!(what, What::KillNode | What::Isolate | What::SuspendNode);
-    if !is_lost || lasts <= OUTAGE_MAX || world.synchronous_mode() == SynchronousMode::Off {
+    let limit = OUTAGE_MAX + raise(world);
+    if !is_lost || lasts <= limit || world.synchronous_mode() == SynchronousMode::Off {
         return;
     }
     if let Some(why) = excuse(world) {
@@ -36,7 +37,7 @@ pub(crate) fn fault_begins(world: &mut World, node: NodeId, what: &What, lasts: 
     }
     let lost_at = world.now();
     world.hurry_clients();
-    world.after(OUTAGE_MAX, move |world| {
+    world.after(limit, move |world| {
         let excuses = [
             (has_due_request(world), "a request in /failover is due"),
             (
@@ -50,13 +51,20 @@ pub(crate) fn fault_begins(world: &mut World, node: NodeId, what: &What, lasts: 
         world.judged(Invariant::ShortOutage);
         if world.clients.confirmed_at < lost_at + IN_FLIGHT {
             let text = format!(
-                "no commit {OUTAGE_MAX:?} after the loss of {}; {}",
+                "no commit {limit:?} after the loss of {}; {}",
                 World::name(node),
                 liveness::summary(world)
             );
             world.violate(Invariant::ShortOutage, text);
         }
     });
+}
+
+/// Returns by how much needless failovers have raised the silence timeout.
+fn raise(world: &World) -> Duration {
+    let timeouts = (0..world.nodes.len()).filter_map(|node| world.silence_timeout(node));
+    let raises = timeouts.map(|timeout| timeout.effective.saturating_sub(timeout.setting));
+    raises.max().unwrap_or_default()
 }
 
 /// Returns whether a request in `/failover` is due by any member's wall clock. The failover then waits for the lease.
@@ -86,6 +94,10 @@ fn excuse(world: &World) -> Option<&'static str> {
         (!world.is_single_fault, "the cluster has not settled"),
         (agents().count() < world.nodes.len(), "an agent is down"),
         (is_alone, "no synchronous standby"),
-        (is_backing_off, "a false alarm has raised the timeout"),
+        (is_backing_off, "a wrong suspicion has raised the timeout"),
+        (
+            raise(world) > OUTAGE_MAX,
+            "several needless failovers have raised the timeout",
+        ),
     ])
 }

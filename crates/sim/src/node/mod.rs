@@ -22,6 +22,7 @@ use crate::failsafe::Answered;
 use crate::faults::Plan;
 use crate::invariants::explained::Leaderless;
 use crate::invariants::failsafe_return::Returned;
+use crate::pulse::PulseClient;
 use crate::seal::SealAnswered;
 use crate::world::{Happening, Instant, NodeId, World};
 
@@ -84,8 +85,10 @@ pub(crate) struct Node {
     pause_left_at: Instant,
     /// An operator asked for a new copy.
     pub(crate) reinitialize_asked: bool,
-    /// The member has promised to refuse WAL until `/sync` has a later version than this.
-    pub(crate) refuses_until_after: Option<Version>,
+    /// The member has promised to refuse WAL until `/sync` has a later version than this, and when it did.
+    pub(crate) refuses_until_after: Option<(Version, Instant)>,
+    /// The standby from which the member has last copied WAL before a takeover.
+    pub(crate) copies_from: Option<NodeId>,
 }
 
 /// The fence process, which survives the agent.
@@ -119,6 +122,7 @@ pub(crate) struct Agent {
     failsafe_questions: BTreeMap<u64, Answered>,
     seal_questions: BTreeMap<u64, SealAnswered>,
     pub(crate) contact: Contact,
+    pub(crate) pulses: PulseClient,
     pub(crate) standbys: StandbyWatch,
 }
 
@@ -170,6 +174,7 @@ impl Node {
             pause_left_at: Duration::ZERO,
             reinitialize_asked: false,
             refuses_until_after: None,
+            copies_from: None,
         }
     }
 

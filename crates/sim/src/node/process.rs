@@ -16,6 +16,7 @@ use super::{Agent, AgentTask};
 use crate::invariants::explained::Leaderless;
 use crate::invariants::failsafe_return::Returned;
 use crate::invariants::{Invariant, explained, failsafe_return};
+use crate::pulse::PulseClient;
 use crate::world::{NodeId, World};
 
 impl World {
@@ -56,6 +57,7 @@ impl World {
             failsafe_questions: BTreeMap::new(),
             seal_questions: BTreeMap::new(),
             contact: Contact::default(),
+            pulses: PulseClient::default(),
             standbys: StandbyWatch::default(),
         });
         self.trace(
@@ -138,10 +140,9 @@ impl World {
 
     pub(crate) fn step(&mut self, task: AgentTask, event: Event) {
         let now = self.now();
-        let wall = self.wall();
+        let wall = self.wall_of(task.node);
         let node = &mut self.nodes[task.node];
         let moment = node.moment(now);
-        let wall = wall + jiff::SignedDuration::from_secs(node.wall_offset);
         if let Event::Observed { observation, .. } = &event {
             self.saw(task, observation);
         }

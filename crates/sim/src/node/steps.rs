@@ -5,7 +5,7 @@ use std::time::Duration;
 use primacy_ha::{Event, LocalStep, StepOutcome, StoreStep};
 
 use super::{AgentTask, upstream_of};
-use crate::invariants::sealed;
+use crate::invariants::{false_alarm, sealed};
 use crate::store::Unknown;
 use crate::world::{Instant, NodeId, World};
 
@@ -28,7 +28,13 @@ impl World {
             LocalStep::SetSynchronousStandbyNames(value) => {
                 self.set_names(task, value.unwrap_or_default(), deadline)
             }
-            LocalStep::Seal(version) => self.seal_step(task, version, deadline),
+            LocalStep::Seal(version) => {
+                false_alarm::seals(self, node, version);
+                self.seal_step(task, deadline);
+            }
+            LocalStep::CopyWal { source, end } => {
+                self.copy_step(task, upstream_of(&source), end, deadline)
+            }
             LocalStep::WriteHistory(_) => self.write_history_step(task, deadline),
             LocalStep::Follow(upstream) => {
                 let delay = self.millis(5, 100);

@@ -269,7 +269,10 @@ impl World {
             };
             self.after(delay, move |world| world.receiver_lost(standby, node));
         }
-        if let Some(Receiver { from, connection }) = running.receiver {
+        if let Some(Receiver {
+            from, connection, ..
+        }) = running.receiver
+        {
             let delay = if silently {
                 STREAM_TIMEOUT
             } else {
@@ -389,7 +392,10 @@ impl World {
         running.promoting = true;
         let receiver = running.receiver.take();
         running.connection += 1;
-        if let Some(Receiver { from, connection }) = receiver {
+        if let Some(Receiver {
+            from, connection, ..
+        }) = receiver
+        {
             self.sender_lost(from, node, connection);
         }
         let delay = self.millis(50, 1_500);

@@ -176,6 +176,8 @@ pub(crate) struct Sender {
 struct Receiver {
     from: NodeId,
     connection: u64,
+    /// `last_msg_receipt_time`. The model has no keepalives.
+    last_message: Instant,
 }
 
 impl Server {
@@ -219,6 +221,12 @@ impl Server {
     /// Returns whether the postmaster responds.
     pub(crate) fn accepts_connections(&self) -> bool {
         self.hung == 0 && self.running.is_some()
+    }
+
+    /// `Server::last_message_age`.
+    pub(crate) fn last_message_from(&self, upstream: NodeId) -> Option<Instant> {
+        let receiver = self.running.as_ref()?.receiver.as_ref()?;
+        (self.answers() && receiver.from == upstream).then_some(receiver.last_message)
     }
 
     pub(crate) fn streams_from(&self) -> Option<NodeId> {

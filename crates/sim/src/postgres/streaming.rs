@@ -18,7 +18,10 @@ impl World {
         server.disk.upstream = upstream;
         if let Some(running) = server.running.as_mut() {
             let receiver = running.receiver.take();
-            if let Some(Receiver { from, connection }) = receiver {
+            if let Some(Receiver {
+                from, connection, ..
+            }) = receiver
+            {
                 self.sender_lost(from, node, connection);
             }
         }
@@ -33,7 +36,10 @@ impl World {
             return;
         };
         running.connection += 1;
-        if let Some(Receiver { from, connection }) = running.receiver.take() {
+        if let Some(Receiver {
+            from, connection, ..
+        }) = running.receiver.take()
+        {
             let delay = self.delay_between(node, from);
             self.after(delay, move |world| {
                 world.sender_lost(from, node, connection)
@@ -122,12 +128,14 @@ impl World {
             self.servers[node].disk.branch = branch;
             self.end_timeline(node);
         }
+        let last_message = self.now();
         let mine = &mut self.servers[node];
         let start = mine.disk.flushed;
         if let Some(running) = mine.running.as_mut() {
             running.receiver = Some(Receiver {
                 from: upstream,
                 connection,
+                last_message,
             });
         }
         if let Some(running) = self.servers[upstream].running.as_mut() {
@@ -200,7 +208,12 @@ impl World {
         if !self.is_connected(node, upstream, connection) {
             return;
         }
-        if self.servers[node].hung == 0 {
+        let now = self.now();
+        let server = &mut self.servers[node];
+        if server.hung == 0
+            && let Some(receiver) = server.running.as_mut().and_then(|it| it.receiver.as_mut())
+        {
+            receiver.last_message = now;
             invariants::false_alarm::wal_arrives(self, node, upstream);
         }
         let delay = self.fsync(node);
@@ -214,7 +227,7 @@ impl World {
             if !world.is_connected(node, upstream, connection) {
                 return;
             }
-            invariants::sealed::received(world, node);
+            invariants::sealed::received(world, node, upstream);
             let disk = &mut world.servers[node].disk;
             disk.flushed = disk.flushed.max(end);
             invariants::false_alarm::flushed(world, node);
