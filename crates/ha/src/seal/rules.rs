@@ -104,7 +104,9 @@ fn why_fast_failover_is_off(s: &Situation<'_>, cluster: &Cluster) -> Option<Stri
     let leader = cluster.leader_name()?;
     let promise = s.memory.failsafe.promise.as_ref();
     let unsupported = cluster.members.iter().find(|member| !member.data.seals);
-    let is_new = !s.memory.seal.has_led_for_ttl(cluster, s.global.ttl, s.now);
+    // A candidate has checked this before its request. It may have seen the leader earlier than this member.
+    let is_requested = request(cluster).is_some_and(|it| s.memory.seal.requested == Some(it));
+    let is_new = !is_requested && !s.memory.seal.has_led_for_ttl(cluster, s.global.ttl, s.now);
     let reason = if s.local.takeover_method == TakeoverMethod::Unsupported {
         "this store cannot change several keys together"
     } else if s.global.primary_silence_timeout.is_zero() {

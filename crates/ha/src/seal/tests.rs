@@ -235,6 +235,8 @@ fn seal_follower_stops_its_stream_before_the_takeover() {
         });
     });
     assert_eq!(asked.step(), Step::Local(LocalStep::Seal(SYNC)));
+    let has_just_started = asked.with(|w| w.memory.seal.leader_since = Some(("pg1".into(), NOW)));
+    assert_eq!(has_just_started.step(), Step::Local(LocalStep::Seal(SYNC)));
     let follower = sealed("pg3", 700).with(pg3_is_asynchronous);
     assert!(matches!(
         follower.because(Rule::SealFollower),
