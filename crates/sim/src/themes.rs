@@ -246,6 +246,9 @@ pub(crate) fn direct(plan: &mut Plan, rng: &mut ChaCha8Rng) {
     plan.faults.retain(|_| rng.random_bool(KEPT));
     let ttl = plan.dynamic.get("ttl").and_then(Value::as_f64);
     let ttl = ttl.unwrap_or(30.0);
+    let is_synchronous = plan.dynamic["synchronous_mode"] != false;
+    let ends_alarms = is_synchronous && rng.random_bool(0.8);
+    let mut silence_timeouts = [1.001, 1.0].into_iter().cycle();
     let mut begin = 60.0;
     while whole_millis(begin) < plan.length {
         let mut storm = Storm {
@@ -258,6 +261,14 @@ pub(crate) fn direct(plan: &mut Plan, rng: &mut ChaCha8Rng) {
         (theme.storm)(&mut storm);
         let ends = storm.faults.iter().map(|fault| fault.at + fault.lasts);
         let end = ends.max().unwrap_or(Duration::ZERO).as_secs_f64();
+        if ends_alarms {
+            // A needless failover raises the timeout for an hour, and later storms would cause no takeover. A new setting ends that.
+            let what = What::Configure(
+                "primary_silence_timeout".into(),
+                json!(silence_timeouts.next()),
+            );
+            storm.add(end - begin + REST / 2.0, 0.0, Target::Node(0), what);
+        }
         let length = plan.length;
         let faults = storm.faults.into_iter().filter(|fault| fault.at < length);
         plan.faults.extend(faults);
@@ -759,6 +770,20 @@ fn disturbed_takeover(storm: &mut Storm<'_>) {
         let lasts = storm.between(0.1, 3.0);
         storm.add(at, lasts, target, what);
     }
+    if storm.rng.random_bool(0.3) {
+        // One standby lacks the last commits, and cannot copy them from another one.
+        let peer = storm.rng.random_range(0..storm.nodes);
+        storm.add(SILENT_AT - 0.5, 0.5, Target::Leader, What::BusyClients);
+        storm.add(
+            SILENT_AT - 0.5,
+            lasts + 0.5,
+            Target::Leader,
+            What::CutFromOne(peer),
+        );
+        for node in 0..storm.nodes {
+            storm.add(SILENT_AT, 4.0, Target::Node(node), What::NoDns);
+        }
+    }
 }
 
 /// The leader loses only its standbys. The writes of both sides take so long that they overlap.
@@ -869,8 +894,7 @@ fn no_new_connections(storm: &mut Storm<'_>) {
 
 /// The host of a busy leader pauses, and sends more WAL when it wakes. One standby may have missed the last commits.
 fn short_pauses(storm: &mut Storm<'_>) {
-    // After a false alarm, only a longer pause causes a takeover.
-    let lasts = storm.between(1.0, 3.0) + storm.one_of(&[0.0, 2.0]);
+    let lasts = storm.between(1.0, 3.0);
     storm.add(0.0, lasts + 4.0, Target::Leader, What::BusyClients);
     if storm.rng.random_bool(0.5) {
         let peer = storm.rng.random_range(0..storm.nodes);
