@@ -227,6 +227,16 @@ const THEMES: &[Theme] = &[
         },
         storm: short_pauses,
     },
+    Theme {
+        name: "too-few-seals",
+        weight: 1,
+        prepare: |plan, _| {
+            plan.nodes = 4;
+            set(plan, "synchronous_mode", json!("quorum"));
+            set(plan, "synchronous_node_count", json!(1));
+        },
+        storm: too_few_seals,
+    },
 ];
 
 /// Returns the names of all themes.
@@ -770,20 +780,6 @@ fn disturbed_takeover(storm: &mut Storm<'_>) {
         let lasts = storm.between(0.1, 3.0);
         storm.add(at, lasts, target, what);
     }
-    if storm.rng.random_bool(0.3) {
-        // One standby lacks the last commits, and cannot copy them from another one.
-        let peer = storm.rng.random_range(0..storm.nodes);
-        storm.add(SILENT_AT - 0.5, 0.5, Target::Leader, What::BusyClients);
-        storm.add(
-            SILENT_AT - 0.5,
-            lasts + 0.5,
-            Target::Leader,
-            What::CutFromOne(peer),
-        );
-        for node in 0..storm.nodes {
-            storm.add(SILENT_AT, 4.0, Target::Node(node), What::NoDns);
-        }
-    }
 }
 
 /// The leader loses only its standbys. The writes of both sides take so long that they overlap.
@@ -901,4 +897,26 @@ fn short_pauses(storm: &mut Storm<'_>) {
         storm.add(0.7, lasts + 0.3, Target::Leader, What::CutFromOne(peer));
     }
     storm.add(1.0, lasts, Target::Leader, What::SuspendNode);
+}
+
+/// A takeover needs the seals of all three voters, and no candidate can count that many.
+fn too_few_seals(storm: &mut Storm<'_>) {
+    let lasts = storm.between(2.0, 5.0);
+    storm.add(0.0, lasts + 3.0, Target::Leader, What::BusyClients);
+    storm.add(0.5, lasts, Target::Leader, What::CutFromMembers);
+    storm.add(0.5, lasts + 2.0, Target::Leader, What::CutFromStore);
+    if storm.rng.random_bool(0.5) {
+        // The only voter that gets all seals lacks commits, and cannot copy them.
+        storm.add(0.0, 0.5, Target::Other(0), What::CutFromMembers);
+        storm.add(0.0, lasts, Target::Other(0), What::SilenceApi);
+        return storm.add(0.0, lasts, Target::Other(0), What::NoDns);
+    }
+    // One voter cannot seal, and the agents of the others may restart after their promises.
+    storm.add(0.5, lasts, Target::Other(0), What::CutFromStore);
+    for voter in 1..=2 {
+        if storm.rng.random_bool(0.7) {
+            let (at, away) = (storm.between(1.8, 2.4), storm.between(0.1, 0.5));
+            storm.add(at, away, Target::Other(voter), What::KillAgent);
+        }
+    }
 }
