@@ -57,7 +57,7 @@ impl Shell {
                 job: machine.job().map(|job| job.job.name()),
                 watchdog_failed: machine.watchdog_failed(clock::now()),
                 fence: memory.fence.published_name(),
-                sealed: memory.seal.seal.as_ref().map(|seal| seal.version),
+                sealed: memory.seal.promise.as_ref().map(|seal| seal.version),
                 leader_silent_since: silence.map(|silence| clock::instant(silence.since)),
                 seal_counts: memory.seal.counts,
                 diverged_consumers: consumers.map(|(at, slots)| (clock::instant(at), slots)),

@@ -161,7 +161,7 @@ pub(crate) fn answer(
         || s.lease != Lease::None
         || s.memory.role.accepts_writes()
         || s.server.promoting
-        || s.memory.seal.seal.is_some()
+        || s.memory.seal.promise.is_some()
         || asking.name == *s.me()
     {
         return FailsafeAnswer::RunningAsLeader;

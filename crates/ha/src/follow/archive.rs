@@ -58,7 +58,7 @@ impl Machine {
         let silence = silence.filter(|silence| Some(&silence.leader) == leader);
         // A voter is also sealed for a moment when its agent starts, and may then need the archive at once.
         let is_sealed = seal
-            .seal
+            .promise
             .as_ref()
             .is_some_and(|seal| seal.is_effective || silence.is_some());
         // A silence that no failover follows may last, and the archive is then the only source of WAL.
@@ -112,7 +112,7 @@ mod tests {
     }
 
     fn seal(machine: &mut Machine) {
-        machine.memory.seal.seal = Some(Seal {
+        machine.memory.seal.promise = Some(Seal {
             version: primacy_model::Version(1),
             since: crate::tests::world::NOW,
             leader: Some("pg1".into()),

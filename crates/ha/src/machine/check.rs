@@ -28,7 +28,7 @@ impl Machine {
     }
 
     fn refuses_wal(&self) -> bool {
-        let seal = self.memory.seal.seal.as_ref();
+        let seal = self.memory.seal.promise.as_ref();
         seal.is_some_and(|seal| seal.is_effective)
     }
 

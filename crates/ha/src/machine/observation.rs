@@ -374,7 +374,7 @@ impl Machine {
             }
             StoreKey::Sync => {
                 self.memory.sync_withdrawn_at.is_some()
-                    || self.memory.seal.seal.is_some()
+                    || self.memory.seal.promise.is_some()
                     || self.local.takeover_method == TakeoverMethod::TwoWrites
             }
             StoreKey::Member(name, data) => {

@@ -164,12 +164,12 @@ impl Machine {
             Step::Local(LocalStep::Reconnect) => self.memory.follow.reconnected_at = Some(now),
             Step::Local(LocalStep::LeaveReadOnly) => self.memory.start.left_read_only = true,
             Step::Local(LocalStep::Seal(version)) => {
-                if let Some(seal) = &mut self.memory.seal.seal {
+                if let Some(seal) = &mut self.memory.seal.promise {
                     seal.is_effective = done && seal.version == version;
                 }
             }
             Step::Local(LocalStep::CopyWal { .. }) => {
-                if let Some(seal) = &mut self.memory.seal.seal {
+                if let Some(seal) = &mut self.memory.seal.promise {
                     (seal.is_effective, seal.has_copied) = (done, true);
                 }
             }

@@ -31,7 +31,7 @@ impl Machine {
         if let Some(silence) = self.memory.seal.silence.take() {
             self.prolong_false_alarm(now.since(silence.since), wall);
         }
-        self.passes.rerun_requested |= self.memory.seal.seal.is_some();
+        self.passes.rerun_requested |= self.memory.seal.promise.is_some();
     }
 
     /// Another member asks this one to refuse the leader's WAL. The response comes with a later decision.
@@ -46,7 +46,7 @@ impl Machine {
         let memory = &mut self.memory.seal;
         memory.may_claim_sync &= !cluster.sync.has_leader(&self.local.name);
         if memory.current(cluster).is_none()
-            && let Some(seal) = memory.seal.take()
+            && let Some(seal) = memory.promise.take()
         {
             let is_unchanged = seal.leader.as_ref() == cluster.leader_name();
             memory.counts.without_takeover += u64::from(is_unchanged);
@@ -89,7 +89,7 @@ impl Machine {
             && cluster.sync.has_standby(&self.local.name)
             && let Some(version) = cluster.sync.version
         {
-            self.memory.seal.seal = Some(Seal {
+            self.memory.seal.promise = Some(Seal {
                 version,
                 since: now,
                 leader: cluster.leader_name().cloned(),
@@ -181,13 +181,13 @@ impl Machine {
     pub(crate) fn begin_seal(&mut self, version: Version, now: Moment) {
         let leader = self.known_leader();
         let memory = &mut self.memory.seal;
-        memory.counts.seals += u64::from(memory.seal.is_none());
-        memory.seal = Some(Seal {
+        memory.counts.seals += u64::from(memory.promise.is_none());
+        memory.promise = Some(Seal {
             version,
-            since: memory.seal.as_ref().map_or(now, |seal| seal.since),
+            since: memory.promise.as_ref().map_or(now, |seal| seal.since),
             leader,
             is_effective: false,
-            has_copied: memory.seal.as_ref().is_some_and(|seal| seal.has_copied),
+            has_copied: memory.promise.as_ref().is_some_and(|seal| seal.has_copied),
         });
         self.memory.follow.configured = None;
     }

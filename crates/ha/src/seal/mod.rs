@@ -56,7 +56,7 @@ pub struct SealProgress {
     /// Another member asks this one to seal.
     pub requested: Option<SealRequest>,
     /// This member receives no WAL.
-    pub seal: Option<Seal>,
+    pub promise: Option<Seal>,
     /// The leader that this server has streamed from since it started.
     pub followed: Option<FollowedLeader>,
     /// The current leader, and when this agent first saw it lead.
@@ -190,7 +190,7 @@ impl SealProgress {
 
     /// Returns the seal if `/sync` still has the version that it is for.
     pub(crate) fn current(&self, cluster: &Cluster) -> Option<&Seal> {
-        let seal = self.seal.as_ref()?;
+        let seal = self.promise.as_ref()?;
         (cluster.sync.version == Some(seal.version)).then_some(seal)
     }
 }

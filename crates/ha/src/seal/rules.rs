@@ -290,7 +290,7 @@ pub(crate) fn without_upstream(s: &Situation<'_>, step: Step) -> Step {
         StoreView::Seen(cluster) => {
             s.memory.seal.current(cluster).is_some() || two_writes::successor(s, cluster).is_some()
         }
-        StoreView::Unreachable => s.memory.seal.seal.is_some(),
+        StoreView::Unreachable => s.memory.seal.promise.is_some(),
     };
     if !sealed {
         return step;

@@ -59,7 +59,7 @@ fn confirmed_by(name: &str, millis: u64) -> impl FnOnce(&mut World) {
 /// The member has refused WAL for `millis`.
 fn sealed(me: &str, millis: u64) -> World {
     silent(me, 2000).with(|w| {
-        w.memory.seal.seal = Some(Seal {
+        w.memory.seal.promise = Some(Seal {
             version: SYNC,
             since: NOW - Duration::from_millis(millis),
             leader: Some("pg1".into()),
@@ -195,7 +195,7 @@ fn seal_preference_of_the_longest_wal() {
 }
 
 fn has_copied(w: &mut World) {
-    w.memory.seal.seal.as_mut().unwrap().has_copied = true;
+    w.memory.seal.promise.as_mut().unwrap().has_copied = true;
 }
 
 fn pg3_is_asynchronous(w: &mut World) {
