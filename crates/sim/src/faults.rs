@@ -290,6 +290,13 @@ impl Plan {
             faults,
         };
         themes::direct(&mut plan, &mut rng);
+        // A theme times its faults by `ttl`.
+        if plan.theme.is_none() && rng.random_bool(0.25) {
+            plan.dynamic.insert("leader_ttl".into(), json!(4));
+        }
+        if plan.theme.is_none() && start_timeout == 300 && rng.random_bool(0.7) {
+            plan.dynamic.shift_remove("primary_start_timeout");
+        }
         plan
     }
 }

@@ -75,7 +75,7 @@ impl World {
             } => {
                 let ttl = self
                     .machine(node)
-                    .map_or(Duration::ZERO, |machine| machine.global().ttl);
+                    .map_or(Duration::ZERO, |machine| machine.requested_ttl());
                 let deadline = self.nodes[node].true_time(deadline);
                 self.spawn(task, async move |leases| {
                     let result = leases.renew(adopting, ttl, deadline).await;

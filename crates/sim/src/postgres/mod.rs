@@ -218,6 +218,10 @@ impl Server {
         self.running.as_ref().is_some_and(|running| running.primary)
     }
 
+    fn has_crashed_as_primary(&self) -> bool {
+        self.running.is_none() && self.disk.state == Some(ControlState::InProduction)
+    }
+
     /// Returns whether the postmaster responds.
     pub(crate) fn accepts_connections(&self) -> bool {
         self.hung == 0 && self.running.is_some()

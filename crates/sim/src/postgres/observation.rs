@@ -58,6 +58,10 @@ impl World {
                 let position = disk.min_recovery;
                 (position, self.history.branch_at(disk.branch, position))
             });
+            if server.has_crashed_as_primary() {
+                // The model's WAL is small. In half of the seeds, a recovery counts as long.
+                seen.wal_to_recover = Some((self.plan.seed % 2) << 30);
+            }
             seen.control = Some(ControlData {
                 state,
                 system_identifier: seen.system_identifier.clone(),
@@ -175,6 +179,18 @@ impl World {
     /// takes too long.
     pub(crate) fn compare(&mut self, node: NodeId, leader: NodeId) -> JobReport {
         let found = self.diverged(node, leader);
+        if self.servers[node].has_crashed_as_primary() {
+            let (mine, theirs) = (&self.servers[node].disk, &self.servers[leader].disk);
+            let is_same = self.network.connects(node, leader)
+                && self.servers[leader].writable()
+                && self
+                    .history
+                    .contains(theirs.branch, theirs.flushed, mine.branch, mine.flushed);
+            return match is_same {
+                true => JobReport::SameToEnd,
+                false => JobReport::Compared(None),
+            };
+        }
         if self.servers[node].answers() || found != Some(false) {
             return JobReport::Compared(found);
         }
