@@ -20,6 +20,9 @@ pub(super) const SEAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two requests for the seals of the other members.
 pub(super) const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The end of the refusal of a member that has contact with the leader. Candidates read it, so it must not change.
+pub(super) const HAS_CONTACT: &str = "responds to this member";
+
 /// Returns what to do about a silent leader, while another member holds the leader key.
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     if let Some(seal) = s.memory.seal.current(cluster) {
@@ -86,7 +89,7 @@ pub(crate) fn refusal(s: &Situation<'_>, request: &SealRequest) -> Option<String
     }
     let silence = s.memory.seal.silence.as_ref();
     if silence.is_none_or(|silence| silence.leader != request.leader) {
-        return Some(format!("{} responds to this member", request.leader));
+        return Some(format!("{} {HAS_CONTACT}", request.leader));
     }
     why_fast_failover_is_off(s, cluster)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use primacy_model::{Cluster, Lsn, MemberName, ReplicationState, SyncState};
 
-use super::rules::{REQUEST_INTERVAL, SEAL_TIMEOUT, other_members, report, request};
+use super::rules::{HAS_CONTACT, REQUEST_INTERVAL, SEAL_TIMEOUT, other_members, report, request};
 use super::{Seal, SealReport, TakeOver};
 use crate::decision::{LocalStep, Step, StoreStep, Upstream};
 use crate::reasons::Reasons;
@@ -58,6 +58,17 @@ pub(super) fn decide(
     if mine.followed.is_none() {
         let reason = format!("this server has not streamed from {leader} since it started");
         why.record(Rule::SealCount, reason);
+        return ask_again(SEAL_TIMEOUT);
+    }
+    let has_contact = |refusal: &String| refusal.trim_end().ends_with(HAS_CONTACT);
+    if let Some((name, _)) = seals
+        .iter()
+        .find(|(_, it)| it.as_ref().is_err_and(has_contact))
+    {
+        why.record(
+            Rule::SealUnconfirmed,
+            format!("{leader} responds to {name}"),
+        );
         return ask_again(SEAL_TIMEOUT);
     }
     if age < PREFERENCE_DELAY

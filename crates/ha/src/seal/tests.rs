@@ -11,10 +11,11 @@ use primacy_model::{
 };
 use serde_json::json;
 
+use crate::tests::driver::{step_of, synchronous};
 use crate::tests::world::{NOW, POSITION, POSTMASTER, World};
 use crate::{
-    FailsafeLeader, FailsafePromise, FollowedLeader, Job, LocalStep, Pulse, RewindState, Rule,
-    Seal, SealReport, SealRequest, Silence, SilenceTimeout, Step, StoreStep, Upstream,
+    Action, FailsafeLeader, FailsafePromise, FollowedLeader, Job, LocalStep, Pulse, RewindState,
+    Rule, Seal, SealReport, SealRequest, Silence, SilenceTimeout, Step, StoreStep, Upstream,
 };
 
 /// Version of `/sync` in these worlds.
@@ -251,6 +252,10 @@ fn seal_follower_stops_its_stream_before_the_takeover() {
     let takes_over = |world: World| matches!(world.step(), Step::Store(StoreStep::TakeOver(_)));
     assert!(!takes_over(candidate(1400, Err("no response"))));
     assert!(takes_over(candidate(1500, Err("no response"))));
+    assert!(!takes_over(candidate(
+        2900,
+        Err("pg1 responds to this member")
+    )));
     assert!(takes_over(candidate(10, Ok(report(POSITION)))));
     assert!(takes_over(
         candidate(10, Err("stopped")).with(|w| w.cluster.members[2].data.replication_state = None)
@@ -259,6 +264,18 @@ fn seal_follower_stops_its_stream_before_the_takeover() {
     assert!(!takes_over(
         candidate(10, Ok(report(POSITION))).with(quorum)
     ));
+}
+
+#[test]
+fn a_voter_starts_sealed_unless_it_streams_from_the_leader() {
+    for (sender, is_sealed) in [("pg1", false), ("pg3", true)] {
+        let world = World::of("pg2").sync("pg1", &["pg2", "pg3"]);
+        let mut driver = synchronous(world.streaming_from(sender));
+        driver.rest();
+        let releases =
+            |action: &Action| matches!(step_of(action), Some(Step::Store(StoreStep::TouchSync(_))));
+        assert_eq!(driver.saw(releases), is_sealed, "{sender}");
+    }
 }
 
 #[test]

@@ -140,6 +140,12 @@ impl World {
         self
     }
 
+    pub(crate) fn streaming_from(mut self, sender: &str) -> World {
+        let receiver = self.wal().receiver.as_mut().expect("a standby");
+        (receiver.sender_host, receiver.sender_port) = (Some(sender.into()), Some(5432));
+        self
+    }
+
     pub(crate) fn with(mut self, change: impl FnOnce(&mut World)) -> World {
         change(&mut self);
         self

@@ -592,7 +592,8 @@ fn repeats_the_race(meanwhile: impl FnOnce(&mut Driver)) {
 #[test]
 fn operator_restart_that_waits_is_not_replaced() {
     let waiting = || {
-        let mut driver = synchronous(World::of("pg2").sync("pg1", &["pg2"]));
+        let world = World::of("pg2").sync("pg1", &["pg2"]);
+        let mut driver = synchronous(world.streaming_from("pg1"));
         driver.rest();
         let actions = driver.step(Event::Operator(OperatorRequest::Restart {
             id: 1,
