@@ -410,7 +410,12 @@ async fn promote(context: &JobContext, job: &Job) -> Result<JobReport, postgres:
     }
     let skipped = server.skip_archived_timelines(within(context.retry_timeout));
     match context.cancel.run_until_cancelled(skipped).await {
-        Some(result) => result?,
+        Some(Ok(())) => {}
+        // A standby that refuses the agent's login can still be promoted.
+        Some(Err(error)) => tracing::warn!(
+            "cannot find out whether the archive already has the next timeline: {}",
+            chain(&error)
+        ),
         None => return Ok(JobReport::Cancelled),
     }
     let resumed = match context.start_options.keeps_restore {
