@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -22,8 +22,6 @@ use simple_dns::{CLASS, Name, Packet, RCODE, ResourceRecord};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::mpsc::Receiver;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::field::Field;
-use tracing::{Event, Level, Metadata, Subscriber, span};
 
 struct Etcd {
     cluster: EtcdCluster,
@@ -596,46 +594,18 @@ async fn a_cluster_is_found_by_srv_records() {
     );
 }
 
-/// Collects the messages of all warnings.
-#[derive(Clone, Default)]
-struct Warnings(Arc<Mutex<String>>);
-
-impl Subscriber for Warnings {
-    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        *metadata.level() == Level::WARN
-    }
-
-    fn event(&self, event: &Event<'_>) {
-        let mut text = self.0.lock().unwrap();
-        event.record(&mut |_: &Field, value: &dyn std::fmt::Debug| {
-            text.push_str(&format!("{value:?}\n"));
-        });
-    }
-
-    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
-        span::Id::from_u64(1)
-    }
-
-    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
-    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
-    fn enter(&self, _: &span::Id) {}
-    fn exit(&self, _: &span::Id) {}
-}
-
 /// etcd grants no lease that is shorter than one and a half election timeouts.
 #[tokio::test]
 async fn a_longer_lease_than_requested_is_reported() {
     let slow = ["--heartbeat-interval=1000", "--election-timeout=10000"];
     let cluster = EtcdCluster::start_with(1, &slow).await.unwrap();
-    let warnings = Warnings::default();
-    let _guard = tracing::subscriber::set_default(warnings.clone());
     let store = client(cluster.endpoints(), false);
     for (ttl, is_longer) in [(20, false), (4, true)] {
         let ttl = Duration::from_secs(ttl);
         store.grant_lease(ttl, soon()).await.unwrap();
-        let text = warnings.0.lock().unwrap().clone();
+        let text = format!("{:?}", store.problems());
         assert_eq!(
-            text.contains("at least 15 s, not of 4 s"),
+            text.contains("at least 15 s, so leader_ttl (4 s)"),
             is_longer,
             "{text}"
         );
