@@ -459,7 +459,11 @@ fn shape(value: &Value) -> Value {
         }
         // Ignore order and duplicates, because members are sorted by name and not by role.
         Value::Array(items) => {
-            let shapes = items.iter().map(|item| shape(item).to_string());
+            // Patroni's own replication sessions last for a moment.
+            let items = items
+                .iter()
+                .filter(|item| item["application_name"] != "Patroni");
+            let shapes = items.map(|item| shape(item).to_string());
             json!(shapes.collect::<BTreeSet<_>>())
         }
         Value::String(_) => json!("string"),
