@@ -264,7 +264,7 @@ rules! {
         remedy: "Start the other synchronous standbys. Otherwise the failover waits for the lease.",
     }
     SealPreference = "seal.preference" {
-        condition: "The standby with the longest WAL replaces a silent leader. Others wait for 600 ms.",
+        condition: "The standby with the longest WAL replaces a silent leader. Others wait for 600 ms, or for 1.5 s if they lack some of its WAL.",
         reason: "It needs no WAL from another member, and two attempts at the same time would delay the failover.",
         remedy: "None. Of standbys with the same WAL position, the one with the highest `failover_priority` acts first.",
     }

@@ -71,11 +71,11 @@ pub(super) fn decide(
         );
         return ask_again(SEAL_TIMEOUT);
     }
-    if age < PREFERENCE_DELAY
-        && let Some(name) = preferred_candidate(s, cluster, seals, &mine)
+    if let Some((name, delay)) = preferred_candidate(s, cluster, seals, &mine)
+        && age < delay
     {
         why.record(Rule::SealPreference, format!("{name} should take over"));
-        return ask_again(PREFERENCE_DELAY);
+        return ask_again(delay);
     }
     if !seal.has_copied
         && let Some((source, end)) = longer_wal(cluster, seals, &mine)
@@ -135,23 +135,31 @@ fn count_seals(cluster: &Cluster, seals: &Seals, mine: &SealReport) -> usize {
     1 + reports(seals).filter(counts).count()
 }
 
-/// Returns a voter that should take over instead of this member.
+/// Returns a voter that should take over instead of this member, and the time that it gets.
 fn preferred_candidate<'a>(
     s: &Situation<'_>,
     cluster: &Cluster,
     seals: &'a Seals,
     mine: &SealReport,
-) -> Option<&'a MemberName> {
+) -> Option<(&'a MemberName, Duration)> {
     let own = rank(cluster, s.me(), mine.flushed);
-    let mut voters = seals
+    let delay = |name, seal: &Result<SealReport, String>| match seal {
+        Ok(seal) if !seal.is_eligible => None,
+        // This member would have to copy its WAL, and could not respond to it meanwhile.
+        Ok(seal) if is_comparable(seal, mine) && seal.flushed > mine.flushed => {
+            Some(FOLLOWER_TIMEOUT)
+        }
+        Ok(seal) => (rank(cluster, name, seal.flushed) > own).then_some(PREFERENCE_DELAY),
+        // It may respond yet.
+        Err(_) => {
+            (rank(cluster, name, mine.flushed).priority > own.priority).then_some(PREFERENCE_DELAY)
+        }
+    };
+    let voters = seals
         .iter()
         .filter(|(name, _)| cluster.sync.has_standby(name));
-    let better = voters.find(|(name, seal)| match seal {
-        Ok(seal) => seal.is_eligible && rank(cluster, name, seal.flushed) > own,
-        // It may respond yet.
-        Err(_) => rank(cluster, name, mine.flushed).priority > own.priority,
-    });
-    better.map(|(name, _)| name)
+    let better = voters.filter_map(|(name, seal)| Some((name, delay(name, seal)?)));
+    better.max_by_key(|(_, delay)| *delay)
 }
 
 fn rank<'a>(cluster: &Cluster, name: &'a MemberName, flushed: Lsn) -> Rank<'a> {

@@ -187,9 +187,14 @@ fn seal_preference_of_the_longest_wal() {
     assert!(!takes_over(
         sealed("pg2", 10).with(answered("pg3", Ok(report(ahead))))
     ));
+    let waiting = sealed("pg2", 1400).with(answered("pg3", Ok(report(ahead))));
+    assert!(matches!(
+        waiting.because(Rule::SealPreference),
+        Step::WaitUntil(_)
+    ));
     // One seal is enough in this mode, pg3 has had its time, and its WAL could not be copied.
     assert!(takes_over(
-        sealed("pg2", 700)
+        sealed("pg2", 1500)
             .with(has_copied)
             .with(answered("pg3", Ok(report(ahead))))
     ));
