@@ -1,6 +1,6 @@
 """Joins two network interfaces, and delays TCP packets from and to some ports. Ends with its standard input, or with an interface.
 
-Arguments: two interfaces, the delay in seconds, and the ports, separated by commas.
+Arguments: two interfaces, the delay in seconds, and the ports, separated by commas. Prints an empty line when it is ready.
 """
 
 import errno
@@ -42,6 +42,7 @@ def main():
     other = {first: second, second: first}
     delay, ports = float(sys.argv[3]), {int(port) for port in sys.argv[4].split(",")}
     waiting, number = [], itertools.count()
+    print(flush=True)
     while True:
         now = time.monotonic()
         while waiting and waiting[0][0] <= now:

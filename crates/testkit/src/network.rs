@@ -196,18 +196,22 @@ impl Network {
             "-n {hub} link add slow-{link} type veth peer name hub-{link}"
         ))?;
         ip(&format!("-n {hub} link set slow-{link} up"))?;
-        ip(&format!("-n {hub} link set {link} nomaster"))?;
-        ip(&format!("-n {hub} link set hub-{link} master bridge up"))?;
+        ip(&format!("-n {hub} link set hub-{link} up"))?;
         let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
-        let process = Command::new("ip")
+        let mut process = Command::new("ip")
             .args(["netns", "exec", &hub, "python3", "-c", DELAY])
             .args([&link, &format!("slow-{link}")])
             .args([delay.as_secs_f64().to_string(), ports.join(",")])
             .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
             .spawn()
             .context("cannot run ip")?;
+        // On a busy host, Python takes so long to start that the machine would look lost.
+        let mut output = process.stdout.take().context("no output")?;
         self.delays().push((machine, process));
-        Ok(())
+        std::io::Read::read_exact(&mut output, &mut [0]).context("the delay has not started")?;
+        ip(&format!("-n {hub} link set {link} nomaster"))?;
+        ip(&format!("-n {hub} link set hub-{link} master bridge"))
     }
 
     /// Ends all delays. Packets in flight are lost.
