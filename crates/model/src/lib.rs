@@ -17,6 +17,7 @@ mod name;
 mod probes;
 mod problem;
 mod role;
+pub mod routing;
 mod secret;
 mod server;
 mod slot;
