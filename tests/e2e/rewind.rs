@@ -1,9 +1,12 @@
 //! A diverged member must be rewound before it can follow the new primary.
 
 use anyhow::{Context, Result, bail, ensure};
-use primacy_testkit::{Pid, Scratch, Signal, StoreKind, TestCluster, processes, sql, wait_until};
+use primacy_testkit::{
+    Pid, Scratch, Signal, StoreKind, TestCluster, account, processes, sql, wait_until,
+};
 use serde_json::json;
 
+use crate::partition::on_network;
 use crate::synchrony::configure;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -51,6 +54,53 @@ async fn diverged_primary_returns() -> Result<()> {
     sql::execute(port, "select from replicated").await?;
 
     cluster.finish(ledger).await
+}
+
+/// The last common checkpoint lies further back than `wal_keep_size` and the slots reach, so a shutdown checkpoint would remove it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_that_is_cut_off_keeps_its_wal_when_it_stops() -> Result<()> {
+    if !account::may_act_as_root()? {
+        return Ok(());
+    }
+    let parameters = json!({"parameters": {"wal_keep_size": "16MB"}});
+    let cluster = on_network(StoreKind::Embedded)
+        .postgresql("remove_data_directory_on_rewind_failure", false.into())
+        .merge_dynamic("postgresql", &parameters)
+        // The lease must outlast a clean shutdown.
+        .dynamic("ttl", json!(10))
+        .dynamic("loop_wait", json!(1))
+        .dynamic("retry_timeout", json!(3))
+        .start()
+        .await?;
+    let old = cluster.wait_healthy().await?;
+    let (agent, timeout) = (&cluster.agents[old], cluster.timing.recovery());
+    let port = agent.postgres_port;
+    sql::execute(port, "create table only_here (id int); checkpoint").await?;
+    for _ in 0..3 {
+        sql::execute(port, "select pg_switch_wal()").await?;
+        sql::execute(port, "create table filler (); drop table filler").await?;
+    }
+    cluster.wait_healthy().await?;
+
+    cluster.network()?.cut_off(old, None)?;
+    let write = "set synchronous_commit = local; insert into only_here values (1)";
+    sql::execute(port, write).await?;
+    wait_until("the demotion", timeout, async || {
+        ensure!(agent.log().contains("demoted self because DCS"));
+        Ok(())
+    })
+    .await?;
+    let new = cluster.wait_new_leader(old).await?;
+    cluster.network()?.heal()?;
+    ensure!(cluster.wait_healthy().await? == new, "the lead moved");
+
+    let log = agent.log();
+    ensure!(!log.contains("was killed"), "no clean shutdown: {log}");
+    ensure!(log.contains("running pg_rewind"), "not rewound: {log}");
+    ensure!(sql::text(port, "show wal_keep_size").await? == "16MB");
+    ensure_nowhere(&cluster).await?;
+    cluster.pass();
+    Ok(())
 }
 
 /// Both the old and the new primary have recycled the WAL around the divergence, so pg_rewind and recovery must use the archive. With

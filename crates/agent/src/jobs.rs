@@ -191,6 +191,9 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
             timeout,
             reason,
         } => {
+            if *reason == StopReason::Demotion(DemotionMode::Offline) {
+                server.keep_wal_in_next_stop();
+            }
             let before = context.notification_before(job);
             let shutdown_lsn = stop(context, *mode, *checkpoint, *timeout, before).await?;
             if *reason == StopReason::Demotion(DemotionMode::DemoteCluster)

@@ -55,6 +55,8 @@ pub(crate) struct Memory {
     pub(crate) transient: crate::TransientSettings,
     /// The last attempt to apply `transient` has failed.
     pub(crate) transient_has_failed: bool,
+    /// The next fast shutdown removes no WAL.
+    pub(crate) keeps_wal: bool,
     pub(crate) timeline_search: crate::promoting::TimelineSearch,
     /// The postmaster seen last; it may be dead by now.
     pub(crate) postmaster: Option<PostmasterIdentity>,

@@ -30,7 +30,8 @@ const REMEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum time for the `before_stop` hook, if the request has no timeout.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum time to list the walsenders. A server that does not respond must still be stopped soon.
+/// Maximum time to list the walsenders, and meanwhile to make the server keep its WAL. A server that does not respond must still be
+/// stopped soon.
 const SENDERS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum time for logical consumers to confirm the end of the WAL. No member accepts writes meanwhile, and a consumer that is caught up
 /// needs milliseconds.
@@ -174,7 +175,16 @@ impl Server {
         self.before_signal(&request).await;
         announcement.await;
         let senders = match request.mode {
-            StopMode::Fast => Some(self.senders().await),
+            StopMode::Fast => {
+                let keeping = self.begin_keeping_wal(Instant::now() + SENDERS_TIMEOUT);
+                let (senders, kept) = tokio::join!(self.senders(), keeping);
+                if let Err(error) = kept {
+                    tracing::warn!(
+                        "the shutdown checkpoint may remove WAL that pg_rewind needs: {error}"
+                    );
+                }
+                Some(senders)
+            }
             StopMode::Smart | StopMode::Immediate => None,
         };
         // Our own session would keep a smart shutdown waiting.
@@ -219,6 +229,11 @@ impl Server {
         }
         if request.mode == StopMode::Fast && mode.is_some() {
             self.log_unfinished_work(identity).await;
+        }
+        if let Err(error) = self.end_keeping_wal(Instant::now() + STEP_TIMEOUT).await {
+            tracing::warn!(
+                "the configuration file keeps all WAL until the agent starts PostgreSQL again: {error}"
+            );
         }
         events.send(StopEvent::Stopped);
         Ok(Stopped {
