@@ -105,8 +105,10 @@ impl Machine {
 
     pub(crate) fn ask_for_view(&mut self, now: Moment, actions: &mut Vec<Action>) {
         self.read.is_pending = true;
+        // A failover needs a full read. On a slow store, the renewal that confirms a cached view would outlast a seal.
         self.read.is_cached = !self.passes.rerun_requested
             && self.view.is_some()
+            && self.memory.seal.silence.is_none()
             && !self.heartbeat.acquisition_unverified;
         self.read.sent_at = now;
         self.read.leader_changed = false;

@@ -11,11 +11,12 @@ use primacy_model::{
 };
 use serde_json::json;
 
-use crate::tests::driver::{step_of, synchronous};
+use crate::tests::driver::{TTL, step_of, synchronous};
 use crate::tests::world::{NOW, POSITION, POSTMASTER, World};
 use crate::{
-    Action, FailsafeLeader, FailsafePromise, FollowedLeader, Job, LocalStep, Pulse, RewindState,
-    Rule, Seal, SealReport, SealRequest, Silence, SilenceTimeout, Step, StoreStep, Upstream,
+    Action, Event, FailsafeLeader, FailsafePromise, FollowedLeader, Job, LocalStep, Pulse,
+    RewindState, Rule, Seal, SealReport, SealRequest, Silence, SilenceTimeout, Step, StoreStep,
+    Upstream,
 };
 
 /// Version of `/sync` in these worlds.
@@ -281,6 +282,21 @@ fn a_voter_starts_sealed_unless_it_streams_from_the_leader() {
             |action: &Action| matches!(step_of(action), Some(Step::Store(StoreStep::TouchSync(_))));
         assert_eq!(driver.saw(releases), is_sealed, "{sender}");
     }
+}
+
+/// A cached view costs a renewal, and the failover would then read the store all the same.
+#[test]
+fn no_pass_tries_a_cached_view_while_the_leader_is_silent() {
+    let mut driver = synchronous(World::of("pg2").streaming_from("pg1"));
+    let is_cached = |action: &Action| matches!(action, Action::ReadCluster { followed_within, .. } if followed_within.is_some());
+    assert!(driver.pass_time(TTL, is_cached));
+    let actions = driver.step(Event::LeaderSilent(Silence {
+        leader: "pg1".into(),
+        since: driver.now,
+        is_suspicious: true,
+    }));
+    driver.finish(actions);
+    assert!(!driver.pass_time(TTL, is_cached));
 }
 
 #[test]
