@@ -346,6 +346,28 @@ fn the_timeout_is_longer_after_a_false_alarm_and_without_a_repair() {
 }
 
 #[test]
+fn a_primary_that_wakes_during_a_takeover_raises_the_timeout() {
+    for has_key in [true, false] {
+        let mut driver = synchronous(World::of("pg1").sync("pg1", &["pg2"]).with(|w| {
+            w.local.takeover_method = TakeoverMethod::TwoWrites;
+            for member in &mut w.cluster.members {
+                member.data.seals = true;
+            }
+        }));
+        driver.rest();
+        assert_eq!(driver.machine.memory().seal.false_alarm, None);
+        driver.cluster.sync.leader = Some("pg2".into());
+        if has_key {
+            driver.cluster.leader.as_mut().unwrap().name = "pg2".into();
+        }
+        let alarm = |action: &Action| matches!(action, Action::PublishMember(data) if data.false_alarm.is_some());
+        assert!(driver.pass_time(TTL, alarm), "{has_key}");
+        let alarm = driver.machine.memory().seal.false_alarm.unwrap();
+        assert_eq!(alarm.timeout, Duration::from_secs(3));
+    }
+}
+
+#[test]
 fn seal_count_depends_on_the_quorum() {
     let behind = Lsn(POSITION.0 - 1);
     let ahead = Lsn(POSITION.0 + 1);

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use primacy_config::{GlobalConfig, SynchronousMode};
-use primacy_model::{Cluster, FalseAlarm, JournalKind, Role};
+use primacy_model::{Cluster, FalseAlarm, JournalKind, MemberName, Role, TakeoverMethod};
 
+use super::Doubt;
 use crate::lease::state::Lease;
 use crate::machine::{Action, Machine};
 use crate::time::Moment;
@@ -79,6 +80,10 @@ fn strongest(
     alarms.max_by_key(|alarm| (alarm.timeout, alarm.until))
 }
 
+fn leads_alone(me: &MemberName, cluster: &Cluster) -> bool {
+    cluster.is_led_by(me) && !Doubt::has_successor(me, cluster)
+}
+
 impl Machine {
     /// Returns the silence after which the standbys replace the leader, or zero if they never do.
     pub fn silence_timeout(&self, wall: Timestamp) -> Duration {
@@ -96,33 +101,41 @@ impl Machine {
         wall: Timestamp,
         actions: &mut Vec<Action>,
     ) {
-        let global = &self.global;
-        if let Lease::Held { until, .. } = self.lease {
-            let can_be_deposed = self.memory.role == Role::Primary
-                && self.server.process.is_alive()
-                && self.memory.demotion.is_none()
-                && self.memory.shutdown.is_none()
-                && global.synchronous_mode != SynchronousMode::Off
-                && !global.primary_silence_timeout.is_zero()
-                && !global.pause;
-            if can_be_deposed && let Some(view) = &self.view {
-                let timeout = SilenceTimeout::of(global, view, wall).effective;
-                self.memory.seal.led = Some((until, timeout));
-            } else if !can_be_deposed {
-                self.memory.seal.led = None;
-            }
+        // The step that learns of a successor may also have begun the demotion, which ends `led`.
+        self.raise_after_takeover(now, wall, actions);
+        let (global, me) = (&self.global, &self.local.name);
+        let Lease::Held { until, .. } = self.lease else {
+            return;
+        };
+        let can_be_deposed = self.memory.role == Role::Primary
+            && self.server.process.is_alive()
+            && self.memory.demotion.is_none()
+            && self.memory.shutdown.is_none()
+            && global.synchronous_mode != SynchronousMode::Off
+            && !global.primary_silence_timeout.is_zero()
+            && !global.pause;
+        if !can_be_deposed {
+            self.memory.seal.led = None;
+        } else if let Some(view) = self.view.as_ref().filter(|it| leads_alone(me, it)) {
+            let timeout = SilenceTimeout::of(global, view, wall).effective;
+            self.memory.seal.led = Some((until, timeout));
         }
+    }
+
+    fn raise_after_takeover(&mut self, now: Moment, wall: Timestamp, actions: &mut Vec<Action>) {
+        let (global, me) = (&self.global, &self.local.name);
         let Some(view) = &self.view else { return };
         let memory = &mut self.memory.seal;
         let published = view.members.iter().filter_map(|it| it.data.false_alarm);
         memory.false_alarm = strongest(published.chain(memory.false_alarm), global, wall);
-        let Some((until, timeout)) = memory.led.take_if(|_| !view.is_led_by(&self.local.name))
-        else {
+        let Some((until, timeout)) = memory.led.take_if(|_| !leads_alone(me, view)) else {
             return;
         };
+        // Without transactions, the successor is in `/sync` before it has the leader key.
+        let has_two_writes = self.local.takeover_method == TakeoverMethod::TwoWrites;
         let is_takeover = view
             .leader_name()
-            .is_some_and(|it| view.sync.has_leader(it))
+            .is_some_and(|it| view.sync.has_leader(it) || it == me && has_two_writes)
             && view.members.iter().all(|it| it.data.seals);
         if now < until && is_takeover {
             let timeout = (timeout * RAISE).min(global.ttl);
