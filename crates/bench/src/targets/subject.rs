@@ -264,6 +264,8 @@ impl Subject {
         let began = Instant::now();
         let frozen = self.inflict(case, number, leader, &writers).await?;
         if self.is_degraded {
+            // A frozen backend would not notice the end of its postmaster.
+            signal(&frozen, Signal::SIGKILL);
             let ledger = record(run, writers).await?;
             let last = ledger.acknowledged.last().context("no commit")?;
             ledger.verify_durable(u16::try_from(last.port)?).await?;
