@@ -28,6 +28,7 @@ pub use server::{
 };
 pub use srv::{SrvError, SrvResolver};
 pub use tls::{
-    Ciphers, ClientCertificate, ClientVerification, Duplex, Passphrase, Roots, TlsClient,
-    TlsClientOptions, TlsError, TlsServer, TlsServerOptions, Verify, install_crypto_provider,
+    Ciphers, ClientCertificate, ClientVerification, Duplex, Encrypted, Passphrase, RelayAcceptor,
+    Roots, TlsClient, TlsClientOptions, TlsError, TlsServer, TlsServerOptions, Verify,
+    install_crypto_provider,
 };

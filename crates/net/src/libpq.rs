@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// `SSLRequest`: the length, and a code in place of the protocol version.
-const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+pub(crate) const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 /// `invalid_authorization_specification`: no line of `pg_hba.conf` matches the connection.
 const NO_SUCH_LINE: &str = "28000";
 
@@ -109,6 +109,18 @@ impl SessionTls {
                 verify,
             },
         }
+    }
+
+    /// Returns a TLS client for the sessions of other roles. It verifies servers as these settings say. It presents no client certificate,
+    /// because a server would take that as the proof of the other role's identity. Blocks.
+    ///
+    /// # Errors
+    /// The root certificates cannot be used.
+    pub fn anonymous_client(&self) -> Result<TlsClient, TlsError> {
+        TlsClient::new(&TlsClientOptions {
+            certificate: None,
+            ..self.options.clone()
+        })
     }
 
     /// Connects with `config`, whose TLS mode is ignored.

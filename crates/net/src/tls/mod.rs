@@ -4,6 +4,7 @@ mod ciphers;
 mod client;
 mod current;
 mod pem;
+mod relay;
 mod server;
 mod verify;
 
@@ -17,6 +18,7 @@ pub(crate) use client::refused_by_peer;
 pub use client::{ClientCertificate, Duplex, Roots, TlsClient, TlsClientOptions, Verify};
 pub(crate) use current::CurrentTls;
 pub use pem::Passphrase;
+pub use relay::{Encrypted, RelayAcceptor};
 pub use server::{ClientVerification, TlsServer, TlsServerOptions};
 
 /// Installs the process-wide crypto provider, for libraries that set up TLS themselves. Call it at the start of `main`; further calls have
