@@ -1,0 +1,135 @@
+//! Finds the line of `pg_hba.conf` that applies to a client, as PostgreSQL would.
+//!
+//! Some lines need what only the server has: its resolver, its interfaces, or its regular expressions. Skipping such a line could reach a
+//! more permissive one, so the search ends there.
+
+use std::net::IpAddr;
+
+/// A row of `pg_hba_file_rules`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Rule {
+    /// The file and line, for messages.
+    pub(super) place: String,
+    pub(super) kind: String,
+    pub(super) databases: Vec<Vec<u8>>,
+    pub(super) users: Vec<Vec<u8>>,
+    pub(super) address: String,
+    pub(super) netmask: String,
+    pub(super) method: String,
+    pub(super) needs_certificate: bool,
+}
+
+/// The facts about a connection that select a line.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Applicant<'a> {
+    pub(super) address: IpAddr,
+    pub(super) is_encrypted: bool,
+    pub(super) user: &'a [u8],
+    /// `None` for physical replication.
+    pub(super) database: Option<&'a [u8]>,
+    /// The role itself, and all roles of which it is a direct or indirect member. Empty if the role does not exist.
+    pub(super) roles: &'a [Vec<u8>],
+}
+
+/// The index of the first line that matches, or might match.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Selection {
+    Line(usize),
+    Undecidable(usize),
+    None,
+}
+
+/// Ordered so that `min` means "and", and `max` means "or".
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Match {
+    No,
+    Maybe,
+    Yes,
+}
+
+impl From<bool> for Match {
+    fn from(matches: bool) -> Self {
+        if matches { Match::Yes } else { Match::No }
+    }
+}
+
+pub(super) fn select(rules: &[Rule], applicant: &Applicant<'_>) -> Selection {
+    let decide = |(index, rule): (usize, &Rule)| match rule.matches(applicant) {
+        Match::No => None,
+        Match::Maybe => Some(Selection::Undecidable(index)),
+        Match::Yes => Some(Selection::Line(index)),
+    };
+    rules
+        .iter()
+        .enumerate()
+        .find_map(decide)
+        .unwrap_or(Selection::None)
+}
+
+impl Rule {
+    fn matches(&self, applicant: &Applicant<'_>) -> Match {
+        let kind = match self.kind.as_str() {
+            // The router offers no GSSAPI encryption.
+            "local" | "hostgssenc" => Match::No,
+            "host" | "hostnogssenc" => Match::Yes,
+            "hostssl" => applicant.is_encrypted.into(),
+            "hostnossl" => (!applicant.is_encrypted).into(),
+            _ => Match::Maybe,
+        };
+        let database = self
+            .databases
+            .iter()
+            .map(|name| applicant.has_database(name));
+        let user = self.users.iter().map(|name| applicant.has_user(name));
+        kind.min(database.max().unwrap_or(Match::Maybe))
+            .min(user.max().unwrap_or(Match::Maybe))
+            .min(self.has_address(applicant.address))
+    }
+
+    fn has_address(&self, client: IpAddr) -> Match {
+        use IpAddr::{V4, V6};
+        match (
+            self.address.parse(),
+            self.netmask.parse(),
+            client.to_canonical(),
+        ) {
+            // A mask need not be contiguous.
+            (Ok(V4(network)), Ok(V4(mask)), V4(client)) => (network & mask == client & mask).into(),
+            (Ok(V6(network)), Ok(V6(mask)), V6(client)) => (network & mask == client & mask).into(),
+            (Ok(V4(_)), Ok(V4(_)), V6(_)) | (Ok(V6(_)), Ok(V6(_)), V4(_)) => Match::No,
+            _ if self.address == "all" => Match::Yes,
+            _ => Match::Maybe,
+        }
+    }
+}
+
+impl Applicant<'_> {
+    fn has_database(&self, name: &[u8]) -> Match {
+        let Some(database) = self.database else {
+            return (name == b"replication").into();
+        };
+        match name {
+            b"all" => Match::Yes,
+            b"sameuser" => (database == self.user).into(),
+            b"samerole" | b"samegroup" => self.is_member(database),
+            b"replication" => Match::No,
+            [b'/', ..] => Match::Maybe,
+            _ => (name == database).into(),
+        }
+    }
+
+    fn has_user(&self, name: &[u8]) -> Match {
+        match name {
+            b"all" => Match::Yes,
+            // PostgreSQL's catalog lookup decides how an overlong name compares.
+            [b'+', role @ ..] if role.len() > 63 => Match::Maybe,
+            [b'+', role @ ..] => self.is_member(role),
+            [b'/', ..] => Match::Maybe,
+            _ => (name == self.user).into(),
+        }
+    }
+
+    fn is_member(&self, role: &[u8]) -> Match {
+        self.roles.iter().any(|own| own == role).into()
+    }
+}
