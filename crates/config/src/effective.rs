@@ -261,7 +261,7 @@ fn overlay_postgresql(tree: &mut Map, own: &Map) -> Result<(), ConfigError> {
 }
 
 /// Moves legacy keys to their current locations.
-fn translate_legacy_keys(tree: &mut Map) {
+pub(crate) fn translate_legacy_keys(tree: &mut Map) {
     if let Some(Value::Object(zookeeper)) = tree.get_mut("zookeeper")
         && let Some(exhibitor) = zookeeper.shift_remove("exhibitor")
     {

@@ -14,6 +14,9 @@ use crate::{ConfigError, Map, TimingLimits, Warning, pitfalls, settings, timing}
 /// Minimum of `primary_silence_timeout`: the members exchange two messages in this time.
 const PRIMARY_SILENCE_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
+/// Maximum of `drain_timeout`, so that no deadline overflows.
+const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
+
 /// The cluster-wide settings, the same for every member.
 #[derive(Clone, Debug, PartialEq)]
 pub struct GlobalConfig {
@@ -47,6 +50,8 @@ pub struct GlobalConfig {
     pub primary_silence_timeout: Duration,
     /// The operator has chosen `primary_silence_timeout`.
     pub has_primary_silence_timeout: bool,
+    /// Maximum time for which a planned stop waits for the transactions of routers. Zero turns draining off.
+    pub drain_timeout: Duration,
     /// Time by which the leader race is delayed while WAL still arrives. Zero disables the delay.
     pub primary_race_backoff: Duration,
     /// Off in a standby cluster, whatever is configured.
@@ -223,6 +228,7 @@ impl GlobalConfig {
             has_primary_silence_timeout: dynamic
                 .get("primary_silence_timeout")
                 .is_some_and(|it| !it.is_null()),
+            drain_timeout: read.seconds("drain_timeout").min(DRAIN_TIMEOUT_MAX),
             primary_race_backoff: read.whole_seconds("primary_race_backoff", None),
             synchronous_mode: match read.synchronous_mode() {
                 _ if standby_cluster.is_some() => SynchronousMode::Off,

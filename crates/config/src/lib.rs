@@ -15,6 +15,7 @@ mod global;
 mod guc_map;
 mod invisible;
 mod pitfalls;
+mod router;
 
 mod section;
 mod timing;
@@ -44,6 +45,7 @@ pub use guc_map::GucMap;
 pub use local::{DcsSection, LocalConfig, Watchdog, WatchdogMode};
 
 pub use primacy_model::Secret;
+pub use router::RouterConfig;
 pub use timing::{LeaseLimit, TimingLimits, renewal_interval};
 pub use warning::Warning;
 pub use witness::WitnessConfig;

@@ -275,7 +275,7 @@ impl Warnings<'_> {
                 &format!("the recovery settings in postgresql.parameters, such as {name}, take precedence"),
             );
         }
-        for role in ["superuser", "replication", "rewind"] {
+        for role in ["superuser", "replication", "rewind", "router"] {
             let credentials = object(object(postgresql, "authentication"), role);
             let text = |key: &str| credentials.get(key).and_then(Value::as_str);
             let mode = text("sslmode").filter(|mode| *mode != "verify-full");

@@ -98,6 +98,8 @@ pub struct Authentication {
     pub replication: Credentials,
     /// pg_rewind, from version 11; `None`: the superuser.
     pub rewind: Option<Credentials>,
+    /// The control connections of routers; `None`: the superuser.
+    pub router: Option<Credentials>,
 }
 
 /// How one role connects. Every field but the password is a libpq setting of that name.
@@ -277,7 +279,7 @@ fn replica_methods(
 }
 
 impl Authentication {
-    fn parse(section: Section<'_>) -> Result<Authentication, ConfigError> {
+    pub(crate) fn parse(section: Section<'_>) -> Result<Authentication, ConfigError> {
         let path = "postgresql.authentication";
         let section = Section::of(path, section.map(), "authentication")?.ok_or_else(|| {
             ConfigError::missing(
@@ -308,6 +310,7 @@ impl Authentication {
             superuser: role("superuser")?.unwrap_or_default(),
             replication: role("replication")?.unwrap_or_default(),
             rewind: role("rewind")?,
+            router: role("router")?,
         })
     }
 }

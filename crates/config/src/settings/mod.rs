@@ -75,6 +75,7 @@ pub(crate) enum TakesEffect {
     Live,
     PostgresqlRestart,
     AgentRestart,
+    RouterRestart,
     /// The setting has no effect, for this reason.
     Never(&'static str),
 }

@@ -9,7 +9,7 @@ use super::Kind::{
 };
 use super::Layer::{Both, Cluster, Member};
 use super::Origin::{Patroni, Primacy};
-use super::TakesEffect::{AgentRestart, Live, Never, PostgresqlRestart};
+use super::TakesEffect::{AgentRestart, Live, Never, PostgresqlRestart, RouterRestart};
 use super::Variable::{self, Env, EnvAsText, EnvBesideOthers};
 use super::{Group, Setting};
 
@@ -207,10 +207,11 @@ pub(super) static GROUPS: &[Group] = &[
             ("postgresql.authentication.superuser", "SUPERUSER_"),
             ("postgresql.authentication.replication", "REPLICATION_"),
             ("postgresql.authentication.rewind", "REWIND_"),
+            ("postgresql.authentication.router", "ROUTER_"),
         ],
         settings: settings! {
             "username" Text, Required, Live, Env =>
-                "Name of the role. `superuser` manages the server, and `replication` streams WAL. `rewind` runs pg_rewind from PostgreSQL 11 on; without it, `superuser` does.";
+                "Name of the role. `superuser` manages the server, and `replication` streams WAL. `rewind` runs pg_rewind from PostgreSQL 11 on; without it, `superuser` does. `router`, which Patroni ignores, is the role of `primacy router`; without it, routers use `superuser`.";
             "password" Text, Unset, Live, Env =>
                 "Password of the role. The agent sets it when it creates the cluster, and does not change it later.";
             "sslmode" Unchecked(&Text), Is("prefer"), Live, Env =>
@@ -482,6 +483,38 @@ pub(super) static GROUPS: &[Group] = &[
             "directory" Unchecked(&Path), Like("the directory that contains `postgresql.data_dir`"), AgentRestart =>
                 "Directory of the journal, which `primacy why` reads.";
             "size" Unchecked(&Size("64kB")), Is("8MB"), AgentRestart => "Maximum size of the journal.";
+        },
+    },
+    Group {
+        title: "Router",
+        layer: Member,
+        origin: Primacy,
+        sections: &[("router", "ROUTER_")],
+        settings: settings! {
+            "members" Unchecked(&TEXTS), Like("`restapi.connect_address`"), RouterRestart, Env =>
+                "REST addresses of some members, as `host:port` or as URLs. The router learns the other members from them. An address uses HTTPS if `restapi.certfile`, `restapi.cafile`, or `ctl.cacert` is set.";
+            "listen" Unchecked(&Listen), Is("'*:5000'"), RouterRestart, Env => "Address for sessions on the primary.";
+            "read_listen" Unchecked(&Listen), Is("'*:5001'"), RouterRestart, Env => "Address for sessions on the replicas.";
+            "http_listen" Unchecked(&Listen), Is("'*:8009'"), RouterRestart, Env => "Address of `/health` and `/metrics`.";
+            "certfile" Unchecked(&Path), Like("a self-signed certificate"), RouterRestart, Env =>
+                "Certificate for clients. The router offers TLS if PostgreSQL does, and reads the file again on SIGHUP.";
+            "keyfile" Unchecked(&Path), Unset, RouterRestart, Env => "Key of the certificate, if it is not in `certfile`.";
+            "max_lag" Unchecked(&Positive), Is("5"), RouterRestart, Env =>
+                "A replica that is further behind leaves the read port. It returns when its lag is below half of this time.";
+            "hold_timeout" Unchecked(&Positive), Is("60"), RouterRestart, Env =>
+                "Maximum time for which a client waits for a server before it gets an error.";
+            "proxy_from" Unchecked(&TEXTS), Unset, RouterRestart, Env =>
+                "Addresses and networks of load balancers. Their connections must begin with the PROXY protocol, version 2.";
+        },
+    },
+    Group {
+        title: "Draining of routers",
+        layer: Cluster,
+        origin: Primacy,
+        sections: &[("", "")],
+        settings: settings! {
+            "drain_timeout" Unchecked(&PositiveOrZero), Is("10"), Live =>
+                "Maximum time for which a planned stop of PostgreSQL waits for long transactions of routers. With 0, routers are not drained.";
         },
     },
     Group {

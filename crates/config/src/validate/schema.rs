@@ -123,6 +123,7 @@ fn postgresql(report: &mut Report, root: &Place<'_>) {
             ("replication", true),
             ("superuser", true),
             ("rewind", false),
+            ("router", false),
         ] {
             if let Some(role) = report.enter(&authentication, name, required) {
                 report.settings(&role, &of_section(&role.path, Layer::Member));
