@@ -42,6 +42,7 @@ pub(crate) fn primacy() -> Command {
         .args(primacy_ctl::configuration_options())
         .subcommand(agent("agent"))
         .subcommand(witness("witness"))
+        .subcommand(router())
         .subcommand(demo())
         .subcommands(primacy_ctl::subcommands(Program::Primacy, |_| true))
         .subcommand(explain())
@@ -71,6 +72,16 @@ pub(crate) fn witness(name: &'static str) -> Command {
                 .long("version")
                 .action(ArgAction::SetTrue)
                 .help("Print the version"),
+        )
+}
+
+pub(crate) fn router() -> Command {
+    Command::new("router")
+        .about("Run a router: the sessions of applications survive a change of primary")
+        .arg(
+            Arg::new("configfile")
+                .value_parser(value_parser!(PathBuf))
+                .help("Configuration file or directory; may also come from the environment"),
         )
 }
 

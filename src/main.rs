@@ -72,6 +72,7 @@ fn primacy(arguments: Vec<OsString>) -> ExitCode {
     match first {
         "agent" => agent("agent", "primacy agent".into(), rest()),
         "witness" => witness("witness", "primacy witness".into(), rest()),
+        "router" => router(rest()),
         "demo" => demo(rest()),
         // An internal command that the agent runs.
         "fence" => fence(&arguments[1..]),
@@ -145,6 +146,17 @@ fn witness(name: &'static str, called: OsString, arguments: Vec<OsString>) -> Ex
             .enable_all()
             .build(),
         primacy_agent::run_witness(matches.get_one::<PathBuf>("configfile").cloned()),
+    )
+}
+
+fn router(arguments: Vec<OsString>) -> ExitCode {
+    let matches = match read(grammar::router(), "primacy router".into(), arguments) {
+        Ok(matches) => matches,
+        Err(code) => return code,
+    };
+    run(
+        Builder::new_current_thread().enable_all().build(),
+        primacy_router::run(matches.get_one::<PathBuf>("configfile").map(Path::new)),
     )
 }
 

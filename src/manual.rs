@@ -45,6 +45,7 @@ fn write_page(directory: &Path, command: Command, program: &str) -> io::Result<(
     man.render(&mut page)?;
     let sections: &[Section] = match (is_agent, is_operators) {
         _ if is_witness => &WITNESS,
+        _ if name == "router" => &ROUTER,
         _ if name == "drill" => &DRILL,
         _ if name == "top" => &TOP,
         (true, _) => &AGENT,
@@ -100,6 +101,17 @@ const DRILL: [Section; 2] = [
         ],
     },
 ];
+
+const ROUTER: [Section; 1] = [Section {
+    heading: "SIGNALS",
+    entries: &[
+        (
+            "SIGTERM, SIGINT",
+            "Stop listening, and close each session after its transaction, within drain_timeout.",
+        ),
+        ("SIGHUP", "Read the certificates again."),
+    ],
+}];
 
 const TOP: [Section; 1] = [Section {
     heading: "KEYS",

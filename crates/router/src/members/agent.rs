@@ -1,0 +1,328 @@
+//! Talks to the agents: a long poll of `/routing`, or the health checks of an agent that lacks this route.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use primacy_config::local::Ctl;
+use primacy_config::{HostPort, Secret};
+use primacy_model::routing::{
+    DrainPhase, Port, RoutedMember, RoutingRequest, RoutingResponse, VERSION,
+};
+use primacy_net::{
+    ClientOptions, HeaderMap, HeaderValue, HttpClient, Method, StatusCode, TlsClientOptions,
+    Verify, header,
+};
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+
+use super::{POLL_INTERVAL, URGENT_POLL_INTERVAL, pause};
+use crate::Router;
+use crate::routes::{Order, State};
+
+/// Maximum time for a response. An agent holds a long poll for 1 s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time between two counts of the busy sessions during a hold. It adds to the pause of the other sessions.
+const BUSY_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Maximum time without a request to the agent while sessions are busy. The agent forgets a router after 0.5 s.
+const BUSY_REPORT_INTERVAL: Duration = Duration::from_millis(40);
+
+/// Time between two requests for the members to an agent without `/routing`. Patroni reads the store for each. The router then also
+/// tries `/routing` again.
+const CLUSTER_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) struct Agents {
+    router: Arc<Router>,
+    client: HttpClient,
+    id: String,
+}
+
+/// What the router remembers between two requests to one agent.
+#[derive(Default)]
+struct Dialog {
+    last: Option<RoutingResponse>,
+    /// If the agent lacks `/routing`: the times of the last requests for `/cluster` and `/replica`.
+    polled: Option<(Instant, Instant)>,
+}
+
+impl Agents {
+    /// Uses the credentials and the certificate checks that agents use among themselves.
+    pub(super) fn new(router: Arc<Router>, ctl: &Ctl) -> Self {
+        let verify = match !ctl.insecure && (ctl.certfile.is_some() || ctl.cacert.is_some()) {
+            true => Verify::Chain,
+            false => Verify::None,
+        };
+        let tls = TlsClientOptions::of_files(
+            ctl.cacert.as_ref(),
+            ctl.certfile.as_ref(),
+            ctl.keyfile.as_ref(),
+            verify,
+        );
+        let mut options = ClientOptions {
+            tls: tls.with_passphrase(ctl.keyfile_password.as_ref().map(Secret::expose)),
+            ..ClientOptions::default()
+        };
+        if let Some(user) = &ctl.authentication {
+            options = options.with_basic_auth(&user.username, user.password.expose());
+        }
+        Agents {
+            router,
+            client: HttpClient::new(options),
+            id: format!("{:016x}", rand::random::<u64>()),
+        }
+    }
+
+    /// Asks an address of `router.members` for the members, whenever the router reaches none. The address may be a load balancer's.
+    pub(super) async fn discover(&self, url: &str) {
+        let routes = &self.router.routes;
+        loop {
+            routes
+                .wait_until(|state| !state.directory.reaches_an_agent())
+                .await;
+            let response = self.ask(url, &self.request(), &mut Dialog::default()).await;
+            routes.update(|state, now| {
+                let result = response.and_then(|response| {
+                    state.directory.learn(&response, now)?;
+                    match response.members.is_empty() {
+                        true => {
+                            Err("it lists no members, so it may not reach the store".to_owned())
+                        }
+                        false => Ok(()),
+                    }
+                });
+                let link = state.directory.seeds.entry(url.to_owned()).or_default();
+                link.record(format_args!("the agent at {url}"), result.err());
+            });
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Follows the reports of a member's agent until the member has left the cluster.
+    pub(super) async fn follow(&self, name: &str) {
+        let routes = &self.router.routes;
+        let mut dialog = Dialog::default();
+        loop {
+            let request = self.next_request(name, dialog.last.as_ref()).await;
+            let url = routes.read(|state| state.directory.members.get(name)?.api_url.clone());
+            let sent = Instant::now();
+            let response = match url {
+                Some(url) => self.ask(&url, &request, &mut dialog).await,
+                None => Err("it has published no api_url".to_owned()),
+            };
+            dialog.last =
+                routes.update(|state, now| record(state, name, response, sent.into_std(), now));
+            if dialog.last.is_none() {
+                dialog.polled = None;
+                if routes.update(|state, _| forget_if_left(state, name)) {
+                    tracing::info!("{name} has left the cluster");
+                    return;
+                }
+            }
+            if dialog.last.is_none() || dialog.polled.is_some() {
+                pause(
+                    routes,
+                    URGENT_POLL_INTERVAL,
+                    POLL_INTERVAL,
+                    State::is_holding,
+                )
+                .await;
+            } else if request.seen.is_some()
+                && request.seen == dialog.last.as_ref().map(|it| it.seq)
+            {
+                // An agent that is stopping may not hold the request.
+                tokio::time::sleep_until(sent + BUSY_REPORT_INTERVAL).await;
+            }
+        }
+    }
+
+    fn request(&self) -> RoutingRequest {
+        RoutingRequest {
+            v: VERSION,
+            router: self.id.clone(),
+            address: self.router.routes.address().to_string(),
+            sessions: self.router.sessions.summary(),
+            ..RoutingRequest::default()
+        }
+    }
+
+    /// Describes the sessions on a member. During a hold, it first waits briefly for the busy ones.
+    async fn next_request(&self, name: &str, last: Option<&RoutingResponse>) -> RoutingRequest {
+        let Router {
+            routes, sessions, ..
+        } = &*self.router;
+        let notice = last.and_then(|last| last.drain);
+        let round = notice
+            .filter(|it| it.phase != DrainPhase::Wait)
+            .map(|it| it.round);
+        let end = Instant::now() + BUSY_REPORT_INTERVAL;
+        let (server, activity, is_drained) = loop {
+            let server = routes.read(|state| state.servers.get(name).cloned());
+            let activity = server
+                .as_ref()
+                .map(|server| sessions.activity(server, round));
+            let activity = activity.unwrap_or_default();
+            // If the hold has ended by itself, a session can become busy at any time.
+            let is_held = |order| matches!(order, Order::Drain { .. } | Order::Close);
+            let is_drained = activity.busy == 0
+                && server
+                    .as_ref()
+                    .is_none_or(|it| is_held(it.order(Port::Primary)));
+            if round.is_none() || is_drained || Instant::now() >= end {
+                break (server, activity, is_drained);
+            }
+            sleep(BUSY_INTERVAL).await;
+        };
+        let error =
+            routes.read(|state| state.directory.members.get(name)?.postgresql.error.clone());
+        RoutingRequest {
+            // A long poll would delay the report that the last session has stopped.
+            seen: last
+                .map(|it| it.seq)
+                .filter(|_| round.is_none() || is_drained),
+            oldest_ms: u64::try_from(activity.oldest.as_millis()).unwrap_or(u64::MAX),
+            drained: round.filter(|_| is_drained),
+            busy: activity.busy as u64,
+            problem: error.or_else(|| server?.admission.problem()),
+            ..self.request()
+        }
+    }
+
+    async fn ask(
+        &self,
+        url: &str,
+        request: &RoutingRequest,
+        dialog: &mut Dialog,
+    ) -> Result<RoutingResponse, String> {
+        if dialog
+            .polled
+            .is_some_and(|(cluster, _)| cluster.elapsed() < CLUSTER_INTERVAL)
+        {
+            return self.poll(url, dialog).await;
+        }
+        let body = serde_json::to_vec(request).map_err(|error| error.to_string())?;
+        let json = HeaderValue::from_static("application/json");
+        let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, json)]);
+        let (route, deadline) = (format!("{url}/routing"), Instant::now() + REQUEST_TIMEOUT);
+        let answer = self
+            .client
+            .request(Method::POST, &route, headers, body.into(), deadline);
+        dialog.polled = None;
+        let answer = answer.await.map_err(|error| error.to_string())?;
+        match answer.status {
+            StatusCode::OK => serde_json::from_slice::<RoutingResponse>(&answer.body)
+                .ok()
+                .filter(|response| response.v > 0)
+                .ok_or_else(|| format!("the response of {route} is not that of an agent")),
+            StatusCode::NOT_FOUND
+            | StatusCode::METHOD_NOT_ALLOWED
+            | StatusCode::NOT_IMPLEMENTED => self.poll(url, dialog).await,
+            status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => Err(format!(
+                "{route} responds with {status}: check restapi.authentication and ctl in the router's file, and the member's \
+                 restapi.allowlist"
+            )),
+            status => Err(format!("{route} responds with {status}")),
+        }
+    }
+
+    /// Builds a report from the routes that Patroni has.
+    async fn poll(&self, url: &str, dialog: &mut Dialog) -> Result<RoutingResponse, String> {
+        let get = |path: &'static str| async move {
+            let (route, deadline) = (format!("{url}{path}"), Instant::now() + REQUEST_TIMEOUT);
+            let answer = self.client.get(&route, deadline).await;
+            answer.map_err(|error| error.to_string())
+        };
+        let now = Instant::now();
+        let mut members = Vec::new();
+        // This request fails while the store is down, and the health checks still count.
+        if dialog.polled.is_none()
+            && let Ok(cluster) = get("/cluster").await
+        {
+            let cluster = cluster.json();
+            members.extend(
+                cluster["members"]
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .filter_map(listed_member),
+            );
+        }
+        let readable = match (&dialog.last, dialog.polled) {
+            (Some(last), Some((_, replica))) if replica.elapsed() < POLL_INTERVAL => last.readable,
+            _ => {
+                dialog.polled = Some((dialog.polled.map_or(now, |(cluster, _)| cluster), now));
+                get("/replica").await?.status == StatusCode::OK
+            }
+        };
+        let leader = get("/leader").await?;
+        let status = leader.json();
+        let text = |key: &str| status["patroni"][key].as_str().map(str::to_owned);
+        let (scope, name) = text("scope")
+            .zip(text("name"))
+            .ok_or_else(|| format!("the response of {url}/leader is not that of an agent"))?;
+        Ok(RoutingResponse {
+            scope,
+            name,
+            leader: leader.status == StatusCode::OK,
+            standby_cluster: status["role"] == "standby_leader",
+            readable,
+            hba_ok: true,
+            members,
+            ..RoutingResponse::default()
+        })
+    }
+}
+
+/// Reads a member of the response of `/cluster`.
+fn listed_member(member: &Value) -> Option<RoutedMember> {
+    let conn_url = || {
+        let host = member["host"].as_str()?.to_owned();
+        let port = member["port"].as_u64().unwrap_or(5432).try_into().ok()?;
+        Some(format!("postgres://{}", HostPort { host, port }))
+    };
+    Some(RoutedMember {
+        name: member["name"].as_str()?.to_owned(),
+        api_url: member["api_url"].as_str().map(str::to_owned),
+        conn_url: conn_url(),
+    })
+}
+
+/// Applies the result of a request to the member `name`. Returns the response if it counts.
+fn record(
+    state: &mut State,
+    name: &str,
+    response: Result<RoutingResponse, String>,
+    sent: std::time::Instant,
+    now: std::time::Instant,
+) -> Option<RoutingResponse> {
+    let response = response.and_then(|response| {
+        state.directory.learn(&response, now)?;
+        match response.name == name {
+            true => Ok(response),
+            false => Err(format!(
+                "the member {:?} responds at its address",
+                response.name
+            )),
+        }
+    });
+    match &response {
+        Ok(response) => state.topology.report(response, sent, now),
+        Err(_) => state.topology.miss_report(name),
+    }
+    let link = &mut state.directory.members.get_mut(name)?.agent;
+    link.record(
+        format_args!("the agent of {name}"),
+        response.as_ref().err().cloned(),
+    );
+    response.ok()
+}
+
+/// Forgets a member that no agent lists, unless its server still runs.
+fn forget_if_left(state: &mut State, name: &str) -> bool {
+    let has_left = state.directory.has_left(name) && !state.servers.contains_key(name);
+    if has_left {
+        state.directory.members.remove(name);
+        state.topology.forget(name);
+    }
+    has_left
+}
