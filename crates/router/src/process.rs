@@ -116,10 +116,7 @@ async fn route(path: Option<&Path>) -> Result<(), String> {
             _ = interrupt.recv() => {}
         }
         notify_systemd("STOPPING=1");
-        let limit = router.routes.update(|state, _| {
-            state.is_stopping = true;
-            state.directory.drain_timeout
-        });
+        let limit = router.routes.stop();
         tracing::info!(
             "the router is stopping: it waits up to {} s for open transactions",
             limit.as_secs_f64()

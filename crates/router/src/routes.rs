@@ -163,7 +163,6 @@ pub(crate) struct State {
     pub(crate) directory: Directory,
     pub(crate) servers: BTreeMap<String, Arc<Server>>,
     pub(crate) primary: Option<String>,
-    pub(crate) is_stopping: bool,
 }
 
 impl State {
@@ -182,6 +181,7 @@ pub(crate) struct Routes {
     /// Signals each update. Sessions do not wait for it, because updates are frequent.
     updates: watch::Sender<()>,
     targets: [watch::Sender<Vec<Arc<Server>>>; 2],
+    is_stopping: watch::Sender<bool>,
     hold_timeout: Duration,
     /// The address to which the primary port is bound.
     listen: SocketAddr,
@@ -195,10 +195,10 @@ impl Routes {
                 directory: Directory::new(config.scope.clone()),
                 servers: BTreeMap::new(),
                 primary: None,
-                is_stopping: false,
             }),
             updates: watch::Sender::default(),
             targets: Default::default(),
+            is_stopping: watch::Sender::new(false),
             hold_timeout: config.hold_timeout,
             listen,
         }
@@ -233,7 +233,7 @@ impl Routes {
     pub(crate) fn why_no_target(&self, port: Port) -> String {
         let state = self.state.lock();
         let mut reason = match (&state.primary, port) {
-            _ if state.is_stopping => return "the router is stopping".to_owned(),
+            _ if self.is_stopping() => return "the router is stopping".to_owned(),
             (Some(name), _) => {
                 format!("the primary {name} is silent, is stopping, or is being replaced")
             }
@@ -245,6 +245,22 @@ impl Routes {
             reason += &format!("; it cannot use {} (see its log)", unreachable.join(", "));
         }
         reason
+    }
+
+    /// Orders all sessions to close, and returns the time that they have for it.
+    pub(crate) fn stop(&self) -> Duration {
+        self.is_stopping.send_replace(true);
+        self.update(|state, _| state.directory.drain_timeout)
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        *self.is_stopping.borrow()
+    }
+
+    /// Waits until the router is stopping. A session without a server gets no [`Order::Close`].
+    pub(crate) async fn stopping(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.is_stopping.subscribe().wait_for(|it| *it).await;
     }
 
     /// Returns `router.hold_timeout`.
@@ -302,14 +318,14 @@ impl Routes {
             server
                 .is_hba_readable
                 .store(is_hba_readable, Ordering::Relaxed);
-            server.publish(match state.is_stopping {
+            server.publish(match self.is_stopping() {
                 true => [Order::Close; 2],
                 false => plan.orders[name],
             });
         }
         for (sender, names) in self.targets.iter().zip(&plan.targets) {
             let servers = names.iter().filter_map(|name| state.servers.get(name));
-            let servers = servers.filter(|_| !state.is_stopping);
+            let servers = servers.filter(|_| !self.is_stopping());
             sender.send_if_modified(|targets| {
                 let differs = !targets
                     .iter()

@@ -27,7 +27,7 @@ pub(crate) async fn serve(router: Arc<Router>, listener: TcpListener) {
 
 fn respond(router: &Router, path: &str) -> Response<Full<Bytes>> {
     let (status, body) = match path {
-        "/health" if router.routes.read(|state| state.is_stopping) => {
+        "/health" if router.routes.is_stopping() => {
             (StatusCode::SERVICE_UNAVAILABLE, "stopping\n".to_owned())
         }
         "/health" => (StatusCode::OK, "running\n".to_owned()),

@@ -9,8 +9,8 @@ use primacy_model::routing::{
     DrainPhase, Port, RoutedMember, RoutingRequest, RoutingResponse, VERSION,
 };
 use primacy_net::{
-    ClientOptions, HeaderMap, HeaderValue, HttpClient, Method, StatusCode, TlsClientOptions,
-    Verify, header,
+    ClientOptions, HeaderMap, HeaderValue, HttpClient, HttpError, Method, StatusCode,
+    TlsClientOptions, Verify, header,
 };
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
@@ -21,6 +21,9 @@ use crate::routes::{Order, State};
 
 /// Maximum time for a response. An agent holds a long poll for 1 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time between two attempts to reach the agent of a running server. A restarted agent drains only the routers that have returned.
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Time between two counts of the busy sessions during a hold. It adds to the pause of the other sessions.
 const BUSY_INTERVAL: Duration = Duration::from_millis(2);
@@ -44,6 +47,8 @@ struct Dialog {
     last: Option<RoutingResponse>,
     /// If the agent lacks `/routing`: the times of the last requests for `/cluster` and `/replica`.
     polled: Option<(Instant, Instant)>,
+    /// The last request has failed on the network. Other errors last, so they are repeated less often.
+    is_unreachable: bool,
 }
 
 impl Agents {
@@ -119,7 +124,15 @@ impl Agents {
                     return;
                 }
             }
-            if dialog.last.is_none() || dialog.polled.is_some() {
+            if dialog.last.is_none() {
+                let is_awaited =
+                    |state: &State| state.is_holding() || state.servers.contains_key(name);
+                let is_unreachable = std::mem::take(&mut dialog.is_unreachable);
+                pause(routes, RECONNECT_INTERVAL, POLL_INTERVAL, |state| {
+                    is_unreachable && is_awaited(state)
+                })
+                .await;
+            } else if dialog.polled.is_some() {
                 pause(
                     routes,
                     URGENT_POLL_INTERVAL,
@@ -208,7 +221,12 @@ impl Agents {
             .client
             .request(Method::POST, &route, headers, body.into(), deadline);
         dialog.polled = None;
-        let answer = answer.await.map_err(|error| error.to_string())?;
+        let answer = answer.await;
+        dialog.is_unreachable = matches!(
+            answer,
+            Err(HttpError::Connect { .. } | HttpError::NoAnswer { .. })
+        );
+        let answer = answer.map_err(|error| error.to_string())?;
         match answer.status {
             StatusCode::OK => serde_json::from_slice::<RoutingResponse>(&answer.body)
                 .ok()
@@ -257,12 +275,11 @@ impl Agents {
         let leader = get("/leader").await?;
         let status = leader.json();
         let text = |key: &str| status["patroni"][key].as_str().map(str::to_owned);
-        let (scope, name) = text("scope")
-            .zip(text("name"))
+        let scope = text("scope")
             .ok_or_else(|| format!("the response of {url}/leader is not that of an agent"))?;
         Ok(RoutingResponse {
             scope,
-            name,
+            name: text("name").unwrap_or_default(),
             leader: leader.status == StatusCode::OK,
             standby_cluster: status["role"] == "standby_leader",
             readable,
@@ -295,7 +312,11 @@ fn record(
     sent: std::time::Instant,
     now: std::time::Instant,
 ) -> Option<RoutingResponse> {
-    let response = response.and_then(|response| {
+    let response = response.and_then(|mut response| {
+        // Old versions of Patroni do not report their name.
+        if response.name.is_empty() {
+            name.clone_into(&mut response.name);
+        }
         state.directory.learn(&response, now)?;
         match response.name == name {
             true => Ok(response),
