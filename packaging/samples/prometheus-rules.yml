@@ -57,3 +57,30 @@ groups:
     expr: primacy_postgres_hang_seconds > 10
     labels: {severity: critical}
     annotations: {summary: 'PostgreSQL of {{ $labels.name }} in {{ $labels.scope }} runs and does not answer'}
+# Alerts for each router (`instance`).
+- name: primacy-router
+  rules:
+  - alert: RouterIsDown
+    expr: up{job="primacy-router"} == 0
+    for: 1m
+    labels: {severity: critical}
+    annotations: {summary: 'The router at {{ $labels.instance }} does not answer'}
+  - alert: RouterHasNoPrimary
+    expr: max_over_time(primacy_router_servers{port="primary"}[1m]) == 0
+    labels: {severity: critical}
+    annotations: {summary: 'The router at {{ $labels.instance }} has no server for writes; its log says why'}
+  - alert: RouterRefusesLogins
+    expr: primacy_router_member_refuses_logins == 1
+    for: 1m
+    labels: {severity: critical}
+    annotations: {summary: 'The router at {{ $labels.instance }} admits no client on {{ $labels.member }}; its log says why'}
+  - alert: RouterCannotReachMember
+    expr: primacy_router_member_agent_up * primacy_router_member_postgresql_up == 0
+    for: 5m
+    labels: {severity: warning}
+    annotations: {summary: 'The router at {{ $labels.instance }} could not follow a failover to {{ $labels.member }}; its log says why'}
+  - alert: SessionsCannotMove
+    expr: primacy_router_unmovable_sessions > 0
+    for: 1h
+    labels: {severity: info}
+    annotations: {summary: 'A switchover would close {{ $value }} sessions of the router at {{ $labels.instance }}: {{ $labels.reason }}'}

@@ -14,3 +14,7 @@ scrape_configs:
   # If the REST API uses HTTPS (cert_file and key_file only if it requires client certificates):
   # scheme: https
   # tls_config: {ca_file: /etc/prometheus/ca.pem, cert_file: /etc/prometheus/client.pem, key_file: /etc/prometheus/client.key}
+# If applications connect through `primacy router`:
+# - job_name: primacy-router
+#   static_configs:
+#   - targets: ['10.0.0.21:8009', '10.0.0.22:8009']
