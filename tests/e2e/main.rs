@@ -73,6 +73,7 @@ mod rest;
 mod restarted_voter;
 mod restarts;
 mod rewind;
+mod router;
 mod short_lease;
 mod silent_primary;
 mod slots;

@@ -446,7 +446,7 @@ impl ClusterBuilder {
 }
 
 /// Merges objects recursively. Any other value in `more` replaces the existing one.
-fn merge(own: &mut Value, more: Value) {
+pub(crate) fn merge(own: &mut Value, more: Value) {
     match (own, more) {
         (Value::Object(own), Value::Object(more)) => {
             for (key, value) in more {

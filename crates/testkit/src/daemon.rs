@@ -1,7 +1,7 @@
 //! A server process of a test that can be killed, stopped, and started again.
 
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result};
@@ -46,6 +46,16 @@ impl Daemon {
             process.wait()?;
         }
         Ok(())
+    }
+
+    /// Returns the exit status once, if the process has ended. It can then be started again.
+    pub(crate) fn exit_status(&self) -> Result<Option<ExitStatus>> {
+        let mut process = self.process();
+        let status = process.as_mut().context("it was not started")?.try_wait()?;
+        if status.is_some() {
+            *process = None;
+        }
+        Ok(status)
     }
 
     pub(crate) fn signal(&self, signal: Signal) {

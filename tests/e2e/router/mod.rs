@@ -1,0 +1,170 @@
+//! `primacy router` in front of real clusters. `make test-router` also runs the ignored tests.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use primacy_testkit::{TestCluster, sql, wait_until};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+mod drain;
+mod drivers;
+mod login;
+mod read_port;
+mod sessions;
+mod topology;
+
+/// Maximum time for something that needs no failover. It allows for a busy machine.
+const SOON: Duration = Duration::from_secs(60);
+
+/// The table has no key, so that a request that was sent twice leaves two rows.
+const CREATE_ROWS: &str =
+    "CREATE TABLE IF NOT EXISTS numbered (writer text NOT NULL, number bigint NOT NULL)";
+
+/// Switches over to the synchronous standby, waits until the cluster is healthy, and returns the new leader.
+async fn switch_over(cluster: &TestCluster) -> Result<usize> {
+    let candidate = cluster.synchronous_standby().await?;
+    let leader = &cluster.agents[cluster.leader().await?];
+    let body =
+        serde_json::json!({"leader": leader.name, "candidate": cluster.agents[candidate].name});
+    let response = leader.send("POST", "/switchover", &body).await?;
+    ensure!(response.status == 200, "switchover: {}", response.body);
+    cluster.wait_healthy().await
+}
+
+/// The results of one writer.
+#[derive(Clone, Debug, Default)]
+struct Written {
+    name: String,
+    acknowledged: Vec<i64>,
+    /// Each starts with its SQLSTATE, if it has one.
+    errors: Vec<String>,
+    /// The longest time from a request to its response.
+    longest_wait: Duration,
+}
+
+impl Written {
+    /// Checks that the server at `port` has each acknowledged row, and no row twice.
+    async fn verify(&self, port: u16) -> Result<()> {
+        let name = &self.name;
+        ensure!(!self.acknowledged.is_empty(), "{name} wrote nothing");
+        let query = format!("SELECT number FROM numbered WHERE writer = '{name}' ORDER BY 1");
+        let rows = sql::rows(port, &query).await?;
+        let stored: Vec<i64> = rows.iter().map(|row| row.get(0)).collect();
+        let twice = stored.windows(2).find(|pair| pair[0] == pair[1]);
+        ensure!(twice.is_none(), "{name} has a row twice: {twice:?}");
+        let is_lost = |number: &&i64| stored.binary_search(number).is_err();
+        let lost: Vec<_> = self.acknowledged.iter().filter(is_lost).collect();
+        ensure!(lost.is_empty(), "{name} lost the rows {lost:?}");
+        Ok(())
+    }
+
+    /// As [`Self::verify`], for a writer that must have had no error, and so only one connection.
+    async fn verify_undisturbed(&self, port: u16) -> Result<()> {
+        ensure!(self.errors.is_empty(), "{}: {:?}", self.name, self.errors);
+        self.verify(port).await
+    }
+}
+
+/// Inserts 20 numbered rows per second with a prepared statement. It keeps its connection until an error occurs.
+struct RowWriter {
+    written: Arc<Mutex<Written>>,
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<()>,
+}
+
+impl RowWriter {
+    /// Creates the table if necessary, and waits for the first rows.
+    async fn start(port: u16, name: &str) -> Result<Self> {
+        sql::execute(port, CREATE_ROWS).await?;
+        let written = Arc::new(Mutex::new(Written {
+            name: name.to_owned(),
+            ..Written::default()
+        }));
+        let (stop, stopped) = oneshot::channel();
+        let task = tokio::spawn(write_rows(port, written.clone(), stopped));
+        let writer = Self {
+            written,
+            stop,
+            task,
+        };
+        writer.wait_progress().await?;
+        Ok(writer)
+    }
+
+    fn so_far(&self) -> Written {
+        lock(&self.written).clone()
+    }
+
+    /// Waits until a row that was sent after this call is acknowledged.
+    async fn wait_progress(&self) -> Result<()> {
+        let before = self.so_far().acknowledged.len();
+        wait_until("new rows", SOON, async || {
+            let now = self.so_far();
+            ensure!(now.acknowledged.len() > before + 1, "{:?}", now.errors);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Waits for more rows, and then stops the writer.
+    async fn finish(self) -> Result<Written> {
+        self.wait_progress().await?;
+        drop(self.stop);
+        let ended = tokio::time::timeout(SOON, self.task).await;
+        ended.context("the last request has no response")??;
+        Ok(lock(&self.written).clone())
+    }
+}
+
+fn lock(written: &Mutex<Written>) -> MutexGuard<'_, Written> {
+    written.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+async fn write_rows(port: u16, written: Arc<Mutex<Written>>, mut stopped: oneshot::Receiver<()>) {
+    let name = lock(&written).name.clone();
+    let mut session = None;
+    for number in 1_i64.. {
+        let sent = Instant::now();
+        let result = async {
+            let (client, insert) = match session.take() {
+                Some(session) => session,
+                None => {
+                    let client = sql::connect(port, &name).await?;
+                    let insert = client
+                        .prepare("INSERT INTO numbered VALUES ($1, $2)")
+                        .await?;
+                    (client, insert)
+                }
+            };
+            client.execute(&insert, &[&name, &number]).await?;
+            anyhow::Ok((client, insert))
+        }
+        .await;
+        {
+            let mut written = lock(&written);
+            written.longest_wait = written.longest_wait.max(sent.elapsed());
+            match result {
+                Ok(kept) => {
+                    session = Some(kept);
+                    written.acknowledged.push(number);
+                }
+                Err(error) => written.errors.push(describe(&error)),
+            }
+        }
+        let pause = tokio::time::timeout(Duration::from_millis(50), &mut stopped);
+        if pause.await.is_ok() {
+            return;
+        }
+    }
+}
+
+fn describe(error: &anyhow::Error) -> String {
+    let from_server = error.downcast_ref::<tokio_postgres::Error>();
+    match from_server.and_then(tokio_postgres::Error::code) {
+        Some(code) => format!("{} {error:#}", code.code()),
+        None => format!("{error:#}"),
+    }
+}
