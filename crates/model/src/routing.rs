@@ -100,3 +100,18 @@ pub struct RoutedMember {
     pub api_url: Option<String>,
     pub conn_url: Option<String>,
 }
+
+/// A router as an agent knows it. `GET /routing` lists them as `routers`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RouterStatus {
+    pub address: String,
+    pub sessions: SessionSummary,
+}
+
+impl RouterStatus {
+    /// Reads a response to `GET /routing`. Patroni and older releases respond with their status, which lists no routers.
+    pub fn list_from_json(document: &serde_json::Value) -> Vec<RouterStatus> {
+        Vec::deserialize(&document["routers"]).unwrap_or_default()
+    }
+}
