@@ -10,6 +10,7 @@ pub mod citus;
 mod decide;
 mod decision;
 mod describe;
+mod drain;
 mod eligibility;
 mod failsafe;
 mod follow;
@@ -42,6 +43,7 @@ pub use decision::{
     Address, BackgroundStep, Decision, DemotionMode, Exit, InitializePrecondition, Job, LocalStep,
     LogLevel, Reason, Remote, Source, Step, StopMode, StopReason, StoreStep, Upstream,
 };
+pub use drain::{Drain, DrainReport};
 pub use failsafe::bridge::bridge_delay;
 pub use failsafe::state::{
     Failsafe, FailsafeAnswer, FailsafeLeader, FailsafePromise, FailsafeReply, FailsafeVerdict,
