@@ -25,6 +25,14 @@ const REWIND_FUNCTIONS: &[&str] = &[
     "pg_read_binary_file(text, bigint, bigint, boolean)",
 ];
 
+/// The privileges with which a router reads the verifiers and the access rules.
+const ROUTER_GRANTS: &[&str] = &[
+    "pg_read_all_settings",
+    "SELECT (oid, rolname, rolpassword, rolvaliduntil) ON pg_catalog.pg_authid",
+    "SELECT ON pg_catalog.pg_hba_file_rules, pg_catalog.pg_file_settings",
+    "EXECUTE ON FUNCTION pg_catalog.pg_hba_file_rules(), pg_catalog.pg_show_all_file_settings(), pg_catalog.pg_stat_file(text)",
+];
+
 /// Keeps statements with secrets out of the server log, of whatever writes them there, and lets the agent send verifiers in
 /// place of passwords, which the extension credcheck refuses by default. Applies only the parameters that the server knows.
 pub(crate) const QUIET: &str = "SET synchronous_commit TO local; \
@@ -182,7 +190,7 @@ impl Server {
         .await
     }
 
-    /// Sets up the new primary in this order: superuser, hook, replication and rewind roles, Citus database. After a custom bootstrap,
+    /// Sets up the new primary in this order: superuser, hook, replication, rewind, and router roles, Citus database. After a custom bootstrap,
     /// writes the normal configuration files, and restarts the server if `hot_standby` was off.
     pub async fn post_bootstrap(
         &self,
@@ -225,12 +233,33 @@ impl Server {
             }
         }
         drop(connection);
+        self.create_router_role(until.deadline).await?;
         // A custom bootstrap must provide the Citus database itself.
         let was_initdb = self.memory(|memory| memory.bootstrap.is_none());
         if was_initdb && let Some(citus) = &settings.citus {
             self.prepare_citus(citus, until.deadline).await?;
         }
         self.leave_bootstrap(until).await
+    }
+
+    /// Routers log in to the database `postgres`, and each database has its own privileges on the catalogs.
+    async fn create_router_role(&self, deadline: Instant) -> Result<(), Error> {
+        let settings = self.settings();
+        if let Some(router) = &settings.router
+            && let Some(name) = &router.username
+            && router.username != settings.superuser.username
+        {
+            let target = crate::Conninfo::new(&settings.local.host(), settings.port, "postgres");
+            let connection = self.open_session(&target, "Patroni", false, deadline);
+            let connection = connection.await?;
+            connection.query(QUIET, deadline).await?;
+            create_role(&connection, router, "", deadline).await?;
+            for privilege in ROUTER_GRANTS {
+                let sql = format!("GRANT {privilege} TO {}", identifier(name));
+                connection.query(&sql, deadline).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn run_post_bootstrap(&self, hook: &str, until: &OperationLimit) -> Result<(), Error> {

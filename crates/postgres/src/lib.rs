@@ -27,6 +27,7 @@ mod follow;
 mod foreign_timeline;
 #[cfg(test)]
 mod fuzz;
+mod hba_quotes;
 mod history;
 mod last_wal;
 mod listening;
@@ -78,6 +79,7 @@ pub use describe::{Description, describe};
 pub use divergence::{Divergence, LocalPosition, divergence};
 pub use error::Error;
 pub use follow::FollowChange;
+pub use hba_quotes::HbaCheck;
 pub use history::{HistoryLine, HistoryParseError, parse_history};
 pub use observe::ObserveOptions;
 pub use postmaster::{kill_leftovers, kill_now, postmaster_death};

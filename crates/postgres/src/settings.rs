@@ -41,6 +41,8 @@ pub struct Settings {
     pub replication: Credentials,
     /// User of pg_rewind; `None` uses the superuser.
     pub rewind: Option<Credentials>,
+    /// Role of the routers, which a bootstrap creates.
+    pub router: Option<Credentials>,
     /// Kerberos service name.
     pub krbsrvname: Option<String>,
     /// Password file that this agent writes.
@@ -106,6 +108,7 @@ impl Settings {
             superuser: Credentials::default(),
             replication: Credentials::default(),
             rewind: None,
+            router: None,
             krbsrvname: None,
             pgpass: PathBuf::from("pgpass"),
             parameters: IndexMap::new(),
