@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::citus::CoordinatorClient;
 use crate::clock::within;
 use crate::fencing::FenceRegistration;
+use crate::routers::PlannedDrain;
 use crate::upstream::{RecoveryContext, conninfo, recovery_target};
 use crate::{clock, slots};
 
@@ -63,6 +64,8 @@ pub(crate) struct JobContext {
     pub(crate) post_bootstrap: Option<String>,
     /// Set only in a worker group of a Citus cluster.
     pub(crate) coordinator: Option<CoordinatorClient>,
+    /// Set only if the stop within the job is planned.
+    pub(crate) drain: Option<PlannedDrain>,
     pub(crate) fence: FenceRegistration,
     /// See [`primacy_ha::JobInFlight::is_optional`].
     pub(crate) is_optional: bool,
@@ -356,7 +359,13 @@ async fn stop(
         timeout,
         events: Some(sender),
     };
-    let announcement = context.notify_coordinator(before);
+    let hold = context.drain.as_ref().map(PlannedDrain::hold);
+    let announcement = async {
+        if let Some(hold) = &hold {
+            hold.drain(&context.lease).await;
+        }
+        context.notify_coordinator(before).await;
+    };
     let stop = context.server.stop_announced(request, announcement);
     tokio::pin!(stop);
     let mut shutdown_lsn = None;
@@ -565,6 +574,7 @@ mod tests {
             bootstrap_pg_hba: Vec::new(),
             post_bootstrap: None,
             coordinator: None,
+            drain: None,
             fence: FenceRegistration::without_fence(),
         };
         run(Job::Promote, context).await

@@ -24,6 +24,7 @@ mod published;
 mod pulse;
 mod reconfigure;
 pub mod request;
+mod routers;
 mod seal_requests;
 mod settings;
 mod shell;

@@ -113,6 +113,7 @@ pub(crate) fn server(
     settings.superuser = credentials(&section.authentication.superuser);
     settings.replication = credentials(&section.authentication.replication);
     settings.rewind = section.authentication.rewind.as_ref().map(credentials);
+    settings.router = section.authentication.router.as_ref().map(credentials);
     settings.krbsrvname = section.krbsrvname.clone();
     settings.pgpass = section.pgpass.clone().unwrap_or_else(default_pgpass);
     settings.command_line = command_line;

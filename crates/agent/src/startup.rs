@@ -33,6 +33,7 @@ use crate::peers::route;
 use crate::problems::{self, Monitor};
 use crate::published::StatusSnapshot;
 use crate::pulse::SharedContact;
+use crate::routers::Routers;
 use crate::shell::{Parts, Shell, Signals};
 use crate::silent_standbys::SharedStandbys;
 use crate::supervisor::SystemdNotifier;
@@ -184,7 +185,10 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let coordinator_group = worker.map(|_| scope.in_group(CitusGroup::COORDINATOR));
     let (contact, standbys) = (SharedContact::default(), SharedStandbys::default());
     let (checks, check_queue) = mpsc::channel(1);
+    let routers = Routers::default();
+    routers.watch_hba(server.clone());
     let monitor = Monitor {
+        routers: routers.clone(),
         server: server.clone(),
         store: store.store().clone(),
         journal: Arc::clone(&journal),
@@ -202,6 +206,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     )
     .with_journal(Arc::clone(&journal))
     .with_pulses(contact.clone(), standbys.clone())
+    .with_routers(routers.clone())
     .with_checks(checks)
     .with_citus(citus);
     tokio::spawn(api.resolve_members_forever(configuration.subscribe()));
@@ -249,6 +254,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         peers,
         contact,
         standbys,
+        routers,
         journal,
         logging,
         published,

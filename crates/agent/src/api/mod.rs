@@ -24,6 +24,7 @@ mod operations;
 mod read;
 mod restart;
 mod route;
+mod routing;
 mod server;
 mod settings;
 mod status;
@@ -59,6 +60,7 @@ use crate::problems::CheckRequest;
 use crate::published::StatusSnapshot;
 use crate::pulse::SharedContact;
 use crate::request::Request;
+use crate::routers::Routers;
 use crate::silent_standbys::SharedStandbys;
 
 pub use self::server::{ApiError, ApiServer};
@@ -78,6 +80,7 @@ pub struct Api {
     journal: Arc<Journal>,
     contact: SharedContact,
     standbys: SharedStandbys,
+    routers: Routers,
     known_addresses: KnownAddresses,
     checks: Option<mpsc::Sender<CheckRequest>>,
     /// Set only in the coordinator group of a Citus cluster.
@@ -119,6 +122,7 @@ impl Api {
             journal: Arc::default(),
             contact: SharedContact::default(),
             standbys: SharedStandbys::default(),
+            routers: Routers::default(),
             known_addresses: KnownAddresses::default(),
             checks: None,
             citus: None,
@@ -139,6 +143,12 @@ impl Api {
     pub(crate) fn with_pulses(mut self, contact: SharedContact, standbys: SharedStandbys) -> Self {
         self.contact = contact;
         self.standbys = standbys;
+        self
+    }
+
+    /// Sets the record that `POST /routing` updates.
+    pub(crate) fn with_routers(mut self, routers: Routers) -> Self {
+        self.routers = routers;
         self
     }
 
@@ -170,6 +180,10 @@ impl Api {
             Err(refusal) => Err(refusal),
         };
         let answer = answer.unwrap_or_else(|other| other);
+        if route == Route::Routing && answer.code() == 200 {
+            // Each router polls up to 20 times per second.
+            return answer;
+        }
         tracing::debug!(
             "{}",
             log_line(
@@ -210,6 +224,8 @@ impl Api {
             Route::Journal => self.journal(query),
             Route::Check => self.check(optional(body).await?).await,
             Route::Lease => Ok(self.lease()),
+            Route::Routers => Ok(self.routers()),
+            Route::Routing => self.routing(required(body).await?).await,
             Route::Kill => self.kill(required(body).await?).await,
             Route::Description => Ok(Answer::new(200, answer::JSON, read::DESCRIPTION)),
             Route::PatchConfig => self.patch_config(required(body).await?).await,
@@ -264,7 +280,7 @@ impl Api {
         if !access.needs_members(address) {
             return access.check(caller, &[]);
         }
-        if !matches!(route, Route::PostFailsafe | Route::Seal) {
+        if !matches!(route, Route::PostFailsafe | Route::Seal | Route::Routing) {
             return access.check(caller, &self.member_addresses().await);
         }
         if !access.admits(address, &known()) {

@@ -32,6 +32,10 @@ pub(crate) enum Route {
     Seal,
     /// Only in Primacy: the remaining time of the leader's lease.
     Lease,
+    /// Only in Primacy: the routers that poll this agent.
+    Routers,
+    /// Only in Primacy: the long poll of a router.
+    Routing,
     /// Only in Primacy: a drill kills the primary.
     Kill,
     Sigterm,
@@ -73,6 +77,8 @@ impl Route {
             ("POST", "failsafe") => Route::PostFailsafe,
             ("POST", "seal") => Route::Seal,
             ("GET", "lease") => Route::Lease,
+            ("GET", "routing") => Route::Routers,
+            ("POST", "routing") => Route::Routing,
             ("POST", "kill") => Route::Kill,
             ("POST", "sigterm") => Route::Sigterm,
             ("POST", "citus" | "mpp") => Route::Multi,
@@ -90,10 +96,10 @@ impl Route {
         use Route::*;
         match self {
             Health | Liveness | Readiness | Status | Cluster | History | Config | Metrics
-            | Failsafe | Journal | Pulse | Lease | Description | Unsupported => false,
+            | Failsafe | Journal | Pulse | Lease | Routers | Description | Unsupported => false,
             Check | PatchConfig | PutConfig | Failover | Switchover | Restart | Reinitialize
             | Reload | PostFailsafe | Seal | Kill | Sigterm | Multi | DeleteRestart
-            | DeleteSwitchover => true,
+            | DeleteSwitchover | Routing => true,
         }
     }
 }

@@ -351,7 +351,9 @@ fn is_reusable(request: &HttpRequest<RequestBody>) -> bool {
     // The sender of pulses names itself, and uses that connection for nothing else.
     let uri = request.uri();
     let is_pulse = uri.path().ends_with("/pulse") && uri.query().is_some();
-    reads && (is_pulse || !is_member(request.headers()))
+    // A router sends its next request at once.
+    let is_router = request.method() == Method::POST && uri.path().ends_with("/routing");
+    is_router || reads && (is_pulse || !is_member(request.headers()))
 }
 
 /// Returns whether the client is a member or a command-line tool of Patroni or Primacy.

@@ -262,7 +262,11 @@ impl Api {
         global: &GlobalConfig,
         before: Option<&MemberName>,
     ) -> Answer {
-        let usual = 2 * global.loop_wait.max(Duration::from_secs(10));
+        let mut usual = 2 * global.loop_wait.max(Duration::from_secs(10));
+        // Routers poll every member, so this one knows whether the leader drains.
+        if !self.routers.addresses().is_empty() {
+            usual += primacy_ha::Drain::longest(global.drain_timeout);
+        }
         let (began, mut limit) = (Instant::now(), usual);
         while began.elapsed() < limit {
             let deadline = began + limit;

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Conditions that every switchover, restart, or busy minute causes for a moment. They are problems only if they last.
-const TRANSIENT: [ProblemKind; 11] = [
+const TRANSIENT: [ProblemKind; 12] = [
     ProblemKind::NoLeader,
     ProblemKind::NoCandidate,
     ProblemKind::NotPromoted,
@@ -22,6 +22,7 @@ const TRANSIENT: [ProblemKind; 11] = [
     ProblemKind::SlotRetainsWal,
     ProblemKind::SlotIncomplete,
     ProblemKind::ArchiveFails,
+    ProblemKind::RouterCannotUse,
 ];
 
 /// A change to log.

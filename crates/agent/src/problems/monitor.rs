@@ -21,6 +21,7 @@ use crate::journal::Journal;
 use crate::peers::route;
 use crate::published::StatusSnapshot;
 use crate::request::Request;
+use crate::routers::Routers;
 use crate::settings;
 use crate::upstream::conninfo;
 
@@ -43,6 +44,7 @@ pub(crate) struct CheckRequest {
 }
 
 pub(crate) struct Monitor {
+    pub(crate) routers: Routers,
     pub(crate) server: Server,
     pub(crate) store: Arc<dyn Store>,
     pub(crate) journal: Arc<Journal>,
@@ -138,6 +140,7 @@ impl Monitor {
             server::problems(&status, &self.server, memory.survey.as_ref(), disk.as_ref()),
             configured::of_member(&effective),
             memory.expired_slots.problems(&status),
+            self.routers.problems(&status),
         ]
         .concat();
         findings.extend(memory.costly.iter().flat_map(|it| it.findings.clone()));

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use primacy_config::parameters::Managed;
 use primacy_ha::{
-    Action, BackgroundStep, CallbackEvent, Event, Job, JobReport, Lease, LocalStep, LogLevel,
-    Moment, StoreStep, Upstream, shares_slot,
+    Action, BackgroundStep, CallbackEvent, Drain, Event, Job, JobReport, Lease, LocalStep,
+    LogLevel, Moment, StoreStep, Upstream, shares_slot,
 };
 use primacy_leases::Publication;
 use primacy_model::{JournalKind, MemberName, Role, State, chain};
@@ -23,6 +23,7 @@ use crate::consul_service::Registration;
 use crate::jobs::{self, JobContext};
 use crate::logging::OUTCOME;
 use crate::peers::ask_members;
+use crate::routers::PlannedDrain;
 use crate::steps::{self, StepContext};
 use crate::upstream::RecoveryContext;
 use crate::watchdog::{self};
@@ -335,6 +336,9 @@ impl Shell {
         let (progress, mut news) = mpsc::unbounded_channel();
         let effective = self.configuration.effective();
         let bootstrap = effective.local.bootstrap.as_ref();
+        let (server, global) = (&self.observations.last, self.machine.global());
+        let drain_timeout = |job| Drain::timeout_for(job, server, global);
+        let drain_timeout = self.machine.job().and_then(drain_timeout);
         let context = JobContext {
             server: self.postgres.server.clone(),
             cancel: self.postgres.cancel_job.clone(),
@@ -348,6 +352,12 @@ impl Shell {
                 .unwrap_or_default(),
             post_bootstrap: bootstrap.and_then(|section| section.post_bootstrap.clone()),
             coordinator: self.coordinator(),
+            drain: drain_timeout.map(|timeout| PlannedDrain {
+                routers: self.outputs.routers.clone(),
+                timeout,
+                journal: Arc::clone(&self.outputs.journal),
+                member: effective.local.name.clone(),
+            }),
             fence: self.guards.fencing.registration(),
             may_skip_archive: self.machine.may_skip_archive(),
             start_options: self

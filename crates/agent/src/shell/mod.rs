@@ -40,6 +40,7 @@ use crate::problems::warn_of_lost_standby;
 use crate::published::StatusSnapshot;
 use crate::pulse::SharedContact;
 use crate::request::Request;
+use crate::routers::Routers;
 use crate::silent_standbys::SharedStandbys;
 use crate::store_keys::StoreKeys;
 use crate::supervisor::SystemdNotifier;
@@ -109,6 +110,7 @@ struct Outputs {
     pulses_needed: Arc<Notify>,
     standby_watch_needed: Arc<Notify>,
     doubt: SharedDoubt,
+    routers: Routers,
     supervisor: SystemdNotifier,
     announcements: mpsc::UnboundedSender<Announcement>,
     callbacks: CallbackRunner,
@@ -170,6 +172,7 @@ pub(crate) struct Parts {
     pub(crate) peers: HttpClient,
     pub(crate) contact: SharedContact,
     pub(crate) standbys: SharedStandbys,
+    pub(crate) routers: Routers,
     pub(crate) journal: Arc<Journal>,
     pub(crate) logging: Logging,
     pub(crate) published: watch::Sender<Arc<StatusSnapshot>>,
@@ -276,6 +279,7 @@ impl Shell {
                 pulses_needed,
                 standby_watch_needed,
                 doubt,
+                routers: parts.routers,
                 supervisor: parts.supervisor,
                 announcements,
                 callbacks: CallbackRunner::new(),

@@ -285,6 +285,7 @@ async fn ask_member(remote: &Remote, cluster: &Cluster, plan: &Plan) -> Result<A
         .max(Duration::from_secs(10))
         * 2
         + primacy_ha::bridge_delay(cluster)
+        + primacy_ha::Drain::longest(global_config(cluster).drain_timeout)
         + REQUEST_TIMEOUT;
     let post = |endpoint| {
         remote

@@ -27,7 +27,9 @@ const DESCRIPTION: &str = include_str!("../openapi.json");
 const CASES: usize = 1500;
 
 /// Documented responses that this test cannot cause: they need a concurrent write or a failure between a read and a write.
-const NEVER_SEEN: [(&str, &str, u16); 3] = [
+const NEVER_SEEN: [(&str, &str, u16); 4] = [
+    // It needs hundreds of open requests.
+    ("POST", "/routing", 503),
     ("PATCH", "/config", 409),
     ("PUT", "/config", 502),
     ("DELETE", "/switchover", 409),

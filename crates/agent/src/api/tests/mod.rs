@@ -6,6 +6,7 @@ mod documents;
 mod fuzz;
 mod gated;
 mod http;
+mod routing;
 mod situations;
 mod tls;
 mod wire;

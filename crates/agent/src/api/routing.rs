@@ -1,0 +1,110 @@
+//! `POST /routing`, the long poll of routers, and `GET /routing`, which lists them.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::Duration;
+
+use primacy_model::routing::{DrainPhase, RoutedMember, RoutingRequest, RoutingResponse, VERSION};
+use serde_json::{Map, Value, json};
+use tokio::time::{Instant, sleep_until};
+
+use super::answer::{Answer, ErrorPage};
+use super::route::Query;
+use super::status::Status;
+use super::{Api, health};
+use crate::routers::{MAX_POLLS, Notices};
+
+/// Maximum time for which a request waits for a change. Each response extends the leader's claim.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same during a drain, which needs the reports in the requests, and during a doubt, whose end publishes no snapshot.
+const SHORT_POLL_TIMEOUT: Duration = Duration::from_millis(50);
+
+impl Api {
+    pub(super) fn routers(&self) -> Answer {
+        Answer::json(200, json!({"routers": self.routers.statuses()}))
+    }
+
+    pub(super) async fn routing(&self, body: Map<String, Value>) -> Result<Answer, Answer> {
+        let arrived = Instant::now();
+        let request = serde_json::from_value::<RoutingRequest>(body.into()).ok();
+        let request = request
+            .filter(|it| !it.router.is_empty())
+            .ok_or(Answer::Page(ErrorPage::BadRequest))?;
+        let seen = request.seen;
+        let poll = self.routers.poll(request).ok_or_else(|| {
+            Answer::text(503, format!("an agent serves at most {MAX_POLLS} routers"))
+        })?;
+        // `readable` never waits for the observation, which would delay a change of `leader`.
+        let observed_at = self.published().observed_at;
+        if observed_at.elapsed() >= POLL_TIMEOUT / 2 {
+            self.refresh(observed_at);
+        }
+        let (mut published, mut changes) = (self.published.clone(), self.routers.notices());
+        loop {
+            published.mark_unchanged();
+            let notices = *changes.borrow_and_update();
+            let is_doubted = self.standbys.doubt.is_doubted();
+            let response = self.routing_response(notices, is_doubted, arrived);
+            let awaits_reports = notices.drain.is_some_and(|it| it.phase != DrainPhase::Stop);
+            let deadline = match awaits_reports || is_doubted {
+                true => arrived + SHORT_POLL_TIMEOUT,
+                false => arrived + POLL_TIMEOUT,
+            };
+            if seen != Some(response.seq) && !notices.awaits_hba || Instant::now() >= deadline {
+                poll.respond(response.seq, response.drain);
+                return Ok(Answer::json(200, json!(response)));
+            }
+            tokio::select! {
+                Ok(()) = published.changed() => {}
+                Ok(()) = changes.changed() => {}
+                () = sleep_until(deadline) => {}
+            }
+        }
+    }
+
+    fn routing_response(
+        &self,
+        notices: Notices,
+        is_doubted: bool,
+        arrived: Instant,
+    ) -> RoutingResponse {
+        let (published, now) = (self.published(), Instant::now());
+        let observation = Some(&*published.observation);
+        let mut status = Status::new(&published, observation, self.log.status(), now);
+        status.is_doubted = is_doubted;
+        let passes = |path| health::check(path, &Query::default(), &status) == 200;
+        let members = published.view(now).map_or(&[][..], |view| &view.members);
+        let members = members.iter().map(|member| RoutedMember {
+            name: member.name.to_string(),
+            api_url: member.data.api_url.clone(),
+            conn_url: member.data.conn_url.clone(),
+        });
+        let mut response = RoutingResponse {
+            v: VERSION,
+            seq: 0,
+            scope: published.scope.clone(),
+            name: published.name.to_string(),
+            leader: passes("/leader"),
+            lease_ms: None,
+            standby_cluster: published.global.standby_cluster.is_some(),
+            // A new agent also keeps a seal that the previous one may have promised, although the leader responds.
+            sealed: published.sealed.is_some() && published.leader_silent_since.is_some(),
+            readable: passes("/replica"),
+            hba_ok: notices.hba_ok,
+            drain_timeout_ms: milliseconds(published.global.drain_timeout),
+            drain: notices.drain,
+            members: members.collect(),
+            routers: self.routers.addresses(),
+        };
+        // A hash needs no state, and stays right across a restart of the agent. A renewal of the lease is no change.
+        let mut hasher = DefaultHasher::new();
+        json!(response).to_string().hash(&mut hasher);
+        response.seq = hasher.finish();
+        let lease_until = published.lease_until.filter(|until| now < *until);
+        response.lease_ms = lease_until.map(|until| milliseconds(until - arrived));
+        response
+    }
+}
+
+fn milliseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,231 @@
+//! The routers that poll this agent, and their drain before a planned stop. Nothing is stored, and nothing runs without a router.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use primacy_ha::{Drain, DrainReport, Lease};
+use primacy_model::routing::{DrainNotice, DrainPhase, RouterStatus, RoutingRequest};
+use primacy_model::{MemberName, Problem, ProblemKind, State};
+use primacy_postgres::{HbaCheck, Server};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::clock;
+use crate::journal::Journal;
+use crate::published::StatusSnapshot;
+
+/// Maximum time from a response to the router's next request. A router that is dead or frozen delays a stop for this long.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum number of open requests. The other half of the API's connections remains for members and health checks.
+pub(crate) const MAX_POLLS: usize = 256;
+/// Time between two steps of a drain while no request arrives.
+const STEP_INTERVAL: Duration = Duration::from_millis(25);
+/// Time between two reads of `pg_hba.conf`. Routers look for new rules equally often.
+const HBA_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time for one query and a few small files.
+const HBA_TIMEOUT: Duration = Duration::from_secs(4);
+
+#[derive(Clone, Default)]
+pub(crate) struct Routers(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    /// By the id of the router's process.
+    known: Mutex<BTreeMap<String, Router>>,
+    /// Wakes its waiters after each request.
+    requested: Notify,
+    notices: watch::Sender<Notices>,
+}
+
+/// The parts of a response that are not in the status snapshot.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Notices {
+    pub(crate) drain: Option<DrainNotice>,
+    pub(crate) hba_ok: bool,
+    /// `hba_ok` is not current yet.
+    pub(crate) awaits_hba: bool,
+}
+
+#[derive(Default)]
+struct Router {
+    request: RoutingRequest,
+    /// The drain in the response that `request` confirms.
+    seen: Option<DrainNotice>,
+    /// `seq` and drain of the last response.
+    sent: Option<(u64, Option<DrainNotice>)>,
+    open_polls: usize,
+    last_poll_ended: Option<Instant>,
+}
+
+/// An open request. The router is forgotten if no other one follows its end.
+pub(crate) struct Poll<'a> {
+    routers: &'a Routers,
+    id: String,
+}
+
+impl Poll<'_> {
+    pub(crate) fn respond(self, seq: u64, drain: Option<DrainNotice>) {
+        if let Some(router) = self.routers.0.known.lock().get_mut(&self.id) {
+            router.sent = Some((seq, drain));
+        }
+    }
+}
+
+impl Drop for Poll<'_> {
+    fn drop(&mut self) {
+        if let Some(router) = self.routers.0.known.lock().get_mut(&self.id) {
+            router.open_polls -= 1;
+            router.last_poll_ended = Some(Instant::now());
+        }
+    }
+}
+
+impl Routers {
+    /// Records a request. Returns `None` if too many are open.
+    pub(crate) fn poll(&self, request: RoutingRequest) -> Option<Poll<'_>> {
+        let mut known = self.known();
+        if known.values().map(|it| it.open_polls).sum::<usize>() >= MAX_POLLS {
+            return None;
+        }
+        let id = request.router.clone();
+        let router = known.entry(id.clone()).or_default();
+        let confirmed = router.sent.filter(|(seq, _)| request.seen == Some(*seq));
+        router.seen = confirmed.and_then(|(_, drain)| drain);
+        router.request = request;
+        router.open_polls += 1;
+        self.0.requested.notify_waiters();
+        Some(Poll { routers: self, id })
+    }
+
+    fn known(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, Router>> {
+        let mut known = self.0.known.lock();
+        let is_recent = |at: Instant| at.elapsed() < REQUEST_TIMEOUT;
+        known.retain(|_, it| it.open_polls > 0 || it.last_poll_ended.is_some_and(is_recent));
+        known
+    }
+
+    fn each<T>(&self, read: impl Fn(&Router) -> T) -> Vec<T> {
+        self.known().values().map(read).collect()
+    }
+
+    pub(crate) fn notices(&self) -> watch::Receiver<Notices> {
+        self.0.notices.subscribe()
+    }
+
+    fn announce(&self, change: impl FnOnce(&mut Notices)) {
+        self.0.notices.send_if_modified(|notices| {
+            let before = *notices;
+            change(notices);
+            *notices != before
+        });
+    }
+
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        self.each(|it| it.request.address.clone())
+    }
+
+    pub(crate) fn statuses(&self) -> Vec<RouterStatus> {
+        self.each(|it| RouterStatus {
+            address: it.request.address.clone(),
+            sessions: it.request.sessions.clone(),
+        })
+    }
+
+    /// Returns why routers cannot use this member. A server that does not run has a problem of its own.
+    pub(crate) fn problems(&self, status: &StatusSnapshot) -> Vec<Problem> {
+        if status.state != State::Running {
+            return Vec::new();
+        }
+        let name = &status.name;
+        let problem = |Router { request, .. }: &Router| {
+            let (address, reason) = (&request.address, request.problem.as_ref()?);
+            let text = format!("the router at {address} cannot use {name}: {reason}");
+            Some(Problem::new(ProblemKind::RouterCannotUse, name, text))
+        };
+        self.each(problem).into_iter().flatten().collect()
+    }
+
+    /// Starts the task that keeps `hba_ok` current while routers are known.
+    pub(crate) fn watch_hba(&self, server: Server) {
+        self.announce(|it| it.awaits_hba = true);
+        let routers = self.clone();
+        tokio::spawn(async move {
+            let mut check = HbaCheck::default();
+            loop {
+                let requested = routers.0.requested.notified();
+                if routers.known().is_empty() {
+                    routers.announce(|it| it.awaits_hba = true);
+                    requested.await;
+                }
+                let deadline = clock::within(HBA_TIMEOUT);
+                let is_quoted = server.has_quoted_keyword(&mut check, deadline).await;
+                routers.announce(|it| {
+                    it.hba_ok = is_quoted.map_or(it.hba_ok, |is_quoted| !is_quoted);
+                    it.awaits_hba = false;
+                });
+                sleep(HBA_INTERVAL).await;
+            }
+        });
+    }
+}
+
+/// The drain of a job whose stop is planned.
+pub(crate) struct PlannedDrain {
+    pub(crate) routers: Routers,
+    pub(crate) timeout: Duration,
+    pub(crate) journal: Arc<Journal>,
+    pub(crate) member: MemberName,
+}
+
+/// Ends the hold of the routers when it is dropped: after PostgreSQL has exited, or when the stop is cancelled.
+pub(crate) struct Hold<'a>(&'a PlannedDrain);
+
+impl PlannedDrain {
+    pub(crate) fn hold(&self) -> Hold<'_> {
+        Hold(self)
+    }
+}
+
+impl Hold<'_> {
+    /// Returns when PostgreSQL may get the signal, at the latest after [`Drain::longest`].
+    pub(crate) async fn drain(&self, lease: &watch::Receiver<Lease>) {
+        let (plan, routers) = (self.0, &self.0.routers);
+        if routers.known().is_empty() {
+            return;
+        }
+        let began = clock::now();
+        let mut drain = Drain::new(began, plan.timeout);
+        loop {
+            let requested = routers.0.requested.notified();
+            let reports = routers.each(|it| DrainReport {
+                seen: it.seen,
+                oldest: Duration::from_millis(it.request.oldest_ms),
+                drained: it.request.drained,
+            });
+            drain.step(clock::now(), *lease.borrow(), &reports);
+            routers.announce(|it| it.drain = Some(drain.notice()));
+            if drain.notice().phase == DrainPhase::Stop {
+                break;
+            }
+            let _ = timeout(STEP_INTERVAL, requested).await;
+        }
+        let is_drained = |it: &Router| it.request.drained == Some(drain.notice().round);
+        let busy = routers.each(|it| if is_drained(it) { 0 } else { it.request.busy });
+        let text = format!(
+            "the drain took {:.3} s (routers: {}, sessions that are still busy: {})",
+            clock::now().since(began).as_secs_f64(),
+            busy.len(),
+            busy.iter().copied().fold(0, u64::saturating_add),
+        );
+        tracing::info!("{text}");
+        plan.journal.keep_event(&plan.member, text);
+    }
+}
+
+impl Drop for Hold<'_> {
+    fn drop(&mut self) {
+        self.0.routers.announce(|it| it.drain = None);
+    }
+}
