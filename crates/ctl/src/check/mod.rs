@@ -14,8 +14,11 @@ use jiff::{SignedDuration, Timestamp};
 use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_dcs::Majority;
 use primacy_ha::{Forecast, PeerReport, Rule, SilenceTimeout};
+use primacy_model::routing::RouterStatus;
 use primacy_model::{Cluster, ConnUrl, Member, MemberName, Problem, ProblemKind, Severity};
 use serde_json::Value;
+
+use crate::render::distinct_routers;
 
 pub(crate) use report::{Failover, Report};
 
@@ -43,6 +46,7 @@ pub(crate) struct MemberFacts {
     pub(crate) clock_offset: Option<i64>,
     /// The result of its own tests. `None` if its agent has none.
     pub(crate) problems: Option<Vec<Problem>>,
+    pub(crate) routers: Vec<RouterStatus>,
 }
 
 #[derive(Default)]
@@ -106,6 +110,7 @@ pub(crate) fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
             && SilenceTimeout::awaits_repair(&facts.global, facts.cluster),
         problems,
         untested,
+        routers: distinct_routers(facts.members.values().flatten().flat_map(|it| &it.routers)),
     }
 }
 

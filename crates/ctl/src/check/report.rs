@@ -1,10 +1,11 @@
 //! The result of `check`, as text and JSON.
 
 use itertools::Itertools;
+use primacy_model::routing::RouterStatus;
 use primacy_model::{MemberName, Problem, Severity};
 use serde_json::{Value, json};
 
-use crate::render::problem_lines;
+use crate::render::{problem_lines, router_line};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Report {
@@ -16,6 +17,7 @@ pub(crate) struct Report {
     pub(crate) problems: Vec<Problem>,
     /// Members whose agents cannot test their servers.
     pub(crate) untested: Vec<MemberName>,
+    pub(crate) routers: Vec<RouterStatus>,
 }
 
 /// What would happen if the primary's host were lost now.
@@ -67,6 +69,9 @@ impl Report {
         if self.awaits_repair && matches!(self.failover, Failover::Works { .. }) {
             text += "The standbys wait 5 s for a silent leader, because a replaced one would need `reinit`. With use_pg_rewind, they wait 1 s.\n";
         }
+        for router in &self.routers {
+            text += &format!("Router {}.\n", router_line(router));
+        }
         if !self.problems.is_empty() {
             text += &format!("\n{}\n", problem_lines(&self.problems).join("\n"));
         }
@@ -90,6 +95,6 @@ impl Report {
             }
             Failover::Fails(reason) => json!({"works": false, "reason": reason}),
         };
-        json!({"failover": failover, "problems": self.problems, "untested": self.untested})
+        json!({"failover": failover, "problems": self.problems, "untested": self.untested, "routers": self.routers})
     }
 }

@@ -38,7 +38,7 @@ fn facts(cluster: &Cluster, positions: [u64; 3]) -> Facts<'_> {
         let facts = MemberFacts {
             status: json!({"xlog": {key: position}}),
             problems: Some(Vec::new()),
-            clock_offset: None,
+            ..MemberFacts::default()
         };
         (
             member.name.clone(),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use jiff::Timestamp;
+use primacy_model::routing::RouterStatus;
 use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind};
 use primacy_net::Method;
 use serde_json::{Value, json};
@@ -61,6 +62,7 @@ async fn failover_report(context: &Context) -> Result<Report, Failure> {
                 awaits_repair: false,
                 problems: vec![*problem],
                 untested: Vec::new(),
+                routers: Vec::new(),
             });
         }
         cluster => cluster?,
@@ -177,10 +179,13 @@ async fn ask(remote: &Remote, member: &Member) -> Result<MemberFacts, String> {
             let failure = Problem::new(ProblemKind::Unreachable, &member.name, text);
             Some([vec![failure], Problem::list_from_json(&status["problems"])].concat())
         });
+    let routing = remote.get(member, "routing", RESPONSE_TIMEOUT).await.ok();
+    let routing = routing.and_then(|it| serde_json::from_str(&it.body).ok());
     Ok(MemberFacts {
         status,
         clock_offset,
         problems,
+        routers: RouterStatus::list_from_json(&routing.unwrap_or_default()),
     })
 }
 

@@ -15,7 +15,7 @@ use super::extension::{Extras, Panel};
 use super::rows;
 use super::snapshot::Snapshot;
 use super::view::View;
-use crate::render::journal_sentence;
+use crate::render::{distinct_routers, journal_sentence, router_line};
 
 /// Minimum width at which the journal and an extension's report are side by side.
 const WIDE: u16 = 130;
@@ -36,9 +36,18 @@ pub(super) fn draw(frame: &mut Frame, view: &mut View, snapshot: &Snapshot, extr
         .status
         .as_ref()
         .map(|it| (&it.title, panel_lines(it, width)));
-    let [headline, members, problems_area, status_area, rest] = Layout::vertical([
+    let routers = distinct_routers(snapshot.members.values().flat_map(|it| &it.routers));
+    let [
+        headline,
+        members,
+        routers_area,
+        problems_area,
+        status_area,
+        rest,
+    ] = Layout::vertical([
         Length(1),
         length(snapshot.members.len() + 2, height / 2),
+        length(routers.len() + usize::from(!routers.is_empty()), height / 5),
         length(problems.len() + 1, height / 3),
         length(
             status.as_ref().map_or(0, |(_, lines)| lines.len() + 1),
@@ -53,6 +62,9 @@ pub(super) fn draw(frame: &mut Frame, view: &mut View, snapshot: &Snapshot, extr
         headline,
     );
     draw_members(frame, members, view, snapshot, extras);
+    let lines = routers.iter().map(|it| router_line(it).into()).collect();
+    let routers_title = format!("Routers: {}", routers.len());
+    draw_section(frame, routers_area, &routers_title, lines);
     draw_section(frame, problems_area, &problems_title, problems);
     if let Some((title, lines)) = status {
         draw_section(frame, status_area, title, lines);

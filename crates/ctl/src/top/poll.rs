@@ -1,10 +1,11 @@
 //! The requests to one member.
 //!
-//! Patroni has neither `/journal` nor `/lease`. It responds to unknown paths with its status document.
+//! Patroni has no `/journal`, `/lease`, or `/routing`. It responds to unknown paths with its status document.
 
 use std::time::Duration;
 
 use jiff::Timestamp;
+use primacy_model::routing::RouterStatus;
 use primacy_model::{JournalRecord, Member};
 use primacy_net::Method;
 use serde_json::Value;
@@ -33,14 +34,19 @@ impl MemberPoller {
         let document = get(api, member, "")
             .await
             .inspect_err(|_| self.lacks_journal = false)?;
-        let (lease_until, journal) = match self.lacks_journal {
-            true => (None, None),
-            false => tokio::join!(lease_until(api, member), self.journal(api, member)),
+        let (lease_until, journal, routing) = match self.lacks_journal {
+            true => (None, None, Ok(Value::Null)),
+            false => tokio::join!(
+                lease_until(api, member),
+                self.journal(api, member),
+                get(api, member, "routing")
+            ),
         };
         Ok(MemberResponse {
             document,
             lease_until,
             journal,
+            routers: RouterStatus::list_from_json(&routing.unwrap_or_default()),
         })
     }
 

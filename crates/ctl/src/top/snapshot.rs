@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use primacy_model::routing::RouterStatus;
 use primacy_model::{Cluster, JournalKind, JournalRecord, Member, MemberName};
 use serde_json::Value;
 use tokio::time::Instant;
@@ -35,6 +36,7 @@ pub(super) struct MemberStatus {
     /// The response to `GET /patroni`, or null.
     pub(super) document: Value,
     pub(super) lease_until: Option<Instant>,
+    pub(super) routers: Vec<RouterStatus>,
     pub(super) silence: Option<Silence>,
 }
 
@@ -45,6 +47,7 @@ pub(super) struct MemberResponse {
     pub(super) lease_until: Option<Instant>,
     /// New entries. `None` if the member has no journal.
     pub(super) journal: Option<Vec<JournalRecord>>,
+    pub(super) routers: Vec<RouterStatus>,
 }
 
 impl Snapshot {
@@ -83,6 +86,7 @@ impl Snapshot {
                 absent_since: None,
                 document: Value::Null,
                 lease_until: None,
+                routers: Vec::new(),
                 silence: None,
             });
         (status.member, status.absent_since) = (member.clone(), None);
@@ -108,6 +112,7 @@ impl Snapshot {
             }
         };
         (status.document, status.lease_until) = (response.document, response.lease_until);
+        status.routers = response.routers;
         match (response.journal, status.summary()) {
             (Some(records), _) => self.add_records(records),
             (None, summary) if summary != before => {

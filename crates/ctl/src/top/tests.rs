@@ -38,6 +38,10 @@ fn snapshot() -> Snapshot {
             &name.into(),
             Ok(MemberResponse {
                 document,
+                routers: vec![primacy_model::routing::RouterStatus {
+                    address: "10.0.0.5:5000".into(),
+                    ..Default::default()
+                }],
                 ..MemberResponse::default()
             }),
         );
@@ -64,6 +68,8 @@ fn members_and_problems_are_shown_with_and_without_the_store() {
             &format!("pg2 {role} streaming 2 0/2FFFC00 1.0 kB 16.0 MB"),
             "warning pg2 replay waits [some.id]",
             "warning pg3 does not respond: refused",
+            "Routers: 1",
+            "10.0.0.5:5000: 0 sessions; a switchover would close none",
             "q quit",
         ] {
             assert!(screen.contains(text), "no {text:?} in {screen}");
