@@ -25,17 +25,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a server's message during a login. Only a notice from a login trigger could come near it.
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
-/// The ways in which a server asks for a password.
-#[derive(Clone, Copy)]
-pub(super) enum Demand {
-    Cleartext,
-    Hashed,
-}
-
 pub(super) enum Outcome {
     Ready(Backend),
     /// The server asked for a password, and the router has none.
-    Demands(Demand),
+    NeedsPassword {
+        is_cleartext: bool,
+    },
 }
 
 impl From<io::Error> for Failure {
@@ -65,6 +60,8 @@ pub(super) async fn log_in(
     is_delegated: bool,
 ) -> Result<Outcome, Failure> {
     let stream = connect(&target.server).await?;
+    // Dropping the socket resets it, so that nothing in its queue reaches a deposed primary later.
+    socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
     let (mut socket, binding) = if identity.is_encrypted {
         let tls = logins.tls.read().1.clone();
         let encrypted = tls.request_tls(&target.server.host, stream).await?;
@@ -89,9 +86,12 @@ pub(super) async fn log_in(
         }
         _ if is_delegated => return Err(lacks_secret()),
         (request::OK, _) => return read_greeting(socket).await.map(Outcome::Ready),
-        (request::CLEARTEXT, Secret::None) => return Ok(Outcome::Demands(Demand::Cleartext)),
-        (request::MD5 | request::SASL, Secret::None) => {
-            return Ok(Outcome::Demands(Demand::Hashed));
+        (request::CLEARTEXT | request::MD5 | request::SASL, Secret::None) => {
+            // The server would log a reset.
+            socket.shutdown().await?;
+            return Ok(Outcome::NeedsPassword {
+                is_cleartext: code == request::CLEARTEXT,
+            });
         }
         (request::MD5, secret) => {
             let hash = secret.md5(&identity.user).ok_or_else(lacks_secret)?;

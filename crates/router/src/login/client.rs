@@ -108,7 +108,7 @@ impl Client {
     }
 
     /// Waits for the next byte of an unencrypted connection, and leaves it unread.
-    async fn peek(&self) -> Result<u8, Ended> {
+    async fn peek(&mut self) -> Result<u8, Ended> {
         let Some(Socket::Plain(stream)) = &self.socket else {
             return Err(Ended::Left);
         };
@@ -149,7 +149,7 @@ impl Client {
         Ok(true)
     }
 
-    pub(super) async fn begins_with_tls(&self) -> Result<bool, Ended> {
+    pub(super) async fn begins_with_tls(&mut self) -> Result<bool, Ended> {
         Ok(self.peek().await? == TLS_HANDSHAKE)
     }
 

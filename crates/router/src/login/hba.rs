@@ -1,7 +1,7 @@
 //! Finds the line of `pg_hba.conf` that applies to a client, as PostgreSQL would.
 //!
 //! Some lines need what only the server has: its resolver, its interfaces, or its regular expressions. Skipping such a line could reach a
-//! more permissive one, so the search ends there.
+//! more permissive one. So the client must pass each line that might be its own, up to one that certainly matches.
 
 use std::net::IpAddr;
 
@@ -31,7 +31,7 @@ pub(super) struct Applicant<'a> {
     pub(super) roles: &'a [Vec<u8>],
 }
 
-/// The index of the first line that matches, or might match.
+/// The index of the line to apply, or of the first line that prevents a decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Selection {
     Line(usize),
@@ -54,19 +54,40 @@ impl From<bool> for Match {
 }
 
 pub(super) fn select(rules: &[Rule], applicant: &Applicant<'_>) -> Selection {
-    let decide = |(index, rule): (usize, &Rule)| match rule.matches(applicant) {
-        Match::No => None,
-        Match::Maybe => Some(Selection::Undecidable(index)),
-        Match::Yes => Some(Selection::Line(index)),
-    };
-    rules
-        .iter()
-        .enumerate()
-        .find_map(decide)
-        .unwrap_or(Selection::None)
+    let mut possible = Vec::new();
+    for (index, rule) in rules.iter().enumerate() {
+        match rule.matches(applicant) {
+            Match::No => {}
+            Match::Maybe => possible.push(index),
+            Match::Yes if possible.is_empty() => return Selection::Line(index),
+            Match::Yes => {
+                possible.push(index);
+                let ranked = possible
+                    .iter()
+                    .map(|&at| Some((rules[at].strictness()?, at)));
+                let strictest = ranked
+                    .collect::<Option<Vec<_>>>()
+                    .into_iter()
+                    .flatten()
+                    .max();
+                return strictest.map_or(Selection::Undecidable(possible[0]), |(_, at)| {
+                    Selection::Line(at)
+                });
+            }
+        }
+    }
+    possible
+        .first()
+        .map_or(Selection::None, |&first| Selection::Undecidable(first))
 }
 
 impl Rule {
+    /// Ranks the methods so that a client that passes one would also pass the lower ones. Other methods cannot be compared.
+    fn strictness(&self) -> Option<usize> {
+        let mut methods = ["trust", "password", "md5", "scram-sha-256"].into_iter();
+        methods.position(|method| method == self.method && !self.needs_certificate)
+    }
+
     fn matches(&self, applicant: &Applicant<'_>) -> Match {
         let kind = match self.kind.as_str() {
             // The router offers no GSSAPI encryption.

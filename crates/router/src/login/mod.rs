@@ -6,15 +6,20 @@
 mod admission;
 mod backend;
 mod client;
+#[cfg(test)]
+mod fuzz;
 mod hba;
 mod opening;
 mod refusal;
 mod scram;
 mod secret;
 mod startup;
+#[cfg(test)]
+mod tests;
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -27,7 +32,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
 pub(crate) use self::admission::Admission;
-use self::backend::{Demand, Outcome};
+use self::backend::Outcome;
 use self::hba::{Applicant, Rule, Selection};
 pub(crate) use self::opening::accept;
 use self::refusal::{Reason, Refusal, shown};
@@ -121,12 +126,13 @@ impl Logins {
 }
 
 /// What a new connection turned out to be.
+#[allow(clippy::large_enum_variant, reason = "it is taken apart at once")]
 pub(crate) enum Opening {
     /// The client is authenticated, and has received `AuthenticationOk` but nothing after it. The server's order was `Relay`.
     Session {
         client: Socket,
         identity: Identity,
-        server: std::sync::Arc<Server>,
+        server: Arc<Server>,
         backend: Backend,
     },
     /// `key` is the process id followed by the secret. The caller closes `client` when the request is done.
@@ -302,10 +308,10 @@ impl Identity {
         }
         match backend::log_in(logins, self, target, is_delegated).await? {
             Outcome::Ready(backend) => Ok(backend),
-            Outcome::Demands(Demand::Cleartext) => Err(Failure::NeedsSecret(Challenge::Cleartext)),
-            Outcome::Demands(Demand::Hashed) => {
-                Err(Failure::NeedsSecret(Challenge::Hashed(verifier)))
+            Outcome::NeedsPassword { is_cleartext: true } => {
+                Err(Failure::NeedsSecret(Challenge::Cleartext))
             }
+            Outcome::NeedsPassword { .. } => Err(Failure::NeedsSecret(Challenge::Hashed(verifier))),
         }
     }
 

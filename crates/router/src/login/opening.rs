@@ -245,6 +245,7 @@ impl Login<'_> {
         let result = tokio::select! {
             biased;
             result = timeout(self.hold_left, work) => result.ok(),
+            () = routes.stopping() => None,
             ended = interruption, if watches_client => return Err(ended),
         };
         self.hold_left = self.hold_left.saturating_sub(began.elapsed());

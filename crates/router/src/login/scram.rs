@@ -279,3 +279,92 @@ impl ClientExchange {
         (format!("{unproven},p={proof}"), format!("v={signature}"))
     }
 }
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// The exchange of RFC 7677, section 3, for the password "pencil".
+    pub(in crate::login) const VERIFIER: &str = "SCRAM-SHA-256$4096:W22ZaJ0SNY7soEsUEjb6gQ==$\
+        WG5d8oPm3OtcPnkdi4Uo7BkeZkBFzpcXkuLmtbsT4qY=:wfPLwcE6nTWhTAmQ7tl2KeoiWGPlZqQxSrmfPwDl2dU=";
+    pub(in crate::login) const CLIENT_FIRST: &[u8] = b"n,,n=user,r=rOprNGfwEbeRWgbNEkqO";
+    pub(in crate::login) const SERVER_NONCE: &str = "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
+    pub(in crate::login) const SERVER_FIRST: &str =
+        "r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096";
+    pub(in crate::login) const CLIENT_FINAL: &str = "c=biws,r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,\
+        p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=";
+    const SERVER_FINAL: &str = "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=";
+
+    fn verifier() -> Verifier {
+        Verifier::parse(VERIFIER).unwrap()
+    }
+
+    #[test]
+    fn the_key_from_the_rfcs_proof_repeats_that_proof() {
+        let verifier = verifier();
+        let server = ServerExchange::new(
+            &verifier,
+            None,
+            PLAIN.as_bytes(),
+            CLIENT_FIRST,
+            SERVER_NONCE,
+        )
+        .unwrap();
+        assert_eq!(server.server_first, SERVER_FIRST);
+        let (keys, last) = server.finish(CLIENT_FINAL.as_bytes()).unwrap().unwrap();
+        assert_eq!(last, SERVER_FINAL);
+        assert_eq!(keys.client, Keys::derive(b"pencil", &verifier.salt).client);
+
+        let mut client =
+            ClientExchange::new(b"SCRAM-SHA-256\0\0", None, "rOprNGfwEbeRWgbNEkqO").unwrap();
+        client.client_first = client.client_first.replace("n=,", "n=user,");
+        let (nonce, _) = client.read(SERVER_FIRST.as_bytes()).unwrap();
+        let messages = client.finish(&keys, nonce, SERVER_FIRST.as_bytes());
+        assert_eq!(messages, (CLIENT_FINAL.into(), SERVER_FINAL.into()));
+        assert!(client.read(b"r=another,s=AAAA,i=1").is_none());
+    }
+
+    #[test]
+    fn an_interceptor_cannot_change_the_certificate_or_hide_the_offer() {
+        let (verifier, both) = (
+            verifier(),
+            b"SCRAM-SHA-256-PLUS\0SCRAM-SHA-256\0\0".as_slice(),
+        );
+        let run = |keys: &Keys, offer: &[u8], seen: Option<&[u8]>, own: Option<&[u8]>| {
+            let client = ClientExchange::new(offer, seen, "abc").unwrap();
+            let first = client.first();
+            let server = ServerExchange::new(
+                &verifier,
+                own,
+                client.mechanism.as_bytes(),
+                first.as_bytes(),
+                "def",
+            )?;
+            let (last, _) = client.finish(keys, "r=abcdef", server.server_first.as_bytes());
+            server.finish(last.as_bytes()).map(|keys| keys.is_some())
+        };
+        let keys = Keys::derive(b"pencil", &verifier.salt);
+        let (own, other) = (Some(b"own".as_slice()), Some(b"other".as_slice()));
+        assert_eq!(run(&keys, both, own, own), Ok(true));
+        assert_eq!(run(&keys, both, None, own), Ok(true));
+        assert_eq!(run(&keys, b"SCRAM-SHA-256\0\0", own, None), Ok(true));
+        assert!(run(&keys, both, other, own).is_err());
+        assert!(run(&keys, both, own, None).is_err());
+        assert!(run(&keys, b"SCRAM-SHA-256\0\0", other, own).is_err());
+        let wrong = Keys::derive(b"pen", &verifier.salt);
+        assert_eq!(run(&wrong, both, own, own), Ok(false));
+    }
+
+    #[test]
+    fn passwords_are_normalized_and_decoys_are_stable() {
+        let salt = Salt::parse("AAAA", "2").unwrap();
+        let key = |password: &str| Keys::derive(password.as_bytes(), &salt).client;
+        // The examples of RFC 4013, section 3.
+        assert_eq!(key("I\u{ad}X"), key("IX"));
+        assert_eq!(key("\u{2168}"), key("IX"));
+        assert_ne!(key("\u{2168}\u{7}"), key("IX\u{7}"));
+        let salt = |user: &[u8]| Verifier::decoy(b"seed", user).salt.bytes;
+        assert_eq!(salt(b"a"), salt(b"a"));
+        assert_ne!(salt(b"a"), salt(b"b"));
+    }
+}
