@@ -1,0 +1,131 @@
+//! Shares the stateful routines of each database among its sessions. One session reads them for all.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::link::{Broken, Conversation};
+use super::routines::Routines;
+use crate::routes::Port;
+
+/// Time between two comparisons of the fingerprint in a database with active sessions.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The number of databases above which those without a session are forgotten.
+const MAX_DATABASES: usize = 1000;
+
+/// A port and the name of a database. Each port has its own entries, because a replica may lack new routines.
+type Key = (Port, Vec<u8>);
+
+#[derive(Default)]
+pub(super) struct Databases(Mutex<HashMap<Key, Arc<Database>>>);
+
+impl Databases {
+    pub(super) fn get(&self, port: Port, name: &[u8]) -> Arc<Database> {
+        let mut databases = self.0.lock();
+        if databases.len() > MAX_DATABASES {
+            databases.retain(|_, database| Arc::strong_count(database) > 1);
+        }
+        let new = || {
+            Arc::new(Database {
+                name: String::from_utf8_lossy(name).into_owned(),
+                ..Database::default()
+            })
+        };
+        databases
+            .entry((port, name.to_vec()))
+            .or_insert_with(new)
+            .clone()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Database {
+    name: String,
+    routines: Mutex<Arc<Routines>>,
+    /// The number of times that the routines have been read.
+    version: AtomicU64,
+    /// The time of the next comparison, in the milliseconds of the registry.
+    due: AtomicU64,
+    /// The beginning of the last successful comparison. The lock is held during one.
+    verified: tokio::sync::Mutex<Option<Instant>>,
+}
+
+impl Database {
+    pub(super) fn version(&self) -> u64 {
+        self.version.load(Relaxed)
+    }
+
+    pub(super) fn routines(&self) -> Arc<Routines> {
+        self.routines.lock().clone()
+    }
+
+    pub(super) fn is_due(&self, now: u64) -> bool {
+        now >= self.due.load(Relaxed)
+    }
+
+    /// Returns whether the caller is the one session that makes the comparison that is due.
+    pub(super) fn claim(&self, now: u64) -> bool {
+        let next = |due| (now >= due).then_some(now + CHECK_INTERVAL.as_millis() as u64);
+        self.due.fetch_update(Relaxed, Relaxed, next).is_ok()
+    }
+
+    /// Waits for a comparison that another session is making.
+    pub(super) async fn settle(&self) {
+        drop(self.verified.lock().await);
+    }
+
+    /// Makes sure that the routines are at least as new as `since`. The inner error is the server's.
+    pub(super) async fn verify(
+        &self,
+        since: Instant,
+        conversation: &mut Conversation<'_>,
+    ) -> Result<Result<(), String>, Broken> {
+        let mut verified = self.verified.lock().await;
+        if verified.is_some_and(|time| time >= since) {
+            return Ok(Ok(()));
+        }
+        let began = Instant::now();
+        let known = self.routines();
+        for with_definitions in [false, true] {
+            let (fingerprint, definitions) = match Routines::read(
+                conversation.ask(Routines::script(with_definitions)).await?,
+            ) {
+                Ok(read) => read,
+                Err(error) => {
+                    tracing::warn!(
+                        "could not read the routines of database {:?}: {error}. Until that succeeds, its sessions cannot move",
+                        self.name
+                    );
+                    return Ok(Err(error));
+                }
+            };
+            if fingerprint == known.fingerprint {
+                break;
+            }
+            if with_definitions {
+                let analysis = tokio::task::spawn_blocking(move || {
+                    Routines::analyze(fingerprint, &definitions)
+                });
+                self.replace(analysis.await.map_err(|_| Broken::Lost)?, &known);
+            }
+        }
+        *verified = Some(began);
+        Ok(Ok(()))
+    }
+
+    fn replace(&self, routines: Routines, known: &Routines) {
+        if routines.implicit != known.implicit && routines.implicit.is_stateful() {
+            tracing::warn!(
+                "in database {:?}, a trigger, default, or policy can change the session through {:?}. Busy sessions will not survive the loss of a server",
+                self.name,
+                routines.implicit_causes
+            );
+        }
+        *self.routines.lock() = Arc::new(routines);
+        self.version.fetch_add(1, Relaxed);
+    }
+}

@@ -1,0 +1,77 @@
+//! The router's work in a session at a boundary: it verifies the routines, and reads the session's state.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+
+use super::Session;
+use super::link::{Broken, Conversation, Link};
+use super::snapshot::{ProbeError, Snapshot};
+
+/// The number of attempts before a planned stop. A late cancel request or a tiny `statement_timeout` can end one.
+const PROBE_ATTEMPTS: usize = 3;
+
+impl Session {
+    /// Does the work that is due. With `is_leaving`, the state is read even if no request looked like a change.
+    pub(super) async fn examine(
+        &mut self,
+        link: &mut Link,
+        is_leaving: bool,
+    ) -> Result<(), Broken> {
+        let now = Instant::now();
+        let is_probe_due = self
+            .earliest_probe(now)
+            .is_some_and(|earliest| earliest <= now);
+        let is_new = !self.knows_routines();
+        let state = &mut self.tracker.exchange.state;
+        let is_thorough = is_leaving && (state.is_active || state.is_changed) && !state.is_pinned();
+        let mut conversation = Conversation {
+            link,
+            responses: &mut self.responses,
+            parameters: state.parameters.clone(),
+        };
+        let mut is_verified = false;
+        if self.database.claim(self.router.sessions.millis(now)) || is_thorough {
+            is_verified = self.database.verify(now, &mut conversation).await?.is_ok();
+        } else if is_new && self.database.version() == 0 {
+            self.database.settle().await;
+        }
+        self.routines_version = Some(self.database.version());
+        state.adopt(self.database.routines());
+        let attempts = if is_thorough {
+            PROBE_ATTEMPTS
+        } else {
+            usize::from(is_probe_due && !is_leaving)
+        };
+        for _ in 0..attempts {
+            self.router.sessions.probes.fetch_add(1, Relaxed);
+            self.probed = Some(Instant::now());
+            let is_other_user =
+                state.parameters.get(b"session_authorization") != self.first_user.as_deref();
+            match Snapshot::read(
+                conversation
+                    .ask(Snapshot::probe(state.names(), is_other_user))
+                    .await?,
+            ) {
+                Ok((snapshot, statements)) => {
+                    state.refresh(snapshot, &statements);
+                    state.is_active &= !is_verified;
+                    break;
+                }
+                Err(ProbeError::RoleLost) => return Err(Broken::Damaged),
+                Err(ProbeError::Failed(error)) => {
+                    tracing::debug!(
+                        "could not read the state of the session of {}: {error}",
+                        self.identity.address
+                    );
+                    state.is_changed = true;
+                }
+            }
+        }
+        let mut changes = Vec::new();
+        state
+            .parameters
+            .update(conversation.parameters, &mut changes);
+        self.responses.outgoing.queue().extend(changes);
+        Ok(())
+    }
+}

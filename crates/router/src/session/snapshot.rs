@@ -1,0 +1,175 @@
+//! The state that only the server knows: the probe that reads it, and the requests that restore it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::obstacle::Obstacle;
+use super::script::{Reply, Row, Script};
+use super::words;
+
+// The client's `search_path` is in effect, so every name and operator has its schema.
+const SETTINGS: &str = "WITH listed AS (SELECT name, setting, source FROM pg_catalog.pg_settings)
+    SELECT name, setting FROM listed WHERE source OPERATOR(pg_catalog.=) 'session'
+    UNION ALL SELECT custom, pg_catalog.current_setting(custom, true) FROM pg_catalog.unnest($1::pg_catalog.text[]) AS custom
+    WHERE NOT EXISTS (SELECT FROM listed WHERE pg_catalog.lower(name) OPERATOR(pg_catalog.=) custom)
+        AND pg_catalog.current_setting(custom, true) IS NOT NULL";
+const STATEMENTS: &str = "SELECT name, CASE WHEN from_sql THEN statement END FROM pg_catalog.pg_prepared_statements ORDER BY prepare_time";
+const OBSTACLES: &str = "SELECT EXISTS (SELECT FROM pg_catalog.pg_listening_channels()),
+    EXISTS (SELECT FROM pg_catalog.pg_locks
+        WHERE locktype OPERATOR(pg_catalog.=) 'advisory' AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()),
+    EXISTS (SELECT FROM pg_catalog.pg_depend WHERE refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_namespace'::pg_catalog.regclass
+        AND refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema()),
+    EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable)";
+const OBSTACLE_COLUMNS: [Obstacle; 4] = [
+    Obstacle::Listen,
+    Obstacle::AdvisoryLock,
+    Obstacle::TemporaryObject,
+    Obstacle::Cursor,
+];
+/// Settings that the probe itself changes.
+const OWN_SETTINGS: [&[u8]; 4] = [
+    b"statement_timeout",
+    b"transaction_isolation",
+    b"transaction_read_only",
+    b"transaction_deferrable",
+];
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum ProbeError {
+    Failed(String),
+    /// Some minor versions forget `SET ROLE` when they roll back `SET SESSION AUTHORIZATION`. The session must not continue.
+    RoleLost,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Snapshot {
+    /// In the order in which they are restored.
+    settings: Vec<(Vec<u8>, Vec<u8>)>,
+    /// It is restored last, because it could cancel the other requests.
+    statement_timeout: Option<Vec<u8>>,
+    /// The texts of `PREPARE` commands.
+    prepares: Vec<Vec<u8>>,
+    pub(super) obstacle: Option<Obstacle>,
+}
+
+impl Snapshot {
+    /// Returns the probe. `is_other_user` says that `SET SESSION AUTHORIZATION` is in effect.
+    pub(super) fn probe(names: &[String], is_other_user: bool) -> Script {
+        let mut script = Script::new();
+        script.begin();
+        for sql in [
+            "SHOW statement_timeout",
+            "SET LOCAL statement_timeout TO DEFAULT",
+            "SHOW statement_timeout",
+            "SET LOCAL statement_timeout = 0",
+            "SELECT pg_catalog.current_setting('session_authorization'), pg_catalog.current_setting('role'), current_user",
+            // `pg_settings` hides some settings from a role without privileges.
+            if is_other_user {
+                "SET LOCAL SESSION AUTHORIZATION DEFAULT"
+            } else {
+                "SET LOCAL ROLE NONE"
+            },
+        ] {
+            script.run(sql, &[]);
+        }
+        script.run(SETTINGS, &[format!("{{{}}}", names.join(",")).as_bytes()]);
+        script.run(STATEMENTS, &[]);
+        script.run(OBSTACLES, &[]);
+        script.roll_back();
+        if is_other_user {
+            script.run("SELECT current_user", &[]);
+            script.sync();
+        }
+        script
+    }
+
+    /// Reads the replies to the probe. Also returns the names of the statements that were prepared with `Parse`.
+    pub(super) fn read(replies: Vec<Reply>) -> Result<(Self, BTreeSet<Vec<u8>>), ProbeError> {
+        let mut replies = replies.into_iter();
+        let reply = replies.next().unwrap_or_default();
+        let user_before = reply.results.get(5).and_then(|rows| rows.first()?.last());
+        if let (Some(before), Some(after)) = (user_before, replies.nth(1))
+            && after.results.first().map(|rows| value(rows)).as_ref() != Some(before)
+        {
+            return Err(ProbeError::RoleLost);
+        }
+        let results = reply.into_results().map_err(ProbeError::Failed)?;
+        let [
+            _,
+            timeout,
+            _,
+            default_timeout,
+            _,
+            roles,
+            _,
+            settings,
+            statements,
+            obstacles,
+        ] = &results[..]
+        else {
+            return Err(ProbeError::Failed(
+                "the server's reply is incomplete".into(),
+            ));
+        };
+        let mut settings: BTreeMap<_, _> = pairs(settings)
+            .filter(|(name, _)| !OWN_SETTINGS.contains(&&name[..]))
+            .collect();
+        let encoding = settings.remove_entry(&b"client_encoding"[..]);
+        let roles = [b"session_authorization".to_vec(), b"role".to_vec()]
+            .into_iter()
+            .zip(roles.concat());
+        let (parsed, prepared): (Vec<_>, Vec<_>) =
+            pairs(statements).partition(|(_, text)| text.is_empty());
+        // The text is the whole request that contained the `PREPARE`. If that had several statements, `Parse` refuses it later.
+        let has_other_text = prepared
+            .iter()
+            .any(|(_, text)| !words::begins_with(text, "prepare"));
+        let found = OBSTACLE_COLUMNS
+            .into_iter()
+            .zip(obstacles.concat())
+            .find(|(_, value)| value != b"f");
+        let snapshot = Self {
+            settings: encoding.into_iter().chain(settings).chain(roles).collect(),
+            statement_timeout: (timeout != default_timeout).then(|| value(timeout)),
+            prepares: prepared.into_iter().map(|(_, text)| text).collect(),
+            obstacle: found
+                .map(|(obstacle, _)| obstacle)
+                .or(has_other_text.then_some(Obstacle::Statement)),
+        };
+        Ok((snapshot, parsed.into_iter().map(|(name, _)| name).collect()))
+    }
+
+    /// Adds requests with one reply, which must precede the client's statements.
+    pub(super) fn restore(&self, script: &mut Script) {
+        for (name, value) in &self.settings {
+            set(script, name, value);
+        }
+        for text in &self.prepares {
+            script.run(text, &[]);
+        }
+        script.sync();
+    }
+
+    /// Adds requests with one reply, which must follow the client's statements.
+    pub(super) fn restore_timeout(&self, script: &mut Script) {
+        if let Some(timeout) = &self.statement_timeout {
+            set(script, b"statement_timeout", timeout);
+        }
+        script.sync();
+    }
+}
+
+fn set(script: &mut Script, name: &[u8], value: &[u8]) {
+    script.run(
+        "SELECT pg_catalog.set_config($1, $2, false)",
+        &[name, value],
+    );
+}
+
+fn value(rows: &[Row]) -> Vec<u8> {
+    rows.concat().concat()
+}
+
+fn pairs(rows: &[Row]) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
+    rows.iter()
+        .filter_map(|row| Some((row.first()?.clone(), row.get(1)?.clone())))
+}
