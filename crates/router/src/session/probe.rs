@@ -19,7 +19,7 @@ impl Session {
     ) -> Result<(), Broken> {
         let now = Instant::now();
         let is_probe_due = self
-            .earliest_probe(now)
+            .earliest_probe()
             .is_some_and(|earliest| earliest <= now);
         let is_new = !self.knows_routines();
         let state = &mut self.tracker.exchange.state;

@@ -63,7 +63,7 @@ impl Session {
                 Phase::Held => {
                     poll_timer(cx, &mut timer, self.hold_deadline(now)).map(|()| Stop::HoldTimeout)
                 }
-                Phase::Idle if !is_holding && let Some(earliest) = self.earliest_probe(now) => {
+                Phase::Idle if !is_holding && let Some(earliest) = self.earliest_probe() => {
                     poll_timer(cx, &mut timer, earliest.max(self.idle_since + PROBE_DELAY))
                         .map(|()| Stop::Boundary)
                 }
@@ -150,14 +150,16 @@ impl Session {
             && (self.routines_version != Some(self.database.version())
                 || self.database.is_due(self.router.sessions.millis(now))
                 // Only a probe finds out which statements `DEALLOCATE` has removed.
-                || state.statements.is_half_full() && self.earliest_probe(now).is_some_and(|earliest| earliest <= now))
+                || state.statements.is_half_full() && self.earliest_probe().is_some_and(|earliest| earliest <= now))
     }
 
     /// Returns when the session may be probed, if its state is not known.
-    pub(super) fn earliest_probe(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn earliest_probe(&self) -> Option<Instant> {
         let state = &self.tracker.exchange.state;
-        (state.is_changed && !state.is_pinned())
-            .then(|| self.probed.map_or(now, |probed| probed + PROBE_INTERVAL))
+        (state.is_changed && !state.is_pinned()).then(|| {
+            self.probed
+                .map_or(self.idle_since, |probed| probed + PROBE_INTERVAL)
+        })
     }
 
     fn publish(&mut self, now: Instant) -> Phase {
