@@ -150,6 +150,8 @@ impl Admission {
     ) -> Result<(Arc<Role>, Arc<[Rule]>), Failure> {
         let control = control(server)?;
         let role = self.role(&control, user).await?;
+        // A long queue of lookups must not make the server seem silent.
+        server.note_contact();
         let accepted = self.state.lock().accepted.clone();
         let accepted = match accepted {
             Some(accepted) if accepted.load_time == role.load_time && server.is_hba_readable() => {
