@@ -30,6 +30,9 @@ pub struct StatusSnapshot {
     pub failsafe_map: Option<Value>,
     /// The last known API addresses of the members.
     pub member_urls: BTreeSet<String>,
+    /// The addresses in this member's key, which are known without the store.
+    pub api_url: Option<String>,
+    pub conn_url: Option<String>,
     /// The lifecycle state of PostgreSQL.
     pub state: State,
     /// The role that the agent assumes PostgreSQL to have.

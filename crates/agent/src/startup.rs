@@ -422,6 +422,8 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         global: Arc::new(effective.global.clone()),
         failsafe_map: None,
         member_urls: BTreeSet::new(),
+        api_url: None,
+        conn_url: None,
         may_have_diverged: observation.diverged,
         wal_writer: None,
         state: if observation.wal.is_some() {

@@ -73,11 +73,18 @@ impl Api {
         status.is_doubted = is_doubted;
         let passes = |path| health::check(path, &Query::default(), &status) == 200;
         let members = published.view(now).map_or(&[][..], |view| &view.members);
-        let members = members.iter().map(|member| RoutedMember {
+        let others = members.iter().filter(|it| it.name != published.name);
+        let others = others.map(|member| RoutedMember {
             name: member.name.to_string(),
             api_url: member.data.api_url.clone(),
             conn_url: member.data.conn_url.clone(),
         });
+        // A router that starts during an outage of the store needs this address.
+        let own = RoutedMember {
+            name: published.name.to_string(),
+            api_url: published.api_url.clone(),
+            conn_url: published.conn_url.clone(),
+        };
         let mut response = RoutingResponse {
             v: VERSION,
             seq: 0,
@@ -92,7 +99,7 @@ impl Api {
             hba_ok: notices.hba_ok,
             drain_timeout_ms: milliseconds(published.global.drain_timeout),
             drain: notices.drain,
-            members: members.collect(),
+            members: others.chain([own]).collect(),
             routers: self.routers.addresses(),
         };
         // A hash needs no state, and stays right across a restart of the agent. A renewal of the lease is no change.

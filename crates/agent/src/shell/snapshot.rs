@@ -38,6 +38,8 @@ impl Shell {
                 global: Arc::new(global.clone()),
                 failsafe_map,
                 member_urls: machine.member_urls(),
+                api_url: Some(effective.local.restapi.api_url()),
+                conn_url: Some(self.postgres.address.conn_url.clone()),
                 state: memory.state,
                 role: memory.role,
                 observation: Arc::clone(&self.observations.last),

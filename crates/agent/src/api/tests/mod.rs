@@ -38,6 +38,8 @@ pub(super) fn replica() -> StatusSnapshot {
         global: Arc::new(GlobalConfig::default()),
         failsafe_map: None,
         member_urls: Default::default(),
+        api_url: None,
+        conn_url: None,
         state: State::Running,
         role: Role::Replica,
         observation: Arc::new(observation(replica_wal())),
