@@ -2,7 +2,7 @@
 
 CARGO := scripts/cargo.sh
 
-.PHONY: help setup build deb demo test test-container test-deb test-kubernetes test-patroni test-stores test-upgrade test-versions test-all fuzz sim sim-mutants seal-model chaos bench docs fmt lint lint-scripts
+.PHONY: help setup build deb demo test test-container test-deb test-kubernetes test-patroni test-router test-stores test-upgrade test-versions test-all fuzz sim sim-mutants seal-model chaos bench docs fmt lint lint-scripts
 
 help:
 	@echo 'make demo      a three-node cluster that survives losing its primary'
@@ -16,7 +16,8 @@ help:
 	@echo 'make test-stores  failures, switchovers, and mixed clusters on every store, and the faults of each'
 	@echo 'make test-patroni  the acceptance suite of Patroni (as root): STORE=consul FEATURES=patroni_api EXECUTABLE=FILE'
 	@echo 'make test-upgrade  upgrade a cluster of each released commit, and compare what old and new answer'
-	@echo 'make test-all  make test and the six above, then examples in the documentation and the long tests'
+	@echo 'make test-router  all tests of the router, with real drivers, on this PostgreSQL and on 18'
+	@echo 'make test-all  make test and the seven above, then examples in the documentation and the long tests'
 	@echo 'make test-kubernetes  run the sample on a complete Kubernetes with one node (as root)'
 	@echo 'make sim       simulate clusters by the hour: make sim ARGS="--hours 1000"'
 	@echo 'make sim-mutants    break rules on purpose, one at a time, and have the simulator find each'
@@ -53,7 +54,7 @@ test-versions:
 	    bin=$$(scripts/pg-root.sh $$major); \
 	    echo "--- PostgreSQL $$major"; \
 	    PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --locked -p primacy -p primacy-postgres --run-ignored all \
-	        -E 'not test(/^clients::pgbackrest::/) and not binary(upgrade)'; \
+	        -E 'not test(/^clients::pgbackrest::/) and not test(/^router::drivers::all/) and not binary(upgrade)'; \
 	done
 	@echo '--- PostgreSQL 13: the other tests use parameters of later versions'
 	@set -e; bin=$$(scripts/pg-root.sh 13); PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --locked -p primacy \
@@ -99,7 +100,14 @@ test-container:
 test-kubernetes: build
 	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; $$as_root env PATH="$$PATH" scripts/test-kubernetes.sh "$${CARGO_TARGET_DIR:-target}/debug/primacy"
 
-test-all: test test-patroni test-upgrade test-stores test-versions test-deb test-container
+test-router:
+	@scripts/setup.sh --with-tests --with-drivers
+	$(CARGO) nextest run --locked -p primacy --test e2e --run-ignored all -E 'test(/^router::/)'
+	@echo '--- PostgreSQL 18'
+	@set -e; bin=$$(scripts/pg-root.sh 18); \
+	    PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --locked -p primacy --test e2e --run-ignored all -E 'test(/^router::/)'
+
+test-all: test test-router test-patroni test-upgrade test-stores test-versions test-deb test-container
 	$(CARGO) test --workspace --locked --doc
 	$(CARGO) nextest run --workspace --exclude primacy --locked --run-ignored only --no-tests pass
 
@@ -153,9 +161,11 @@ lint: lint-scripts
 UNLINTED := cargo.sh deb.sh debian-root.sh manual-stand-in.py manual.py mirror.sh pg-root.sh program.sh setup.sh sim-mutants.sh \
     test-container.sh test-deb.sh test-stores.py units.sh
 LINTED := $(filter-out $(addprefix scripts/,$(UNLINTED)),$(wildcard scripts/*))
+# mypy would need the drivers that this script imports.
+DRIVERS := tests/e2e/router/drivers.py
 lint-scripts:
 	@scripts/setup.sh --with-linters
 	shellcheck $(filter %.sh,$(LINTED))
-	$$(scripts/linters.sh)/ruff check --no-cache --line-length 140 --select ANN,B,E,F,I,UP --target-version py311 $(filter %.py,$(LINTED))
-	$$(scripts/linters.sh)/ruff format --no-cache --line-length 140 --diff $(filter %.py,$(LINTED))
+	$$(scripts/linters.sh)/ruff check --no-cache --line-length 140 --select ANN,B,E,F,I,UP --target-version py311 $(filter %.py,$(LINTED)) $(DRIVERS)
+	$$(scripts/linters.sh)/ruff format --no-cache --line-length 140 --diff $(filter %.py,$(LINTED)) $(DRIVERS)
 	$$(scripts/linters.sh)/mypy --strict --cache-dir /dev/null $(filter %.py,$(LINTED))

@@ -39,6 +39,13 @@ if [[ ${1:-} == --with-tests ]]; then
         "file /usr/share/java/zookeeper.jar libzookeeper-java"
     )
 fi
+if [[ ${2:-} == --with-drivers ]]; then
+    needed+=(
+        "command npm npm"
+        "command javac default-jdk-headless"
+        "file /usr/share/java/postgresql.jar libpostgresql-jdbc-java"
+    )
+fi
 if [[ ${1:-} == --with-linters ]]; then
     needed+=("command shellcheck shellcheck")
 fi
