@@ -520,12 +520,14 @@ async fn large_copies_and_the_tools_of_postgresql() -> Result<()> {
         let mut command = cluster
             .scratch()
             .command(programs::postgresql_bin_dir()?.join(program));
-        let target = format!(
-            "host=127.0.0.1 port={} dbname=postgres user={SUPERUSER}",
-            router.port
-        );
+        let target = format!("host=127.0.0.1 port={} dbname=postgres", router.port);
+        let (user, password) = match program {
+            "pg_basebackup" => ("replicator", "replication secret"),
+            _ => (SUPERUSER, SUPERUSER_PASSWORD),
+        };
         command
-            .env("PGPASSWORD", SUPERUSER_PASSWORD)
+            .env("PGUSER", user)
+            .env("PGPASSWORD", password)
             .args(["-d", &target])
             .args(arguments);
         let output = tokio::process::Command::from(command).output().await?;

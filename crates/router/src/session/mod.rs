@@ -120,6 +120,8 @@ struct Session {
     /// The version of the database's routines that the tracker uses. It is absent until the first request may begin.
     routines_version: Option<u64>,
     probed: Option<Instant>,
+    /// The number of transactions at the last probe, if that has failed.
+    failed_probe: Option<u64>,
     idle_since: Instant,
     held_since: Option<Instant>,
     entry: Arc<Entry>,
@@ -166,6 +168,7 @@ impl Session {
             tracker,
             routines_version: None,
             probed: None,
+            failed_probe: None,
             idle_since: Instant::now(),
             held_since: None,
             entry,

@@ -55,14 +55,17 @@ impl Session {
                 Ok((snapshot, statements)) => {
                     state.refresh(snapshot, &statements);
                     state.is_active &= !is_verified;
+                    self.failed_probe = None;
                     break;
                 }
                 Err(ProbeError::RoleLost) => return Err(Broken::Damaged),
                 Err(ProbeError::Failed(error)) => {
-                    tracing::debug!(
-                        "could not read the state of the session of {}: {error}",
-                        self.identity.address
-                    );
+                    if self.failed_probe.replace(self.transactions).is_none() {
+                        tracing::warn!(
+                            "could not read the state of the session of {}: {error:?}. It cannot move until that succeeds",
+                            self.identity.address
+                        );
+                    }
                     state.is_changed = true;
                 }
             }

@@ -156,7 +156,9 @@ impl Session {
     /// Returns when the session may be probed, if its state is not known.
     pub(super) fn earliest_probe(&self) -> Option<Instant> {
         let state = &self.tracker.exchange.state;
-        (state.is_changed && !state.is_pinned()).then(|| {
+        // A probe that lacks a privilege would fail again, and fill the server's log.
+        let has_failed = self.failed_probe == Some(self.transactions);
+        (state.is_changed && !state.is_pinned() && !has_failed).then(|| {
             self.probed
                 .map_or(self.idle_since, |probed| probed + PROBE_INTERVAL)
         })

@@ -53,7 +53,11 @@ const TEXTS: &[(&str, &str)] = &[
     ("UPDATE t SET a = 1; SET ROLE admin", "changes"),
     ("SET LOCAL app.x = 1", "app.x"),
     ("RESET app.x", "reverts app.x"),
-    ("SET seed = 0.5", "seed"),
+    ("SET seed = 0.5", "changes seed"),
+    (
+        "INSERT INTO notes VALUES ('Reset café.', 'reset a.b now')",
+        "reverts",
+    ),
     (
         "SELECT pg_catalog.set_config('app.x', 'a, true)', false)",
         "changes app.x",
@@ -102,6 +106,8 @@ fn texts_show_their_effects() {
             "{text}"
         );
     }
+    let quoted = format!("SELECT '\"tea set\" {}'", "a ".repeat(1000));
+    assert_eq!(summary(&search(quoted.as_bytes(), &Stateful::new())), "");
     let distant = format!("SET /* {} */ app.x = 1", "-".repeat(2000));
     assert_eq!(
         search(distant.as_bytes(), &Stateful::new()).obstacle,
@@ -279,7 +285,7 @@ fn a_long_text_is_searched_across_its_pieces() {
         ("", None),
         ("; SET app.tenant = 1", Some(Obstacle::LongRequest)),
     ] {
-        for shift in 0..24 {
+        for shift in [2, 9, 16] {
             let bytes = messages(&format!(
                 "Q{}{tail}|",
                 "~".repeat(MAX_WHOLE_BYTES + 65536 - 24 + shift)

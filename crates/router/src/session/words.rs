@@ -169,8 +169,11 @@ pub(super) fn search(text: &[u8], routines: &Stateful) -> Effect {
             b"set_config" if after.call() => effect.read_set_config(after),
             b"reset" => {
                 effect.reverts = true;
-                if begins_statement() {
-                    effect.add_name(&after.name());
+                let name = after.name();
+                if !name.ends_with(b".")
+                    && matches!(after.rest.first(), None | Some(b';' | b'\'' | b'$'))
+                {
+                    effect.add_name(&name);
                 }
             }
             b"execute" => effect.executes = true,
@@ -341,9 +344,13 @@ impl<'a> Cursor<'a> {
             if !is_quoted && self.rest.starts_with(b"$") {
                 return name;
             }
-            let (part, rest) = self
-                .rest
-                .split_at(self.rest.iter().take_while(is_part).count());
+            let (part, rest) = self.rest.split_at(
+                self.rest
+                    .iter()
+                    .take(2 * MAX_NAME_BYTES + 1)
+                    .take_while(is_part)
+                    .count(),
+            );
             name.extend(part.to_ascii_lowercase());
             self.rest = rest;
             if is_quoted {
