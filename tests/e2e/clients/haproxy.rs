@@ -10,7 +10,29 @@ use primacy_testkit::{HaProxy, StoreKind, Target, TestCluster, Writer, sql, wait
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn by_http() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded).start().await?;
+    demoted_member_gets_no_connection(&cluster).await?;
     client_survives_a_failover(cluster).await
+}
+
+async fn demoted_member_gets_no_connection(cluster: &TestCluster) -> Result<()> {
+    let proxy = HaProxy::start(cluster).await?;
+    let old = &cluster.agents[cluster.leader().await?];
+    let body = serde_json::json!({"leader": old.name});
+    let in_recovery = async |port| sql::text(port, "select pg_is_in_recovery()::text").await;
+    let connections = async {
+        wait_until("a replica", cluster.timing.failover(), async || {
+            ensure!(in_recovery(old.postgres_port).await? == "true");
+            Ok(())
+        })
+        .await?;
+        for _ in 0..6 {
+            let answer = in_recovery(proxy.primary_port).await.unwrap_or_default();
+            ensure!(answer != "true", "the proxy leads to the demoted member");
+        }
+        Ok(())
+    };
+    tokio::try_join!(old.send("POST", "/switchover", &body), connections)?;
+    cluster.wait_healthy().await.map(drop)
 }
 
 /// The agents use HTTPS and require certificates from HAProxy, other agents, and operators.

@@ -186,7 +186,7 @@ fn haproxy_must_follow_the_new_primary() {
     for (from, to, status, expected) in [
         ("\n", "\r\n", 0, "within about 33 s"),
         (
-            "inter 1s fall 3 rise 2",
+            "inter 250ms fall 12 rise 1",
             "inter 3000 fastinter 1s rise 4",
             0,
             "within about 36 s",
