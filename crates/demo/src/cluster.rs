@@ -1,7 +1,8 @@
-//! Starts, kills, freezes, and restarts the three agents.
+//! Starts, kills, freezes, and restarts the three agents, and starts their router.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
+use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -29,6 +30,7 @@ const LOG_TAIL: i64 = 2048;
 pub(crate) struct Cluster {
     setup: Setup,
     agents: Vec<Mutex<Option<Child>>>,
+    router: Mutex<Child>,
     http: HttpClient,
     pub(crate) events: Events,
 }
@@ -36,7 +38,14 @@ pub(crate) struct Cluster {
 impl Cluster {
     pub(crate) fn start(setup: Setup) -> anyhow::Result<Self> {
         let agents = setup.members.iter().map(|_| Mutex::default()).collect();
+        let router = spawn(
+            &setup,
+            "router",
+            &setup.router_file("yml"),
+            &setup.router_file("log"),
+        );
         let cluster = Cluster {
+            router: Mutex::new(router.context("cannot start the router")?),
             setup,
             agents,
             http: HttpClient::new(ClientOptions::default()),
@@ -63,35 +72,15 @@ impl Cluster {
 
     fn start_agent(&self, member: usize) -> anyhow::Result<()> {
         let place = &self.setup.members[member];
-        let log = OpenOptions::new()
-            .append(true)
-            .create(true)
-            .mode(0o600)
-            .open(place.log())
-            .with_context(|| format!("cannot open {}", place.log().display()))?;
-        let mut command = self.setup.program();
-        command
-            .arg("agent")
-            .arg(place.config())
-            .env(process::MARKER, &self.setup.directory)
-            // The report parses log timestamps as UTC.
-            .env("TZ", "UTC")
-            // The cleanup must find temporary files, and the agent may have no access to root's TMPDIR.
-            .env("TMPDIR", &place.dir)
-            .current_dir(&place.dir)
-            // Ctrl-C must reach only the demo.
-            .process_group(0)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log);
-        if let Some(account) = self.setup.account {
-            command.uid(account.uid.as_raw()).gid(account.gid.as_raw());
-        }
-        let agent = command
-            .spawn()
+        let agent = spawn(&self.setup, "agent", &place.config(), &place.log())
             .with_context(|| format!("cannot start the agent of {}", place.name))?;
         *self.agents[member].lock() = Some(agent);
         Ok(())
+    }
+
+    /// Returns the address at which clients reach the primary.
+    pub(crate) fn router(&self) -> SocketAddr {
+        self.setup.router[0]
     }
 
     /// Adds what the demo has done to the timeline.
@@ -221,14 +210,13 @@ impl Cluster {
     /// Opens a session as the superuser; the caller drives the connection.
     pub(crate) async fn connect(
         &self,
-        member: usize,
+        address: SocketAddr,
         application_name: &str,
         within: Duration,
     ) -> anyhow::Result<(
         tokio_postgres::Client,
         tokio_postgres::Connection<tokio_postgres::Socket, tokio_postgres::tls::NoTlsStream>,
     )> {
-        let address = self.members()[member].postgres;
         let mut config = Config::new();
         config
             .host(address.ip().to_string())
@@ -240,23 +228,27 @@ impl Cluster {
             .connect_timeout(within);
         match tokio::time::timeout(within, config.connect(NoTls)).await {
             Ok(session) => Ok(session?),
-            Err(_) => bail!(
-                "{} did not open a session within {within:?}",
-                self.name(member)
-            ),
+            Err(_) => bail!("{address} did not open a session within {within:?}"),
         }
     }
 
-    /// Fails with the end of the agent's log if an agent has exited.
+    /// Fails with the end of its log if an agent or the router has exited.
     pub(crate) fn check_agents(&self) -> anyhow::Result<()> {
         for (member, place) in self.members().iter().enumerate() {
             if let Some(status) = self.exit_status(member) {
                 bail!(
                     "the agent of {} ended with {status}; the end of its log is\n{}",
                     place.name,
-                    log_tail(place).trim_end()
+                    log_tail(&place.log()).trim_end()
                 );
             }
+        }
+        if let Ok(Some(status)) = self.router.lock().try_wait() {
+            let log = log_tail(&self.setup.router_file("log"));
+            bail!(
+                "the router ended with {status}; the end of its log is\n{}",
+                log.trim_end()
+            );
         }
         Ok(())
     }
@@ -266,9 +258,39 @@ impl Cluster {
     }
 }
 
-fn log_tail(place: &MemberLayout) -> String {
+/// Starts a command of this executable in the directory of its configuration.
+fn spawn(setup: &Setup, name: &str, config: &Path, log: &Path) -> anyhow::Result<Child> {
+    let directory = config.parent().unwrap_or(&setup.directory);
+    let log = OpenOptions::new()
+        .append(true)
+        .create(true)
+        .mode(0o600)
+        .open(log)
+        .with_context(|| format!("cannot open {}", log.display()))?;
+    let mut command = setup.program();
+    command
+        .arg(name)
+        .arg(config)
+        .env(process::MARKER, &setup.directory)
+        // The report parses log timestamps as UTC.
+        .env("TZ", "UTC")
+        // The cleanup must find temporary files, and the agent may have no access to root's TMPDIR.
+        .env("TMPDIR", directory)
+        .current_dir(directory)
+        // Ctrl-C must reach only the demo.
+        .process_group(0)
+        .stdin(Stdio::null())
+        .stdout(log.try_clone()?)
+        .stderr(log);
+    if let Some(account) = setup.account {
+        command.uid(account.uid.as_raw()).gid(account.gid.as_raw());
+    }
+    Ok(command.spawn()?)
+}
+
+fn log_tail(path: &Path) -> String {
     let mut tail = Vec::new();
-    if let Ok(mut log) = File::open(place.log()) {
+    if let Ok(mut log) = File::open(path) {
         // If the log is shorter, the seek fails and the whole log is read.
         let _ = log.seek(SeekFrom::End(-LOG_TAIL));
         let _ = log.read_to_end(&mut tail);

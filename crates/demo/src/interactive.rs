@@ -133,12 +133,12 @@ impl Controls<'_> {
         };
         Panel {
             title: format!(
-                "Writer (demo in {})",
+                "Writer, through the router (demo in {})",
                 self.demo.cluster.directory().display()
             ),
             text: format!(
-                "{rate:.0} transactions/s   {total} acknowledged   {} without a response\n{state}",
-                tally.unknown
+                "{rate:.0} transactions/s   {total} acknowledged   {} errors\n{state}",
+                tally.errors
             ),
             is_alarming: waiting >= OUTAGE,
         }

@@ -1,4 +1,4 @@
-//! `primacy demo`: runs three members with the embedded store in a temporary directory, writes to them continuously, and injects faults.
+//! `primacy demo`: runs three members with the embedded store in a temporary directory, writes to them through a router, and injects faults.
 //!
 //! The `cleanup` module removes all processes and files, even if the demo is killed.
 

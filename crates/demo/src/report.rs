@@ -40,6 +40,8 @@ pub(crate) struct Report {
     pub(crate) acknowledged: u64,
     /// Number of acknowledged transactions that are missing on the new leader. `None` if they could not be counted.
     pub(crate) lost: Option<u64>,
+    /// Number of errors that the writer has seen since the fault.
+    pub(crate) errors: u64,
     pub(crate) old_leader: String,
     pub(crate) new_leader: Option<String>,
     /// The other two members stream from the new leader.
@@ -89,6 +91,7 @@ impl fmt::Display for Report {
         if let Some(outage_ms) = self.outage_ms {
             writeln!(f, "  write outage       {outage_ms} ms")?;
         }
+        writeln!(f, "  client errors      {}", self.errors)?;
         let unknown = match self.unknown {
             0 => String::new(),
             unknown => format!(", {unknown} without an answer"),
@@ -304,6 +307,7 @@ Traceback (most recent call last):
             outage_ms: Some(5123),
             acknowledged: 4200,
             lost: Some(0),
+            errors: 1,
             old_leader: "pg1".into(),
             new_leader: Some("pg2".into()),
             rejoined: true,
@@ -321,7 +325,7 @@ Traceback (most recent call last):
     fn json_has_exactly_the_promised_keys() {
         assert_eq!(
             serde_json::to_string(&report()).unwrap(),
-            r#"{"scenario":"kill-node","outage_ms":5123,"acknowledged":4200,"lost":0,"old_leader":"pg1","new_leader":"pg2","rejoined":true,"timeline":[{"at_ms":0,"member":"demo","event":"killed pg1"}]}"#
+            r#"{"scenario":"kill-node","outage_ms":5123,"acknowledged":4200,"lost":0,"errors":1,"old_leader":"pg1","new_leader":"pg2","rejoined":true,"timeline":[{"at_ms":0,"member":"demo","event":"killed pg1"}]}"#
         );
     }
 
@@ -349,6 +353,7 @@ Traceback (most recent call last):
             "\
 kill-node: pg2 took over from pg1
   write outage       5123 ms
+  client errors      1
   acknowledged       4200 transactions, 1 without an answer
   missing            0 of the acknowledged
   rejoined           all members stream

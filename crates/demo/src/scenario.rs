@@ -44,6 +44,8 @@ pub(crate) struct InjectedFault {
     old_leader: usize,
     at: Timestamp,
     instant: Instant,
+    /// The number of errors that the writer had seen before.
+    errors: u64,
     /// The pending request, if the fault is a switchover.
     request: Option<JoinHandle<anyhow::Result<()>>>,
 }
@@ -52,7 +54,7 @@ impl Demo {
     pub(crate) fn start(setup: Setup) -> anyhow::Result<Self> {
         let cluster = Arc::new(Cluster::start(setup)?);
         let (statuses, followers) = status::follow(&cluster);
-        let writer = Writer::start(cluster.clone(), statuses.clone());
+        let writer = Writer::start(cluster.clone());
         Ok(Demo {
             cluster,
             statuses,
@@ -62,7 +64,7 @@ impl Demo {
     }
 
     pub(crate) fn primary(&self) -> Option<usize> {
-        status::primary(&self.statuses.borrow(), None)
+        status::primary(&self.statuses.borrow())
     }
 
     /// Waits until the cluster is complete and accepts writes.
@@ -94,7 +96,7 @@ impl Demo {
     /// Returns true if one member is the primary and both others stream from it.
     async fn all_stream(&self) -> bool {
         let statuses = self.statuses.borrow().clone();
-        let Some(primary) = status::primary(&statuses, None) else {
+        let Some(primary) = status::primary(&statuses) else {
             return false;
         };
         let timeline = |status: &MemberStatus| status.reported.as_ref()?.timeline;
@@ -123,6 +125,7 @@ impl Demo {
     pub(crate) fn inject(&self, fault: Fault) -> anyhow::Result<InjectedFault> {
         let old_leader = self.primary().context("there is no primary now")?;
         let (at, instant) = (Timestamp::now(), Instant::now());
+        let errors = self.writer.tally().errors;
         let mut request = None;
         match fault {
             Fault::KillNode => self.cluster.kill_node(old_leader),
@@ -140,6 +143,7 @@ impl Demo {
             old_leader,
             at,
             instant,
+            errors,
             request,
         })
     }
@@ -219,6 +223,7 @@ impl Demo {
             outage_ms: new_leader.map(|_| tally.outage_since(injected.instant).as_millis() as u64),
             acknowledged: tally.acknowledged.len(),
             lost: None,
+            errors: tally.errors - injected.errors,
             old_leader: name(injected.old_leader),
             new_leader: new_leader.map(name),
             rejoined: false,

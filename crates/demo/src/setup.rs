@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, bail};
+use itertools::Itertools;
 use nix::unistd::{Gid, Uid, User, geteuid};
 use primacy_fence::own_program;
 use rand::Rng;
@@ -66,6 +67,8 @@ pub(crate) struct Setup {
     executable_copy: Option<PathBuf>,
     pub(crate) directory: PathBuf,
     pub(crate) members: Vec<MemberLayout>,
+    /// The addresses of the router: for the primary, for reading, and for its metrics.
+    pub(crate) router: [SocketAddr; 3],
     /// The superuser's password on all servers.
     pub(crate) password: String,
 }
@@ -134,7 +137,7 @@ impl Setup {
         };
         give(&directory, account)?;
 
-        let ports = free_ports(3 * MEMBERS)?;
+        let ports = free_ports(3 * MEMBERS + 3)?;
         let members: Vec<MemberLayout> = (0..MEMBERS)
             .map(|index| {
                 let address =
@@ -153,6 +156,8 @@ impl Setup {
             executable_copy,
             directory,
             members,
+            router: [0, 1, 2]
+                .map(|kind| SocketAddr::from((Ipv4Addr::LOCALHOST, ports[3 * MEMBERS + kind]))),
             password: random_password(),
         };
         let raft_password = random_password();
@@ -164,7 +169,32 @@ impl Setup {
             let text = setup.config(member, bin_dir, &raft_password, &replication_password);
             write_private(&member.config(), &text, account)?;
         }
+        write_private(&setup.router_file("yml"), &setup.router_config(), account)?;
         Ok(setup)
+    }
+
+    pub(crate) fn router_file(&self, extension: &str) -> PathBuf {
+        self.directory.join("router").with_extension(extension)
+    }
+
+    fn router_config(&self) -> String {
+        let [listen, read_listen, http_listen] = self.router;
+        let members = self.members.iter().map(|member| member.rest).join(", ");
+        format!(
+            "\
+router:
+  members: [{members}]
+  listen: {listen}
+  read_listen: {read_listen}
+  http_listen: {http_listen}
+postgresql:
+  authentication:
+    superuser:
+      username: postgres
+      password: {}
+",
+            self.password
+        )
     }
 
     /// Returns the agent's configuration, tuned so that failovers take seconds.

@@ -156,12 +156,9 @@ fn changes(old: &MemberStatus, new: &MemberStatus) -> Vec<String> {
     texts
 }
 
-/// Returns the member that a load balancer would choose for writes. Prefers `before` if there are two.
-pub(crate) fn primary(statuses: &[MemberStatus], before: Option<usize>) -> Option<usize> {
-    let is_primary = |member: &usize| statuses[*member].primary;
-    before
-        .filter(is_primary)
-        .or_else(|| (0..statuses.len()).find(is_primary))
+/// Returns the first member that passes the health check of a primary.
+pub(crate) fn primary(statuses: &[MemberStatus]) -> Option<usize> {
+    statuses.iter().position(|status| status.primary)
 }
 
 #[cfg(test)]
@@ -203,18 +200,6 @@ mod tests {
         assert_eq!(summary(0), "sync standby, streaming");
         assert_eq!(summary(1), "primary, running");
         assert_eq!(summary(2), "replica, stopped");
-    }
-
-    #[test]
-    fn writers_stay_where_they_are_while_they_can() {
-        let mut statuses = three();
-        assert_eq!(primary(&statuses, None), Some(1));
-        statuses[0].primary = true;
-        assert_eq!(primary(&statuses, Some(1)), Some(1));
-        statuses[1].primary = false;
-        assert_eq!(primary(&statuses, Some(1)), Some(0));
-        statuses[0].primary = false;
-        assert_eq!(primary(&statuses, Some(1)), None);
     }
 
     #[test]

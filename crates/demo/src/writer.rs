@@ -1,17 +1,17 @@
-//! A client that continuously inserts numbered rows, one per transaction. Like a client behind a load balancer, it stays connected to a
-//! member only while `OPTIONS /primary` returns 200.
+//! A client that continuously inserts numbered rows, one per transaction, through the router. It connects again only after an error.
 //!
 //! A transaction is acknowledged only if it commits without a warning. Without a response its outcome is unknown: the row may be missing.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::future::poll_fn;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::error::Severity;
@@ -19,11 +19,12 @@ use tokio_postgres::{AsyncMessage, Client, Statement};
 
 use crate::cluster::Cluster;
 use crate::events::WRITER;
-use crate::status::{MemberStatus, primary};
+use crate::setup::MemberLayout;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time for one statement, including the wait for the synchronous standby.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time for a request of the writer. It is longer than the router holds one.
+const HELD_TIMEOUT: Duration = Duration::from_secs(70);
 /// Maximum time to count the rows, which are many after a long demo.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time before reconnecting after a failure.
@@ -75,6 +76,8 @@ pub(crate) struct Tally {
     pub(crate) acknowledged: Numbers,
     /// Neither acknowledged nor refused.
     pub(crate) unknown: u64,
+    /// The number of errors that the client has seen.
+    pub(crate) errors: u64,
     pub(crate) last: Option<Acknowledgement>,
     gaps: VecDeque<Gap>,
 }
@@ -143,12 +146,9 @@ impl Drop for Writer {
 }
 
 impl Writer {
-    pub(crate) fn start(
-        cluster: Arc<Cluster>,
-        statuses: watch::Receiver<Vec<MemberStatus>>,
-    ) -> Self {
+    pub(crate) fn start(cluster: Arc<Cluster>) -> Self {
         let tally = Arc::<Mutex<Tally>>::default();
-        let task = tokio::spawn(write(cluster, statuses, tally.clone()));
+        let task = tokio::spawn(write(cluster, tally.clone()));
         Writer { tally, task }
     }
 
@@ -163,7 +163,13 @@ pub(crate) async fn count_missing(
     member: usize,
     acknowledged: &Numbers,
 ) -> anyhow::Result<u64> {
-    let session = Session::open(cluster, member, "demo").await?;
+    let session = Session::open(
+        cluster,
+        cluster.members()[member].postgres,
+        "demo",
+        CONNECT_TIMEOUT,
+    )
+    .await?;
     let count = async {
         let select = "SELECT count(*) FROM demo_writes WHERE number BETWEEN $1 AND $2";
         let mut found = 0;
@@ -183,7 +189,13 @@ pub(crate) async fn streaming_standbys(
     cluster: &Cluster,
     member: usize,
 ) -> anyhow::Result<Vec<String>> {
-    let session = Session::open(cluster, member, "demo").await?;
+    let session = Session::open(
+        cluster,
+        cluster.members()[member].postgres,
+        "demo",
+        CONNECT_TIMEOUT,
+    )
+    .await?;
     let query = "SELECT application_name FROM pg_stat_replication WHERE state = 'streaming'";
     let rows = timeout(STATEMENT_TIMEOUT, session.client.query(query, &[])).await??;
     Ok(rows.iter().map(|row| row.get(0)).collect())
@@ -206,12 +218,11 @@ impl Drop for Session {
 impl Session {
     async fn open(
         cluster: &Cluster,
-        member: usize,
+        address: SocketAddr,
         application_name: &str,
+        within: Duration,
     ) -> anyhow::Result<Self> {
-        let (client, mut connection) = cluster
-            .connect(member, application_name, CONNECT_TIMEOUT)
-            .await?;
+        let (client, mut connection) = cluster.connect(address, application_name, within).await?;
         let warned = Arc::<AtomicBool>::default();
         let flag = warned.clone();
         let driver = tokio::spawn(async move {
@@ -235,48 +246,37 @@ impl Session {
     }
 }
 
-async fn write(
-    cluster: Arc<Cluster>,
-    mut statuses: watch::Receiver<Vec<MemberStatus>>,
-    tally: Arc<Mutex<Tally>>,
-) {
+async fn write(cluster: Arc<Cluster>, tally: Arc<Mutex<Tally>>) {
     let mut number = 0;
-    let mut member = None;
     loop {
-        member = match statuses
-            .wait_for(|all| primary(all, member).is_some())
-            .await
-        {
-            Ok(all) => primary(&all, member),
-            Err(_) => return,
-        };
-        let Some(target) = member else { continue };
-        let mut watched = statuses.clone();
-        let cut_off = watched.wait_for(|all| !all[target].primary);
         let session = async {
-            let mut writing = Writing::start(&cluster, target).await?;
-            cluster
-                .events
-                .add(WRITER, format!("writes to {}", cluster.name(target)));
+            let writing = Writing::start(&cluster).await?;
             loop {
                 number += 1;
-                // If this future is cancelled, the outcome counts as unknown.
                 let mut pending = Pending::new(&tally);
-                writing
+                let port = writing
                     .insert(number)
                     .await
                     .inspect_err(|error| pending.settle(error))?;
-                pending.acknowledge(number, target);
+                let is_server = |member: &MemberLayout| i32::from(member.postgres.port()) == port;
+                let member = cluster
+                    .members()
+                    .iter()
+                    .position(is_server)
+                    .context("an unknown server has responded")?;
+                if tally.lock().last.is_none_or(|last| last.member != member) {
+                    cluster
+                        .events
+                        .add(WRITER, format!("writes to {}", cluster.name(member)));
+                }
+                pending.acknowledge(number, member);
             }
         };
-        let ended: anyhow::Result<()> = tokio::select! {
-            result = session => result,
-            _ = cut_off => Err(anyhow::anyhow!("the load balancer cut the session")),
-        };
-        if let Err(error) = ended {
-            cluster
-                .events
-                .add(WRITER, format!("{}: {error:#}", cluster.name(target)));
+        let Err(error): anyhow::Result<Infallible> = session.await;
+        // Until its first row, the writer waits for the cluster to be created.
+        if number > 0 {
+            tally.lock().errors += 1;
+            cluster.events.add(WRITER, format!("{error:#}"));
         }
         sleep(RETRY_DELAY).await;
     }
@@ -288,8 +288,8 @@ struct Writing {
 }
 
 impl Writing {
-    async fn start(cluster: &Cluster, member: usize) -> anyhow::Result<Self> {
-        let session = Session::open(cluster, member, WRITER).await?;
+    async fn start(cluster: &Cluster) -> anyhow::Result<Self> {
+        let session = Session::open(cluster, cluster.router(), WRITER, HELD_TIMEOUT).await?;
         let prepare = async {
             session
                 .client
@@ -300,23 +300,25 @@ impl Writing {
                 .await?;
             session
                 .client
-                .prepare("INSERT INTO demo_writes (number) VALUES ($1)")
+                .prepare(
+                    "INSERT INTO demo_writes (number) VALUES ($1) RETURNING inet_server_port()",
+                )
                 .await
         };
-        let insert = timeout(STATEMENT_TIMEOUT, prepare)
+        let insert = timeout(HELD_TIMEOUT, prepare)
             .await
             .context("no answer in time")??;
         Ok(Writing { session, insert })
     }
 
-    /// Commits one row.
-    async fn insert(&mut self, number: i64) -> anyhow::Result<()> {
+    /// Commits one row, and returns the port of the server.
+    async fn insert(&self, number: i64) -> anyhow::Result<i32> {
         let Session { client, warned, .. } = &self.session;
-        timeout(STATEMENT_TIMEOUT, client.execute(&self.insert, &[&number]))
+        let row = timeout(HELD_TIMEOUT, client.query_one(&self.insert, &[&number]))
             .await
             .context("no answer in time")??;
         anyhow::ensure!(!warned.load(Ordering::SeqCst), "committed with a warning");
-        Ok(())
+        Ok(row.try_get(0)?)
     }
 }
 
