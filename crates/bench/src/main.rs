@@ -6,6 +6,7 @@ mod isolation;
 mod outage;
 mod report;
 mod requests;
+mod router;
 mod start;
 mod stores;
 mod targets;
@@ -80,6 +81,9 @@ struct Options {
     /// Measure what this many clusters cost one etcd, instead; 1000 with --stores
     #[arg(long, default_value_if("stores", "true", "1000"))]
     clusters: Option<usize>,
+    /// Measure the router beside HAProxy and PgBouncer instead: --faults runs, of --load seconds for each load
+    #[arg(long)]
+    router: bool,
 }
 
 impl Options {
@@ -102,6 +106,9 @@ async fn main() -> Result<()> {
     }
     if options.outages > 0 {
         return targets::measure(&options).await;
+    }
+    if options.router {
+        return router::measure(&options).await;
     }
     let mut report = Report::default();
     for implementation in [Implementation::Primacy, Implementation::Patroni] {

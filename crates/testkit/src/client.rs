@@ -33,8 +33,12 @@ impl Client {
         Ok(Self { process, log })
     }
 
+    pub fn pid(&self) -> Pid {
+        Pid::from_raw(self.process.id().cast_signed())
+    }
+
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        processes::signal(Pid::from_raw(i32::try_from(self.process.id())?), signal);
+        processes::signal(self.pid(), signal);
         Ok(())
     }
 
