@@ -37,7 +37,7 @@ done
 
 scripts/units.sh "$root/usr/lib/systemd/system"
 install -D -m 644 packaging/systemd/primacy.sysusers "$root/usr/lib/sysusers.d/primacy.conf"
-install -m 644 packaging/primacy.sample.yml packaging/witness.sample.yml "$root/usr/share/primacy"
+install -m 644 packaging/{primacy,router,witness}.sample.yml "$root/usr/share/primacy"
 cp -r packaging/samples "$root/usr/share/primacy/samples"
 install -m 644 packaging/debian/copyright "$root/usr/share/doc/primacy/copyright"
 gzip -9nc CHANGELOG.md > "$root/usr/share/doc/primacy/CHANGELOG.md.gz"

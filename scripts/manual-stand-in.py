@@ -25,6 +25,7 @@ def apt(arguments):
             shutil.copytree(PACKAGE / "units", UNITS, dirs_exist_ok=True)
             shutil.copytree(PACKAGE / "share", "/usr/share/primacy", dirs_exist_ok=True)
             Path("/etc/primacy").mkdir(exist_ok=True)
+            subprocess.run("id primacy || useradd --system --user-group primacy", shell=True, check=True, capture_output=True)
             link(lambda name: "primacy")
         elif package == "patroni":
             shutil.copy(PACKAGE / "units/patroni.service", UNITS)

@@ -105,6 +105,12 @@ sed 's|image: primacy$|image: localhost/primacy:1|' packaging/kubernetes/cluster
 create
 [[ $(PGHOST=$(address demo-replicas) query 'SELECT pg_is_in_recovery()') == t ]] || fail "demo-replicas leads to the primary"
 
+say "the routers lead to the primary"
+routes_to_primary() {
+    [[ $(PGHOST=$(address demo-router) query 'SELECT pg_is_in_recovery()') == f ]]
+}
+wait_for 120 "a session through the routers" routes_to_primary
+
 say "the REST API refuses changes without the password"
 url=http://$(kubectl get pod demo-0 -o 'jsonpath={.status.podIP}'):8008/config
 status=$(curl --silent --noproxy '*' --output /dev/null --write-out '%{http_code}' --request PATCH --data '{"loop_wait": 9}' "$url")

@@ -2,8 +2,8 @@
 #
 #     kubectl apply -f packaging/kubernetes
 #
-# Clients connect to the service `demo`, or for reading to `demo-replicas`. docs/operate/stores.md describes the settings, and how to remove
-# the cluster.
+# Clients connect to the service `demo-router`, whose sessions survive a change of primary: port 5432, or 5433 for reading. The services
+# `demo` and `demo-replicas` lead directly to the members. docs/operate/stores.md describes the settings, and how to remove the cluster.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -62,6 +62,10 @@ data:
       - local all postgres peer
       - host all all all scram-sha-256
       - host replication replicator all scram-sha-256
+  router.yml: |
+    scope: demo
+    router:
+      members: ['demo-0.demo-members:8008', 'demo-1.demo-members:8008', 'demo-2.demo-members:8008']
 ---
 # The agents write the primary's address into the Endpoints of this service, so it has no selector.
 apiVersion: v1
@@ -189,3 +193,53 @@ spec:
         resources:
           requests:
             storage: 10Gi
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: demo-router
+spec:
+  selector: {application: primacy-router, cluster-name: demo}
+  ports:
+    - {name: postgresql, port: 5432, targetPort: 5000}
+    - {name: read, port: 5433, targetPort: 5001}
+---
+# Sessions end with their router, so its pods should be replaced rarely.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: demo-router
+spec:
+  replicas: 2
+  selector:
+    matchLabels: {application: primacy-router, cluster-name: demo}
+  template:
+    metadata:
+      labels: {application: primacy-router, cluster-name: demo}
+    spec:
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: router
+          image: primacy
+          command: [primacy, router, /etc/patroni/router.yml]
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+          ports:
+            - containerPort: 5000
+            - containerPort: 5001
+            - containerPort: 8009
+          env:
+            - {name: PATRONI_SUPERUSER_USERNAME, value: postgres}
+            - {name: PATRONI_SUPERUSER_PASSWORD, valueFrom: {secretKeyRef: {name: demo, key: superuser}}}
+            - {name: PATRONI_RESTAPI_USERNAME, value: primacy}
+            - {name: PATRONI_RESTAPI_PASSWORD, valueFrom: {secretKeyRef: {name: demo, key: restapi}}}
+          readinessProbe:
+            httpGet: {path: /health, port: 8009}
+          volumeMounts:
+            - {name: config, mountPath: /etc/patroni}
+      volumes:
+        - {name: config, configMap: {name: demo}}

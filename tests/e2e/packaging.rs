@@ -24,7 +24,7 @@ fn units_are_sound() -> Result<()> {
         .filter_map(|entry| Some(entry.ok()?.path()))
         .filter(|path| path.extension().is_some_and(|it| it == "service"))
         .collect();
-    ensure!(units.len() == 5, "{units:?}");
+    ensure!(units.len() == 6, "{units:?}");
     let verified = Command::new("systemd-analyze")
         .args(["verify", "--man=no"])
         .args(units)
