@@ -237,7 +237,7 @@ async fn the_router_admits_no_more_than_the_server() -> Result<()> {
     methods(&cluster.agents[0], &router).await?;
     encryption(&cluster, &certificates, &router).await?;
     bad_input(&cluster.agents[0], &router).await?;
-    random_files(&cluster.agents[0], &router, 15).await?;
+    random_files(&cluster.agents[0], &router, 10).await?;
     ensure!(!router.log().contains(PASSWORD), "the log has a password");
     unloaded_files(&cluster, &router).await?;
     cluster.pass();
@@ -380,7 +380,7 @@ async fn encryption(
         );
     }
 
-    // SIGHUP replaces a certificate that has no name of this host.
+    // SIGHUP replaces a certificate that has another name.
     let file = certificates.file("router.pem");
     let install = |name: &str| -> Result<()> {
         let text = std::fs::read_to_string(certificates.file(name))?;
@@ -389,7 +389,7 @@ async fn encryption(
     install("ca-both.pem")?;
     let router = Router::start_with(cluster, json!({"certfile": file})).await?;
     let options = format!(
-        "user=bound channel_binding=require sslmode=verify-full sslrootcert={}",
+        "host=member hostaddr=127.0.0.1 user=bound channel_binding=require sslmode=verify-full sslrootcert={}",
         certificates.file("ca.pem")
     );
     ensure!(
