@@ -1,0 +1,84 @@
+//! The read port: which servers it uses, and how its sessions move between them.
+
+use anyhow::{Result, ensure};
+use primacy_testkit::{Router, StoreKind, sql, wait_until};
+use serde_json::json;
+use tokio::time::Instant;
+use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
+
+use super::SOON;
+use super::topology::{server_port, wait_metric};
+
+/// Sends requests until the session runs on the server at `port`. No request may fail.
+async fn wait_on(session: &Client, port: u16) -> Result<()> {
+    let on_server = wait_until("the session to move", SOON, async || {
+        match server_port(session).await {
+            Ok(current) if current != port => anyhow::bail!("it is on {current}, not on {port}"),
+            result => Ok(result),
+        }
+    });
+    on_server.await?.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sessions_use_the_replicas_that_are_current() -> Result<()> {
+    let cluster = crate::cluster(StoreKind::Embedded).start().await?;
+    let leader = cluster.leader().await?;
+    let port = |member: usize| cluster.agents[member].postgres_port;
+    let replicas = cluster.others(leader);
+    let (restarted, other) = (replicas[0], replicas[1]);
+    let router = Router::start_with(&cluster, json!({"max_lag": 2})).await?;
+    wait_metric(&router, "servers{port=\"read\"", 2.0).await?;
+
+    let mut sessions = Vec::new();
+    for _ in 0..2 {
+        let session = sql::connect(router.read_port, "reader").await?;
+        sessions.push((server_port(&session).await? == port(other), session));
+    }
+    sessions.sort_by_key(|(is_on_other, _)| *is_on_other);
+    let [(false, session), (true, pinned)] = &sessions[..] else {
+        anyhow::bail!("both sessions are on one replica");
+    };
+
+    let body = json!({});
+    let (response, moved) = tokio::join!(
+        cluster.agents[restarted].send("POST", "/restart", &body),
+        wait_on(session, port(other))
+    );
+    ensure!(response?.status == 200);
+    moved?;
+    wait_metric(&router, "servers{port=\"read\"", 2.0).await?;
+
+    // Outside a pause, the agents would resume the replay.
+    cluster.control_ok(&["pause", "--wait"]).await?;
+    // A session that cannot move must not read old data either.
+    pinned.batch_execute("SELECT pg_advisory_lock(1)").await?;
+    sql::execute(port(other), "SELECT pg_wal_replay_pause()").await?;
+    sql::execute(router.port, "CREATE TABLE written ()").await?;
+    let written = Instant::now();
+    wait_on(session, port(restarted)).await?;
+    eprintln!("the replica left after {:?}", written.elapsed());
+    session.batch_execute("TABLE written").await?;
+    ensure!(server_port(pinned).await.is_err());
+
+    sql::execute(port(restarted), "SELECT pg_wal_replay_pause()").await?;
+    sql::execute(router.port, "CREATE TABLE second ()").await?;
+    wait_on(session, port(leader)).await?;
+    let fresh = sql::connect(router.read_port, "reader").await?;
+    for session in [session, &fresh] {
+        let error = session
+            .batch_execute("INSERT INTO written DEFAULT VALUES")
+            .await
+            .unwrap_err();
+        ensure!(
+            error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION),
+            "{error:?}"
+        );
+    }
+
+    sql::execute(port(other), "SELECT pg_wal_replay_resume()").await?;
+    wait_on(session, port(other)).await?;
+    cluster.pass();
+    Ok(())
+}
