@@ -1,4 +1,4 @@
-//! The data path: one read and one write for each request and each response, without a lock or a timer.
+//! The data path: one read and one write for each request and each response. A timer runs only while a session is held or changed.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -38,16 +38,12 @@ impl Session {
             || matches!(order, Order::Leave { .. }) && is_settled);
         let wants_boundary = is_holding && !is_settled && order != Order::Hold;
         let mut orders = link.orders.clone();
-        let mut new_order = pin!(tokio::task::unconstrained(orders.changed()));
-        let mut is_subscribed = false;
+        let mut new_order = pin!(orders.changed());
         let entry = self.entry.clone();
         let mut cancel = pin!(entry.cancel.notified());
         let mut timer = None;
         poll_fn(|cx| {
-            // Polling the subscription takes a lock that all threads share. The task's waker never changes, so once is enough.
-            if !std::mem::replace(&mut is_subscribed, true)
-                && new_order.as_mut().poll(cx).is_ready()
-            {
+            if new_order.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(Stop::NewOrder);
             }
             let now = Instant::now();
