@@ -112,6 +112,20 @@ async fn long_transactions() -> Result<()> {
 
     let written = writer.finish().await?;
     written.verify_undisturbed(router.port).await?;
+
+    // Without a drain, an idle session still moves.
+    let old = &cluster.agents[cluster.leader().await?];
+    let off = json!({"drain_timeout": 0});
+    ensure!(old.send("PATCH", "/config", &off).await?.status == 200);
+    wait_until("the new setting", SOON, async || {
+        ensure!(poll(old, json!({})).await?["drain_timeout_ms"] == 0);
+        Ok(())
+    })
+    .await?;
+    let before = last_drain(old).ok();
+    switch_over(&cluster).await?;
+    ensure!(last_drain(old).ok() == before, "it has drained");
+    second.batch_execute("SELECT 1").await?;
     cluster.pass();
     Ok(())
 }
