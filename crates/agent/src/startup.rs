@@ -208,6 +208,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     .with_pulses(contact.clone(), standbys.clone())
     .with_routers(routers.clone())
     .with_checks(checks)
+    .with_server(server.clone())
     .with_citus(citus);
     tokio::spawn(api.resolve_members_forever(configuration.subscribe()));
     let api = ApiServer::start(api, &config.restapi).await?;

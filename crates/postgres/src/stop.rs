@@ -336,7 +336,7 @@ impl Server {
 
     /// Runs checkpoints while clients can still write. Each leaves the pages that they have changed meanwhile, so it is repeated for as
     /// long as that halves its duration.
-    async fn shorten_shutdown_checkpoint(&self, deadline: Instant) -> Result<(), Error> {
+    pub async fn shorten_shutdown_checkpoint(&self, deadline: Instant) -> Result<(), Error> {
         let mut previous = Duration::MAX;
         loop {
             let began = Instant::now();

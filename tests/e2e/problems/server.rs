@@ -130,7 +130,7 @@ async fn update_and_full_disk() -> Result<()> {
         &cluster,
         0,
         ProblemKind::Outdated,
-        ".99 is installed. Restart the replicas",
+        ".99 is installed. Run `primacy restart e2e --rolling --pending`",
     )
     .await?;
     wait_printed(&cluster, "list", "server_version: ").await?;

@@ -16,6 +16,9 @@ const TIMEOUT: Duration = Duration::from_secs(25);
 
 impl Api {
     pub(super) async fn check(&self, body: Map<String, Value>) -> Result<Answer, Answer> {
+        if let Some(upstreams) = body.get("upstreams") {
+            return self.check_upstreams(upstreams).await;
+        }
         let parameters = match body.get("parameters") {
             None => None,
             Some(Value::Object(parameters)) => Some(GucMap::from_object(parameters)),

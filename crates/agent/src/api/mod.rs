@@ -27,6 +27,7 @@ mod route;
 mod routing;
 mod server;
 mod settings;
+mod sites;
 mod status;
 mod switchover;
 #[cfg(test)]
@@ -83,6 +84,7 @@ pub struct Api {
     routers: Routers,
     known_addresses: KnownAddresses,
     checks: Option<mpsc::Sender<CheckRequest>>,
+    server: Option<primacy_postgres::Server>,
     /// Set only in the coordinator group of a Citus cluster.
     citus: Option<CitusHandle>,
     /// Cached responses of `/patroni` and `/metrics`.
@@ -125,6 +127,7 @@ impl Api {
             routers: Routers::default(),
             known_addresses: KnownAddresses::default(),
             checks: None,
+            server: None,
             citus: None,
             status_cache: ResponseCache::default(),
             metrics_cache: ResponseCache::default(),
@@ -155,6 +158,12 @@ impl Api {
     /// Sets the task that runs the tests of `POST /check`.
     pub(crate) fn with_checks(mut self, checks: mpsc::Sender<CheckRequest>) -> Self {
         self.checks = Some(checks);
+        self
+    }
+
+    /// Sets the server for requests that need no decision of the HA loop.
+    pub(crate) fn with_server(mut self, server: primacy_postgres::Server) -> Self {
+        self.server = Some(server);
         self
     }
 
@@ -223,6 +232,7 @@ impl Api {
             Route::Failsafe => self.failsafe(),
             Route::Journal => self.journal(query),
             Route::Check => self.check(optional(body).await?).await,
+            Route::Checkpoint => self.checkpoint().await,
             Route::Lease => Ok(self.lease()),
             Route::Routers => Ok(self.routers()),
             Route::Routing => self.routing(required(body).await?).await,

@@ -18,6 +18,8 @@ pub(crate) enum Route {
     Description,
     /// Only in Primacy: tests the prerequisites of a failover.
     Check,
+    /// Only in Primacy: shortens the shutdown that follows.
+    Checkpoint,
     PatchConfig,
     PutConfig,
     Failover,
@@ -69,6 +71,7 @@ impl Route {
             ("GET", "pulse") => Route::Pulse,
             ("GET", "openapi.json") => Route::Description,
             ("POST", "check") => Route::Check,
+            ("POST", "checkpoint") => Route::Checkpoint,
             ("POST", "failover") => Route::Failover,
             ("POST", "switchover") => Route::Switchover,
             ("POST", "restart") => Route::Restart,
@@ -99,7 +102,7 @@ impl Route {
             | Failsafe | Journal | Pulse | Lease | Routers | Description | Unsupported => false,
             Check | PatchConfig | PutConfig | Failover | Switchover | Restart | Reinitialize
             | Reload | PostFailsafe | Seal | Kill | Sigterm | Multi | DeleteRestart
-            | DeleteSwitchover | Routing => true,
+            | DeleteSwitchover | Routing | Checkpoint => true,
         }
     }
 }

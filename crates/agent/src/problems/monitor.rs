@@ -8,7 +8,9 @@ use jiff::Timestamp;
 use primacy_config::problems::{self as configured, no_rewind};
 use primacy_config::{Effective, GucMap};
 use primacy_dcs::Store;
-use primacy_model::{Member, PostmasterIdentity, Problem, ProblemKind, Readiness, Severity, State};
+use primacy_model::{
+    Member, PostmasterIdentity, Problem, ProblemKind, Readiness, Role, Severity, State,
+};
 use primacy_postgres::{LoginRole, Server, Survey};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
@@ -283,7 +285,7 @@ impl Monitor {
         let reason = match asks_upstream {
             true => self
                 .server
-                .streaming_problem(deadline())
+                .streaming_problem(status.role == Role::StandbyLeader, deadline())
                 .await
                 .ok()
                 .flatten(),

@@ -99,6 +99,20 @@ pub(super) fn keeps_crashing(member: &str, log: &str) -> Problem {
     Problem::new(ProblemKind::StartFailed, member, text)
 }
 
+/// Returns the remedy if PostgreSQL has chosen a timeline from a history file that does not belong to its data.
+fn history_remedy(error: &str) -> &'static str {
+    let symptoms = [
+        "is not a child of this server's history",
+        "does not contain minimum recovery point",
+    ];
+    match symptoms.iter().any(|it| fatal_line(error).contains(it)) {
+        true => {
+            ". The archive or pg_wal has history files of other data, as after a major upgrade. Use a new archive, or move them away"
+        }
+        false => "",
+    }
+}
+
 /// Returns the line that prevented a start, or else the whole error.
 fn fatal_line(error: &str) -> &str {
     fatal_lines(error).next().unwrap_or(error)
@@ -140,8 +154,9 @@ impl Findings<'_> {
             self.report(
                 ProblemKind::StartFailed,
                 format!(
-                    "PostgreSQL on {name} did not start: {}{}",
+                    "PostgreSQL on {name} did not start: {}{}{}",
                     fatal_line(error),
+                    history_remedy(error),
                     space.unwrap_or_default()
                 ),
             );
@@ -162,7 +177,7 @@ impl Findings<'_> {
             );
         }
         if let Some((running, installed)) = server.pending_update() {
-            self.report(ProblemKind::Outdated, format!("PostgreSQL {running} runs on {name}, {installed} is installed. Restart the replicas, switch over, then restart the former leader"));
+            self.report(ProblemKind::Outdated, format!("PostgreSQL {running} runs on {name}, {installed} is installed. Run `primacy restart {} --rolling --pending`", status.scope));
         }
     }
 
@@ -373,5 +388,18 @@ impl Findings<'_> {
         {
             self.report(ProblemKind::ArchiveGap, format!("WAL files {first} to {last} are in no archive: recovery to a later point is impossible. Make a new base backup"));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_foreign_history_file_gets_a_remedy() {
+        let log = "PostgreSQL exited: LOG:  restored log file \"00000004.history\" from archive; \
+            FATAL:  requested timeline 4 is not a child of this server's history; DETAIL:  Latest checkpoint is at 0/9000028";
+        assert!(history_remedy(log).contains("new archive"));
+        assert_eq!(history_remedy("FATAL:  out of memory"), "");
     }
 }

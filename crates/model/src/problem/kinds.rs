@@ -92,7 +92,7 @@ kinds! {
     Hang "postgres.hang" Critical: "PostgreSQL runs and does not respond."
         => "Check the disk with `dmesg`. A primary is replaced after `primary_hang_timeout`.";
     Outdated "postgres.outdated" Warning: "A newer release of PostgreSQL is installed than the one that runs."
-        => "Restart the replicas, switch over, then restart the former leader.";
+        => "Run `primacy restart CLUSTER --rolling --pending`.";
     DiskSpace "postgres.disk-space" Warning: "Less than 5 % of the disk of the data or of the WAL is free."
         => "Enlarge the disk, or look for slots and an archive that retain WAL. Never delete files in `pg_wal`.";
 

@@ -1,6 +1,6 @@
 //! Finds out why a standby receives no WAL.
 
-use primacy_model::Timeline;
+use primacy_model::{Lsn, Timeline};
 use tokio::time::Instant;
 
 use crate::conninfo::Conninfo;
@@ -8,8 +8,13 @@ use crate::{Error, Server, WalsenderClient};
 
 impl Server {
     /// Requests the next WAL from the upstream server as the WAL receiver does, whose own error is only in PostgreSQL's log.
-    /// Returns the refusal and its remedy. `None` if there is no upstream, or if it sends WAL.
-    pub async fn streaming_problem(&self, deadline: Instant) -> Result<Option<String>, Error> {
+    /// Returns the refusal and its remedy. `None` if there is no upstream, or if it sends WAL. `is_remote` means that the
+    /// upstream belongs to another cluster.
+    pub async fn streaming_problem(
+        &self,
+        is_remote: bool,
+        deadline: Instant,
+    ) -> Result<Option<String>, Error> {
         let sql = "SELECT current_setting('primary_conninfo'), current_setting('primary_slot_name'), \
                    GREATEST(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()), GREATEST(timeline_id, min_recovery_end_timeline) \
              FROM pg_control_checkpoint(), pg_control_recovery()";
@@ -39,11 +44,24 @@ impl Server {
                 .await
         };
         let refusal = requested.await.err();
-        Ok(refusal.map(|error| format!("{error}; {}", remedy(&error))))
+        Ok(refusal.map(|error| format!("{error}; {}", remedy(&error, is_remote))))
+    }
+
+    /// Logs in to another server for replication. Returns the end of its WAL, and whether it accepts writes.
+    pub async fn upstream_position(
+        &self,
+        upstream: &Conninfo,
+        deadline: Instant,
+    ) -> Result<(Lsn, bool), Error> {
+        let replication = &self.settings().replication;
+        let mut client = WalsenderClient::connect(upstream, replication, deadline).await?;
+        let identity = client.identify_system(deadline).await?;
+        let read_only = client.show("transaction_read_only", deadline).await?;
+        Ok((identity.lsn, read_only == "off"))
     }
 }
 
-fn remedy(error: &Error) -> &'static str {
+fn remedy(error: &Error, is_remote: bool) -> &'static str {
     let Error::Refused { code, .. } = error else {
         return "check the network, the TLS settings, and whether the upstream server runs";
     };
@@ -54,10 +72,16 @@ fn remedy(error: &Error) -> &'static str {
         // too_many_connections
         "53300" => "raise max_wal_senders on the upstream server",
         // undefined_object: the slot
+        "42704" if is_remote => {
+            "add the slot to `slots` of the other cluster, or correct standby_cluster.primary_slot_name"
+        }
         "42704" => {
             "the upstream server's agent creates the slot if use_slots is on and max_replication_slots is high enough"
         }
         // object_in_use: the slot
+        "55006" if is_remote => {
+            "give each standby cluster its own standby_cluster.primary_slot_name, and add it to `slots` of the other cluster"
+        }
         "55006" => "another server uses this slot: check that no two members have the same name",
         _ => {
             "run `reinit` for this member, unless restore_command can fetch the missing WAL from an archive"

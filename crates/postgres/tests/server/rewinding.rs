@@ -580,7 +580,8 @@ server_test!(rewinding, a_standby_learns_why_it_does_not_stream, {
     let scratch = Scratch::new();
     let primary = scratch.primary("pg1").await;
     let standby = scratch.standby("pg2", &primary).await;
-    let problem = async || standby.server.streaming_problem(soon()).await.unwrap();
+    let server = &standby.server;
+    let problem = async || server.streaming_problem(false, soon()).await.unwrap();
     assert_eq!(problem().await, None);
     let restart = async |slot: Option<&str>| {
         standby.stop(StopMode::Fast).await;

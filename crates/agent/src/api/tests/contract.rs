@@ -26,10 +26,11 @@ const DESCRIPTION: &str = include_str!("../openapi.json");
 /// Minimum number of requests. Up to ten times as many are sent until every response has occurred. They are the same in every run.
 const CASES: usize = 1500;
 
-/// Documented responses that this test cannot cause: they need a concurrent write or a failure between a read and a write.
-const NEVER_SEEN: [(&str, &str, u16); 4] = [
+/// Documented responses that this test cannot cause: they need a server, a concurrent write, or a failure between a read and a write.
+const NEVER_SEEN: [(&str, &str, u16); 5] = [
     // It needs hundreds of open requests.
     ("POST", "/routing", 503),
+    ("POST", "/checkpoint", 200),
     ("PATCH", "/config", 409),
     ("PUT", "/config", 502),
     ("DELETE", "/switchover", 409),
