@@ -29,7 +29,7 @@ const ONE: &str = "[OPTIONS] [CLUSTER_NAME]";
 const MANY: &str = "[OPTIONS] [CLUSTER_NAMES]...";
 const MEMBERS: &str = "[OPTIONS] CLUSTER_NAME [MEMBER_NAMES]...";
 
-const SUMMARIES: [Summary; 24] = [
+const SUMMARIES: [Summary; 25] = [
     Summary(
         CHECK,
         ONE,
@@ -79,6 +79,11 @@ const SUMMARIES: [Summary; 24] = [
     ),
     Summary("switchover", ONE, "Switchover to a replica"),
     Summary(
+        SWITCHOVER_SITE,
+        "[OPTIONS] --to FILE [CLUSTER_NAME]",
+        "Exchange the roles of this cluster and its standby cluster, without losing a commit",
+    ),
+    Summary(
         TOP,
         ONE,
         "Show the members, problems, and journal of a cluster live in the terminal",
@@ -106,6 +111,7 @@ const QUERY: &str = "query";
 const CHECK: &str = "check";
 const DRILL: &str = "drill";
 const STORE: &str = "store";
+const SWITCHOVER_SITE: &str = "switchover-site";
 const TOP: &str = "top";
 const WHY: &str = "why";
 
@@ -151,7 +157,8 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
     SUMMARIES
         .iter()
         .filter(|Summary(name, ..)| {
-            program == Program::Primacy || ![CHECK, DRILL, STORE, TOP, WHY].contains(name)
+            program == Program::Primacy
+                || ![CHECK, DRILL, STORE, SWITCHOVER_SITE, TOP, WHY].contains(name)
         })
         .map(|Summary(name, usage, about)| {
             let command = Command::new(*name).about(*about);
@@ -171,6 +178,9 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
                 Program::Primacy if *name == QUERY => {
                     command.args(configuration_options().map(|option| option.short(None::<char>)))
                 }
+                Program::Primacy if *name == "restart" => command
+                    .args(rolling_options())
+                    .args(configuration_options()),
                 Program::Primacy => command.args(configuration_options()),
             }
         })
@@ -184,6 +194,34 @@ pub fn configuration_options() -> [Arg; 3] {
         option("config-file", Some('c'), "Configuration file").value_hint(ValueHint::AnyPath),
         option("dcs-url", Some('d'), "The DCS connect url").visible_alias("dcs"),
         flag("insecure", "Allow connections to SSL sites without certs").short('k'),
+    ]
+}
+
+/// Returns the options of `restart` that patronictl does not have.
+fn rolling_options() -> Vec<Arg> {
+    vec![
+        flag(
+            "rolling",
+            "Restart one member at a time, and switch over instead of restarting the leader. --timeout limits each wait (default: 300)",
+        ),
+        flag(
+            "no-switchover",
+            "With --rolling: restart the leader in place",
+        ),
+        flag(
+            "return",
+            "With --rolling: switch back to the original leader",
+        ),
+        option(
+            "since",
+            None,
+            "With --rolling: skip the members that have started since this time",
+        )
+        .value_name("TIME"),
+        flag(
+            "dry-run",
+            "With --rolling: print the plan, and change nothing",
+        ),
     ]
 }
 
@@ -341,6 +379,13 @@ fn arguments(command: &str) -> Vec<Arg> {
             flag("dry-run", "Test whether the switchover would work, as `check` does, and change nothing"),
             force(),
             group(),
+        ],
+        SWITCHOVER_SITE => vec![
+            cluster(),
+            file("to", None, "The configuration file of an agent of the standby cluster"),
+            option("timeout", None, "Maximum time for the standby cluster to receive all WAL, after which this cluster accepts writes again (default: 30)").value_name("SECONDS"),
+            flag("dry-run", "Run the checks, print the plan, and change nothing"),
+            force(),
         ],
         "flush" => vec![
             required(),

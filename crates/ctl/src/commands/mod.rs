@@ -9,6 +9,7 @@ mod history;
 mod list;
 mod migrate;
 mod pause;
+mod planned;
 mod query;
 mod reinit;
 mod reload;
@@ -148,6 +149,7 @@ async fn carry_out(
         "show-config" => show_config::run(context).await,
         "store" => store::run(context).await,
         "switchover" => switchover::run(context, switchover::Kind::Switchover).await,
+        "switchover-site" => planned::sites::run(context).await,
         "top" => top::run(context).await,
         "topology" => list::run(context, list::Shape::Tree).await,
         "version" => version::run(context).await,

@@ -8,6 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::all_answered;
 use super::flush::discard_restart;
+use super::planned::rolling;
 use crate::Failure;
 use crate::choice::{Purpose, choose};
 use crate::clusters::Clusters;
@@ -21,6 +22,10 @@ use crate::schedule::{iso_8601, parse, suggestion};
 const RESTART_TIMEOUT: Duration = Duration::from_secs(3600);
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
+    rolling::validate(&context.options)?;
+    if context.options.is_set("rolling") {
+        return rolling::run(context).await;
+    }
     let target = context.target()?;
     let role = context.options.role()?.unwrap_or("any").to_owned();
     let remote = context.connect()?;
@@ -209,6 +214,27 @@ async fn restart(
         .members
         .call(member, Method::POST, "restart", Some(body), timeout);
     Ok(Outcome::of(&member.name, asked.await))
+}
+
+/// Restarts a member now, unless it has lost this role meanwhile.
+pub(super) async fn restart_in_role(
+    remote: &Remote,
+    member: &Member,
+    role: &str,
+) -> Result<(), String> {
+    let body = json!({"role": role});
+    let members = &remote.members;
+    let request = members.call(
+        member,
+        Method::POST,
+        "restart",
+        Some(&body),
+        RESTART_TIMEOUT,
+    );
+    match request.await {
+        Ok(Answer { status: 200, .. }) => Ok(()),
+        answer => Err(Outcome::of(&member.name, answer).text),
+    }
 }
 
 #[cfg(test)]

@@ -5,12 +5,13 @@ use primacy_net::Method;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::Failure;
+use super::planned::upstreams::promotion_risk;
 use crate::clusters::Clusters;
-use crate::context::{Context, Remote, Target};
+use crate::context::{Context, Remote, Target, global_config};
 use crate::error::refuse;
 use crate::members::leader;
 use crate::schedule::timestamp;
+use crate::{Failure, Program};
 
 /// Time between two reads of the cluster.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,6 +70,13 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
     }
     context.print("Current cluster topology")?;
     context.show_all(&target, &clusters)?;
+    if kind == Kind::Promote
+        && context.program == Program::Primacy
+        && let Some(section) = &global_config(cluster).standby_cluster
+        && let Some(risk) = promotion_risk(&remote, &leader, section).await
+    {
+        context.warn(risk);
+    }
     let scope = &target.scope;
     let question = format!("Are you sure you want to {verb} {scope} cluster?");
     let refusal = format!("Aborted cluster {noun}");

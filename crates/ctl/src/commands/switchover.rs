@@ -77,6 +77,29 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
     }
 }
 
+/// Switches over now, and returns the leader's confirmation.
+pub(super) async fn switch_to(
+    remote: &Remote,
+    cluster: &Cluster,
+    candidate: Member,
+) -> Result<String, String> {
+    let plan = Plan {
+        kind: Kind::Switchover,
+        leader: leader(cluster),
+        candidate: Some(candidate),
+        scheduled_at: None,
+    };
+    match ask_member(remote, cluster, &plan).await {
+        Ok(Answer {
+            status: 200, body, ..
+        }) => Ok(body),
+        Ok(Answer { status, body, .. }) => Err(format!(
+            "the switchover was not confirmed: {status}, {body}"
+        )),
+        Err(error) => Err(format!("the result of the switchover is unknown: {error}")),
+    }
+}
+
 /// Returns how long the candidate may wait for the end of a bridge, and why.
 fn expected_wait(cluster: &Cluster, candidate: &Member) -> Option<String> {
     let delay = Some(primacy_ha::bridge_delay(cluster)).filter(|it| !it.is_zero())?;

@@ -1,0 +1,143 @@
+//! Asks a member about servers in another cluster. Only the members have the replication password and the network path.
+
+use std::time::Duration;
+
+use primacy_config::StandbyCluster;
+use primacy_model::{Lsn, Member, readable_size};
+use primacy_net::Method;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::snapshot::Status;
+use crate::context::Remote;
+
+/// Maximum time for the response. The member gives up a login after three seconds.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The result of a replication login.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Upstream {
+    pub(super) address: String,
+    pub(super) error: Option<String>,
+    accepts_writes: bool,
+    location: u64,
+}
+
+/// Lets `member` log in at each host and port. Returns `None` if its agent has no such test.
+pub(super) async fn test(
+    remote: &Remote,
+    member: &Member,
+    addresses: &[(String, u16)],
+) -> Result<Option<Vec<Upstream>>, String> {
+    let address = |(host, port): &(String, u16)| json!({"host": host, "port": port});
+    let body = json!({"upstreams": Value::from_iter(addresses.iter().map(address))});
+    let members = &remote.members;
+    let request = members.call(member, Method::POST, "check", Some(&body), RESPONSE_TIMEOUT);
+    let answer = request.await?;
+    let document: Value = serde_json::from_str(&answer.body).unwrap_or_default();
+    match answer.status {
+        200 | 501 => Ok(Vec::deserialize(&document["upstreams"]).ok()),
+        status => Err(format!("status code {status}")),
+    }
+}
+
+/// Returns the risk of promoting this standby leader now, if it has one.
+pub(crate) async fn promotion_risk(
+    remote: &Remote,
+    leader: &Member,
+    section: &StandbyCluster,
+) -> Option<String> {
+    let addresses = addresses(section);
+    let (upstreams, status) = tokio::join!(
+        test(remote, leader, &addresses),
+        Status::read(remote, leader)
+    );
+    let upstreams = upstreams.ok().flatten().unwrap_or_default();
+    risk(&leader.name, &status.ok()?, &upstreams)
+}
+
+/// Pairs hosts and ports as libpq does.
+fn addresses(section: &StandbyCluster) -> Vec<(String, u16)> {
+    if section.host.is_none() && section.port.is_none() {
+        return Vec::new();
+    }
+    let hosts = section.host.as_deref().unwrap_or("localhost").split(',');
+    let ports = section.port.as_deref().unwrap_or("5432").split(',');
+    let pairs = hosts.zip(ports.cycle());
+    let parse = |(host, port): (&str, &str)| Some((host.trim().into(), port.trim().parse().ok()?));
+    pairs.filter_map(parse).collect()
+}
+
+fn risk(name: &str, status: &Status, upstreams: &[Upstream]) -> Option<String> {
+    const REMEDY: &str = "Use `primacy switchover-site`, or run `demote-cluster` there first";
+    let reached = upstreams.iter().filter(|it| it.error.is_none());
+    let Some(upstream) = reached.max_by_key(|it| (it.accepts_writes, it.location)) else {
+        return Some(match status.streams {
+            true => format!(
+                "{name} streams from the other site. If that accepts writes, both sites will. {REMEDY}"
+            ),
+            false => format!(
+                "{name} does not stream from the other site: commits that it has not received are lost. Make sure that the other \
+                 site accepts no writes"
+            ),
+        });
+    };
+    let (address, missing) = (
+        &upstream.address,
+        status.position.behind(Lsn(upstream.location)),
+    );
+    if upstream.accepts_writes {
+        Some(format!(
+            "the upstream {address} still accepts writes: after the promotion, both sites will. {REMEDY}"
+        ))
+    } else if missing > 0 {
+        Some(format!(
+            "{name} lacks {} of the WAL of its upstream {address}: the commits in it are lost. Repair the replication, or promote \
+             the other site instead",
+            readable_size(missing)
+        ))
+    } else {
+        status.streams.then(|| {
+            format!(
+                "the upstream {address} is a standby, and {name} has all its WAL. If it follows a primary, run `demote-cluster` \
+                 there first"
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::snapshot::tests::assert_obstacle;
+    use super::*;
+
+    #[test]
+    fn risks_of_a_promotion() {
+        let standby = |location: u64| json!({"address": "a:1", "location": location});
+        let primary = json!({"address": "b:1", "location": 100, "accepts_writes": true});
+        let down = json!({"address": "c:1", "error": "refused"});
+        for (streams, upstreams, expected) in [
+            (
+                true,
+                json!([down, standby(200), primary]),
+                "b:1 still accepts writes",
+            ),
+            (false, json!([primary]), "b:1 still accepts writes"),
+            (false, json!([standby(100), standby(200)]), "w1 lacks 100 "),
+            (true, json!([standby(100)]), "a:1 is a standby"),
+            (false, json!([down, standby(100)]), ""),
+            (false, json!([down]), "does not stream"),
+            (false, json!([]), "does not stream"),
+            (true, json!([]), "If that accepts writes"),
+        ] {
+            let status = Status {
+                streams,
+                position: Lsn(100),
+                ..Status::default()
+            };
+            let risk = risk("w1", &status, &Vec::deserialize(upstreams).unwrap());
+            assert_obstacle(risk.map_or(Ok(()), Err), expected);
+        }
+    }
+}
