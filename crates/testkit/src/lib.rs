@@ -35,6 +35,7 @@ pub mod sample;
 pub mod scratch;
 pub mod servers;
 pub mod settings;
+pub mod sites;
 pub mod sql;
 pub mod store;
 pub mod venv;
