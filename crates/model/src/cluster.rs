@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 
 use crate::{
     FailoverRequest, History, HistoryEntry, Lsn, Member, MemberName, Problem, Status, SyncState,
-    SystemIdentifier, Timeline,
+    SystemIdentifier, Timeline, UpgradeKey,
 };
 
 /// The opaque version of a key, used only for equality checks and conditional writes.
@@ -45,6 +45,8 @@ pub struct Cluster {
     pub has_failsafe: bool,
     /// The last leader, if its key has disappeared early and its lease would still last. Only Consul shows this.
     pub lease_holder: Option<MemberName>,
+    /// The `/upgrade` key.
+    pub upgrade: Option<UpgradeKey>,
 }
 
 /// The `/initialize` key.

@@ -11,7 +11,7 @@ const PROMOTING: &str = "promoting";
 
 /// Returns the body of `GET /cluster`, which the `list` command also uses. `scope` is the cluster's name.
 ///
-/// The fields are `members`, `pause`, `scheduled_switchover`, `scope`, and `problems`, in that order. Empty optional fields are omitted.
+/// The fields are `members`, `pause`, `scheduled_switchover`, `scope`, `upgrade`, and `problems`, in that order. Empty optional fields are omitted.
 pub fn cluster_document(cluster: &Cluster, scope: &str) -> Map<String, Value> {
     let settings = Settings::of(cluster);
     let members = cluster
@@ -27,6 +27,10 @@ pub fn cluster_document(cluster: &Cluster, scope: &str) -> Map<String, Value> {
         document.insert("scheduled_switchover".into(), switchover);
     }
     document.insert("scope".into(), json!(scope));
+    if let Some(record) = cluster.upgrade_record().filter(|it| !it.phase.is_over()) {
+        let upgrade = json!({"phase": record.phase, "from": record.from, "to": record.to});
+        document.insert("upgrade".into(), upgrade);
+    }
     let problems = cluster.problems();
     if !problems.is_empty() {
         document.insert("problems".into(), json!(problems));

@@ -25,6 +25,7 @@ mod status;
 mod sync;
 mod tags;
 mod time;
+mod upgrade;
 
 pub use cluster::{Cluster, DynamicConfig, Initialize, Leader, Session, Version};
 pub use commands::{Callbacks, CustomBootstrap, ReplicaMethod, ToolOptions};
@@ -54,6 +55,10 @@ pub use status::Status;
 pub use sync::{SyncState, TakeoverMethod};
 pub use tags::{Tags, truthy};
 pub use time::parse_time;
+pub use upgrade::{
+    MemberUpgrade, UPGRADE_FORMAT, UnreadableUpgrade, UpgradeConversion, UpgradeFiles, UpgradeKey,
+    UpgradeMarker, UpgradePhase, UpgradeRecord, UpgradeState, UpgradeStep,
+};
 
 /// The version that this build publishes as its own in member keys: digits and dots, at least `4.1.4`,
 /// so that Patroni members treat it as a peer of the 4.1 line.

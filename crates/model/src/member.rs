@@ -4,7 +4,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use crate::{Lsn, MemberName, Problem, Role, Session, State, Tags, Timeline, Version};
+use crate::{
+    Lsn, MemberName, MemberUpgrade, Problem, Role, Session, State, Tags, Timeline, Version,
+};
 
 /// A member as its key in the store describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,6 +84,10 @@ pub struct MemberData {
     pub bridges: bool,
     /// `leader_ttl` is set, and the member can lead with it. Patroni ignores the field.
     pub short_lease: bool,
+    /// The format of `/upgrade` that the member implements. Patroni ignores the field.
+    pub upgrade_format: Option<u32>,
+    /// The member's progress in the current or last major upgrade. Patroni ignores the field.
+    pub upgrade: Option<MemberUpgrade>,
     /// The problems that the agent has found. Patroni ignores the field.
     pub problems: Vec<Problem>,
     /// Fields that this version does not know, kept as they are.
@@ -285,6 +291,9 @@ impl MemberData {
             .as_ref()
             .and_then(ScheduledRestart::from_json);
         data.problems = Problem::list_from_json(&map.shift_remove("problems").unwrap_or_default());
+        let mut field = |key: &str| map.shift_remove(key).unwrap_or_default();
+        data.upgrade_format = serde_json::from_value(field("upgrade_format")).ok();
+        data.upgrade = serde_json::from_value(field("upgrade")).ok();
         data.extra = map;
         data
     }
@@ -357,6 +366,8 @@ impl MemberData {
         put("false_alarm", self.false_alarm.map(FalseAlarm::to_json));
         put("bridge", self.bridges.then(|| json!(1)));
         put("short_lease", self.short_lease.then(|| json!(1)));
+        put("upgrade_format", self.upgrade_format.map(|it| json!(it)));
+        put("upgrade", self.upgrade.as_ref().map(|it| json!(it)));
         put(
             "problems",
             (!self.problems.is_empty()).then(|| json!(self.problems)),

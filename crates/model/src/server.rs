@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 
-use crate::{Lsn, Probes, ReplicationState, SystemIdentifier, Timeline};
+use crate::{Lsn, Probes, ReplicationState, SystemIdentifier, Timeline, UpgradeFiles};
 
 /// The observed state of the local server: files, process, and query results. Unknown values are absent, never guessed.
 #[derive(Clone, Debug, PartialEq, Default)]
@@ -41,6 +41,8 @@ pub struct Observation {
     pub watchdog_usable: bool,
     /// The results of the background probes.
     pub probes: Probes,
+    /// The marker of a major upgrade. It is read even if the data directory is missing.
+    pub upgrade: UpgradeFiles,
 }
 
 /// The state of the data directory.

@@ -131,6 +131,15 @@ kinds! {
     ForeignTimeline "archive.foreign-timeline" Warning: "The archive has a later timeline than the cluster, such as that of a test restore. Standbys avoid it, but restart after each failover, and a restore would follow it."
         => "Move the files of that timeline out of the archive and out of each `pg_wal`, then restart the standbys. Turn `archive_mode` off for test restores.";
 
+    UpgradeKept "upgrade.kept" Warning: "A member stays stopped with the data from before a major upgrade. It cannot lead, and its slot retains WAL."
+        => "Run `primacy upgrade --finish`. `primacy upgrade --revert` returns to its data, and loses every write since the upgrade.";
+    UpgradeArchive "upgrade.archive" Warning: "After a major upgrade, `after_upgrade` fails, or the archive does not work with the new version. Standbys do not read the archive, and the old files stay."
+        => "Correct what the text names. The new version needs an archive location of its own, and a new base backup.";
+    UpgradeLeftBehind "upgrade.left-behind" Warning: "A member has another major version than the cluster, because it missed an upgrade or the upgrade was reverted. Its server stays stopped."
+        => "Run `primacy reinit` for it.";
+    UpgradeBlocked "upgrade.blocked" Critical: "A member cannot read the record or the marker of a major upgrade, or repeats a step of the upgrade that fails."
+        => "Correct what the text names. If a later release of Primacy began the upgrade, install that release.";
+
     Overridden "config.overridden" Warning: "`ALTER SYSTEM` takes precedence over a configured parameter."
         => "Run `ALTER SYSTEM RESET` on that member, then `primacy reload`.";
     NoEffect "config.no-effect" Warning: "The configuration or `ALTER SYSTEM` sets a parameter that the agent manages."
