@@ -8,7 +8,8 @@ use std::time::Duration;
 use primacy_config::local::dcs_path;
 use primacy_model::{
     CitusGroup, Cluster, DynamicConfig, FailoverRequest, History, Initialize, Leader, Member,
-    MemberData, MemberName, Session, Status, SyncState, SystemIdentifier, TakeoverMethod, Version,
+    MemberData, MemberName, Session, Status, SyncState, SystemIdentifier, TakeoverMethod,
+    UpgradeKey, Version,
 };
 use serde_json::{Map, Value};
 use tokio::sync::mpsc;
@@ -61,6 +62,7 @@ pub enum Subject {
     Failover,
     Sync,
     Failsafe,
+    Upgrade,
     /// An unknown key.
     Other,
     /// Possibly every key: the watch may have missed changes.
@@ -78,6 +80,7 @@ impl Subject {
             "failover" => Subject::Failover,
             "sync" => Subject::Sync,
             "failsafe" => Subject::Failsafe,
+            "upgrade" => Subject::Upgrade,
             _ => match key.strip_prefix("members/") {
                 Some(name) if !name.is_empty() && !name.contains('/') => {
                     Subject::Member(name.into())
@@ -432,7 +435,7 @@ impl ClusterStore {
         format!("{}/{relative}", self.base)
     }
 
-    async fn put(
+    pub(crate) async fn put(
         &self,
         key: &str,
         value: &[u8],
@@ -547,6 +550,7 @@ pub(crate) fn assemble(base: &str, entries: impl IntoIterator<Item = Entry>) -> 
                 cluster.has_failsafe = members.is_some();
                 cluster.failsafe = members.unwrap_or_default();
             }
+            Subject::Upgrade => cluster.upgrade = Some(UpgradeKey::parse(&text, version)),
             Subject::Other if key == "renewal" => cluster.lease_holder = Some((*text).into()),
             Subject::Other | Subject::Everything => {}
         }

@@ -21,6 +21,7 @@ mod minimum;
 mod mirror;
 mod store;
 mod takeover;
+mod upgrade;
 pub mod watch;
 mod zookeeper;
 

@@ -22,13 +22,14 @@ use crate::{Change, ClusterStore, Entry, Outcome, StoreError, Write};
 const MEMBERS: &str = "members/";
 
 /// The cluster-wide keys, in copy order. `initialize` is last, because it signals to agents that the cluster exists.
-const KEYS: [&str; 7] = [
+const KEYS: [&str; 8] = [
     "config",
     "failover",
     "failsafe",
     "history",
     "status",
     "sync",
+    "upgrade",
     "initialize",
 ];
 

@@ -16,7 +16,7 @@ use crate::store::RaftStore;
 const FORMAT: u32 = 1;
 
 /// The last parts of the keys that a backup contains.
-const KEPT: [&str; 3] = ["config", "history", "initialize"];
+const KEPT: [&str; 4] = ["config", "history", "initialize", "upgrade"];
 
 /// A backup, as it is written to a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

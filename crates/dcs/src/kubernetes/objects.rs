@@ -55,11 +55,12 @@ const SYNC: Slot = Slot::Fields("sync", &["leader", "sync_standby", "quorum"]);
 const STATUS: [&str; 3] = ["optime", "slots", "retain_slots"];
 
 /// The keys that are stored in the cluster's objects, and not in pods.
-const SLOTS: [Slot; 8] = [
+const SLOTS: [Slot; 9] = [
     Slot::INITIALIZE,
     Slot::Text("config"),
     Slot::Text("history"),
     Slot::Text("failsafe"),
+    Slot::Text("upgrade"),
     Slot::Leader,
     Slot::Status,
     FAILOVER,
