@@ -14,7 +14,7 @@ use crate::seal::{rules as seal, two_writes};
 use crate::server::data::{data_directory, system_identifier};
 use crate::server::{failed_start, hang, in_flight, process_absent, read_only, starting};
 use crate::situation::{Situation, StoreView};
-use crate::{bootstrap, failsafe, follow, leader, operation, promotion, race};
+use crate::{bootstrap, failsafe, follow, leader, operation, promotion, race, upgrade};
 
 /// Returns the next step and its reasons.
 pub fn decide(situation: &Situation<'_>) -> Decision {
@@ -74,6 +74,9 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
         return Ok(step);
     }
     if let Some(job) = s.job {
+        if let Some(step) = upgrade::during_job(s, cluster, job, why) {
+            return Ok(step);
+        }
         return in_flight::decide(s, cluster, job, why);
     }
     if let Some(demotion) = &s.memory.demotion
@@ -92,6 +95,9 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
     }
     if let Process::Dying(_) = s.server.process {
         return Ok(hang::dying(s, cluster, why));
+    }
+    if let Some(step) = upgrade::decide(s, cluster, why)? {
+        return Ok(step);
     }
     if let Some(step) = bootstrap::unfinished(s, cluster, why) {
         return Ok(step);

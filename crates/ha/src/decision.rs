@@ -2,12 +2,15 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use primacy_model::{ConnUrl, Lsn, MemberName, SyncState, SystemIdentifier, Timeline, Version};
+use primacy_model::{
+    ConnUrl, Lsn, MemberName, SyncState, SystemIdentifier, Timeline, UpgradeRecord, Version,
+};
 
 use crate::rules::Rule;
 use crate::seal::{SealRequest, TakeOver};
 use crate::slots::change::{LogicalSlot, LogicalSlotChange, SlotChange};
 use crate::time::Moment;
+use crate::upgrade::state::{UpgradeJob, UpgradeTask};
 
 /// The next step and its reasons.
 #[derive(Clone, Debug, PartialEq)]
@@ -92,6 +95,13 @@ pub enum StoreStep {
     WriteSync(SyncState),
     /// Delete `/sync` if it still has this version.
     DeleteSync(Version),
+    /// Write `/upgrade` if it still has this version.
+    WriteUpgrade {
+        record: Box<UpgradeRecord>,
+        version: Version,
+    },
+    /// After the commit or the revert of this upgrade, change the keys that describe the data, `/initialize` last.
+    SwitchKeys(Box<UpgradeRecord>),
 }
 
 /// A short operation that needs the local server or host. The pass waits for its outcome.
@@ -143,6 +153,7 @@ pub enum BackgroundStep {
     },
     /// Run a checkpoint in the background. Other members may rewind only after it.
     Checkpoint,
+    Upgrade(UpgradeTask),
 }
 
 impl Step {
@@ -239,6 +250,7 @@ pub enum Job {
         timeout: Option<Duration>,
         reason: StopReason,
     },
+    Upgrade(UpgradeJob),
 }
 
 impl Job {
@@ -272,7 +284,9 @@ impl Job {
                 StopReason::Demotion(_) => "demote".into(),
                 StopReason::Shutdown => "shutdown".into(),
                 StopReason::StaleData => "stop".into(),
+                StopReason::Upgrade => "major upgrade: stop".into(),
             },
+            Job::Upgrade(job) => job.name().into(),
         }
     }
 }
@@ -366,6 +380,8 @@ pub enum StopReason {
     Shutdown,
     /// The data directory is gone or unreadable under the running server.
     StaleData,
+    /// A major upgrade converts the data, or the server has another version than the cluster.
+    Upgrade,
 }
 
 /// The kind of demotion.

@@ -74,6 +74,13 @@ impl fmt::Display for Step {
                 write!(f, "activate the watchdog with {} s", timeout.as_secs())
             }
             Step::Background(BackgroundStep::Checkpoint) => f.write_str("make a checkpoint"),
+            Step::Background(BackgroundStep::Upgrade(task)) => f.write_str(task.name()),
+            Step::Store(StoreStep::WriteUpgrade { record, .. }) => {
+                write!(f, "write /upgrade with the phase {}", record.phase.as_str())
+            }
+            Step::Store(StoreStep::SwitchKeys(_)) => {
+                f.write_str("write /history, /config, and /initialize")
+            }
             Step::WithdrawFromSync => f.write_str("ask to leave synchronous replication"),
             Step::StartJob(job) => write!(f, "start: {}", job.name()),
             Step::CancelJob => f.write_str("cancel the running job"),

@@ -35,6 +35,7 @@ mod switchover;
 #[cfg(test)]
 mod tests;
 mod time;
+mod upgrade;
 mod watchdog;
 
 pub use bootstrap::state::BootstrapPhase;
@@ -74,4 +75,5 @@ pub use situation::{Local, Memory, Situation, StoreView};
 pub use slots::state::SlotsProgress;
 pub use slots::{LogicalSlot, LogicalSlotChange, SlotChange, shares_slot, unknown_slots};
 pub use time::Moment;
+pub use upgrade::state::{PhaseProgress, UpgradeJob, UpgradeProgress, UpgradeTask};
 pub use watchdog::state::WatchdogProgress;

@@ -2,7 +2,8 @@
 
 use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_model::{
-    MemberData, Observation, PATRONI_VERSION, Role, State, Tags, TakeoverMethod, WalStatus,
+    MemberData, Observation, PATRONI_VERSION, Role, State, Tags, TakeoverMethod, UPGRADE_FORMAT,
+    WalStatus,
 };
 
 use crate::decision::Job;
@@ -73,6 +74,7 @@ pub(crate) fn data(
             && !(local.use_pg_rewind || local.remove_on_divergence),
         false_alarm: memory.seal.false_alarm,
         bridges: true,
+        upgrade_format: Some(UPGRADE_FORMAT),
         ..MemberData::default()
     };
     let publishes_positions = job.is_none_or(|job| job.job == Job::Promote)

@@ -951,6 +951,82 @@ rules! {
         reason: "The agent of a primary that still runs takes the lock first.",
         remedy: "None.",
     }
+
+    UpgradePrepare = "upgrade.prepare" {
+        condition: "In the phase `preparing`, each member runs a checkpoint. The leader waits for that, and for a replay lag below 16 MB.",
+        reason: "Work that is done before the primary stops does not prolong the outage.",
+        remedy: "None. After 15 minutes, the leader aborts the upgrade.",
+    }
+    UpgradeConvert = "upgrade.convert" {
+        condition: "The leader writes `converting`, stops the primary, and runs `pg_upgrade` after a clean shutdown. It keeps the lock.",
+        reason: "The standbys have received the shutdown checkpoint, and with it every commit.",
+        remedy: "None.",
+    }
+    UpgradeStage = "upgrade.stage" {
+        condition: "In the phase `staging`, each standby builds a new data directory from the leader's catalogs and its own table files.",
+        reason: "No standby needs a new copy, and the old server serves reads meanwhile.",
+        remedy: "None.",
+    }
+    UpgradeCommit = "upgrade.commit" {
+        condition: "The leader writes `committed` when all members have staged. This is the point of no return.",
+        reason: "Each member can then lead the new version with every acknowledged commit.",
+        remedy: "Until then, `primacy upgrade --abort` returns to the old version.",
+    }
+    UpgradeAbort = "upgrade.abort" {
+        condition: "Before the commit, the leader writes `aborted` after any failure or timeout. Any other lock holder writes it before its promotion.",
+        reason: "The abort and the commit replace the same version of the record, so the two versions never both accept writes.",
+        remedy: "Remove the cause that `primacy upgrade` prints, and run the upgrade again.",
+    }
+    UpgradeUndo = "upgrade.undo" {
+        condition: "A member deletes the files of an upgrade that was not committed, or that it cannot continue.",
+        reason: "The old data directory is complete until the new version has started in it.",
+        remedy: "None.",
+    }
+    UpgradeExchange = "upgrade.exchange" {
+        condition: "After the commit, each member stops the old server and exchanges its data directory. A lock holder releases the lock if that fails.",
+        reason: "The old version must not run again.",
+        remedy: "If the exchange fails before it has begun, run `primacy reinit` for this member.",
+    }
+    UpgradeSwitchKeys = "upgrade.switch-keys" {
+        condition: "After a commit or a revert, a member rewrites `/history`, `/config`, and `/initialize` before it starts its server.",
+        reason: "The timelines, the settings, and the system identifier belong to one version.",
+        remedy: "None.",
+    }
+    UpgradeStartPrimary = "upgrade.start-primary" {
+        condition: "A primary that the upgrade has stopped starts as a primary again if its member still holds the lock.",
+        reason: "A start in recovery would empty the unlogged tables.",
+        remedy: "None.",
+    }
+    UpgradeComplete = "upgrade.complete" {
+        condition: "The new primary runs `after_upgrade`, collects statistics, and tests the archive. Until that succeeds, standbys do not use `restore_command`.",
+        reason: "The history files of the other version would keep a standby from starting.",
+        remedy: "If it fails, correct what the problem `upgrade.archive` names.",
+    }
+    UpgradeFinish = "upgrade.finish" {
+        condition: "The leader writes `finished` when the archive works and all members run the new version. Then each member deletes its old files.",
+        reason: "Nothing is deleted while a member may still need it.",
+        remedy: "If a member is kept, or is lost permanently, run `primacy upgrade --finish`.",
+    }
+    UpgradeKeep = "upgrade.keep" {
+        condition: "The member that `--keep` names stays stopped with its old data, and does not lead.",
+        reason: "It is the way back to the old version.",
+        remedy: "Run `primacy upgrade --finish` or `primacy upgrade --revert`.",
+    }
+    UpgradeRevert = "upgrade.revert" {
+        condition: "After `--revert`, the kept member takes the lock as soon as no primary of the new version can accept writes.",
+        reason: "Its WAL cannot be compared with that of the new version.",
+        remedy: "If it waits, stop the members that have the new version, or end the pause.",
+    }
+    UpgradeOtherVersion = "upgrade.other-version" {
+        condition: "A member whose data has another major version than the cluster keeps its server stopped, and does not lead.",
+        reason: "It has missed an upgrade, or the upgrade was reverted.",
+        remedy: "Run `primacy reinit` for this member.",
+    }
+    UpgradeUnknownOutcome = "upgrade.unknown-outcome" {
+        condition: "A member that cannot read the record or its marker, or finds no outcome in the store, promotes no server and starts none with a marker.",
+        reason: "Another member may run the other version.",
+        remedy: "Install the release that began the upgrade, or do what the text names.",
+    }
 }
 
 #[cfg(test)]

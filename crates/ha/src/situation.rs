@@ -22,6 +22,7 @@ use crate::seal::{SealAnswers, SealProgress};
 use crate::server::state::{JobInFlight, StartProgress};
 use crate::slots::state::SlotsProgress;
 use crate::time::Moment;
+use crate::upgrade::state::UpgradeProgress;
 use crate::watchdog::state::WatchdogProgress;
 
 /// An immutable snapshot of everything on which a decision may depend.
@@ -142,6 +143,8 @@ pub struct Memory {
     pub promotion: PromotionProgress,
     /// The connection of a standby to its upstream.
     pub follow: FollowProgress,
+    /// A major upgrade.
+    pub upgrade: UpgradeProgress,
 }
 
 impl Default for Memory {
@@ -172,6 +175,7 @@ impl Default for Memory {
             race: RaceProgress::default(),
             promotion: PromotionProgress::default(),
             follow: FollowProgress::default(),
+            upgrade: UpgradeProgress::default(),
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use primacy_ha::TakeOver;
 use primacy_model::{
-    Cluster, MemberData, MemberName, Status, SyncState, SystemIdentifier, Version,
+    Cluster, MemberData, MemberName, Status, SyncState, SystemIdentifier, UpgradeRecord, Version,
 };
 use serde_json::{Map, Value};
 
@@ -69,6 +69,9 @@ pub enum KeyWrite<Lease> {
     Sync(SyncState),
     TouchSync(SyncState),
     DeleteSync(Version),
+    Upgrade(Box<UpgradeRecord>, Version),
+    /// Applies only while `/upgrade` has the id and the phase of this record.
+    SwitchKeys(Box<UpgradeRecord>),
 }
 
 /// What a renewal does if it finds no leader key.

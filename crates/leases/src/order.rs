@@ -137,6 +137,8 @@ impl<K: Keys> Leases<K> {
             StoreStep::WriteSync(sync) => KeyWrite::Sync(sync),
             StoreStep::TouchSync(sync) => KeyWrite::TouchSync(sync),
             StoreStep::DeleteSync(version) => KeyWrite::DeleteSync(version),
+            StoreStep::WriteUpgrade { record, version } => KeyWrite::Upgrade(record, version),
+            StoreStep::SwitchKeys(record) => KeyWrite::SwitchKeys(record),
         };
         Ok(self.keys.write(write, by).await?.is_some())
     }

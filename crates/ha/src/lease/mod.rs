@@ -18,7 +18,7 @@ use crate::leader::demotion::demote;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
-use crate::{failsafe, slots};
+use crate::{failsafe, slots, upgrade};
 
 /// Decides while the store is unreachable. Failed reads change nothing while renewals succeed: only the lease determines leadership.
 pub(crate) fn unreachable_store(s: &Situation<'_>, why: &mut Reasons) -> Step {
@@ -39,7 +39,10 @@ pub(crate) fn unreachable_store(s: &Situation<'_>, why: &mut Reasons) -> Step {
             .memory
             .demotion
             .is_some_and(|demotion| demotion.mode == DemotionMode::Offline);
-        if offline && !matches!(s.server.data_directory, DataDirectory::HalfRewound(_)) {
+        if offline
+            && !matches!(s.server.data_directory, DataDirectory::HalfRewound(_))
+            && !upgrade::is_between_versions(s)
+        {
             why.record(
                 Rule::DemotionOffline,
                 "offline demotion: starting read-only, without an upstream",

@@ -114,7 +114,8 @@ pub enum Action {
         step: LocalStep,
         deadline: Moment,
     },
-    /// Begin a step; answer with [`Event::CheckpointDone`], [`Event::LogicalSlotsChanged`], or [`Event::LogicalSlotsCompared`].
+    /// Begin a step; answer with [`Event::CheckpointDone`], [`Event::LogicalSlotsChanged`], [`Event::LogicalSlotsCompared`], or
+    /// [`Event::UpgradeTaskDone`].
     Spawn {
         step: BackgroundStep,
         deadline: Moment,

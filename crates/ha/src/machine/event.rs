@@ -81,6 +81,8 @@ pub enum Event {
     },
     /// The `catalog_xmin` values were read from the primary.
     LogicalSlotsCompared(Result<PrimarySlots, String>),
+    /// The task of a major upgrade ended. Only a completion has a result: the work that remains for the operator.
+    UpgradeTaskDone(Result<Vec<String>, String>),
     JobProgress(JobProgress),
     /// The job ended.
     JobDone(JobReport),
@@ -197,6 +199,8 @@ pub enum StoreKey {
     Sync,
     /// `/initialize`.
     Initialize,
+    /// `/upgrade`.
+    Upgrade,
     /// `members/<name>`, with its new value.
     Member(String, Option<Box<MemberData>>),
     /// The watch may have missed a change.

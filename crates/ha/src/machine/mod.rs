@@ -331,6 +331,7 @@ impl Machine {
                 stuck,
             } => self.logical_slots_changed(database, failed, stuck, now, actions),
             Event::LogicalSlotsCompared(result) => self.logical_slots_compared(result, actions),
+            Event::UpgradeTaskDone(result) => self.upgrade_task_done(result, now, wall, actions),
             Event::JobProgress(progress) => {
                 if let Some(job) = &mut self.job {
                     match progress {

@@ -15,6 +15,7 @@ use crate::rewind::state::RewindState;
 use crate::slots::machine as slots;
 use crate::standby_cluster::machine::COMPARISON_INTERVAL;
 use crate::time::Moment;
+use crate::upgrade::state::UpgradeJob;
 
 impl Machine {
     /// Discards state that applied only to the previous postmaster.
@@ -45,6 +46,10 @@ impl Machine {
             // The control file was not read, but the same postmaster still has the same system identifier.
             let known = self.server.system_identifier.clone();
             observation.system_identifier = observation.system_identifier.or(known);
+        }
+        if matches!(observation.data_directory, DataDirectory::Hanging(_)) {
+            // The marker was not read either.
+            observation.upgrade = self.server.upgrade.clone();
         }
         self.saw_process(observation.process);
         let memory = &mut self.memory;
@@ -372,6 +377,7 @@ impl Machine {
             StoreKey::Config | StoreKey::Failover | StoreKey::Initialize | StoreKey::Unknown => {
                 true
             }
+            StoreKey::Upgrade => true,
             StoreKey::Sync => {
                 self.memory.sync_withdrawn_at.is_some()
                     || self.memory.seal.promise.is_some()
@@ -391,6 +397,7 @@ impl Machine {
                             || known.data.role != data.role
                             || known.data.timeline != data.timeline
                             || known.data.replication_state != data.replication_state
+                            || known.data.upgrade != data.upgrade
                             || known.data.checkpoint_pending != data.checkpoint_pending;
                         let is_leader = self.view.as_ref().is_some_and(|view| view.is_led_by(name));
                         changed && (leads || is_leader)
@@ -427,7 +434,10 @@ fn is_a_primarys(observation: &Observation) -> bool {
 fn determines_state(job: &Job) -> bool {
     !matches!(
         job,
-        Job::Promote | Job::CheckDivergence { .. } | Job::PostBootstrap
+        Job::Promote
+            | Job::CheckDivergence { .. }
+            | Job::PostBootstrap
+            | Job::Upgrade(UpgradeJob::Stage { .. } | UpgradeJob::Undo)
     )
 }
 

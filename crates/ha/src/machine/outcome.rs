@@ -233,6 +233,7 @@ impl Machine {
             Job::Start { .. } | Job::StartPrimary { .. } => {
                 memory.state = State::Starting;
                 memory.pending_restart = None;
+                memory.upgrade.may_resume = false;
             }
             Job::CopyLogicalSlots { .. } => memory.state = State::Restarting,
             Job::Restart { .. } => {
@@ -246,12 +247,14 @@ impl Machine {
             }
             Job::Stop { reason, .. } => {
                 memory.state = State::Stopping;
+                memory.upgrade.may_resume = *reason == StopReason::Upgrade;
                 if let StopReason::Demotion(mode) = *reason {
                     self.begin_demotion(mode);
                 }
             }
             Job::Rewind { .. } => memory.state = State::Stopping,
             Job::Promote => self.warn_of_unready_slots(actions),
+            Job::Upgrade(job) => self.begin_upgrade_job(job),
             Job::PostBootstrap | Job::CrashRecovery | Job::CheckDivergence { .. } => {}
         }
         self.job = Some(JobInFlight {
@@ -324,6 +327,7 @@ impl Machine {
                 self.started(&job, report, now, actions);
             }
             Job::CopyLogicalSlots { .. } => self.slots_copied(&job, report, now, actions),
+            Job::Upgrade(job) => self.upgrade_job_done(&job, report, now),
             Job::CrashRecovery => self.memory.start.crash_recovery_tried = true,
             Job::CheckDivergence { .. } => {
                 self.memory.divergence.former_primary &= !matches!(
@@ -531,7 +535,7 @@ impl Machine {
                     shutdown.shutdown_lsn = shutdown_lsn;
                 }
             }
-            StopReason::StaleData => {}
+            StopReason::StaleData | StopReason::Upgrade => {}
         }
     }
 }

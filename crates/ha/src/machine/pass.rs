@@ -238,6 +238,7 @@ impl Machine {
             .read
             .is_cached
             .then(|| (self.memory.clone(), self.compared_with.clone()));
+        self.note_upgrade(now);
         self.look_for_triggers(now);
         self.name_standby_leader(actions);
         self.compare_with_remote(now);
@@ -374,6 +375,8 @@ impl Machine {
                 let timeout = if step == BackgroundStep::Checkpoint {
                     self.memory.promotion.checkpoint_running = true;
                     Duration::from_secs(3600)
+                } else if let BackgroundStep::Upgrade(task) = &step {
+                    self.begin_upgrade_task(task)
                 } else {
                     self.begin_slot_work(&step, now);
                     self.observation_budget()
@@ -412,6 +415,7 @@ impl Machine {
                 self.end_bridging(now, actions);
                 self.lease = Lease::None;
             }
+            StoreStep::WriteUpgrade { ref record, .. } => self.begin_upgrade_write(record, now),
             StoreStep::CancelBootstrap => {
                 self.memory.bootstrapping = Some(BootstrapPhase::Failed);
                 deadline = deadline + self.global.retry_timeout;
@@ -461,6 +465,9 @@ impl Machine {
             .as_ref()
             .and_then(|view| self.next_schedule(view, now, wall))
         {
+            self.passes.next = self.passes.next.min(at);
+        }
+        if let Some(at) = self.next_upgrade_pass(now) {
             self.passes.next = self.passes.next.min(at);
         }
         let healthy = self.server.wal.is_some() && self.view.is_some() && self.job.is_none();

@@ -55,6 +55,7 @@ impl Machine {
         );
         data.is_settled = self.is_settled_leader(&data, now);
         data.short_lease = self.accepts_short_lease();
+        data.upgrade = self.upgrade_progress(now);
         let missing = self
             .view
             .as_ref()

@@ -16,6 +16,7 @@ impl Machine {
             usable || matches!(operation, PendingOperation::Reinitialize { .. })
         });
         let busy = job.or_else(|| waiting.map(|operation| operation.name().into()));
+        let upgrade = "major upgrade".to_owned();
         match request {
             OperatorRequest::WakeUp => {}
             OperatorRequest::Restart {
@@ -27,6 +28,8 @@ impl Machine {
             } => {
                 let answer = if !self.restart_applies(role.as_deref(), below_version, pending) {
                     Answer::NotMet
+                } else if self.is_upgrading(false) {
+                    Answer::Busy(upgrade)
                 } else if let Some(busy) = busy {
                     Answer::Busy(busy)
                 } else {
@@ -46,6 +49,8 @@ impl Machine {
                     Answer::Refused("Cluster has no leader, can not reinitialize".into())
                 } else if leader == Some(&self.local.name) {
                     Answer::Refused("I am the leader, can not reinitialize".into())
+                } else if self.is_upgrading(true) {
+                    Answer::Busy(upgrade)
                 } else if let Some(busy) = busy.filter(|_| !force) {
                     Answer::Busy(busy)
                 } else {

@@ -8,7 +8,7 @@ use super::state::PeerReport;
 use crate::situation::Situation;
 
 /// Returns the other members of the race. They include those of the last healthy view, which may be alive although their keys expired.
-pub(super) fn race_members(s: &Situation<'_>, cluster: &Cluster) -> BTreeMap<MemberName, String> {
+pub(crate) fn race_members(s: &Situation<'_>, cluster: &Cluster) -> BTreeMap<MemberName, String> {
     let mut members = BTreeMap::new();
     for (name, url) in cluster.failsafe.iter().filter(|_| s.global.failsafe_mode) {
         members.insert(name.clone(), url.clone());

@@ -26,13 +26,15 @@ pub(crate) fn start_options(s: &Situation<'_>) -> StartOptions {
     let StoreView::Seen(cluster) = s.store else {
         return StartOptions {
             keeps_restore: restore::is_restore(s),
+            skips_archive: s.memory.upgrade.withholds_archive,
             ..StartOptions::default()
         };
     };
     StartOptions {
         leader_timeline: follow::primary_timeline(cluster).filter(|_| !cluster.is_led_by(s.me())),
         keeps_restore: restore::is_kept(s, cluster),
-        skips_archive: promotion::reason_to_skip_archive(s, cluster).is_some(),
+        skips_archive: promotion::reason_to_skip_archive(s, cluster).is_some()
+            || s.memory.upgrade.withholds_archive,
     }
 }
 
