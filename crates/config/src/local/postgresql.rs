@@ -1,3 +1,4 @@
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -28,6 +29,10 @@ pub struct Postgresql {
     pub database: String,
     /// Directory of the executables; `None`: `$PATH`.
     pub bin_dir: Option<PathBuf>,
+    /// Directories of the executables of other major versions.
+    pub bin_dirs: BTreeMap<u32, PathBuf>,
+    /// Command run on the leader after a major upgrade.
+    pub after_upgrade: Option<String>,
     /// Alternative names of executables.
     pub bin_name: IndexMap<String, String>,
     pub authentication: Authentication,
@@ -164,6 +169,8 @@ impl Postgresql {
             config_base_name: section.or_default("config_base_name", Section::text)?,
             database: section.or_default("database", Section::text)?,
             bin_dir: path("bin_dir")?,
+            bin_dirs: bin_dirs(section)?,
+            after_upgrade: section.text("after_upgrade")?,
             bin_name: section.table("bin_name")?,
             authentication: Authentication::parse(section)?,
             krbsrvname: section.text("krbsrvname")?,
@@ -313,6 +320,17 @@ impl Authentication {
             router: role("router")?,
         })
     }
+}
+
+fn bin_dirs(section: Section<'_>) -> Result<BTreeMap<u32, PathBuf>, ConfigError> {
+    let entries = section.object("bin_dirs")?;
+    let entry = |(major, directory): (&String, &serde_json::Value)| {
+        let expected = "a major version with a directory, such as 18: /usr/pgsql-18/bin";
+        (major.parse().ok())
+            .zip(directory.as_str().map(PathBuf::from))
+            .ok_or_else(|| section.invalid(&format!("bin_dirs.{major}"), directory, expected))
+    };
+    entries.iter().map(entry).collect()
 }
 
 fn callbacks(section: Section<'_>) -> Result<Callbacks, ConfigError> {

@@ -35,6 +35,21 @@ pub fn patch(target: &mut Map, overlay: &Map) -> bool {
     changed
 }
 
+/// Returns the overlay with which [`patch`] turns `old` into `new`.
+pub fn difference(old: &Map, new: &Map) -> Map {
+    let removed = old.keys().filter(|key| !new.contains_key(*key));
+    let mut overlay: Map = removed.map(|key| (key.clone(), Value::Null)).collect();
+    for (key, value) in new {
+        let change = match (old.get(key), value) {
+            (Some(old), new) if old == new => continue,
+            (Some(Value::Object(old)), Value::Object(new)) => difference(old, new).into(),
+            _ => value.clone(),
+        };
+        overlay.insert(key.clone(), change);
+    }
+    overlay
+}
+
 /// Compares two configurations: mappings recursively, and other values by their text.
 pub fn same(a: &Value, b: &Value) -> bool {
     match (a, b) {
@@ -52,6 +67,19 @@ pub fn same(a: &Value, b: &Value) -> bool {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn difference_is_a_patch_in_both_directions() {
+        let map = |value: Value| value.as_object().cloned().unwrap();
+        let old = map(json!({"a": 1, "b": {"c": 2, "d": 3}, "e": {"f": 4}}));
+        let new = map(json!({"a": 1, "b": {"c": 5, "g": [6]}, "e": 7, "h": {"i": 8}}));
+        for (from, to) in [(&old, &new), (&new, &old)] {
+            let (mut patched, overlay) = (from.clone(), difference(from, to));
+            patch(&mut patched, &overlay);
+            assert_eq!(&patched, to);
+            assert!(!overlay.contains_key("a"));
+        }
+    }
 
     #[test]
     fn patching() {

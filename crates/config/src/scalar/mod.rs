@@ -7,7 +7,7 @@ mod number;
 mod text;
 mod unit;
 
-pub use merge::{patch, same};
+pub use merge::{difference, patch, same};
 pub use number::{parse_bool, parse_int, parse_int_in, parse_real, parse_real_in, same_setting};
 pub use primacy_model::truthy;
 pub use text::{python_float, python_repr, python_str};

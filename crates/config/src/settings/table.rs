@@ -308,6 +308,18 @@ pub(super) static GROUPS: &[Group] = &[
         },
     },
     Group {
+        title: "PostgreSQL: major upgrades",
+        layer: Member,
+        origin: Primacy,
+        sections: &[("postgresql", "POSTGRESQL_")],
+        settings: settings! {
+            "bin_dirs" Unchecked(&Map), Like("`bin_dir` with the other major version in it"), Live =>
+                "Directory of PostgreSQL's programs for each major version, such as `{18: /usr/pgsql-18/bin}`. The agent uses it for `primacy upgrade`, and if `bin_dir` does not match the data.";
+            "after_upgrade" Unchecked(&Command), Unset, Live =>
+                "Command that runs on the leader after `primacy upgrade`, with the arguments `OLD NEW SCOPE`, for example to prepare the archive. It is repeated until it succeeds.";
+        },
+    },
+    Group {
         title: "PostgreSQL: other names of its programs",
         layer: Both,
         origin: Patroni,
