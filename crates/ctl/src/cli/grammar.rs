@@ -94,6 +94,11 @@ const SUMMARIES: [Summary; 25] = [
         "Print the topology of the cluster as a tree",
     ),
     Summary(
+        UPGRADE,
+        ONE,
+        "Upgrade the whole cluster to a new major version of PostgreSQL",
+    ),
+    Summary(
         "version",
         "[OPTIONS] [CLUSTER_NAME] [MEMBER_NAMES]...",
         "Output version of the command or of a running instance",
@@ -113,6 +118,7 @@ const DRILL: &str = "drill";
 const STORE: &str = "store";
 const SWITCHOVER_SITE: &str = "switchover-site";
 const TOP: &str = "top";
+const UPGRADE: &str = "upgrade";
 const WHY: &str = "why";
 
 pub(super) const ROLES: [&str; 6] = [
@@ -158,7 +164,7 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
         .iter()
         .filter(|Summary(name, ..)| {
             program == Program::Primacy
-                || ![CHECK, DRILL, STORE, SWITCHOVER_SITE, TOP, WHY].contains(name)
+                || ![CHECK, DRILL, STORE, SWITCHOVER_SITE, TOP, UPGRADE, WHY].contains(name)
         })
         .map(|Summary(name, usage, about)| {
             let command = Command::new(*name).about(*about);
@@ -455,6 +461,24 @@ fn arguments(command: &str) -> Vec<Arg> {
             file("to", None, "migrate: an agent's configuration file with the section of the new store"),
             flag("dry-run", "migrate: Check whether it is possible, and change nothing"),
             format(),
+            force(),
+        ],
+        UPGRADE => vec![
+            cluster(),
+            option("to", None, "The new major version. Without it, follow the upgrade in progress, or show the last one").value_name("VERSION"),
+            flag("check", "Test whether the upgrade would work, and change nothing").visible_alias("dry-run"),
+            option("set", Some('s'), "Change a setting together with the version, as edit-config does; may be repeated")
+                .action(ArgAction::Append),
+            option("pg", Some('p'), "Change a PostgreSQL parameter together with the version; may be repeated")
+                .action(ArgAction::Append),
+            option("max-outage", None, "Return to the old version if writes have stopped for this long (default: three times the estimate, at least 60)").value_name("SECONDS"),
+            option("keep", None, "Leave this standby stopped on the old version, for --revert").value_name("MEMBER"),
+            option("recreate-slot", None, "Create this logical slot again, without the changes that its consumer has not confirmed; may be repeated")
+                .value_name("NAME")
+                .action(ArgAction::Append),
+            flag("abort", "Return to the old version, before the point of no return"),
+            flag("finish", "Also upgrade the member of --keep"),
+            flag("revert", "Make the member of --keep the primary of the old version. All writes since the upgrade are lost"),
             force(),
         ],
         "version" => vec![cluster(), members(), group()],

@@ -20,6 +20,7 @@ mod standby_cluster;
 mod store;
 mod switchover;
 mod top;
+mod upgrade;
 mod version;
 mod why;
 
@@ -38,8 +39,8 @@ use crate::{CommandEnvironment, Failure, Program};
 
 /// Runs a command line. `arguments` excludes the program name.
 ///
-/// Exit codes: 0 for success, even if members refused; 1 if the command failed or was aborted; 2 for a usage error. `check` and `drill`
-/// have their own codes.
+/// Exit codes: 0 for success, even if members refused; 1 if the command failed or was aborted; 2 for a usage error. `check`, `drill`,
+/// and `upgrade` have their own codes.
 pub async fn run(
     program: Program,
     arguments: Vec<OsString>,
@@ -152,6 +153,7 @@ async fn carry_out(
         "switchover-site" => planned::sites::run(context).await,
         "top" => top::run(context).await,
         "topology" => list::run(context, list::Shape::Tree).await,
+        "upgrade" => upgrade::run(context).await,
         "version" => version::run(context).await,
         "why" => why::run(context).await,
         unknown => Err(Failure::Usage {

@@ -105,6 +105,11 @@ fn footer(document: &Map<String, Value>) -> String {
     if document.contains_key("pause") {
         text.push_str(" Maintenance mode: on\n");
     }
+    if let Some(upgrade) = document.get("upgrade") {
+        let (from, to) = (&upgrade["from"], &upgrade["to"]);
+        let phase = upgrade["phase"].as_str().unwrap_or_default();
+        text.push_str(&format!(" Upgrade from {from} to {to}: {phase}\n"));
+    }
     let problems = document
         .get("problems")
         .map(Problem::list_from_json)

@@ -46,6 +46,8 @@ pub(super) fn headline(snapshot: &Snapshot) -> String {
     };
     let global = global_config(cluster);
     let mut parts = Vec::from_iter(global.pause.then(|| "PAUSED".to_owned()));
+    let upgrade = cluster.upgrade_record().filter(|it| !it.phase.is_over());
+    parts.extend(upgrade.map(|it| format!("UPGRADE to {}: {}", it.to, it.phase.as_str())));
     parts.push(match cluster.leader_name() {
         Some(leader) => {
             let remaining = leases.find(|(name, _)| *name == leader);

@@ -24,7 +24,7 @@ pub(super) fn apply(config: &mut Map, bytes: &[u8], path: &str) -> Result<(), Fa
 
 /// Applies `PATH=VALUE`, with a dotted path and a YAML value. Null removes the key and any parents that become empty. A value on the path
 /// that is not an object is replaced.
-pub(super) fn set(config: &mut Map, assignment: &str) -> Result<(), Failure> {
+pub(crate) fn set(config: &mut Map, assignment: &str) -> Result<(), Failure> {
     let (path, value) = parse(assignment)?;
     let mut path: Vec<&str> = path.split('.').collect();
     let name;
@@ -36,7 +36,7 @@ pub(super) fn set(config: &mut Map, assignment: &str) -> Result<(), Failure> {
 }
 
 /// Applies `NAME=VALUE` to `postgresql.parameters`.
-pub(super) fn set_parameter(config: &mut Map, assignment: &str) -> Result<(), Failure> {
+pub(crate) fn set_parameter(config: &mut Map, assignment: &str) -> Result<(), Failure> {
     let (name, value) = parse(assignment)?;
     assign(config, &[PARAMETERS[0], PARAMETERS[1], name], value)
 }

@@ -1,4 +1,4 @@
-mod change;
+pub(super) mod change;
 mod programs;
 
 use std::fs::File;
