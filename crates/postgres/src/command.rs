@@ -146,6 +146,16 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Hides the variables that would send libpq to another server, or change its sessions.
+    pub(crate) fn without_libpq_variables(mut self) -> Self {
+        for (name, _) in std::env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"PG") {
+                self.command.env_remove(name);
+            }
+        }
+        self
+    }
+
     /// Requests English messages, so that they can be parsed.
     pub(crate) fn c_locale(self) -> Self {
         self.env("LANG", "C").env("LC_ALL", "C")

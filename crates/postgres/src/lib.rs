@@ -60,6 +60,7 @@ mod text_file;
 mod transient;
 mod trial_start;
 mod unfinished;
+mod upgrade;
 mod version;
 mod wal;
 mod wal_marker;
@@ -102,6 +103,10 @@ pub use survey::{
 };
 pub use text_file::read_lossy;
 pub use transient::TransientSettings;
+pub use upgrade::{
+    CheckScope, Converted, Finding, FindingLevel, Programs, UpgradeMarker, UpgradePlan,
+    UpgradeReport, UpgradeStep,
+};
 
 pub use wal_marker::WalMarker;
 pub use walsender_client::{SystemIdentity, WalsenderClient};

@@ -17,6 +17,7 @@ use tokio::io::unix::AsyncFd;
 
 use crate::read_lossy;
 use crate::settings::Settings;
+use crate::upgrade::is_scratch_server;
 
 /// Maximum difference, in seconds, between the start time in `postmaster.pid` and that of the process.
 const START_TIME_TOLERANCE: u64 = 3;
@@ -113,6 +114,8 @@ pub(crate) fn find(data_dir: &Path, last: Option<PostmasterIdentity>) -> io::Res
     Ok(match named {
         Some(identity) if is_killed_but_blocked(identity) => Process::Dying(identity),
         Some(identity) if single_user => Process::SingleUser(identity),
+        // pg_upgrade's server holds the directory in the same way, and serves no client either.
+        Some(identity) if is_scratch_server(identity.pid) => Process::SingleUser(identity),
         Some(identity) => Process::Running(identity),
         None => current_state(last),
     })
@@ -187,7 +190,7 @@ fn segment_creator(table: &str, id: i32) -> Option<i32> {
     })
 }
 
-fn is_postgres(pid: i32) -> bool {
+pub(crate) fn is_postgres(pid: i32) -> bool {
     let executable = Proc::new(pid).and_then(|process| process.exe());
     executable.is_ok_and(|path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();

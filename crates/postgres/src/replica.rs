@@ -70,6 +70,9 @@ impl Server {
             let attempt = async {
                 let soon = until.deadline.min(Instant::now() + CHECK_TIMEOUT);
                 self.check_method(&method, &request, soon).await?;
+                if let Some(source) = &request.source {
+                    self.select_programs_of_source(source, soon).await;
+                }
                 let places = match &request.source {
                     Some(source) if !method.keep_data => self.places(&method, source, soon).await?,
                     _ => Vec::new(),
@@ -91,6 +94,8 @@ impl Server {
                     self.mark_finished(Unfinished::Rewind, soon).await?;
                     self.forget_places(soon).await?;
                     self.restore_backups(soon).await?;
+                    // A backup may have another version than the source. The start reports missing programs.
+                    let _ = self.select_programs_of_data(soon).await;
                     return Ok(method.name);
                 }
                 Err(error) => {

@@ -66,6 +66,8 @@ pub(crate) struct Memory {
     pub(crate) listening: Option<ActiveListenSettings>,
     /// The major version of the data directory, once it was seen.
     pub(crate) major: Option<u32>,
+    /// The programs that match the data, if those of the configured `bin_dir` did not.
+    pub(crate) programs: Option<crate::upgrade::SelectedPrograms>,
     /// Cache of the replay timeline: postmaster start time, WAL position, and timeline.
     pub(crate) replayed: Option<(String, Lsn, Timeline)>,
     /// The last attempt to read the replay timeline failed, and the log says so.
@@ -124,8 +126,11 @@ impl Server {
     }
 
     /// Replaces the settings without writing a file. Running operations keep the old settings. New addresses apply from the next start.
-    pub fn replace_settings(&self, settings: Settings) {
+    pub fn replace_settings(&self, mut settings: Settings) {
         let settings = self.memory(|memory| {
+            if let Some(programs) = &memory.programs {
+                settings.bin_dir = programs.directory.clone();
+            }
             memory.configured = Some(Arc::new(settings.clone()));
             match &mut memory.listening {
                 Some(listening) => listening.hold(settings),

@@ -26,6 +26,8 @@ pub struct Settings {
     pub config_base_name: String,
     /// Where the binaries are; `None` looks in `PATH`.
     pub bin_dir: Option<PathBuf>,
+    /// Where the binaries of each major version are. The entry for the version of the data takes precedence over `bin_dir`.
+    pub bin_dirs: BTreeMap<u32, PathBuf>,
     /// Replacement names of binaries: `pg_ctl`, `postgres`, …
     pub bin_names: BTreeMap<String, String>,
     /// Where superuser sessions connect to.
@@ -67,6 +69,7 @@ pub struct Settings {
     pub callbacks: Callbacks,
     pub pre_promote: Option<String>,
     pub before_stop: Option<String>,
+    pub after_upgrade: Option<String>,
     /// Replica creation methods, in order; none means `basebackup`.
     pub replica_methods: Vec<ReplicaMethod>,
     /// `bootstrap.initdb`.
@@ -99,6 +102,7 @@ impl Settings {
             data_dir,
             config_base_name: "postgresql".into(),
             bin_dir: None,
+            bin_dirs: BTreeMap::new(),
             bin_names: BTreeMap::new(),
             local: local.clone(),
             local_replication: local,
@@ -122,6 +126,7 @@ impl Settings {
             callbacks: Callbacks::default(),
             pre_promote: None,
             before_stop: None,
+            after_upgrade: None,
             replica_methods: Vec::new(),
             initdb_options: ToolOptions::default(),
             basebackup_options: ToolOptions::default(),

@@ -29,6 +29,14 @@ impl Server {
 
     /// Names of all parameters that the installed server knows (`postgres --describe-config`).
     pub async fn known_parameters(&self, deadline: Instant) -> Result<Vec<String>, Error> {
+        self.select_programs_of_data(deadline).await?;
+        self.describe_parameters(deadline).await
+    }
+
+    pub(crate) async fn describe_parameters(
+        &self,
+        deadline: Instant,
+    ) -> Result<Vec<String>, Error> {
         let output = Run::new(self.settings().binary("postgres"))
             .arg("--describe-config")
             .c_locale()
@@ -62,7 +70,7 @@ impl Server {
     pub async fn check(&self, deadline: Instant) -> Result<u32, Error> {
         self.refuse_root()?;
         let data = self.data_version(deadline).await?;
-        let release = self.binaries_release(deadline).await?;
+        let release = self.select_programs_of_data(deadline).await?;
         let binaries = release / 10_000;
         let data_dir = self.settings().data_dir.clone();
         if let Some(data) = data.filter(|data| *data != binaries) {

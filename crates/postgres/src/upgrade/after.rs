@@ -1,0 +1,174 @@
+//! The leader's work after the new version has started.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::checks::column;
+use super::limited;
+use super::scratch::jobs;
+use crate::archive::run_command;
+use crate::command::Run;
+use crate::connection::literal;
+use crate::{CommandError, Error, OperationLimit, Server};
+
+/// Maximum time for the archiver to store a segment. After failures, PostgreSQL waits a minute before it tries again.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(70);
+/// Time between two queries of the archiver's progress.
+const ARCHIVE_INTERVAL: Duration = Duration::from_millis(200);
+/// The first major version whose pg_upgrade keeps the statistics of columns.
+const KEEPS_STATISTICS: u32 = 18;
+
+impl Server {
+    /// Runs `postgresql.after_upgrade` once, if it is set.
+    pub async fn run_after_upgrade(
+        &self,
+        from: u32,
+        to: u32,
+        until: &OperationLimit,
+    ) -> Result<(), Error> {
+        let settings = self.settings();
+        if let Some(command) = &settings.after_upgrade {
+            let arguments = [from.to_string(), to.to_string(), settings.scope.clone()];
+            Run::words(command)?.args(arguments).success(until).await?;
+        }
+        Ok(())
+    }
+
+    /// Collects the planner's statistics, rough ones first.
+    pub async fn analyze_after_upgrade(&self, until: &OperationLimit) -> Result<(), Error> {
+        let runs: &[&[&str]] =
+            match self.binaries_version(until.deadline).await? >= KEEPS_STATISTICS {
+                true => &[
+                    &["--analyze-in-stages", "--missing-stats-only"],
+                    &["--analyze-only"],
+                ],
+                false => &[&["--analyze-in-stages"]],
+            };
+        // Half of the cores are left to the clients, who have just returned.
+        let jobs = format!("--jobs={}", jobs().div_ceil(2));
+        for options in runs {
+            let (run, _passwords) = self.client_program("vacuumdb", "--maintenance-db")?;
+            run.args(["--all", &jobs])
+                .args(*options)
+                .success(until)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Confirms that the archive stores the new WAL, and that `restore_command` returns no history file of another cluster. A standby would
+    /// take such a file for a newer timeline, and refuse to start.
+    pub async fn test_archive_after_upgrade(
+        &self,
+        restore_command: Option<&str>,
+        until: &OperationLimit,
+    ) -> Result<(), Error> {
+        let connection = self.connect(until.deadline).await?;
+        let value = async |sql: &str| {
+            Ok::<_, Error>(
+                connection
+                    .value(sql, until.deadline)
+                    .await?
+                    .unwrap_or_default(),
+            )
+        };
+        let configured = value("SHOW restore_command").await?;
+        let command = Some(configured.as_str())
+            .filter(|it| !it.is_empty())
+            .or(restore_command);
+        if let Some(command) = command.filter(|command| !command.is_empty()) {
+            let timeline = value("SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)").await?;
+            let timeline = u32::from_str_radix(&timeline, 16).unwrap_or(1);
+            for timeline in 2..=timeline + 1 {
+                self.require_own_history(command, timeline, until).await?;
+            }
+        }
+        if value("SHOW archive_mode").await? == "off" {
+            return Ok(());
+        }
+        // A segment is ended only if none waits, so that repeated tests do not add to a backlog.
+        let waiting = "SELECT min(name) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
+        let mut status = value(waiting).await?;
+        if status.is_empty() {
+            // A segment without a record is not switched.
+            value("SELECT pg_create_restore_point('primacy upgrade')").await?;
+            status = value("SELECT pg_walfile_name(pg_switch_wal()) || '.ready'").await?;
+        }
+        let waits = format!(
+            "SELECT name FROM pg_ls_archive_statusdir() WHERE name = {}",
+            literal(&status)
+        );
+        let deadline = Instant::now() + ARCHIVE_TIMEOUT;
+        let wait = async {
+            while !value(&waits).await?.is_empty() {
+                if Instant::now() > deadline {
+                    return Err(Error::NotPossible(format!(
+                        "the WAL file {} is not archived; see the errors of archive_command in PostgreSQL's log",
+                        status.trim_end_matches(".ready")
+                    )));
+                }
+                sleep(ARCHIVE_INTERVAL).await;
+            }
+            Ok(())
+        };
+        limited("the test of the archive", until, wait).await
+    }
+
+    async fn require_own_history(
+        &self,
+        command: &str,
+        timeline: u32,
+        until: &OperationLimit,
+    ) -> Result<(), Error> {
+        let file = format!("{timeline:08X}.history");
+        let data_dir = self.settings().data_dir.clone();
+        let place = tempfile::tempdir()
+            .map_err(Error::file("create a directory in", std::env::temp_dir()))?;
+        match run_command(command, &file, &data_dir, place.path(), until).await {
+            Ok(()) => {}
+            // PostgreSQL too takes a failure for a missing file.
+            Err(CommandError::Failed { .. }) => return Ok(()),
+            Err(error) => return Err(error.into()),
+        }
+        let compare = move || {
+            let fetched = std::fs::read(place.path().join(&file)).ok();
+            match fetched.is_none()
+                || fetched == std::fs::read(data_dir.join("pg_wal").join(&file)).ok()
+            {
+                true => Ok(()),
+                false => Err(Error::NotPossible(format!(
+                    "restore_command returns the history file {file} of another cluster, probably of the one before the upgrade; \
+                     give the new version an archive of its own"
+                ))),
+            }
+        };
+        self.disk("reading a history file", until.deadline, compare)
+            .await
+    }
+
+    /// Returns what the upgrade leaves to the operator.
+    pub async fn work_after_upgrade(&self, deadline: Instant) -> Result<Vec<String>, Error> {
+        let mut work =
+            vec!["make a base backup, because older backups cannot replay the new WAL".to_owned()];
+        let settings = self.settings();
+        let major = self.binaries_version(deadline).await?;
+        let selected = self.memory(|memory| memory.programs.clone());
+        if let Some(directory) = selected
+            .filter(|it| it.directory != it.configured)
+            .and_then(|it| it.directory)
+            && !settings.bin_dirs.contains_key(&major)
+        {
+            work.push(format!(
+                "set postgresql.bin_dir to {} on each host",
+                directory.display()
+            ));
+        }
+        let outdated = "SELECT quote_ident(name) FROM pg_available_extensions WHERE installed_version <> default_version ORDER BY 1";
+        for (database, rows) in self.query_databases(outdated, deadline).await? {
+            let names = column(&rows).into_iter();
+            work.extend(names.map(|name| format!("in {database}: ALTER EXTENSION {name} UPDATE")));
+        }
+        Ok(work)
+    }
+}

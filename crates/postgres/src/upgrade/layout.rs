@@ -1,0 +1,301 @@
+//! The directories of an upgrade, and durable operations on them.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::ErrorKind;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use super::Cancellation;
+use crate::{ControlFile, Error, files};
+
+pub(super) const CONTROL: &str = "global/pg_control";
+/// The name that pg_upgrade gives to the old control file, so that the old version cannot start.
+pub(super) const DISABLED_CONTROL: &str = "global/pg_control.old";
+
+/// Threads that call fsync. They mostly wait, and a journaling file system serves concurrent calls with one commit.
+const SYNC_THREADS: usize = 32;
+/// The kernel's limit for a chain of symbolic links.
+const MAX_LINKS: usize = 40;
+
+/// The top-level entries of a data directory that make up the cluster. Each version has its own.
+pub(super) const CLUSTER_ENTRIES: [&str; 18] = [
+    "PG_VERSION",
+    "base",
+    "global",
+    "pg_commit_ts",
+    "pg_dynshmem",
+    "pg_logical",
+    "pg_multixact",
+    "pg_notify",
+    "pg_replslot",
+    "pg_serial",
+    "pg_snapshots",
+    "pg_stat",
+    "pg_stat_tmp",
+    "pg_subtrans",
+    "pg_tblspc",
+    "pg_twophase",
+    "pg_wal",
+    "pg_xact",
+];
+
+/// The top-level files that describe the old server or its WAL.
+const OBSOLETE_ENTRIES: [&str; 10] = [
+    "backup_label.old",
+    "backup_manifest",
+    "current_logfiles",
+    "postmaster.opts",
+    "postmaster.pid",
+    "primacy.diverged",
+    "primacy.former_primary",
+    "primacy.promoting",
+    "primacy.working_settings",
+    "tablespace_map.old",
+];
+
+/// The data directory and its siblings. If `data_dir` is a symbolic link, they are beside its target, and the link stays as it is.
+#[derive(Clone, Debug)]
+pub(super) struct Layout {
+    pub(super) data: PathBuf,
+    pub(super) parent: PathBuf,
+    /// The new data directory before the exchange.
+    pub(super) new: PathBuf,
+    /// The old data directory after the exchange.
+    pub(super) old: PathBuf,
+    pub(super) marker: PathBuf,
+    /// The scratch clusters of the checks.
+    pub(super) check: PathBuf,
+}
+
+impl Layout {
+    /// Also works in the middle of the exchange, when the data directory is missing.
+    pub(super) fn of(data_dir: &Path) -> Result<Layout, Error> {
+        let absolute = std::path::absolute(data_dir).map_err(Error::file("resolve", data_dir))?;
+        // `components` drops a trailing slash, which would hide a link.
+        let mut data: PathBuf = absolute.components().collect();
+        for _ in 0..MAX_LINKS {
+            let Ok(target) = fs::read_link(&data) else {
+                break;
+            };
+            data = data.with_file_name("").join(target).components().collect();
+        }
+        let parent = data.parent().unwrap_or(Path::new("/"));
+        let parent = parent.canonicalize().unwrap_or_else(|_| parent.into());
+        let sibling = |suffix: &str| {
+            let mut name = data.file_name().unwrap_or_default().to_owned();
+            name.push(suffix);
+            parent.join(name)
+        };
+        Ok(Layout {
+            data: sibling(""),
+            new: sibling(".new"),
+            old: sibling(".old"),
+            marker: sibling(".upgrade"),
+            check: sibling(".upgrade-check"),
+            parent,
+        })
+    }
+
+    /// Returns the OID and the location of each tablespace.
+    pub(super) fn tablespaces(&self) -> Result<Vec<(String, PathBuf)>, Error> {
+        let links = entries(&self.data.join("pg_tblspc"))?;
+        let locate = |link: PathBuf| {
+            let location = link.canonicalize().map_err(Error::file("resolve", &link))?;
+            Ok((name(&link).to_owned(), location))
+        };
+        let links = links.into_iter().filter(|link| is_number(name(link)));
+        links.map(locate).collect()
+    }
+
+    /// Returns the directory that a cluster has in each tablespace.
+    pub(super) fn tablespace_parts(&self, part: &str) -> Result<Vec<PathBuf>, Error> {
+        let locations = self.tablespaces()?.into_iter();
+        Ok(locations.map(|(_, location)| location.join(part)).collect())
+    }
+
+    /// Returns why the data directory cannot be renamed and later deleted: it contains something that the new cluster still needs.
+    pub(super) fn obstacle(&self) -> Result<Option<String>, Error> {
+        if let Some(mount) = mount_within(&self.data)? {
+            return Ok(Some(format!("{} is a mount point", mount.display())));
+        }
+        for (oid, location) in self.tablespaces()? {
+            if location.starts_with(&self.data) {
+                return Ok(Some(format!(
+                    "tablespace {oid} is inside the data directory, in {}",
+                    location.display()
+                )));
+            }
+        }
+        if let Some(wal) = wal_target(&self.data)?.filter(|wal| wal.starts_with(&self.data)) {
+            return Ok(Some(format!(
+                "pg_wal links to {}, which is inside the data directory",
+                wal.display()
+            )));
+        }
+        let mut relations = entries(&self.data.join("base"))?;
+        relations.extend(["base", "global"].map(|name| self.data.join(name)));
+        let is_link = |path: &&PathBuf| path.is_symlink() && name(path) != "pgsql_tmp";
+        if let Some(link) = relations.iter().find(is_link) {
+            return Ok(Some(format!("{} is a symbolic link", link.display())));
+        }
+        // Moving a directory changes its entry `..`.
+        let is_fixed = |entry: &&PathBuf| {
+            entry.is_dir()
+                && !entry.is_symlink()
+                && rustix::fs::access(*entry, rustix::fs::Access::WRITE_OK).is_err()
+        };
+        let local = local_entries(&self.data)?;
+        let fixed = local.iter().find(is_fixed);
+        Ok(fixed.map(|entry| format!("the agent may not move {}", entry.display())))
+    }
+}
+
+/// Returns the name of a cluster's directory in a tablespace, such as `PG_15_202209061`.
+pub(super) fn tablespace_part(major: u32, control: &ControlFile) -> Result<String, Error> {
+    let catalog = control.fields.get("Catalog version number");
+    let catalog = catalog.ok_or_else(|| {
+        Error::NotPossible("pg_controldata printed no catalog version".to_owned())
+    })?;
+    Ok(format!("PG_{major}_{catalog}"))
+}
+
+/// Returns the target of `pg_wal` if it is a symbolic link.
+pub(super) fn wal_target(data_dir: &Path) -> Result<Option<PathBuf>, Error> {
+    let link = data_dir.join("pg_wal");
+    let target = link.is_symlink().then(|| link.canonicalize());
+    target.transpose().map_err(Error::file("resolve", link))
+}
+
+/// Returns the top-level entries that belong to this host and outlast the upgrade: configuration, certificates, logs, and unknown files.
+pub(super) fn local_entries(data_dir: &Path) -> Result<Vec<PathBuf>, Error> {
+    let mut entries = entries(data_dir)?;
+    entries.retain(|entry| {
+        !CLUSTER_ENTRIES.contains(&name(entry)) && !OBSOLETE_ENTRIES.contains(&name(entry))
+    });
+    Ok(entries)
+}
+
+pub(super) fn entries(directory: &Path) -> Result<Vec<PathBuf>, Error> {
+    fs::read_dir(directory)
+        .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect())
+        .map_err(Error::file("read", directory))
+}
+
+/// Returns the last component, or an empty text if it is not UTF-8.
+pub(super) fn name(path: &Path) -> &str {
+    let name = path.file_name().and_then(|name| name.to_str());
+    name.unwrap_or_default()
+}
+
+pub(super) fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Returns the major version of a data directory.
+pub(super) fn version_of(data_dir: &Path) -> Option<u32> {
+    let text = fs::read_to_string(data_dir.join("PG_VERSION")).ok()?;
+    text.trim().parse().ok()
+}
+
+/// Returns whether the entry exists, even as a broken link. An I/O error is not taken for absence.
+pub(super) fn exists(path: &Path) -> Result<bool, Error> {
+    match path.symlink_metadata() {
+        Ok(_) => Ok(true),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(Error::file("read", path)(error)),
+    }
+}
+
+/// Fails if the path exists. The upgrade deletes its directories later, so it must not adopt one.
+pub(super) fn require_absent(path: &Path) -> Result<(), Error> {
+    match exists(path)? {
+        true => Err(Error::NotPossible(format!(
+            "{} exists, and the upgrade needs this name; move it away",
+            path.display()
+        ))),
+        false => Ok(()),
+    }
+}
+
+/// Creates a directory with the group access of `data_dir`. Fails if it exists.
+pub(super) fn create_directory(path: &Path, data_dir: &Path) -> Result<(), Error> {
+    let mode = match files::data_file_mode(data_dir) {
+        0o640 => 0o750,
+        _ => 0o700,
+    };
+    let created = DirBuilder::new().mode(mode).create(path);
+    // The umask may have removed the group's permissions.
+    let permissions = std::os::unix::fs::PermissionsExt::from_mode(mode);
+    created
+        .and_then(|()| fs::set_permissions(path, permissions))
+        .map_err(Error::file("create", path))
+}
+
+pub(super) fn sync(path: &Path) -> Result<(), Error> {
+    File::open(path)
+        .and_then(|file| file.sync_all())
+        .map_err(Error::file("flush", path))
+}
+
+pub(super) fn sync_parent(path: &Path) -> Result<(), Error> {
+    path.parent().map_or(Ok(()), sync)
+}
+
+/// Flushes these files and directories. Flushing the file system instead would wait for the writes of other programs.
+pub(super) fn sync_all(paths: &[PathBuf], cancellation: &Cancellation) -> Result<(), Error> {
+    let flush = |paths: &[PathBuf]| {
+        let mut paths = paths.iter();
+        paths.try_for_each(|path| cancellation.check().and_then(|()| sync(path)))
+    };
+    std::thread::scope(|scope| {
+        let chunks = paths.chunks(paths.len().div_ceil(SYNC_THREADS).max(1));
+        let threads: Vec<_> = chunks.map(|paths| scope.spawn(|| flush(paths))).collect();
+        threads.into_iter().try_for_each(joined)
+    })
+}
+
+pub(super) fn joined<T>(thread: std::thread::ScopedJoinHandle<'_, T>) -> T {
+    let result = thread.join();
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Renames durably.
+pub(super) fn rename(from: &Path, to: &Path) -> Result<(), Error> {
+    fs::rename(from, to).map_err(Error::file("rename", from))?;
+    sync_parent(to)?;
+    match from.parent() == to.parent() {
+        true => Ok(()),
+        false => sync_parent(from),
+    }
+}
+
+/// Durably removes a file or a directory that may be missing. Follows no link, and refuses a directory with a mount point in it.
+pub(super) fn remove_tree(path: &Path) -> Result<(), Error> {
+    if !exists(path)? {
+        return Ok(());
+    }
+    if let Some(mount) = mount_within(path)? {
+        return Err(Error::NotPossible(format!(
+            "{} is not deleted, because {} is a mount point; unmount it",
+            path.display(),
+            mount.display()
+        )));
+    }
+    match path.is_dir() {
+        true => fs::remove_dir_all(path).map_err(Error::file("remove", path))?,
+        false => files::remove(path)?,
+    }
+    sync_parent(path)
+}
+
+/// Returns a mount point at or below a canonical path. Device numbers would not reveal a bind mount.
+fn mount_within(path: &Path) -> Result<Option<PathBuf>, Error> {
+    const MOUNTS: &str = "/proc/self/mountinfo";
+    let table = crate::read_lossy(MOUNTS).map_err(Error::file("read", MOUNTS))?;
+    let points = table.lines().filter_map(|line| line.split(' ').nth(4));
+    let unescape = |point: &str| {
+        let point = point.replace("\\040", " ").replace("\\011", "\t");
+        PathBuf::from(point.replace("\\012", "\n").replace("\\134", "\\"))
+    };
+    Ok(points.map(unescape).find(|point| point.starts_with(path)))
+}

@@ -1,0 +1,288 @@
+//! Tries the new version on scratch clusters: the member's settings, its libraries, and pg_upgrade on a copy of the schema.
+//!
+//! `pg_upgrade --check` does not restore the schema, so it misses errors that would end a real run after writes have stopped.
+
+use std::path::Path;
+use std::time::Duration;
+
+use primacy_model::chain;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::checks::{Subject, UpgradeReport};
+use super::layout::{create_directory, local_entries, name, remove_tree};
+use super::limited;
+use super::scratch::{
+    Cluster, SESSION_OPTIONS, Sandbox, current_configuration, end_processes, future_configuration,
+};
+use crate::command::Run;
+use crate::connection::literal;
+use crate::{Error, OperationLimit, Server, Settings};
+
+/// Maximum time to delete the scratch clusters, also after the checks' own deadline.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
+/// The outage in relation to the rehearsed pg_upgrade. Packing and staging also grow with the number of relations.
+const ESTIMATE_FACTOR: f64 = 1.4;
+/// Seconds of the outage that do not depend on the schema: the stop, the commit, and the start.
+const ESTIMATE_BASE: f64 = 1.5;
+
+/// Held during the checks, because they all use the same directory.
+static CHECKING: Mutex<()> = Mutex::const_new(());
+
+impl Server {
+    pub(super) async fn check_with_scratch_servers(
+        &self,
+        subject: &Subject<'_>,
+        rehearses: bool,
+        report: &mut UpgradeReport,
+        until: &OperationLimit,
+    ) -> Result<(), Error> {
+        let _checking = limited("the wait for another check", until, async {
+            Ok(CHECKING.lock().await)
+        })
+        .await?;
+        // An agent may have been killed during its checks.
+        self.remove_scratch_clusters().await?;
+        let create =
+            self.upgrade_files("creating a directory for the checks", until, |layout, _| {
+                create_directory(&layout.check, &layout.data).map(|()| layout.check.clone())
+            });
+        let place = create.await?;
+        let sandbox = Sandbox::new(&place, &subject.source.install_user);
+        let checked = async {
+            let sandbox = sandbox?;
+            let new = Cluster {
+                programs: subject.target.clone(),
+                major: subject.plan.to,
+                directory: place.join("new"),
+                configuration: future_configuration(&subject.plan.target),
+                is_original: false,
+            };
+            subject
+                .source
+                .initdb(&sandbox, &new.programs, new.major, &new.directory, until)
+                .await?;
+            if let Some(error) = try_settings(&new, &place.join("trial"), until).await? {
+                report.refuse(
+                    format!("PostgreSQL {} cannot start with this member's settings: {error}", new.major),
+                    "install what is missing, or change the setting: with -p, in postgresql.base.conf, or with ALTER SYSTEM RESET",
+                );
+                return Ok(());
+            }
+            try_libraries(&sandbox, &new, subject, report, until).await?;
+            if report.is_refused() {
+                return Ok(());
+            }
+            let release = report.to_release.clone().unwrap_or_default();
+            report.pass(format!(
+                "PostgreSQL {release}, its libraries, and the settings work"
+            ));
+            if rehearses {
+                self.rehearse(&sandbox, subject, &new, &place, report, until)
+                    .await?;
+            }
+            Ok(())
+        };
+        let checked = checked.await;
+        checked.and(self.remove_scratch_clusters().await)
+    }
+
+    async fn remove_scratch_clusters(&self) -> Result<(), Error> {
+        let until = OperationLimit::deadline(Instant::now() + CLEANUP_TIMEOUT);
+        let what = "deleting the files of the checks";
+        let place = self
+            .upgrade_files(what, &until, |layout, _| Ok(layout.check.clone()))
+            .await?;
+        end_processes(&place).await?;
+        self.upgrade_files(what, &until, |layout, _| remove_tree(&layout.check))
+            .await
+    }
+
+    async fn rehearse(
+        &self,
+        sandbox: &Sandbox,
+        subject: &Subject<'_>,
+        new: &Cluster,
+        place: &Path,
+        report: &mut UpgradeReport,
+        until: &OperationLimit,
+    ) -> Result<(), Error> {
+        let settings = self.settings();
+        let old = Cluster {
+            programs: self.clone(),
+            major: subject.from,
+            directory: place.join("old"),
+            configuration: current_configuration(&settings),
+            is_original: false,
+        };
+        let schema = place.join("schema.sql");
+        let (dump, _passwords) = self.client_program("pg_dumpall", "--dbname")?;
+        let dump = dump.args([
+            "--schema-only",
+            "--no-tablespaces",
+            "--no-subscriptions",
+            "--no-role-passwords",
+            "--no-sync",
+        ]);
+        // pg_dumpall ignores the database of a connection string.
+        let dump = dump
+            .arg(format!("--database={}", settings.database))
+            .arg("--file")
+            .arg(&schema);
+        let initdb = subject
+            .source
+            .initdb(sandbox, self, old.major, &old.directory, until);
+        tokio::try_join!(initdb, async { Ok(dump.quiet().success(until).await?) })?;
+
+        let server = sandbox.start(&old, &[], until).await?;
+        let load = sandbox
+            .run(settings.binary("psql"))
+            .args(["-X", "-q", "-d", "postgres", "-f"]);
+        let loaded = load.arg(&schema).success(until).await?;
+        server.stop().await?;
+        let own_role = format!("role \"{}\" already exists", subject.source.install_user);
+        let errors = loaded
+            .stderr
+            .lines()
+            .filter_map(|line| Some(line.split_once("ERROR:")?.1.trim()));
+        let errors: Vec<&str> = errors.filter(|error| *error != own_role).collect();
+        if let Some(first) = errors.first() {
+            report.warn(
+                format!("the rehearsal lacks {} statements of the schema. The first one failed with: {first}", errors.len()),
+                "if pg_upgrade fails on these objects, the cluster returns to the old version",
+            );
+        }
+
+        let began = Instant::now();
+        match sandbox.pg_upgrade(&old, new, until).await {
+            Ok(()) => {
+                let seconds = began.elapsed().as_secs_f64();
+                report.pass(format!("rehearsal: pg_upgrade converted a copy of the schema in {seconds:.1} s"));
+                report.estimate_seconds = Some(seconds * ESTIMATE_FACTOR + ESTIMATE_BASE);
+            }
+            Err(Error::NotPossible(problem)) => report.refuse(
+                format!("the rehearsal on a copy of the schema failed: {problem}"),
+                "change or drop the objects that it names, or install the latest release of the new version",
+            ),
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Prepares a client program that connects to the local server as the superuser. The password file must outlive the program.
+    pub(super) fn client_program(
+        &self,
+        program: &str,
+        option: &str,
+    ) -> Result<(Run<'static>, Option<tempfile::NamedTempFile>), Error> {
+        let settings = self.settings();
+        let major = self
+            .memory(|memory| memory.major)
+            .unwrap_or(crate::MIN_MAJOR);
+        let target = settings.local_conninfo();
+        let passwords = self.password_file(&target, &settings.superuser)?;
+        let target = target
+            .with_credentials(&settings.superuser)
+            .for_version(major);
+        let mut run = Run::new(settings.binary(program))
+            .arg(format!("{option}={target}"))
+            .arg("--no-password")
+            .env("PGOPTIONS", SESSION_OPTIONS)
+            .kerberos(&settings)
+            .c_locale();
+        if let Some(file) = &passwords {
+            run = run.env("PGPASSFILE", file.path());
+        }
+        Ok((run, passwords))
+    }
+}
+
+/// Returns the error of a trial start of the new version with all of the member's settings, including memory and certificates.
+async fn try_settings(
+    new: &Cluster,
+    trial: &Path,
+    until: &OperationLimit,
+) -> Result<Option<String>, Error> {
+    let real = new.programs.settings();
+    let settings = Settings {
+        data_dir: trial.to_owned(),
+        config_dir: trial.to_owned(),
+        pg_hba: Vec::new(),
+        pg_ident: Vec::new(),
+        ..Settings::clone(&real)
+    };
+    let (file, configuration) = (settings.config_file(), new.configuration.clone());
+    let (cluster, trial) = (new.directory.clone(), trial.to_owned());
+    let prepare = move || {
+        create_directory(&trial, &cluster)?;
+        std::fs::write(&file, configuration).map_err(Error::file("write", &file))?;
+        // The paths of certificates may be relative to the data directory. The trial only reads through these links.
+        let data_dir =
+            std::path::absolute(&real.data_dir).map_err(Error::file("resolve", &real.data_dir))?;
+        let mut linked = local_entries(&data_dir)?;
+        linked.retain(|entry| name(entry) != name(&file) && !name(entry).is_empty());
+        linked.extend(["PG_VERSION", "global"].map(|name| cluster.join(name)));
+        linked.iter().try_for_each(|entry| {
+            let link = trial.join(name(entry));
+            std::os::unix::fs::symlink(entry, &link).map_err(Error::file("create", link))
+        })
+    };
+    new.programs
+        .disk("preparing a trial start", until.deadline, prepare)
+        .await?;
+    let trial = Server::new(settings);
+    limited("the trial start", until, async {
+        Ok(trial.trial_start(until.deadline).await)
+    })
+    .await
+}
+
+/// Loads each library in the new version.
+async fn try_libraries(
+    sandbox: &Sandbox,
+    new: &Cluster,
+    subject: &Subject<'_>,
+    report: &mut UpgradeReport,
+    until: &OperationLimit,
+) -> Result<(), Error> {
+    let remedy = format!(
+        "install it for PostgreSQL {} on this host, or drop what uses it",
+        new.major
+    );
+
+    let server = match sandbox.start(new, &[], until).await {
+        Ok(server) => server,
+        Err(error) => {
+            report.refuse(
+                format!(
+                    "PostgreSQL {} does not work with this member's settings: {}",
+                    new.major,
+                    chain(&error)
+                ),
+                &remedy,
+            );
+            return Ok(());
+        }
+    };
+    let connection = sandbox.connect("template1", until).await?;
+    for library in &subject.libraries {
+        match connection
+            .query(&format!("LOAD {}", literal(library)), until.deadline)
+            .await
+        {
+            Ok(_) => {}
+            Err(Error::Refused { problem, .. }) => {
+                report.refuse(
+                    format!(
+                        "PostgreSQL {} cannot load the library {library}: {problem}",
+                        new.major
+                    ),
+                    &remedy,
+                );
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    drop(connection);
+    server.stop().await
+}
