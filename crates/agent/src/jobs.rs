@@ -1,5 +1,6 @@
 //! Runs jobs. Each job has its own task and can be cancelled.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools;
@@ -22,6 +23,7 @@ use crate::citus::CoordinatorClient;
 use crate::clock::within;
 use crate::fencing::FenceRegistration;
 use crate::routers::PlannedDrain;
+use crate::upgrade::{self, Upgrader};
 use crate::upstream::{RecoveryContext, conninfo, recovery_target};
 use crate::{clock, slots};
 
@@ -69,6 +71,7 @@ pub(crate) struct JobContext {
     pub(crate) fence: FenceRegistration,
     /// See [`primacy_ha::JobInFlight::is_optional`].
     pub(crate) is_optional: bool,
+    pub(crate) upgrader: Arc<Upgrader>,
 }
 
 pub(crate) async fn run(job: Job, context: JobContext) -> JobReport {
@@ -188,6 +191,14 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
             Ok(self::started(started))
         }
         Job::Promote => promote(context, job).await,
+        Job::Upgrade(job) => {
+            let work = (context.upgrader).job(job, context.cancel.clone(), &context.progress);
+            Ok(match work.await {
+                Ok(()) => JobReport::Done,
+                Err(_) if context.cancel.is_cancelled() => JobReport::Cancelled,
+                Err(error) => JobReport::Failed(upgrade::text(&error)),
+            })
+        }
         Job::Stop {
             mode,
             checkpoint,
@@ -556,11 +567,20 @@ mod tests {
         let settings = postgres::Settings::new("pg1", "demo", directory.path());
         let (progress, _news) = mpsc::unbounded_channel();
         let (_leadership, lease) = watch::channel(lease);
+        let server = Server::new(settings);
+        let tree = serde_json::json!({
+            "scope": "demo", "name": "pg1", "raft": {}, "restapi": {"listen": "a:1"},
+            "postgresql": {"listen": "a:2", "data_dir": "/data", "authentication": {}},
+        });
+        let limits = primacy_config::TimingLimits::PATRONI;
+        let effective = primacy_config::Effective::build(&tree, &Default::default(), limits);
+        let configuration = watch::channel(Arc::new(effective.unwrap())).1;
         let context = JobContext {
+            upgrader: Upgrader::new(server.clone(), configuration, limits),
             is_optional: false,
             may_skip_archive: false,
             start_options: StartOptions::default(),
-            server: Server::new(settings),
+            server,
             cancel: CancellationToken::new(),
             progress,
             lease,

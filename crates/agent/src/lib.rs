@@ -36,6 +36,7 @@ pub mod store_keys;
 mod stores;
 mod supervisor;
 mod transient;
+mod upgrade;
 mod upstream;
 mod watchdog;
 mod witness;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use primacy_config::GlobalConfig;
 use primacy_ha::SealCounts;
 use primacy_model::{
-    Cluster, MemberName, Observation, PendingRestart, Role, ScheduledRestart, State, Tags,
-    Timeline, Version,
+    Cluster, MemberName, Observation, PendingRestart, ProblemKind, Role, ScheduledRestart, State,
+    Tags, Timeline, Version,
 };
 use serde_json::Value;
 use tokio::time::Instant;
@@ -70,6 +70,8 @@ pub struct StatusSnapshot {
     pub seal_counts: SealCounts,
     /// Logical slots whose consumers may have read WAL that a failover has removed, and when that was found.
     pub diverged_consumers: Option<(Instant, Vec<String>)>,
+    /// A problem with a major upgrade, and its text.
+    pub upgrade_problem: Option<(ProblemKind, String)>,
     /// When the next pass of the loop is due.
     pub next_pass: Instant,
     pub postmaster_alive: bool,

@@ -104,6 +104,8 @@ pub(crate) fn server(
     settings.config_dir = section.config_dir.clone();
     settings.config_base_name = section.config_base_name.clone();
     settings.bin_dir = section.bin_dir.clone();
+    settings.bin_dirs = section.bin_dirs.clone();
+    settings.after_upgrade = section.after_upgrade.clone();
     settings.bin_names = section.bin_name.clone().into_iter().collect();
     settings.local = address(section, section.use_unix_socket, &conf);
     settings.local_replication = address(section, section.use_unix_socket_repl, &conf);

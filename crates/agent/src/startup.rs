@@ -37,6 +37,7 @@ use crate::routers::Routers;
 use crate::shell::{Parts, Shell, Signals};
 use crate::silent_standbys::SharedStandbys;
 use crate::supervisor::SystemdNotifier;
+use crate::upgrade::Upgrader;
 use crate::watchdog::{self, WatchdogThread};
 use crate::{citus, clock, settings, stores};
 
@@ -196,6 +197,11 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         configuration: configuration.subscribe(),
         shell: requests.clone(),
     };
+    let upgrader = Upgrader::new(
+        server.clone(),
+        configuration.subscribe(),
+        configuration.limits(),
+    );
     let api = Api::new(
         snapshots,
         requests,
@@ -209,6 +215,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     .with_routers(routers.clone())
     .with_checks(checks)
     .with_server(server.clone())
+    .with_upgrader(Arc::clone(&upgrader))
     .with_citus(citus);
     tokio::spawn(api.resolve_members_forever(configuration.subscribe()));
     let api = ApiServer::start(api, &config.restapi).await?;
@@ -264,6 +271,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         fence_supervisor,
         watchdog: WatchdogThread::start().context("the watchdog's thread cannot be started")?,
         supervisor,
+        upgrader,
     };
     let (mut shell, events) = Shell::new(parts);
     shell.serve(api);
@@ -450,6 +458,7 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         leader_silent_since: None,
         seal_counts: SealCounts::default(),
         diverged_consumers: None,
+        upgrade_problem: None,
         next_pass: now,
         failures: Failures::default(),
         diagnosis: Arc::default(),

@@ -33,6 +33,7 @@ mod switchover;
 #[cfg(test)]
 mod tests;
 mod time;
+mod upgrade;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -63,6 +64,7 @@ use crate::pulse::SharedContact;
 use crate::request::Request;
 use crate::routers::Routers;
 use crate::silent_standbys::SharedStandbys;
+use crate::upgrade::Upgrader;
 
 pub use self::server::{ApiError, ApiServer};
 
@@ -85,6 +87,7 @@ pub struct Api {
     known_addresses: KnownAddresses,
     checks: Option<mpsc::Sender<CheckRequest>>,
     server: Option<primacy_postgres::Server>,
+    upgrader: Option<Arc<Upgrader>>,
     /// Set only in the coordinator group of a Citus cluster.
     citus: Option<CitusHandle>,
     /// Cached responses of `/patroni` and `/metrics`.
@@ -128,6 +131,7 @@ impl Api {
             known_addresses: KnownAddresses::default(),
             checks: None,
             server: None,
+            upgrader: None,
             citus: None,
             status_cache: ResponseCache::default(),
             metrics_cache: ResponseCache::default(),
@@ -164,6 +168,12 @@ impl Api {
     /// Sets the server for requests that need no decision of the HA loop.
     pub(crate) fn with_server(mut self, server: primacy_postgres::Server) -> Self {
         self.server = Some(server);
+        self
+    }
+
+    /// Sets what serves the routes below `/upgrade`.
+    pub(crate) fn with_upgrader(mut self, upgrader: Arc<Upgrader>) -> Self {
+        self.upgrader = Some(upgrader);
         self
     }
 
@@ -217,6 +227,7 @@ impl Api {
     ) -> Result<Answer, Answer> {
         let required = |body| body::required(headers, body);
         let optional = |body| body::optional(headers, body);
+        self.refuse_during_upgrade(route)?;
         match route {
             Route::Health => Ok(self.health(path, query, method == "GET").await),
             Route::Liveness => Ok(Answer::Status(health::liveness(
@@ -237,6 +248,9 @@ impl Api {
             Route::Routers => Ok(self.routers()),
             Route::Routing => self.routing(required(body).await?).await,
             Route::Kill => self.kill(required(body).await?).await,
+            Route::Upgrade => self.start_upgrade(required(body).await?).await,
+            Route::UpgradeCheck => self.check_upgrade(required(body).await?).await,
+            Route::UpgradeFiles => self.upgrade_files(required(body).await?).await,
             Route::Description => Ok(Answer::new(200, answer::JSON, read::DESCRIPTION)),
             Route::PatchConfig => self.patch_config(required(body).await?).await,
             Route::PutConfig => self.put_config(required(body).await?).await,

@@ -40,6 +40,12 @@ pub(crate) enum Route {
     Routing,
     /// Only in Primacy: a drill kills the primary.
     Kill,
+    /// Only in Primacy: starts a major upgrade.
+    Upgrade,
+    /// Only in Primacy: tests whether a major upgrade would work.
+    UpgradeCheck,
+    /// Only in Primacy: a standby downloads the new catalogs.
+    UpgradeFiles,
     Sigterm,
     /// `/citus` and `/mpp`.
     Multi,
@@ -83,6 +89,10 @@ impl Route {
             ("GET", "routing") => Route::Routers,
             ("POST", "routing") => Route::Routing,
             ("POST", "kill") => Route::Kill,
+            // The whole path counts here, so that a mistyped check starts no upgrade.
+            ("POST", _) if path == "/upgrade" => Route::Upgrade,
+            ("POST", _) if path == "/upgrade/check" => Route::UpgradeCheck,
+            ("POST", _) if path == "/upgrade/files" => Route::UpgradeFiles,
             ("POST", "sigterm") => Route::Sigterm,
             ("POST", "citus" | "mpp") => Route::Multi,
             ("PATCH", "config") => Route::PatchConfig,
@@ -102,7 +112,9 @@ impl Route {
             | Failsafe | Journal | Pulse | Lease | Routers | Description | Unsupported => false,
             Check | PatchConfig | PutConfig | Failover | Switchover | Restart | Reinitialize
             | Reload | PostFailsafe | Seal | Kill | Sigterm | Multi | DeleteRestart
-            | DeleteSwitchover | Routing | Checkpoint => true,
+            | DeleteSwitchover | Routing | Checkpoint | Upgrade | UpgradeCheck | UpgradeFiles => {
+                true
+            }
         }
     }
 }

@@ -146,6 +146,8 @@ impl Monitor {
         ]
         .concat();
         findings.extend(memory.costly.iter().flat_map(|it| it.findings.clone()));
+        let of_upgrade = status.upgrade_problem.clone();
+        findings.extend(of_upgrade.map(|(kind, text)| Problem::new(kind, &status.name, text)));
         let promise_end = promise_end(&status);
         findings.extend(promise_end.map(|end| promised(&status, end)));
         findings.extend(forecast.as_ref().and_then(|it| it.problem(&status.scope)));
@@ -403,6 +405,7 @@ fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
         status.state,
         status.role,
         status.fence,
+        status.upgrade_problem.as_ref().map(|(kind, _)| *kind),
         server.probes.refused_logins,
         cluster,
         flags,

@@ -27,7 +27,7 @@ use crate::routers::PlannedDrain;
 use crate::steps::{self, StepContext};
 use crate::upstream::RecoveryContext;
 use crate::watchdog::{self};
-use crate::{clock, failsafe, seal_requests, slots};
+use crate::{clock, failsafe, seal_requests, slots, upgrade};
 
 impl Shell {
     pub(super) fn perform(&mut self, action: Action) {
@@ -198,12 +198,15 @@ impl Shell {
         self.observations.running += 1;
         let server = self.postgres.server.clone();
         let watchdog = self.configuration.effective().local.watchdog.clone();
+        let last_marker = self.machine.server().0.upgrade.clone();
         self.report(async move {
-            let (mut observation, foreign_slots, usable) = tokio::join!(
+            let (mut observation, marker, foreign_slots, usable) = tokio::join!(
                 server.observe(ObserveOptions { slots }, deadline),
+                upgrade::observe_marker(&server, deadline),
                 server.foreign_slots(deadline),
                 watchdog::usable(&watchdog, deadline)
             );
+            observation.upgrade = marker.unwrap_or(last_marker);
             observation.watchdog_usable = usable;
             match (foreign_slots, &mut observation.wal) {
                 (Ok(names), _) => observation.foreign_slots = names,
@@ -254,8 +257,13 @@ impl Shell {
 
     fn spawn(&self, step: BackgroundStep, deadline: Instant) {
         let server = self.postgres.server.clone();
+        let upgrader = Arc::clone(&self.postgres.upgrader);
         self.report(async move {
             match step {
+                BackgroundStep::Upgrade(task) => {
+                    let result = upgrader.task(task, deadline).await;
+                    Event::UpgradeTaskDone(result.map_err(|error| upgrade::text(&error)))
+                }
                 BackgroundStep::Checkpoint => {
                     let result = server.checkpoint(deadline).await;
                     Event::CheckpointDone(result.map_err(|error| chain(&error)))
@@ -366,10 +374,29 @@ impl Shell {
                 .map(|it| it.start_options)
                 .unwrap_or_default(),
             is_optional: self.machine.job().is_some_and(|it| it.is_optional),
+            upgrader: Arc::clone(&self.postgres.upgrader),
         };
         self.take_settings(self.settings(job_role(&job)));
-        let events = self.events.clone();
+        let data_version = self.machine.server().0.major_version;
+        let is_other_version = data_version.is_some_and(|it| it != self.postgres.version / 10_000);
+        let runs_postgres = matches!(
+            job,
+            Job::Start { .. }
+                | Job::StartPrimary { .. }
+                | Job::Restart { .. }
+                | Job::CrashRecovery
+                | Job::Rewind { .. }
+        );
+        let (events, programs) = (self.events.clone(), self.postgres.programs.clone());
         tokio::spawn(async move {
+            if is_other_version
+                && runs_postgres
+                && let Err(error) =
+                    upgrade::find_programs(&context.server, job_role(&job), &programs).await
+            {
+                let _ = events.send(Event::JobDone(JobReport::Failed(chain(&error))));
+                return;
+            }
             let run = jobs::run(job, context);
             tokio::pin!(run);
             let report: JobReport = loop {

@@ -44,6 +44,7 @@ use crate::routers::Routers;
 use crate::silent_standbys::SharedStandbys;
 use crate::store_keys::StoreKeys;
 use crate::supervisor::SystemdNotifier;
+use crate::upgrade::{FoundPrograms, Upgrader};
 use crate::watchdog::WatchdogThread;
 use crate::{clock, pending_restarts, pulse, reconfigure, settings, silent_standbys};
 
@@ -92,6 +93,10 @@ struct LocalServer {
     address: ServerAddress,
     pending: PendingSettings,
     cancel_job: CancellationToken,
+    upgrader: Arc<Upgrader>,
+    /// The channel for the programs of another major version.
+    programs: mpsc::UnboundedSender<FoundPrograms>,
+    found_programs: mpsc::UnboundedReceiver<FoundPrograms>,
 }
 
 /// The mechanisms that stop a primary whose lease has expired.
@@ -180,6 +185,7 @@ pub(crate) struct Parts {
     pub(crate) fence_supervisor: Option<FenceSupervisor>,
     pub(crate) watchdog: WatchdogThread,
     pub(crate) supervisor: SystemdNotifier,
+    pub(crate) upgrader: Arc<Upgrader>,
 }
 
 /// The signals that the process listens to.
@@ -197,6 +203,7 @@ impl Shell {
         let (events, receiver) = mpsc::unbounded_channel();
         let (announcements, queue) = mpsc::unbounded_channel();
         let (rereads, reread) = mpsc::unbounded_channel();
+        let (programs, found_programs) = mpsc::unbounded_channel();
         let name = parts.configuration.effective().local.name.clone();
         let leases = StoreKeys::leases(parts.store.clone(), name);
         tokio::spawn(announce(queue, parts.registrar));
@@ -266,6 +273,9 @@ impl Shell {
                     reload: false,
                 },
                 cancel_job: CancellationToken::new(),
+                upgrader: parts.upgrader,
+                programs,
+                found_programs,
             },
             guards: Guards {
                 fencing: parts.fencing,
@@ -339,6 +349,7 @@ impl Shell {
                 Ok(()) = reloads.changed() => { self.reloaded(); None }
                 () = clock::until(wake) => Some(Event::Tick),
                 Some(tree) = self.reloads.receiver.recv() => { self.take_reread(tree); None }
+                Some(found) = self.postgres.found_programs.recv() => { self.take_programs(found); None }
                 () = clock::until(ping) => { self.outputs.supervisor.tick(self.is_on_time()); None }
                 _ = signals.terminate.recv() => Some(Event::Terminate),
                 _ = signals.interrupt.recv() => Some(Event::Terminate),
@@ -494,6 +505,7 @@ impl Shell {
         let key = match subject {
             Subject::Leader => StoreKey::Leader(value),
             Subject::Config => StoreKey::Config,
+            Subject::Upgrade => StoreKey::Upgrade,
             Subject::Failover => StoreKey::Failover,
             Subject::Sync => StoreKey::Sync,
             Subject::Initialize => StoreKey::Initialize,

@@ -7,6 +7,7 @@ use primacy_model::{Process, Role, chain};
 
 use super::{Reread, SYNCHRONOUS_STANDBY_NAMES, Shell};
 use crate::configuration::{apply_deadline, apply_to_running, cache, restore_agent_access};
+use crate::upgrade::FoundPrograms;
 use crate::{reconfigure, settings};
 
 impl Shell {
@@ -39,6 +40,15 @@ impl Shell {
         };
         self.configuration
             .server_settings(Some(self.postgres.version), role, managed)
+    }
+
+    /// Rebuilds the server's settings for another major version.
+    pub(super) fn take_programs(&mut self, found: FoundPrograms) {
+        self.postgres.version = found.release;
+        self.configuration.know(found.known_parameters);
+        self.take_settings(self.settings(found.role));
+        self.postgres.pending.parameters = true;
+        let _ = found.applied.send(());
     }
 
     /// SIGHUP, `POST /reload`: the local configuration is read again, on a thread that may hang.

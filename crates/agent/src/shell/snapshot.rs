@@ -63,6 +63,7 @@ impl Shell {
                 leader_silent_since: silence.map(|silence| clock::instant(silence.since)),
                 seal_counts: memory.seal.counts,
                 diverged_consumers: consumers.map(|(at, slots)| (clock::instant(at), slots)),
+                upgrade_problem: machine.upgrade_problem(),
                 next_pass: clock::instant(machine.next_regular_pass()),
                 postmaster_alive: self.observations.last.process.is_alive(),
                 failures: self.failures.clone(),

@@ -127,6 +127,10 @@ impl Keys for StoreKeys {
             KeyWrite::Sync(sync) => store.write_sync(&sync, sync.version, by).await,
             KeyWrite::TouchSync(sync) => store.touch_sync(&sync, by).await,
             KeyWrite::DeleteSync(version) => store.delete_sync(version, by).await,
+            KeyWrite::Upgrade(record, over) => {
+                store.write_upgrade(&record, Some(over).into(), by).await
+            }
+            KeyWrite::SwitchKeys(record) => store.switch_keys(&record, by).await,
         };
         Ok(match outcome.map_err(failure)? {
             Outcome::Done(version) => Some(version),

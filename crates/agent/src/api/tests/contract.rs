@@ -27,10 +27,20 @@ const DESCRIPTION: &str = include_str!("../openapi.json");
 const CASES: usize = 1500;
 
 /// Documented responses that this test cannot cause: they need a server, a concurrent write, or a failure between a read and a write.
-const NEVER_SEEN: [(&str, &str, u16); 5] = [
+const NEVER_SEEN: [(&str, &str, u16); 15] = [
     // It needs hundreds of open requests.
     ("POST", "/routing", 503),
     ("POST", "/checkpoint", 200),
+    ("POST", "/upgrade", 202),
+    ("POST", "/upgrade", 409),
+    ("POST", "/upgrade", 412),
+    ("POST", "/upgrade/check", 200),
+    ("POST", "/upgrade/files", 200),
+    ("POST", "/upgrade/files", 503),
+    ("POST", "/switchover", 409),
+    ("POST", "/failover", 409),
+    ("POST", "/reinitialize", 409),
+    ("PUT", "/config", 409),
     ("PATCH", "/config", 409),
     ("PUT", "/config", 502),
     ("DELETE", "/switchover", 409),

@@ -62,6 +62,7 @@ pub(super) fn replica() -> StatusSnapshot {
         leader_silent_since: None,
         seal_counts: primacy_ha::SealCounts::default(),
         diverged_consumers: None,
+        upgrade_problem: None,
         next_pass: later,
         postmaster_alive: true,
     }
