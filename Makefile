@@ -2,7 +2,7 @@
 
 CARGO := scripts/cargo.sh
 
-.PHONY: help setup build deb demo test test-container test-deb test-kubernetes test-patroni test-router test-stores test-upgrade test-versions test-all fuzz sim sim-mutants seal-model chaos bench docs fmt lint lint-scripts
+.PHONY: help setup build deb demo test test-container test-deb test-kubernetes test-patroni test-planned test-router test-stores test-upgrade test-versions test-all fuzz sim sim-mutants seal-model chaos bench docs fmt lint lint-scripts
 
 help:
 	@echo 'make demo      a three-node cluster that survives losing its primary'
@@ -17,7 +17,8 @@ help:
 	@echo 'make test-patroni  the acceptance suite of Patroni (as root): STORE=consul FEATURES=patroni_api EXECUTABLE=FILE'
 	@echo 'make test-upgrade  upgrade a cluster of each released commit, and compare what old and new answer'
 	@echo 'make test-router  all tests of the router, with real drivers, on this PostgreSQL and on 18'
-	@echo 'make test-all  make test and the seven above, then examples in the documentation and the long tests'
+	@echo 'make test-planned  major upgrades, rolling restarts, and site switchovers, also with faults'
+	@echo 'make test-all  make test and the eight above, then examples in the documentation and the long tests'
 	@echo 'make test-kubernetes  run the sample on a complete Kubernetes with one node (as root)'
 	@echo 'make sim       simulate clusters by the hour: make sim ARGS="--hours 1000"'
 	@echo 'make sim-mutants    break rules on purpose, one at a time, and have the simulator find each'
@@ -54,7 +55,7 @@ test-versions:
 	    bin=$$(scripts/pg-root.sh $$major); \
 	    echo "--- PostgreSQL $$major"; \
 	    PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --locked -p primacy -p primacy-postgres --run-ignored all \
-	        -E 'not test(/^clients::pgbackrest::/) and not test(/^router::drivers::all/) and not binary(upgrade)'; \
+	        -E 'not test(/^clients::pgbackrest::/) and not test(/^router::drivers::all/) and not test(/^major_upgrade::/) and not binary(upgrade)'; \
 	done
 	@echo '--- PostgreSQL 13: the other tests use parameters of later versions'
 	@set -e; bin=$$(scripts/pg-root.sh 13); PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --locked -p primacy \
@@ -86,6 +87,13 @@ test-upgrade:
 	    PRIMACY_TEST_RELEASE=$$commit $(CARGO) nextest run --workspace --locked --test upgrade --run-ignored only; \
 	done
 
+# The last run upgrades from 17 to 18.
+test-planned:
+	@scripts/setup.sh --with-tests
+	$(CARGO) nextest run --workspace --locked --test e2e --run-ignored all -E 'test(/^(major_upgrade|rolling|sites)::/)'
+	@set -e; scripts/pg-root.sh 18 >/dev/null; bin=$$(scripts/pg-root.sh 17); \
+	    PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --workspace --locked --test e2e --run-ignored all major_upgrade::whole::long::etcd3_synchronous
+
 # Builds as the calling user, and tests as root.
 test-deb:
 	@scripts/setup.sh --with-tests
@@ -107,7 +115,7 @@ test-router:
 	@set -e; bin=$$(scripts/pg-root.sh 18); \
 	    PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --locked -p primacy --test e2e --run-ignored all -E 'test(/^router::/)'
 
-test-all: test test-router test-patroni test-upgrade test-stores test-versions test-deb test-container
+test-all: test test-router test-planned test-patroni test-upgrade test-stores test-versions test-deb test-container
 	$(CARGO) test --workspace --locked --doc
 	$(CARGO) nextest run --workspace --exclude primacy --locked --run-ignored only --no-tests pass
 

@@ -120,6 +120,8 @@ fi
 if [[ ${1:-} == --with-tests ]]; then
     scripts/program.sh consul >/dev/null
     scripts/program.sh vip-manager >/dev/null
+    # The target of the major upgrade.
+    scripts/pg-root.sh 17 >/dev/null
     # Only the Kubernetes tests need this.
     scripts/program.sh kube-apiserver >/dev/null || true
 fi

@@ -51,6 +51,7 @@ mod kill_node;
 mod kill_postmaster;
 mod kubernetes;
 mod lag;
+mod major_upgrade;
 mod manual;
 mod migration;
 mod mixed;
