@@ -104,9 +104,9 @@ pub use survey::{
 pub use text_file::read_lossy;
 pub use transient::TransientSettings;
 pub use upgrade::{
-    CheckScope, Converted, Finding, FindingLevel, Programs, UpgradeMarker, UpgradePlan,
-    UpgradeReport, UpgradeStep,
+    CheckScope, Finding, FindingLevel, Programs, UpgradeMarker, UpgradePlan, UpgradeReport,
 };
+pub use primacy_model::{UpgradeConversion as Converted, UpgradeStep};
 
 pub use wal_marker::WalMarker;
 pub use walsender_client::{SystemIdentity, WalsenderClient};

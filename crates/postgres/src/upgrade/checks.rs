@@ -106,7 +106,7 @@ pub(super) struct Subject<'a> {
     /// The new programs with the new settings.
     pub(super) target: Server,
     pub(super) source: Source,
-    /// The libraries of functions, sessions, and logical slots.
+    /// The libraries of functions and of logical slots.
     pub(super) libraries: BTreeSet<String>,
 }
 
@@ -396,6 +396,19 @@ impl Server {
             );
         }
 
+        // For a moment, the leader also has the slot that the standbys will keep for it.
+        let needed = plan.physical_slots.len() + slots.len();
+        let limit = plan.target.parameters.get("max_replication_slots");
+        if limit
+            .and_then(|limit| limit.parse::<usize>().ok())
+            .is_some_and(|limit| limit < needed)
+        {
+            report.refuse(
+                format!("the upgrade needs {needed} replication slots"),
+                &format!("pass -p max_replication_slots={needed}"),
+            );
+        }
+
         let physical = list("SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary").await?;
         for slot in physical
             .iter()
@@ -408,7 +421,7 @@ impl Server {
                 "add it to the setting slots, or create it again after the upgrade",
             );
         }
-        // A member's slot is named after it. Without slots, a member is known only by its name.
+        // A member's slot is named after it, so the slots tell the members from other receivers.
         let receivers = "SELECT coalesce(slot_name, regexp_replace(lower(application_name), '[-.]', '_', 'g')), application_name \
                          FROM pg_stat_replication LEFT JOIN pg_replication_slots ON active_pid = pid \
                          WHERE slot_type IS DISTINCT FROM 'logical' AND state <> 'backup'";
@@ -417,7 +430,8 @@ impl Server {
                 row.get(0).unwrap_or_default(),
                 row.get(1).unwrap_or_default(),
             );
-            if !plan.physical_slots.iter().any(|known| known == slot) {
+            let knows_members = plan.physical_slots.contains(&plan.own_slot);
+            if knows_members && !plan.physical_slots.iter().any(|known| known == slot) {
                 report.warn(
                     format!("{receiver} receives WAL, but is not a member, and cannot follow the new version"),
                     "make a new copy for it after the upgrade",

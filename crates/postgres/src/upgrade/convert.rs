@@ -13,7 +13,7 @@ use super::layout::{
 use super::package::{Manifest, PACKAGE};
 use super::prepare::{MIGRATES_LOGICAL_REPLICATION, Source};
 use super::scratch::{Cluster, Sandbox, current_configuration, future_configuration};
-use super::{Converted, UpgradeMarker, UpgradePlan, UpgradeStep};
+use super::{UpgradeConversion, UpgradeMarker, UpgradePlan, UpgradeStep};
 use crate::connection::literal;
 use crate::{Error, OperationLimit, Server, files, read_only};
 
@@ -27,7 +27,7 @@ impl Server {
         plan: &UpgradePlan,
         progress: &watch::Sender<String>,
         until: &OperationLimit,
-    ) -> Result<Converted, Error> {
+    ) -> Result<UpgradeConversion, Error> {
         let id = plan.id.clone();
         let read = self.upgrade_files(
             "reading the marker of the upgrade",
@@ -130,7 +130,7 @@ impl Server {
                     .iter()
                     .try_for_each(|part| sync_parent(part))?;
                 sync(&layout.new)?;
-                let converted = Converted {
+                let converted = UpgradeConversion {
                     checkpoint: control.data.checkpoint_lsn,
                     new_identifier,
                     manifest_sha256: digest?,

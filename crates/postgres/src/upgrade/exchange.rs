@@ -11,6 +11,7 @@ use super::layout::{
     CONTROL, DISABLED_CONTROL, Layout, create_directory, entries, exists, local_entries, name,
     remove_tree, rename, require_absent, sync, version_of, wal_target,
 };
+use super::marker::START_OVER;
 use super::package::PACKAGE;
 use super::stage::require_checkpoint;
 use super::{UpgradeMarker, UpgradeStep, limited};
@@ -31,57 +32,48 @@ impl Server {
             move |layout, _| UpgradeMarker::require(layout, &id),
         );
         let mut marker = read.await?;
-        let to = marker.to;
+        let (to, step) = (marker.to, marker.step);
+        let checkpoint = match (step, &marker.converted) {
+            (UpgradeStep::Exchanged, _) => return Ok(()),
+            (UpgradeStep::Staged | UpgradeStep::Exchanging, Some(converted)) => {
+                converted.checkpoint
+            }
+            _ => return Err(marker.refuse("exchange the data directories")),
+        };
         self.with_programs(&self.settings(), to, until.deadline)
             .await?;
-        match (marker.step, &marker.converted) {
-            (UpgradeStep::Staged, Some(converted)) => {
-                let stop = self.stop(StopRequest {
-                    mode: StopMode::Fast,
-                    checkpoint: false,
-                    timeout: Some(until.deadline.saturating_duration_since(Instant::now())),
-                    events: None,
-                });
-                limited("the stop of the old server", until, stop).await?;
-                if marker.source.is_none() {
-                    let control = self.control_file(until.deadline).await?;
-                    require_checkpoint(&marker, &control.data, converted.checkpoint)?;
-                }
+        let stop = self.stop(StopRequest {
+            mode: StopMode::Fast,
+            checkpoint: false,
+            timeout: Some(until.deadline.saturating_duration_since(Instant::now())),
+            events: None,
+        });
+        limited("the stop of the old server", until, stop).await?;
+        if step == UpgradeStep::Staged && marker.source.is_none() {
+            let control = self.control_file(until.deadline).await?;
+            require_checkpoint(&marker, &control.data, checkpoint)?;
+        }
+        let what = "exchanging the data directories";
+        let rename = self.upgrade_files(what, until, move |layout, _| {
+            if step == UpgradeStep::Staged {
+                begin(layout, &mut marker)?;
             }
-            (UpgradeStep::Exchanging | UpgradeStep::Exchanged, _) => {}
-            _ => return Err(marker.refuse("exchange the data directories")),
-        }
-        if marker.step != UpgradeStep::Exchanged {
-            let rename = self.upgrade_files(
-                "exchanging the data directories",
-                until,
-                move |layout, _| {
-                    if marker.step == UpgradeStep::Staged {
-                        begin(layout, &mut marker)?;
-                    }
-                    exchange(layout, &marker)?;
-                    Ok(marker)
-                },
-            );
-            let mut marker = rename.await?;
-            // The marker must not announce the new data while this agent still uses the old programs.
-            self.close_session(until.deadline).await;
-            self.memory(|memory| {
-                memory.major = Some(to);
-                memory.fixed_timeline = None;
-                memory.timeline_search = Default::default();
-                memory.replayed = None;
-                memory.working_settings = None;
-            });
-            self.select_programs(to, until.deadline).await?;
-            self.upgrade_files(
-                "exchanging the data directories",
-                until,
-                move |layout, _| marker.save(layout, UpgradeStep::Exchanged),
-            )
-            .await?;
-        }
-        Ok(())
+            exchange(layout, &marker).map(|()| marker)
+        });
+        let mut marker = rename.await?;
+        // The marker must not announce the new data while this agent still uses the old programs.
+        self.memory(|memory| {
+            memory.major = Some(to);
+            memory.fixed_timeline = None;
+            memory.timeline_search = Default::default();
+            memory.replayed = None;
+            memory.working_settings = None;
+        });
+        self.select_programs(to, until.deadline).await?;
+        self.upgrade_files(what, until, move |layout, _| {
+            marker.save(layout, UpgradeStep::Exchanged)
+        })
+        .await
     }
 
     /// Deletes the old version's directories and the marker. The tables stay, because the new directory has links to their files.
@@ -119,13 +111,13 @@ impl Server {
 fn begin(layout: &Layout, marker: &mut UpgradeMarker) -> Result<(), Error> {
     if !exists(&layout.new.join(CONTROL))? {
         return Err(Error::NotPossible(format!(
-            "{} was deleted; reinitialize this member",
+            "{} was deleted. {START_OVER}",
             layout.new.display()
         )));
     }
     if marker.source.is_some() && exists(&layout.data.join(CONTROL))? {
         return Err(Error::NotPossible(format!(
-            "{} has a control file again, so the old server may have changed the tables since pg_upgrade; reinitialize this member",
+            "{} has a control file again, so the old server may have changed the tables since pg_upgrade. {START_OVER}",
             layout.data.display()
         )));
     }
@@ -146,7 +138,7 @@ fn exchange(layout: &Layout, marker: &UpgradeMarker) -> Result<(), Error> {
         return match version_of(&layout.data) == Some(marker.to) {
             true => sync(&layout.parent),
             false => Err(Error::NotPossible(format!(
-                "{} was deleted during the exchange; reinitialize this member",
+                "{} was deleted during the exchange. {START_OVER}",
                 layout.new.display()
             ))),
         };
@@ -224,4 +216,89 @@ fn is_wal(name: &str) -> bool {
             "RECOVERYHISTORY",
         ]
         .contains(&stem)
+}
+
+#[cfg(test)]
+mod tests {
+    use primacy_model::SystemIdentifier;
+
+    use super::super::layout::SYNCS_LEFT;
+    use super::*;
+
+    const OLD_SEGMENT: &str = "000000030000000000000007";
+    const NEW_SEGMENT: &str = "000000010000000000000009";
+
+    #[test]
+    fn an_exchange_continues_after_a_crash_at_each_step() {
+        for syncs in 0.. {
+            let root = tempfile::tempdir().unwrap();
+            let root = root.path();
+            let write = |path: &str, text: &str| {
+                fs::create_dir_all(root.join(path).parent().unwrap()).unwrap();
+                fs::write(root.join(path), text).unwrap();
+            };
+            for file in [
+                CONTROL,
+                "base/1",
+                "pg_tblspc/.keep",
+                "log/a",
+                "primacy.diverged",
+            ] {
+                write(&format!("volume/data/{file}"), "old");
+            }
+            for file in [
+                OLD_SEGMENT,
+                "00000003.history",
+                "archive_status/a.done",
+                "notes",
+            ] {
+                write(&format!("wal/{file}"), "old");
+            }
+            std::os::unix::fs::symlink("../../wal", root.join("volume/data/pg_wal")).unwrap();
+            std::os::unix::fs::symlink("volume/data/", root.join("link")).unwrap();
+            let layout = Layout::of(&root.join("link/")).unwrap();
+            let identifier = SystemIdentifier::parse("7000000000").unwrap();
+            let mut marker = UpgradeMarker::begin(&layout, "a", (15, 17), identifier).unwrap();
+            for file in [
+                CONTROL,
+                "PG_VERSION",
+                &format!("pg_wal/{NEW_SEGMENT}"),
+                PACKAGE,
+            ] {
+                write(&format!("volume/data.new/{file}"), "17");
+            }
+            fs::create_dir(layout.new.join("pg_wal/archive_status")).unwrap();
+            begin(&layout, &mut marker).unwrap();
+
+            SYNCS_LEFT.set(syncs);
+            let is_complete = exchange(&layout, &marker).is_ok();
+            SYNCS_LEFT.set(usize::MAX);
+            let layout = Layout::of(&root.join("link/")).unwrap();
+            exchange(&layout, &UpgradeMarker::require(&layout, "a").unwrap()).unwrap();
+
+            let names = |path: &str| {
+                let entries = entries(&root.join(path)).unwrap();
+                itertools::join(
+                    itertools::sorted(entries.iter().map(|entry| name(entry))),
+                    " ",
+                )
+            };
+            assert_eq!(names("volume"), "data data.old data.upgrade");
+            assert_eq!(names("link"), "PG_VERSION global log pg_wal");
+            assert_eq!(
+                names("link/pg_wal"),
+                format!("{NEW_SEGMENT} archive_status {OLD_WAL} notes")
+            );
+            assert_eq!(names("wal/archive_status"), "");
+            assert_eq!(
+                names("wal/before_upgrade"),
+                format!("00000003.history {OLD_SEGMENT} archive_status")
+            );
+            assert_eq!(names("volume/data.old/global"), "pg_control.old");
+            if is_complete {
+                assert!(syncs > 8, "only {syncs} steps were interrupted");
+                break;
+            }
+        }
+    }
 }

@@ -231,7 +231,17 @@ pub(super) fn create_directory(path: &Path, data_dir: &Path) -> Result<(), Error
         .map_err(Error::file("create", path))
 }
 
+#[cfg(test)]
+thread_local! {
+    /// The number of calls of [`sync`] that succeed. The next one fails, which leaves the files as a crash there would.
+    pub(super) static SYNCS_LEFT: std::cell::Cell<usize> = const { std::cell::Cell::new(usize::MAX) };
+}
+
 pub(super) fn sync(path: &Path) -> Result<(), Error> {
+    #[cfg(test)]
+    if SYNCS_LEFT.replace(SYNCS_LEFT.get().saturating_sub(1)) == 0 {
+        return Err(Error::deadline("the test's crash"));
+    }
     File::open(path)
         .and_then(|file| file.sync_all())
         .map_err(Error::file("flush", path))

@@ -5,54 +5,32 @@
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
-use primacy_model::{Lsn, SystemIdentifier};
+use primacy_model::{SystemIdentifier, UpgradeConversion, UpgradeStep};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::time::Instant;
 
 use super::layout::{Layout, require_absent};
 use super::prepare::Source;
 use crate::{Error, Server, files};
 
-const FORMAT: u32 = 1;
+const FORMAT: u64 = 1;
 
-/// The progress of an upgrade on one member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum UpgradeStep {
-    Preparing,
-    Prepared,
-    /// The conversion or the staging has begun, and `DATA.new` is incomplete.
-    Building,
-    /// `DATA.new` is complete and durable.
-    Staged,
-    /// The renames have begun, so the data directory or its control file may be missing. They cannot be undone.
-    Exchanging,
-    Exchanged,
-    /// An undo has begun.
-    Undoing,
-}
-
-/// The result of the leader's conversion.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Converted {
-    /// The shutdown checkpoint of the old primary.
-    pub checkpoint: Lsn,
-    pub new_identifier: SystemIdentifier,
-    /// The digest of the file that the standbys download, which holds the manifest and the new files.
-    pub manifest_sha256: String,
-}
+/// The remedy for a member that cannot complete a committed upgrade.
+pub(super) const START_OVER: &str = "If the upgrade is committed and another member runs the new version: stop this agent, delete the \
+    .new directory, the .upgrade file, and the new_tablespaces that this file lists, then start the agent and reinitialize this member";
 
 /// The content of the marker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpgradeMarker {
-    format: u32,
+    format: u64,
     pub id: String,
     pub from: u32,
     pub to: u32,
     pub step: UpgradeStep,
     pub old_identifier: SystemIdentifier,
     /// Set from [`UpgradeStep::Staged`] on.
-    pub converted: Option<Converted>,
+    pub converted: Option<UpgradeConversion>,
     /// Set on the member that runs pg_upgrade.
     pub(super) source: Option<Source>,
     /// The directories of the new version in the tablespaces. An undo deletes them.
@@ -74,6 +52,7 @@ impl UpgradeMarker {
         if Self::read(layout)?.is_some() {
             return Self::require(layout, id);
         }
+        require_absent(&layout.marker)?;
         require_absent(&layout.new)?;
         require_absent(&layout.old)?;
         let mut marker = UpgradeMarker {
@@ -93,24 +72,32 @@ impl UpgradeMarker {
         Ok(marker)
     }
 
+    /// Ignores an entry that no agent wrote: an operator may have used the name, and that must not keep the member from running.
     pub(super) fn read(layout: &Layout) -> Result<Option<Self>, Error> {
+        use ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied};
         let path = &layout.marker;
-        let json = match std::fs::read(path) {
-            Ok(json) => json,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(Error::file("read", path)(error)),
+        let json = match std::fs::File::open(path).map(std::io::BufReader::new) {
+            Ok(file) => serde_json::from_reader::<_, Value>(file),
+            Err(error) => Err(serde_json::Error::io(error)),
         };
-        let problem = match serde_json::from_slice::<Self>(&json) {
-            Ok(marker) if marker.format == FORMAT => return Ok(Some(marker)),
-            Ok(marker) => format!("format {} is unknown", marker.format),
-            Err(error) => error.to_string(),
+        let json = match json.map_err(|error| (error.io_error_kind(), error)) {
+            Ok(json) => json,
+            Err((None | Some(NotFound | IsADirectory | NotADirectory | PermissionDenied), _)) => {
+                return Ok(None);
+            }
+            Err((_, error)) => return Err(Error::file("read", path)(error.into())),
+        };
+        let problem = match json["format"].as_u64() {
+            None => return Ok(None),
+            Some(FORMAT) => match serde_json::from_value(json) {
+                Ok(marker) => return Ok(Some(marker)),
+                Err(error) => error.to_string(),
+            },
+            Some(format) => format!("format {format} is unknown"),
         };
         Err(Error::BadFile {
             path: path.clone(),
-            problem: format!(
-                "{problem}. This name is reserved for the progress of a major upgrade: run the release of Primacy that began the \
-                 upgrade, or move the file away if no upgrade is in progress"
-            ),
+            problem: format!("{problem}; run the release of Primacy that began the upgrade"),
         })
     }
 

@@ -21,10 +21,11 @@ mod stage;
 mod undo;
 
 use parking_lot::Mutex;
+use primacy_model::{UpgradeConversion, UpgradeStep};
 use tokio_util::sync::CancellationToken;
 
 pub use checks::{CheckScope, Finding, FindingLevel, UpgradeReport};
-pub use marker::{Converted, UpgradeMarker, UpgradeStep};
+pub use marker::UpgradeMarker;
 pub use programs::Programs;
 pub(crate) use programs::SelectedPrograms;
 pub(crate) use scratch::is_scratch_server;

@@ -9,9 +9,10 @@ use primacy_model::{ControlData, Lsn};
 use tokio::io::{AsyncRead, AsyncWriteExt};
 
 use super::layout::{create_directory, exists, remove_tree, sync_all, tablespace_part};
+use super::marker::START_OVER;
 use super::package::{self, Manifest, PACKAGE};
 use super::undo::remove_new_directories;
-use super::{Converted, UpgradeMarker, UpgradePlan, UpgradeStep, limited};
+use super::{UpgradeConversion, UpgradeMarker, UpgradePlan, UpgradeStep, limited};
 use crate::{Error, OperationLimit, Server};
 
 /// Time between checks of the replay position. No member accepts writes meanwhile.
@@ -24,7 +25,7 @@ impl Server {
     pub async fn stage_upgrade(
         &self,
         plan: &UpgradePlan,
-        converted: &Converted,
+        converted: &UpgradeConversion,
         mut source: impl AsyncRead + Unpin + Send,
         until: &OperationLimit,
     ) -> Result<(), Error> {
@@ -147,8 +148,9 @@ impl Server {
                          run pg_wal_replay_resume(), and upgrade again"
                     )));
                 }
-                _ => tokio::time::sleep(REPLAY_INTERVAL).await,
+                _ => {}
             }
+            tokio::time::sleep(REPLAY_INTERVAL).await;
         }
     }
 }
@@ -167,7 +169,7 @@ pub(super) fn require_checkpoint(
     }
     Err(Error::NotPossible(format!(
         "the data of this standby does not fit the new catalogs: its last checkpoint is at {}, its changes reach {}, \
-         and the primary stopped at {checkpoint}. If the upgrade is committed, reinitialize this member",
+         and the primary stopped at {checkpoint}. {START_OVER}",
         control.checkpoint_lsn, control.min_recovery_lsn
     )))
 }

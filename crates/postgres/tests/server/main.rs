@@ -11,4 +11,5 @@ mod names;
 mod recovering;
 mod rewinding;
 mod scratch;
+mod upgrading;
 mod watching;

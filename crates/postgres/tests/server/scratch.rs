@@ -40,6 +40,7 @@ pub(crate) fn done_in_scratch(name: &str) -> bool {
     let status = scratch
         .command(&executable)
         .args(["--exact", name, "--nocapture", "--test-threads=1"])
+        .arg("--include-ignored")
         .envs(ours)
         // libpq looks for certificates there.
         .env("HOME", scratch.path())
