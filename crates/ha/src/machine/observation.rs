@@ -39,6 +39,10 @@ impl Machine {
     }
 
     pub(crate) fn absorb(&mut self, mut observation: Observation, now: Moment) {
+        if matches!(observation.data_directory, DataDirectory::Hanging(_)) {
+            // The marker was not read either.
+            observation.upgrade = self.server.upgrade.clone();
+        }
         if observation.process.is_alive()
             && observation.process == self.server.process
             && observation.control.is_none()
@@ -46,10 +50,6 @@ impl Machine {
             // The control file was not read, but the same postmaster still has the same system identifier.
             let known = self.server.system_identifier.clone();
             observation.system_identifier = observation.system_identifier.or(known);
-        }
-        if matches!(observation.data_directory, DataDirectory::Hanging(_)) {
-            // The marker was not read either.
-            observation.upgrade = self.server.upgrade.clone();
         }
         self.saw_process(observation.process);
         let memory = &mut self.memory;

@@ -15,8 +15,9 @@ use crate::machine::{Action, JobReport, Machine};
 use crate::rewind::state::RewindState;
 use crate::time::Moment;
 
-/// Time between two passes of the leader before the commit. No event reports the replay lag of the standbys.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time between two passes of the leader before the commit. No event reports the replay lag, the progress of a job, or `max_outage`.
+/// Everything that prolongs the outage does have an event.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for the statistics of a large database, or for the deletion of its old files.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
