@@ -32,11 +32,21 @@ async fn attempt_with(store: StoreKind, faults: &[Fault]) -> Result<()> {
     let mut leader = wait_all_on(&cluster, source()?).await?;
     for &fault in faults {
         println!("--- {fault:?}");
-        let limit: &[&str] = match fault {
-            Fault::OutageTooLong => &["--max-outage", "1"],
-            _ => &[],
+        let max_outage = match fault {
+            Fault::OutageTooLong => 1,
+            _ => 200,
         };
-        let mut command = Running::upgrade(&cluster, limit)?;
+        // This way needs no rehearsal.
+        let order = json!({"to": target()?.0, "max_outage": max_outage});
+        wait_until("the start of the upgrade", TIMEOUT, async || {
+            let response = cluster.agents[leader]
+                .send("POST", "/upgrade", &order)
+                .await?;
+            ensure!(response.status == 202, "{}", response.body);
+            Ok(())
+        })
+        .await?;
+        let mut command = Running::start(&cluster, &[])?;
         let injected = inject(fault, &mut cluster, leader, &mut command).await;
         let major = match injected.with_context(|| format!("{fault:?}"))? {
             Some(reason) => command.expect(1, reason).await.and(source())?,

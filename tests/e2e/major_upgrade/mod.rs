@@ -1,5 +1,7 @@
 //! `primacy upgrade`, from the version of the other tests to the next one that `scripts/pg-root.sh` installs.
 
+mod checks;
+mod data;
 mod faults;
 mod kept;
 mod running;

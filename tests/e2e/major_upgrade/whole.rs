@@ -6,7 +6,7 @@ use primacy_testkit::{Signal, StoreKind, TestCluster, processes, sql, wait_until
 use serde_json::{Value, json};
 
 use super::running::{Running, TIMEOUT};
-use super::{cluster, collect, source, target, upgrade, wait_all_on, writers};
+use super::{cluster, collect, data, source, target, upgrade, wait_all_on, writers};
 
 /// The first attempt loses its `pg_upgrade`. The second one loses its command, and succeeds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -58,8 +58,9 @@ async fn fails_once_and_then_succeeds() -> Result<()> {
 async fn upgrade_and_live_on(store: StoreKind, mode: Value) -> Result<()> {
     let builder = cluster(store)?.dynamic("synchronous_mode", mode);
     let mut cluster = builder.start().await?;
-    let (new, _bin) = target()?;
+    let (new, bin) = target()?;
     let writers = writers(&cluster).await?;
+    data::load(&cluster, cluster.leader().await?).await?;
     for _ in 0..2 {
         switch_over(&cluster).await?;
     }
@@ -73,6 +74,7 @@ async fn upgrade_and_live_on(store: StoreKind, mode: Value) -> Result<()> {
     let (code, output) = upgrade(&cluster, &[]).await?;
     ensure!(code == 0, "{output}");
     ensure!(wait_all_on(&cluster, new).await? == leader);
+    data::verify(&cluster, &bin).await?;
     // An asynchronous cluster may lose commits in the failover below.
     let ledger = collect(&cluster, writers).await?;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use primacy_model::UpgradeRecord;
 use primacy_net::{HttpAnswer, HttpClient};
-use primacy_postgres::{Converted, OperationLimit};
+use primacy_postgres::OperationLimit;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 
@@ -41,11 +41,6 @@ impl Upgrader {
     ) -> anyhow::Result<()> {
         let conversion = record.conversion.as_ref();
         let conversion = conversion.context("the record lacks the result of pg_upgrade")?;
-        let conversion = &Converted {
-            checkpoint: conversion.checkpoint,
-            new_identifier: conversion.new_identifier.clone(),
-            manifest_sha256: conversion.manifest_sha256.clone(),
-        };
         let plan = self.plan_of(record).await?;
         let client = settings::peer_client(&self.effective().local);
         let (mut sink, source) = tokio::io::duplex(PIECE_BYTES);
