@@ -106,7 +106,6 @@ pub use transient::TransientSettings;
 pub use upgrade::{
     CheckScope, Finding, FindingLevel, Programs, UpgradeMarker, UpgradePlan, UpgradeReport,
 };
-pub use primacy_model::{UpgradeConversion as Converted, UpgradeStep};
 
 pub use wal_marker::WalMarker;
 pub use walsender_client::{SystemIdentity, WalsenderClient};

@@ -327,16 +327,20 @@ fn failure(output: &Output, new_directory: &Path) -> Error {
         let line = line.trim();
         line.ends_with(" ok") || line.starts_with("---") || line.starts_with("Performing ")
     };
-    let is_about_files = |line: &&str| {
+    let is_for_manual_runs = |line: &&str| {
         [
             "pg_upgrade_output.d",
             "the probable cause",
             "Failure, exiting",
+            "re-initdb",
+            "before continuing",
+            "is in the file",
+            "child process",
         ]
         .iter()
         .any(|part| line.contains(part))
     };
-    let said = lines.filter(|line| !is_progress(line) && !is_about_files(line));
+    let said = lines.filter(|line| !is_progress(line) && !is_for_manual_runs(line));
     let said = said.flat_map(str::split_whitespace).join(" ");
     let mut causes = Vec::new();
     for report in reports(new_directory) {
@@ -344,7 +348,9 @@ fn failure(output: &Output, new_directory: &Path) -> Error {
         let is_server_log = name(&report).contains("server");
         let text = read_lossy(&report).unwrap_or_default();
         let is_cause = |line: &&str| {
-            is_list || line.contains("FATAL:") || line.contains("ERROR:") && !is_server_log
+            is_list
+                || line.contains("FATAL:") && !line.contains("terminating connection")
+                || line.contains("ERROR:") && !is_server_log
         };
         causes.extend(
             text.lines()
