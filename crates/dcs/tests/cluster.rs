@@ -1,5 +1,7 @@
 //! The cluster view: the keys as Patroni lays them out, and who may write them when.
 
+mod upgrade;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -439,4 +441,12 @@ async fn kinds_of_events_are_distinguished() {
         assert_eq!(cluster.subject(&WatchEvent::Put(entry)), subject);
     }
     assert_eq!(cluster.subject(&WatchEvent::Resync), Subject::Everything);
+}
+
+#[tokio::test]
+async fn keys_of_a_major_upgrade() {
+    let (_, cluster) = demo();
+    upgrade::commit_and_revert(&cluster, &cluster)
+        .await
+        .unwrap();
 }

@@ -1,6 +1,8 @@
 //! The Kubernetes store on a real control plane.
 
 mod conformance;
+#[path = "../upgrade/mod.rs"]
+mod upgrade;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -273,6 +275,9 @@ async fn objects_and_labels() {
     check_objects(&pods, true).await.unwrap();
     pods.open_stores(false).await.unwrap();
     check_objects(&pods, false).await.unwrap();
+    upgrade::commit_and_revert(&pods.stores[0], &pods.stores[1])
+        .await
+        .unwrap();
 }
 
 /// A leader that falls silent loses its key after `ttl`, not before, and exactly one other member takes it. So does a member that
