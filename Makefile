@@ -110,10 +110,10 @@ test-kubernetes: build
 
 test-router:
 	@scripts/setup.sh --with-tests --with-drivers
-	$(CARGO) nextest run --locked -p primacy --test e2e --run-ignored all -E 'test(/^router::/)'
+	$(CARGO) nextest run --locked -p primacy --test e2e --run-ignored all -E 'test(/^router::|through_a_router/)'
 	@echo '--- PostgreSQL 18'
 	@set -e; bin=$$(scripts/pg-root.sh 18); \
-	    PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --locked -p primacy --test e2e --run-ignored all -E 'test(/^router::/)'
+	    PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --locked -p primacy --test e2e --run-ignored all -E 'test(/^router::|through_a_router/)'
 
 test-all: test test-router test-planned test-patroni test-upgrade test-stores test-versions test-deb test-container
 	$(CARGO) test --workspace --locked --doc

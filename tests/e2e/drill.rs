@@ -35,6 +35,17 @@ async fn killed_primary_leads_again() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-router"]
+async fn through_a_router() -> Result<()> {
+    let cluster = crate::cluster(StoreKind::Embedded).start().await?;
+    let application = crate::router::Application::start(&cluster).await?;
+    round_trip(&cluster, &["--via", &format!("127.0.0.1:{}", application.router.port)]).await?;
+    application.finish().await?;
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsafe_drills_are_refused_and_an_interrupted_one_reports() -> Result<()> {
     let cluster = asynchronous_pair().await?;
     let leader = &cluster.agents[cluster.leader().await?];

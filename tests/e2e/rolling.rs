@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::Command;
 
+use crate::router::Application;
 use crate::synchrony::configure;
 
 /// Returns all that a command has printed, if it ended with this exit code.
@@ -143,11 +144,13 @@ async fn raised_and_lowered_settings_take_effect() -> Result<()> {
     let text = printed(rolling(&cluster, &["--pending"]).output().await?, 0)?;
     ensure!(text.contains("No member") && postmasters() == before);
 
+    let application = Application::start(&cluster).await?;
     let text = change_max_connections(&cluster, 50, &[]).await?;
     let second = cluster.leader().await?;
     ensure!(second != first && text.matches("switched over").count() == 1);
     change_max_connections(&cluster, 30, &[]).await?;
     ensure!(cluster.leader().await? == second);
+    application.finish().await?;
     writer.wait_progress(cluster.timing.failover()).await?;
     cluster.finish(TestCluster::collect([writer]).await?).await
 }

@@ -192,6 +192,10 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
         }
         Job::Promote => promote(context, job).await,
         Job::Upgrade(job) => {
+            let hold = context.drain.as_ref().map(PlannedDrain::hold);
+            if let Some(hold) = &hold {
+                hold.drain(&context.lease).await;
+            }
             let work = (context.upgrader).job(job, context.cancel.clone(), &context.progress);
             Ok(match work.await {
                 Ok(()) => JobReport::Done,

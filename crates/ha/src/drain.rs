@@ -9,10 +9,11 @@ use primacy_config::GlobalConfig;
 use primacy_model::Observation;
 use primacy_model::routing::{DrainNotice, DrainPhase};
 
-use crate::decision::{DemotionMode, Job, StopReason};
+use crate::decision::{DemotionMode, Job, StopMode, StopReason};
 use crate::lease::state::Lease;
 use crate::server::state::JobInFlight;
 use crate::time::Moment;
+use crate::upgrade::state::UpgradeJob;
 
 /// Maximum time of a hold before the deadline. A transaction that is already this old would probably outlast it.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(1);
@@ -58,7 +59,12 @@ impl Drain {
         server: &Observation,
         global: &GlobalConfig,
     ) -> Option<Duration> {
-        let timeout = global.drain_timeout;
+        let timeout = match job.job {
+            Job::Upgrade(UpgradeJob::Exchange { .. }) if server.wal.is_none() => return None,
+            // Commits of the new version may wait for this standby, so its readers get only the last hold.
+            Job::Upgrade(_) => global.drain_timeout.min(Duration::from_millis(1)),
+            _ => global.drain_timeout,
+        };
         (is_planned(&job.job, job.is_optional) && server.probes.is_answered() && !timeout.is_zero())
             .then_some(timeout)
     }
@@ -129,6 +135,11 @@ impl Drain {
 
 fn is_planned(job: &Job, is_requested: bool) -> bool {
     match job {
+        Job::Stop {
+            reason: StopReason::Upgrade,
+            mode,
+            ..
+        } => *mode == StopMode::Fast,
         Job::Stop { reason, .. } => matches!(
             reason,
             StopReason::Shutdown
@@ -137,6 +148,7 @@ fn is_planned(job: &Job, is_requested: bool) -> bool {
         // A standby also restarts to follow a new leader, whose commits may wait for it.
         Job::Restart { .. } => is_requested,
         Job::CreateReplica { reinitialize, .. } => *reinitialize,
+        Job::Upgrade(UpgradeJob::Exchange { .. }) => true,
         _ => false,
     }
 }
@@ -150,7 +162,6 @@ mod tests {
     use primacy_model::routing::DrainPhase::{Hold, Stop, Wait};
 
     use super::*;
-    use crate::decision::StopMode;
 
     /// A router, as a function of the time in milliseconds and of the current notice. `None` if it is forgotten.
     type Router = fn(u64, DrainNotice) -> Option<DrainReport>;
@@ -258,6 +269,7 @@ mod tests {
         };
         for (job, is_requested, expected) in [
             (stop(StopReason::Shutdown), false, true),
+            (stop(StopReason::Upgrade), false, true),
             (stop(StopReason::StaleData), false, false),
             (demotion(DemotionMode::Graceful), false, true),
             (demotion(DemotionMode::DemoteCluster), false, true),

@@ -7,8 +7,9 @@ use serde_json::{Value, json};
 
 use super::running::{Running, TIMEOUT};
 use super::{cluster, collect, data, source, target, upgrade, wait_all_on, writers};
+use crate::router::Application;
 
-/// The first attempt loses its `pg_upgrade`. The second one loses its command, and succeeds.
+/// The first attempt loses its `pg_upgrade`. The second one loses its command, and succeeds. Sessions of a router survive both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fails_once_and_then_succeeds() -> Result<()> {
     let hook = "sh -c 'echo $0 $1 $2 >> {dir}/after_upgrade'";
@@ -18,6 +19,7 @@ async fn fails_once_and_then_succeeds() -> Result<()> {
     let writers = writers(&cluster).await?;
     let leader = wait_all_on(&cluster, old).await?;
     let agent = &cluster.agents[leader];
+    let application = Application::start(&cluster).await?;
     let work_mem = async || sql::text(agent.postgres_port, "show work_mem").await;
 
     let mut first = Running::upgrade(&cluster, &["-p", "work_mem=5MB"])?;
@@ -51,6 +53,7 @@ async fn fails_once_and_then_succeeds() -> Result<()> {
     Running::start(&cluster, &["--abort"])?
         .expect(3, "point of no return")
         .await?;
+    application.finish().await?;
     let ledger = collect(&cluster, writers).await?;
     cluster.finish(ledger).await
 }

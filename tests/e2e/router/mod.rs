@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use primacy_testkit::{TestCluster, sql, wait_until};
+use primacy_testkit::{Router, TestCluster, sql, wait_until};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -166,5 +166,39 @@ fn describe(error: &anyhow::Error) -> String {
     match from_server.and_then(tokio_postgres::Error::code) {
         Some(code) => format!("{} {error:#}", code.code()),
         None => format!("{error:#}"),
+    }
+}
+
+/// An application that writes through one port of a router, and reads through the other.
+pub(crate) struct Application {
+    pub(crate) router: Router,
+    writer: RowWriter,
+    stop: oneshot::Sender<()>,
+    reader: JoinHandle<Result<()>>,
+}
+
+impl Application {
+    pub(crate) async fn start(cluster: &TestCluster) -> Result<Self> {
+        let router = Router::start_with(cluster, serde_json::json!({"hold_timeout": 300})).await?;
+        let writer = RowWriter::start(router.port, "application").await?;
+        let session = sql::connect(router.read_port, "reader").await?;
+        session.batch_execute("SET app.tenant = 'kept'").await?;
+        let read = session.prepare("SELECT current_setting('app.tenant')").await?;
+        let (stop, mut stopped) = oneshot::channel();
+        let reader = tokio::spawn(async move {
+            while tokio::time::timeout(Duration::from_millis(50), &mut stopped).await.is_err() {
+                ensure!(session.query_one(&read, &[]).await?.get::<_, &str>(0) == "kept");
+            }
+            Ok(())
+        });
+        Ok(Self { router, writer, stop, reader })
+    }
+
+    /// Fails if either session has seen an error.
+    pub(crate) async fn finish(self) -> Result<()> {
+        let written = self.writer.finish().await?;
+        written.verify_undisturbed(self.router.port).await?;
+        drop(self.stop);
+        self.reader.await?.context("the reader")
     }
 }
