@@ -9,7 +9,7 @@ router:
 #   authentication: {username: primacy, password: CHANGE-ME}
 postgresql:
   authentication:
-    # The leader creates this role if the agents' files have the same section.
+    # docs/operate/router.md says how to create this role.
     router:
       username: router
       password: CHANGE-ME
