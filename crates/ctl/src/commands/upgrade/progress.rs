@@ -87,11 +87,13 @@ async fn watch(
             let text = format!("{} accepts writes after {seconds:.1} s", primary.name);
             printer.print(context, None, text)?;
         }
-        if is_decided(record, &cluster) {
+        let is_decided = is_decided(record, &cluster);
+        // A standby that never streams keeps the record from changing.
+        if is_decided || record.archive_ready {
             let is_late = now >= *decided_at.get_or_insert(now) + SETTLE_TIMEOUT;
             // The present state of the servers says nothing about an upgrade that ended long ago.
             let is_running = primary.is_some() || (is_first && phase.is_over());
-            if is_late || (is_running && busy_members(record, &cluster).is_empty()) {
+            if is_late || (is_decided && is_running && busy_members(record, &cluster).is_empty()) {
                 return Ok((record.clone(), cluster));
             }
         }
