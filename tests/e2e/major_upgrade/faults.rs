@@ -148,6 +148,7 @@ async fn inject(
             .await?;
             ensure!(sql::text(agent.postgres_port, "select ''").await.is_err());
             cluster.give_quorum_back().await?;
+            return Ok(None);
         }
         Fault::StandbysAgentWhileStaging => {
             hold_in_staging(cluster, leader, standby, command).await?;
@@ -207,7 +208,8 @@ mod long {
     tests! {
         of_the_leader: Etcd3, [LeadersAgentWhileConverting, LeadersHostWhileConverting, LeadersHostWhileStaging, LeadersHostAfterCommit];
         of_a_standby: Etcd3, [StandbysHostWhileStaging, PausedReplay, DamagedDownload, StandbysAgentWhileStaging];
-        of_store_and_operator: Etcd3, [StoreWhileConverting, AbortWhileConverting, AbortWhilePreparing, OutageTooLong, StandbysHostAfterCommit];
+        of_store_and_operator: Etcd3, [AbortWhileConverting, AbortWhilePreparing, OutageTooLong, StoreWhileConverting];
+        of_a_standby_after_the_commit: Embedded, [StandbysHostAfterCommit];
     }
 
     /// The files contain password hashes. A standby that could not download them is found before the outage.
