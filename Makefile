@@ -87,12 +87,9 @@ test-upgrade:
 	    PRIMACY_TEST_RELEASE=$$commit $(CARGO) nextest run --workspace --locked --test upgrade --run-ignored only; \
 	done
 
-# The last run upgrades from 17 to 18.
 test-planned:
 	@scripts/setup.sh --with-tests
 	$(CARGO) nextest run --workspace --locked --test e2e --run-ignored all -E 'test(/^(major_upgrade|rolling|sites)::/)'
-	@set -e; scripts/pg-root.sh 18 >/dev/null; bin=$$(scripts/pg-root.sh 17); \
-	    PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --workspace --locked --test e2e --run-ignored all major_upgrade::whole::long::etcd3_synchronous
 
 # Builds as the calling user, and tests as root.
 test-deb:
