@@ -25,6 +25,8 @@ pub(crate) struct Clients {
     pub(crate) scripted: Option<Vec<(NodeId, u64)>>,
     /// The branch of the newest acknowledged commit.
     pub(crate) newest: Option<Branch>,
+    /// The branch and the position of the last acknowledged commit, at any level of `synchronous_commit`.
+    pub(crate) last_acknowledged: Option<(Branch, u64)>,
     /// Time of the last acknowledged commit with `synchronous_commit: on`.
     pub(crate) confirmed_at: Instant,
     /// The position on each branch up to which commits must survive.
@@ -128,6 +130,8 @@ impl World {
         if level == Level::On {
             self.clients.confirmed_at = self.now();
         }
+        self.clients.last_acknowledged = Some((branch, position));
+        invariants::one_version::accepts_writes(self, node);
         let waited = (level == Level::On).then_some(position);
         invariants::single_writer::acknowledged(self, node, branch, waited);
         // In pause, the operator is responsible for a second primary.
@@ -164,6 +168,7 @@ impl World {
 
     /// A server takes writes from now on.
     pub(crate) fn became_primary(&mut self, node: NodeId) {
+        invariants::one_version::accepts_writes(self, node);
         invariants::no_lost_commit::became_primary(self, node);
         invariants::false_alarm::became_primary(self, node);
         self.hurry_clients();

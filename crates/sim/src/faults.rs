@@ -150,6 +150,17 @@ pub enum What {
     /// A forced reinitialization, which cancels the running job.
     ReinitializeAtOnce,
     Configure(String, Value),
+    /// `primacy upgrade`, optionally with the node as the kept member.
+    Upgrade {
+        keep: bool,
+    },
+    /// `primacy upgrade --abort`, whose write arrives at the end of the fault's duration.
+    AbortUpgrade,
+    /// `primacy upgrade --finish` or `--revert`.
+    EndUpgrade {
+        reverts: bool,
+    },
+    ReinitializeLeftBehind,
 }
 
 impl What {
@@ -172,6 +183,9 @@ impl What {
                 | What::ScheduledSwitchover
                 | What::Pause
                 | What::Configure(..)
+                | What::Upgrade { .. }
+                | What::AbortUpgrade
+                | What::EndUpgrade { .. }
         )
     }
 }
@@ -351,7 +365,7 @@ pub(crate) fn whole_millis(seconds: f64) -> Duration {
     Duration::from_millis((seconds * 1000.0) as u64)
 }
 
-fn draw_fault(rng: &mut ChaCha8Rng, at: Duration, nodes: usize) -> Fault {
+pub(crate) fn draw_fault(rng: &mut ChaCha8Rng, at: Duration, nodes: usize) -> Fault {
     let target = match rng.random_range(0..10) {
         0..6 => Target::Leader,
         6..9 => Target::Other(rng.random_range(0..nodes)),
@@ -671,6 +685,11 @@ fn apply(world: &mut World, node: NodeId, what: &What, lasts: Duration, begins: 
                 configure(world, key, value.clone());
             }
         }
+        What::AbortUpgrade => world.abort_upgrade(begins),
+        What::Upgrade { keep } if begins => world.begin_upgrade(keep.then_some(node)),
+        What::EndUpgrade { reverts } if begins => world.end_upgrade(*reverts),
+        What::ReinitializeLeftBehind if begins => world.reinitialize_left_behind(),
+        What::Upgrade { .. } | What::EndUpgrade { .. } | What::ReinitializeLeftBehind => {}
     }
 }
 
@@ -794,10 +813,14 @@ fn kind(what: &What) -> &'static str {
         What::Reinitialize => "reinitialize",
         What::ReinitializeAtOnce => "reinitialize, at once",
         What::Configure(..) => "configuration changed",
+        What::Upgrade { .. } => "upgrade",
+        What::AbortUpgrade => "upgrade aborted",
+        What::EndUpgrade { .. } => "upgrade finished or reverted",
+        What::ReinitializeLeftBehind => "reinitialize, after a revert",
     }
 }
 
-fn reinitialize(world: &mut World, node: NodeId, force: bool) {
+pub(crate) fn reinitialize(world: &mut World, node: NodeId, force: bool) {
     world.nodes[node].reinitialize_asked = true;
     let request = OperatorRequest::Reinitialize {
         id: 2,

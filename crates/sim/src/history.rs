@@ -38,6 +38,15 @@ impl History {
         self.branches.len() - 1
     }
 
+    /// Creates the first branch of a new major version. It has the commits of its parent up to `at`, and begins at timeline 1 again.
+    pub(crate) fn upgrade(&mut self, parent: Branch, at: u64) -> Branch {
+        self.branches.push(Begun {
+            parent: Some((parent, at)),
+            timeline: 1,
+        });
+        self.branches.len() - 1
+    }
+
     /// Returns PostgreSQL's timeline number for the branch.
     pub(crate) fn timeline(&self, branch: Branch) -> Timeline {
         Timeline(self.branches[branch].timeline)
@@ -100,7 +109,9 @@ impl History {
     pub(crate) fn lines(&self, branch: Branch) -> Vec<(Timeline, u64)> {
         let mut lines = Vec::new();
         let mut at = branch;
-        while let Some((parent, fork)) = self.branches[at].parent {
+        while let Some((parent, fork)) = self.branches[at].parent
+            && self.branches[at].timeline > 1
+        {
             lines.push((self.timeline(parent), fork));
             at = parent;
         }

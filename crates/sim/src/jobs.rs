@@ -10,13 +10,13 @@ use crate::postgres::Phase;
 use crate::world::{Instant, NodeId, World};
 
 /// Time between checks of the condition that a job waits for.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Default timeout of a start (`pg_ctl_timeout`).
 const START_LIMIT: Duration = Duration::from_secs(60);
 
 /// Identifies a running job by its agent and its sequence number.
 #[derive(Clone, Copy)]
-struct Run {
+pub(crate) struct Run {
     task: AgentTask,
     number: u64,
 }
@@ -30,7 +30,7 @@ struct Source {
 }
 
 impl Run {
-    fn node(self) -> NodeId {
+    pub(crate) fn node(self) -> NodeId {
         self.task.node
     }
 }
@@ -152,6 +152,7 @@ impl World {
                 timeout,
                 ..
             } => self.stop(run, mode, checkpoint, timeout),
+            Job::Upgrade(job) => self.upgrade_job(run, job),
         }
     }
 
@@ -166,18 +167,23 @@ impl World {
     }
 
     /// Continues the job after `delay`, unless its agent is gone.
-    fn later(&mut self, run: Run, delay: Duration, what: impl FnOnce(&mut World) + 'static) {
+    pub(crate) fn later(
+        &mut self,
+        run: Run,
+        delay: Duration,
+        what: impl FnOnce(&mut World) + 'static,
+    ) {
         self.agent_after(run.task, delay, what);
     }
 
-    fn is_cancelled(&self, run: Run) -> bool {
+    pub(crate) fn is_cancelled(&self, run: Run) -> bool {
         self.nodes[run.node()]
             .agent
             .as_ref()
             .is_some_and(|agent| agent.job_number == run.number && agent.cancelled)
     }
 
-    fn done(&mut self, run: Run, report: JobReport) {
+    pub(crate) fn done(&mut self, run: Run, report: JobReport) {
         self.step(run.task, Event::JobDone(report));
     }
 

@@ -22,6 +22,7 @@ mod silent_standbys;
 mod store;
 mod synchronous;
 mod themes;
+mod upgrade;
 mod world;
 
 pub use faults::{Fault, Plan, Target, What};
@@ -30,5 +31,5 @@ pub use minimise::minimise;
 pub use modelled::{ClientAnswer, ModelledServers};
 pub use postgres::Level;
 pub use report::Report;
-pub use themes::theme_names;
+pub use themes::{UPGRADE_SEEDS, UPGRADE_THEME, theme_names};
 pub use world::{Outcome, run};

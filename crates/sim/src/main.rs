@@ -11,7 +11,9 @@ use anyhow::{Context, Result};
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, Subcommand};
 use primacy_ha::Rule;
-use primacy_sim::{Plan, Report, Violation, minimise, run, theme_names};
+use primacy_sim::{
+    Plan, Report, UPGRADE_SEEDS, UPGRADE_THEME, Violation, minimise, run, theme_names,
+};
 
 /// With the system's allocator, a third of the time is spent in malloc.
 #[global_allocator]
@@ -78,7 +80,10 @@ fn main() -> Result<ExitCode> {
             failures,
             theme,
         } => {
-            let seed = seed.unwrap_or_else(|| rand::random::<u32>().into());
+            let mut seed = seed.unwrap_or_else(|| rand::random::<u32>().into());
+            if theme.as_deref() == Some(UPGRADE_THEME) && seed < UPGRADE_SEEDS {
+                seed += UPGRADE_SEEDS;
+            }
             let draw = |seed| {
                 Some(Plan::draw(seed, hours(length)))
                     .filter(|plan| theme.is_none() || plan.theme == theme)

@@ -34,6 +34,8 @@ pub struct Report {
     pub judged: BTreeMap<Invariant, u64>,
     /// How often each invariant did not apply, by reason.
     pub excused: BTreeMap<(Invariant, &'static str), u64>,
+    /// How often a major upgrade reached each phase.
+    pub upgrades: BTreeMap<&'static str, u64>,
     /// Faults by kind.
     pub faults: BTreeMap<&'static str, u64>,
     /// How often each rule was applied, with the kind of step that it led to.
@@ -69,6 +71,7 @@ impl Report {
         self.fenced += other.fenced;
         add_counts(&mut self.judged, &other.judged);
         add_counts(&mut self.excused, &other.excused);
+        add_counts(&mut self.upgrades, &other.upgrades);
         add_counts(&mut self.faults, &other.faults);
         add_counts(&mut self.rules, &other.rules);
     }
@@ -103,6 +106,9 @@ impl fmt::Display for Report {
             for ((_, why), count) in self.excused.iter().filter(|((of, _), _)| of == invariant) {
                 writeln!(f, "  {count:>8} {invariant}: excused, {why}")?;
             }
+        }
+        for (phase, count) in &self.upgrades {
+            writeln!(f, "upgrades that were {phase}: {count}")?;
         }
         writeln!(f, "faults:")?;
         for (kind, count) in &self.faults {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use primacy_ha::{StoreKey, TakeOver};
 use primacy_model::{
     Cluster, DynamicConfig, FailoverRequest, History, Initialize, Leader, Member, MemberData,
-    MemberName, Status, SyncState, Version,
+    MemberName, Status, SyncState, UpgradeKey, UpgradePhase, UpgradeRecord, Version,
 };
 use serde_json::{Map, Value};
 
@@ -67,6 +67,7 @@ pub(crate) struct Store {
     pub(crate) sync: Option<SyncState>,
     history: Option<History>,
     failsafe: BTreeMap<MemberName, String>,
+    pub(crate) upgrade: Option<Keyed<UpgradeRecord>>,
     leases: BTreeMap<LeaseId, Lease>,
     next: u64,
     /// The time and revision of each recent change.
@@ -141,7 +142,27 @@ impl Store {
             failsafe: self.failsafe.clone(),
             has_failsafe: !self.failsafe.is_empty(),
             lease_holder: None,
+            upgrade: self.upgrade.as_ref().map(|key| UpgradeKey {
+                record: Ok(key.value.clone()),
+                version: key.version,
+            }),
         }
+    }
+
+    pub(crate) fn upgrade_phase(&self) -> Option<UpgradePhase> {
+        self.upgrade.as_ref().map(|key| key.value.phase)
+    }
+
+    /// Returns whether `/upgrade` has this phase, and `/initialize` still has the identifier of the other version.
+    fn awaits_switch(&self, phase: UpgradePhase) -> bool {
+        let Some(key) = self.upgrade.as_ref().filter(|key| key.value.phase == phase) else {
+            return false;
+        };
+        let other = match phase {
+            UpgradePhase::Committed => Some(&key.value.old_identifier),
+            _ => key.value.new_identifier(),
+        };
+        self.initialize.as_ref().map(|key| key.value.as_str()) == other.map(|it| it.as_str())
     }
 
     pub(crate) fn is_led_by(&self, node: NodeId) -> bool {
@@ -328,7 +349,15 @@ impl World {
         if self.store.leader.is_some() {
             return Some(false);
         }
-        invariants::bounded_loss::leader_taken(self, node);
+        let record = self.store.upgrade.as_ref().map(|key| &key.value);
+        let kept = record.and_then(|record| World::node_of(record.keep.as_ref()?));
+        if kept == Some(node) && self.store.awaits_switch(UpgradePhase::Reverted) {
+            // A revert gives up the commits of the new version, and no others.
+            let branch = self.branch_of(node);
+            self.clients.guaranteed.retain(|of, _| *of <= branch);
+        } else {
+            invariants::bounded_loss::leader_taken(self, node);
+        }
         invariants::last_copy::used(self, node, "a leader's");
         if self.servers[node].is_primary() && self.takes_for_paused(node) {
             // In pause, any primary may take a free lock. The operator must make sure that it is the right one.
@@ -588,6 +617,56 @@ impl World {
         self.history_of_commits().forget_guarantees();
         self.notify(StoreKey::Sync);
         true
+    }
+
+    /// Compare-and-set on the version; `None` expects no key.
+    pub(crate) fn write_upgrade(
+        &mut self,
+        value: UpgradeRecord,
+        expected: Option<Version>,
+    ) -> bool {
+        if self.store.upgrade.as_ref().map(|key| key.version) != expected {
+            return false;
+        }
+        let (before, phase) = (self.store.upgrade_phase(), value.phase);
+        let text = format!("store: /upgrade is {}", value.to_json());
+        self.trace(move |_| text, [13, phase as u64, 0]);
+        self.store.upgrade = Some(Keyed {
+            value,
+            version: self.store.version(),
+            lease: None,
+        });
+        if before != Some(phase) {
+            *self.report.upgrades.entry(phase.as_str()).or_default() += 1;
+            if phase == UpgradePhase::Committed {
+                invariants::one_version::committed(self);
+            }
+        }
+        self.notify(StoreKey::Upgrade);
+        true
+    }
+
+    /// Models `ClusterStore::switch_keys` as one write.
+    pub(crate) fn switch_keys(&mut self, record: &UpgradeRecord) -> bool {
+        let stored = self.store.upgrade.as_ref();
+        if stored.is_none_or(|key| key.value.id != record.id)
+            || !self.store.awaits_switch(record.phase)
+        {
+            return false;
+        }
+        let (identifier, settings) = match (record.phase, record.new_identifier()) {
+            (UpgradePhase::Committed, Some(new)) => (new, &record.settings),
+            _ => {
+                self.store.status = Status::default();
+                (&record.old_identifier, &record.previous_settings)
+            }
+        };
+        self.store.history = Some(History::default());
+        if let Some(mut config) = self.store.config.as_ref().map(|key| key.value.clone()) {
+            primacy_config::scalar::patch(&mut config, settings);
+            self.write_config(config);
+        }
+        self.write_initialize(identifier.to_string(), Expected::Anything)
     }
 
     /// Returns the possibly stale revision that one store server reports.

@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
-use crate::faults::{Fault, Plan, Target, What, whole_millis};
+use crate::faults::{Fault, Plan, Target, What, draw_fault, whole_millis};
 use crate::invariants::short_outage::SETTLING;
 
 /// The share of independent faults that a seed with a theme keeps.
@@ -239,18 +239,32 @@ const THEMES: &[Theme] = &[
     },
 ];
 
+/// The theme of all seeds from [`UPGRADE_SEEDS`] on, and of no other.
+pub const UPGRADE_THEME: &str = "major-upgrade";
+pub const UPGRADE_SEEDS: u64 = 1_000_000_000_000;
+
+const UPGRADE: Theme = Theme {
+    name: UPGRADE_THEME,
+    weight: 0,
+    prepare: |_, _| {},
+    storm: major_upgrade,
+};
+
 /// Returns the names of all themes.
 pub fn theme_names() -> impl Iterator<Item = &'static str> {
-    THEMES.iter().map(|theme| theme.name)
+    THEMES.iter().map(|theme| theme.name).chain([UPGRADE_THEME])
 }
 
 /// Gives every second plan a theme.
 pub(crate) fn direct(plan: &mut Plan, rng: &mut ChaCha8Rng) {
-    if rng.random_bool(0.5) {
+    let theme = if plan.seed >= UPGRADE_SEEDS {
+        &UPGRADE
+    } else if rng.random_bool(0.5) {
         return;
-    }
-    let theme = THEMES.choose_weighted(rng, |theme| theme.weight);
-    let theme = theme.expect("the weights are positive");
+    } else {
+        let theme = THEMES.choose_weighted(rng, |theme| theme.weight);
+        theme.expect("the weights are positive")
+    };
     plan.theme = Some(theme.name.into());
     (theme.prepare)(plan, rng);
     plan.faults.retain(|_| rng.random_bool(KEPT));
@@ -918,5 +932,43 @@ fn too_few_seals(storm: &mut Storm<'_>) {
             let (at, away) = (storm.between(1.8, 2.4), storm.between(0.1, 0.5));
             storm.add(at, away, Target::Other(voter), What::KillAgent);
         }
+    }
+}
+
+/// An upgrade takes about ten seconds. Up to three faults and an abort hit any of its steps, and others hit the end of a kept member.
+fn major_upgrade(storm: &mut Storm<'_>) {
+    let (keep, kept) = (storm.rng.random_bool(0.3), storm.other());
+    storm.add(0.0, 0.0, kept, What::Upgrade { keep });
+    if storm.rng.random_bool(0.25) {
+        let (after, delay) = (storm.between(0.0, 12.0), storm.between(0.0, 1.0));
+        storm.add(after, delay, kept, What::AbortUpgrade);
+    }
+    disturb(storm, 0.0, 14.0);
+    if keep {
+        let (after, reverts) = (storm.between(8.0, 90.0), storm.rng.random_bool(0.6));
+        storm.add(after, 0.0, kept, What::EndUpgrade { reverts });
+        disturb(storm, after - 3.0, after + 6.0);
+    }
+    let ends = storm.faults.iter().map(|fault| fault.at + fault.lasts);
+    let end = ends.max().unwrap_or_default().as_secs_f64() - storm.begin + storm.ttl;
+    storm.add(end, 0.0, kept, What::EndUpgrade { reverts: false });
+    storm.add(end, 0.0, kept, What::ReinitializeLeftBehind);
+}
+
+/// Adds up to three faults of any kind that begin in this period of the storm.
+fn disturb(storm: &mut Storm<'_>, from: f64, to: f64) {
+    for _ in 0..storm.rng.random_range(0..=3) {
+        let at = whole_millis(storm.begin + storm.between(from, to));
+        let mut fault = draw_fault(storm.rng, at, storm.nodes);
+        if storm.rng.random_bool(0.25) {
+            fault.what = storm.one_of(&[
+                What::RequestsToStoreLate,
+                What::AnswersOfStoreLate,
+                What::StoreLosesAnswers(600),
+                What::StallReplay,
+                What::SlowStart,
+            ]);
+        }
+        storm.faults.push(fault);
     }
 }

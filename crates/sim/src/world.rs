@@ -23,6 +23,7 @@ use crate::node::Node;
 use crate::postgres::Server;
 use crate::report::Report;
 use crate::store::Store;
+use crate::upgrade::Upgrade;
 
 /// The number of a node, from zero. Its member is called `n1` and so on.
 pub(crate) type NodeId = usize;
@@ -92,6 +93,7 @@ pub(crate) struct World {
     pub(crate) taken_over_at: Option<Instant>,
     /// The node that the last fault aimed at the leader hit.
     pub(crate) last_hit: NodeId,
+    pub(crate) upgrade: Upgrade,
     trace: Option<Vec<String>>,
     /// A hash of all trace events, computed even if tracing is off.
     hash: u64,
@@ -156,6 +158,7 @@ impl World {
             half_taken_over: None,
             taken_over_at: None,
             last_hit: 0,
+            upgrade: Upgrade::default(),
             trace: trace.then(Vec::new),
             hash: 0xcbf2_9ce4_8422_2325,
             rng,
@@ -180,10 +183,13 @@ impl World {
             self.await_primary(late.unwrap_or(end));
             self.run_until(end + HEALING / 2);
             faults::reinitialize_diverged(self);
+            self.reinitialize_left_behind();
+            self.end_upgrade(false);
             self.run_until(end + HEALING);
         }
         if self.violation.is_none() {
             invariants::liveness::check(self);
+            invariants::one_version::at_the_end(self);
         }
         self.report.simulated = self.now;
     }

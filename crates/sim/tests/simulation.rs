@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use primacy_sim::{Invariant, Plan, Report, run, theme_names};
+use primacy_sim::{Invariant, Plan, Report, UPGRADE_SEEDS, UPGRADE_THEME, run, theme_names};
 
 const HOURS: Duration = Duration::from_secs(2 * 3600);
 
@@ -32,11 +32,17 @@ fn a_seed_is_one_run_to_the_letter() {
     }
 }
 
-/// The first hundred seeds, and the first seed of each theme that they lack.
+/// The first hundred seeds, three with major upgrades, and the first seed of each theme that they lack.
 #[test]
 fn seeds_that_are_always_run() {
-    let mut missing: Vec<&str> = theme_names().collect();
+    let mut missing: Vec<&str> = theme_names().filter(|it| *it != UPGRADE_THEME).collect();
     let mut sum = Report::default();
+    for seed in UPGRADE_SEEDS + 1..=UPGRADE_SEEDS + 3 {
+        sum.add(&holds(&format!("seed {seed}"), Plan::draw(seed, HOURS)));
+    }
+    for phase in ["finished", "aborted", "reverted"] {
+        assert!(sum.upgrades.contains_key(phase), "no upgrade was {phase}");
+    }
     for seed in 1.. {
         let plan = Plan::draw(seed, HOURS);
         let found = missing.extract_if(.., |name| plan.theme.as_deref() == Some(*name));

@@ -7,6 +7,7 @@ pub(crate) mod false_alarm;
 pub(crate) mod last_copy;
 pub(crate) mod liveness;
 pub(crate) mod no_lost_commit;
+pub(crate) mod one_version;
 pub(crate) mod published_first;
 pub(crate) mod sealed;
 pub(crate) mod short_outage;
@@ -56,6 +57,7 @@ invariants! {
     ShortOutage "short-outage",
     LastCopy "last-copy",
     UsableData "usable-data",
+    OneVersion "one-version",
     Explained "explained",
     MachineState "machine-state",
 }

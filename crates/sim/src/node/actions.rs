@@ -90,6 +90,10 @@ impl World {
                 step: BackgroundStep::Checkpoint,
                 ..
             } => self.checkpoint_step(task),
+            Action::Spawn {
+                step: BackgroundStep::Upgrade(work),
+                ..
+            } => self.upgrade_task(task, work),
             Action::Perform { step, deadline } => {
                 let deadline = self.nodes[node].true_time(deadline);
                 self.perform_step(task, step, deadline);

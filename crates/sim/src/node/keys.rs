@@ -201,6 +201,8 @@ fn apply(world: &mut World, node: NodeId, write: KeyWrite<LeaseId>) -> Option<bo
         KeyWrite::Failover(text, over) => world.write_failover(&text, Some(over)),
         KeyWrite::Sync(sync) | KeyWrite::TouchSync(sync) => world.write_sync(node, sync),
         KeyWrite::DeleteSync(version) => world.delete_sync(version),
+        KeyWrite::Upgrade(record, version) => world.write_upgrade(*record, Some(version)),
+        KeyWrite::SwitchKeys(record) => world.switch_keys(&record),
     })
 }
 

@@ -18,7 +18,7 @@ impl World {
         let branch = self.history.found();
         self.servers[node].disk = Disk {
             valid: true,
-            identifier: 7_000_000_000_000_000_000 + branch as u64,
+            identifier: Disk::identifier_of(branch),
             branch,
             flushed: FIRST_POSITION,
             state: Some(ControlState::ShutDown),
@@ -34,6 +34,7 @@ impl World {
         let disk = Disk {
             valid: true,
             identifier: from.identifier,
+            upgrades: from.upgrades,
             branch: from.branch,
             flushed: from.flushed,
             state: Some(ControlState::InArchiveRecovery),
@@ -66,6 +67,7 @@ impl World {
             return;
         }
         invariants::last_copy::used(self, node, "started");
+        invariants::one_version::starts(self, node);
         let (now, recovery) = (self.now(), self.millis(200, 3_000));
         let server = &mut self.servers[node];
         match standby {
@@ -199,6 +201,7 @@ impl World {
 
     /// Simulates SIGKILL or a crash. Unflushed WAL is lost, and waiting clients get no response.
     pub(crate) fn kill_server(&mut self, node: NodeId, why: &'static str) {
+        self.end_helper(node);
         let Some(running) = self.servers[node].running.take() else {
             return;
         };
@@ -286,6 +289,7 @@ impl World {
 
     /// Starts a fast or immediate stop, without waiting for it.
     pub(crate) fn stop_server(&mut self, node: NodeId, fast: bool) {
+        self.end_helper(node);
         if self.servers[node].hung > 0 && self.servers[node].running.is_some() {
             // The signal stays pending until the server resumes.
             let stop: Happening = Box::new(move |world| world.stop_server(node, fast));

@@ -7,6 +7,7 @@
 mod life;
 mod observation;
 mod streaming;
+mod upgrade;
 mod writing;
 
 use std::collections::BTreeMap;
@@ -45,6 +46,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) struct Server {
     pub(crate) disk: Disk,
     pub(crate) running: Option<Running>,
+    pub(crate) upgrade: Option<upgrade::Files>,
     next_pid: i32,
     lives: u64,
     /// `fsync` takes a hundred times as long.
@@ -69,6 +71,8 @@ pub(crate) struct Server {
 pub(crate) struct Disk {
     pub(crate) valid: bool,
     pub(crate) identifier: u64,
+    /// The number of major upgrades that the data has gone through.
+    upgrades: u32,
     pub(crate) branch: Branch,
     pub(crate) flushed: u64,
     state: Option<ControlState>,
@@ -92,6 +96,15 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
+    /// Returns the system identifier of the data that begins with this branch.
+    fn identifier_of(branch: Branch) -> u64 {
+        7_000_000_000_000_000_000 + branch as u64
+    }
+
+    pub(crate) fn major(&self) -> u32 {
+        15 + self.upgrades
+    }
+
     /// Returns whether the control file shows a standby.
     fn was_standby(&self) -> bool {
         matches!(

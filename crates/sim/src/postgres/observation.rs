@@ -25,7 +25,7 @@ impl World {
                 true => DataDirectory::Valid,
                 false => DataDirectory::Empty,
             },
-            major_version: disk.valid.then_some(15),
+            major_version: disk.valid.then_some(disk.major()),
             system_identifier: disk
                 .valid
                 .then(|| SystemIdentifier::parse(&disk.identifier.to_string()))
@@ -71,6 +71,9 @@ impl World {
                 min_recovery_timeline: known.map(|(_, branch)| self.history.timeline(branch)),
                 rewindable: true,
             });
+        }
+        if let Some(files) = &server.upgrade {
+            files.show(&mut seen);
         }
         seen
     }

@@ -102,8 +102,9 @@ impl World {
         let fits = self
             .history
             .contains(theirs.branch, theirs.flushed, mine.branch, mine.flushed);
-        let same_number =
-            self.history.timeline(mine.branch) == self.history.timeline(theirs.branch);
+        // PostgreSQL refuses a server of another major version by its system identifier.
+        let same_number = mine.major() == theirs.major()
+            && self.history.timeline(mine.branch) == self.history.timeline(theirs.branch);
         // Only an agent that knows the leader can prevent this. Without one, PostgreSQL receives incompatible records and reports errors.
         if reached
             && !fits
