@@ -4,6 +4,7 @@
 mod idle;
 mod isolation;
 mod outage;
+mod planned;
 mod report;
 mod requests;
 mod router;
@@ -54,7 +55,7 @@ struct Options {
     /// Measure only write outages, this many for each fault; --faults for faults of the store. Needs root
     #[arg(long, default_value_t = 0)]
     outages: usize,
-    /// With --outages: only the rows whose names contain this text; may be repeated
+    /// With --outages or --planned: only the rows whose names contain this text; may be repeated
     #[arg(long)]
     only: Vec<String>,
     /// With --outages: the runs of each row for Patroni, or 0 [default: --faults]
@@ -75,6 +76,9 @@ struct Options {
     /// With --outages: the number of pauses in a series
     #[arg(long, default_value_t = 10)]
     pauses: usize,
+    /// Measure site switchovers and major upgrades instead, --faults times each. Needs root
+    #[arg(long)]
+    planned: bool,
     /// Measure what idle agents cost each store, and what many clusters cost one etcd, instead
     #[arg(long)]
     stores: bool,
@@ -103,6 +107,9 @@ async fn main() -> Result<()> {
         }
         print!("{}", tenants::measure(clusters, period).await?);
         return Ok(());
+    }
+    if options.planned {
+        return planned::measure(&options).await;
     }
     if options.outages > 0 {
         return targets::measure(&options).await;
