@@ -163,7 +163,7 @@ async fn opposite_runs_leave_one_primary() -> Result<()> {
     let writers = sites.writers(0).await?;
     let mut site = 0;
     for _ in 0..5 {
-        // The first run stays frozen in the outage, and continues at the same time as two new ones.
+        // The first run stays frozen in the outage, while two new ones compete.
         let mut first = sites.switch_from(site).spawn()?;
         let pid = Pid::from_raw(first.id().context("no process")?.try_into()?);
         let agent = &sites.0[site].agents[0];
@@ -182,8 +182,8 @@ async fn opposite_runs_leave_one_primary() -> Result<()> {
         )
         .await?;
         let [same, opposite] = [site, 1 - site].map(|from| sites.switch_from(from).spawn());
-        processes::signal(pid, Signal::SIGCONT);
-        for child in [first, same?, opposite?] {
+        for (child, frozen) in [(same?, None), (opposite?, None), (first, Some(pid))] {
+            frozen.inspect(|it| processes::signal(*it, Signal::SIGCONT));
             let output = child.wait_with_output().await?;
             println!("{}", String::from_utf8_lossy(&output.stderr));
         }

@@ -158,7 +158,7 @@ pub(super) mod tests {
                 },
             };
             let cluster = Cluster {
-                initialize: Initialize::parse("7000"),
+                initialize: Initialize::parse("7723714821217398639"),
                 config: config
                     .as_object()
                     .cloned()

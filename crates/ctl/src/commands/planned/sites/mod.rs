@@ -231,7 +231,7 @@ impl Switch<'_> {
     async fn prepare(&mut self) -> Result<(), String> {
         let ((), source, target) = self.wait(CHECK_TIMEOUT, plan::require_ready).await?;
         // A switchover in the other direction may have been killed before its last step.
-        self.clean_up(self.target, &target).await?;
+        clean_up(self.target, &target).await?;
         if let Some(slot) = plan::slot_for(&source, &target) {
             report(
                 &self.progress,
@@ -407,19 +407,6 @@ impl Switch<'_> {
         Err("another client keeps changing its configuration".into())
     }
 
-    /// Removes the marker and the slot that a switchover has left in its source.
-    async fn clean_up(&self, site: &Site, snapshot: &Snapshot) -> Result<(), String> {
-        if let Some((config, version)) = plan::finished(snapshot) {
-            let is_done = site.replace_config(&config, version).await;
-            require!(
-                is_done.map_err(|error| chain(&error))?,
-                "the configuration of {} was changed at the same time",
-                site.name
-            );
-        }
-        Ok(())
-    }
-
     /// Waits until both sites have their new roles, and returns the summary.
     async fn finish(&mut self) -> Result<String, String> {
         let limit = self.timeout.max(ROLE_TIMEOUT);
@@ -444,7 +431,7 @@ impl Switch<'_> {
             leader.name, address.host, address.port
         );
         report(&self.progress, format!("{address} accepts writes"));
-        self.clean_up(self.source, &source).await?;
+        clean_up(self.source, &source).await?;
         self.wait(limit, plan::require_following).await?;
         Ok(format!(
             "The primary is {address} in {}, and {} follows it.{}\nStill to do: move the clients and the backups to {0}.",
@@ -452,6 +439,14 @@ impl Switch<'_> {
             source.name,
             outage.unwrap_or_default(),
         ))
+    }
+}
+
+/// Removes what a completed switchover has left in its source.
+async fn clean_up(site: &Site, snapshot: &Snapshot) -> Result<(), String> {
+    match Marker::of(snapshot) {
+        Some(Marker { id, .. }) => site.edit_config(|it| plan::remove_marker(it, &id)).await,
+        None => Ok(()),
     }
 }
 

@@ -372,16 +372,12 @@ pub(super) fn promoted(site: &Snapshot) -> Result<(Map, Version), String> {
     Ok((config, version))
 }
 
-/// Returns the source's configuration without the marker and the target's former slot, if it has a marker. Nothing would advance that
-/// slot, so it would retain WAL without limit.
-pub(super) fn finished(source: &Snapshot) -> Option<(Map, Version)> {
-    let (mut config, version) = stored(source).ok()?;
-    let marker = Marker::in_config(&config)?;
-    config.shift_remove(MARKER);
-    if let Some(slot) = marker.slot {
-        remove_slot(&mut config, &slot);
+/// Removes the marker `id`, and the slot that it names. Nothing would advance that slot, so it would retain WAL without limit.
+pub(super) fn remove_marker(config: &mut Map, id: &str) {
+    if let Some(marker) = Marker::in_config(config).filter(|it| it.id == id) {
+        config.shift_remove(MARKER);
+        marker.slot.iter().for_each(|it| remove_slot(config, it));
     }
-    Some((config, version))
 }
 
 /// Returns the spelling of `slots` that takes effect.

@@ -62,7 +62,7 @@ fn obstacles_of_the_demotion() {
     let rows: [(Change, &str); 10] = [
         (|_, _| {}, ""),
         (
-            |_, t| t.cluster.initialize = Initialize::parse("1"),
+            |_, t| t.cluster.initialize = Initialize::parse("7723717277317995686"),
             "system identifiers",
         ),
         (|_, t| t.global.pause = true, "west is paused"),
@@ -171,9 +171,11 @@ fn a_demotion_is_revoked_only_if_no_promotion_can_have_followed() {
 fn configurations_leave_nothing_behind() {
     let section =
         json!({"host": "w1.example,w2.example", "port": 5432, "primary_slot_name": "site_e1"});
-    let finished = plan::finished(&demoted()).unwrap().0;
-    assert_eq!(Value::Object(finished), json!({"standby_cluster": section}));
-    assert_eq!(plan::finished(&standby()), None);
+    let mut config = demoted().cluster.config.unwrap().value;
+    plan::remove_marker(&mut config, "other");
+    assert!(config.contains_key("slots"));
+    plan::remove_marker(&mut config, "own");
+    assert_eq!(Value::Object(config), json!({"standby_cluster": section}));
     let revoked = plan::promoted(&demoted()).unwrap().0;
     assert_eq!(revoked, primary().cluster.config.unwrap().value);
 
