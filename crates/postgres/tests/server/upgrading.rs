@@ -375,6 +375,8 @@ fn a_primary_and_its_standby_are_upgraded_without_a_copy() {
                 work.contains(&"in postgres: ALTER EXTENSION amcheck UPDATE".to_owned()),
                 "{work:?}"
             );
+            one.sql("alter extension amcheck update");
+            write_and_replicate(&one, &two).await;
             let history = one
                 .server
                 .test_archive_after_upgrade(Some("echo 1 > %p"), &until())
