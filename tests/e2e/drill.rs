@@ -39,7 +39,11 @@ async fn killed_primary_leads_again() -> Result<()> {
 async fn through_a_router() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded).start().await?;
     let application = crate::router::Application::start(&cluster).await?;
-    round_trip(&cluster, &["--via", &format!("127.0.0.1:{}", application.router.port)]).await?;
+    round_trip(
+        &cluster,
+        &["--via", &format!("127.0.0.1:{}", application.router.port)],
+    )
+    .await?;
     application.finish().await?;
     cluster.pass();
     Ok(())

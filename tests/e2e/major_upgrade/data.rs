@@ -204,8 +204,7 @@ async fn pgbackrest_makes_and_restores_a_backup_afterwards() -> Result<()> {
     }
     let pgbackrest = "pgbackrest --config=../pgbackrest.conf --stanza=main";
     let in_data = |arguments: &str| format!("sh -c 'cd {{dir}}/data && {pgbackrest} {arguments}'");
-    let archive =
-        json!({"archive_mode": "on", "archive_command": format!("{pgbackrest} archive-push %p"),
+    let archive = json!({"archive_mode": "on", "archive_command": format!("{pgbackrest} archive-push %p"),
         "password_encryption": "scram-sha-256"});
     let restore =
         json!({"command": in_data("--delta restore"), "keep_data": true, "no_params": true});

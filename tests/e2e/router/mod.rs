@@ -183,15 +183,25 @@ impl Application {
         let writer = RowWriter::start(router.port, "application").await?;
         let session = sql::connect(router.read_port, "reader").await?;
         session.batch_execute("SET app.tenant = 'kept'").await?;
-        let read = session.prepare("SELECT current_setting('app.tenant')").await?;
+        let read = session
+            .prepare("SELECT current_setting('app.tenant')")
+            .await?;
         let (stop, mut stopped) = oneshot::channel();
         let reader = tokio::spawn(async move {
-            while tokio::time::timeout(Duration::from_millis(50), &mut stopped).await.is_err() {
+            while tokio::time::timeout(Duration::from_millis(50), &mut stopped)
+                .await
+                .is_err()
+            {
                 ensure!(session.query_one(&read, &[]).await?.get::<_, &str>(0) == "kept");
             }
             Ok(())
         });
-        Ok(Self { router, writer, stop, reader })
+        Ok(Self {
+            router,
+            writer,
+            stop,
+            reader,
+        })
     }
 
     /// Fails if either session has seen an error.

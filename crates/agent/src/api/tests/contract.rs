@@ -23,7 +23,7 @@ use super::*;
 
 const DESCRIPTION: &str = include_str!("../openapi.json");
 
-/// Minimum number of requests. Up to ten times as many are sent until every response has occurred. They are the same in every run.
+/// Minimum number of requests. Further ones go to the operations with a response that has not occurred yet. They are the same in every run.
 const CASES: usize = 1500;
 
 /// Documented responses that this test cannot cause: they need a server, a concurrent write, or a failure between a read and a write.
@@ -92,12 +92,15 @@ async fn every_answer_is_announced_and_every_announced_answer_is_given() {
     }
     let cases = cases(&contract, benches.len());
     let mut random = TestRunner::deterministic();
-    for number in 0..10 * CASES {
+    for number in 0..30 * CASES {
         if number >= CASES && missing.is_empty() {
             break;
         }
         let case = cases.new_tree(&mut random).unwrap().current();
         let operation = &contract.operations[case.operation];
+        if number >= CASES && announced(operation).all(|answer| !missing.contains(&answer)) {
+            continue;
+        }
         let bench = &benches[case.bench];
         publish(bench, case.situation, case.world.failsafe_mode);
         prepare(bench, &case.world).await;
