@@ -438,7 +438,9 @@ fn world() -> impl Strategy<Value = World> {
 /// The path with its query, and the body.
 fn request(operation: &Operation) -> BoxedStrategy<(String, Option<String>)> {
     let path = operation.path.clone();
-    let path = prop_oneof![8 => Just(path.clone()), 1 => Just(format!("{path}/x")), 1 => Just(format!("/{path}"))];
+    // Only the routes of an upgrade are selected by the whole path.
+    let suffix = if path.contains("upgrade") { "" } else { "/x" };
+    let path = prop_oneof![8 => Just(path.clone()), 1 => Just(format!("{path}{suffix}")), 1 => Just(format!("/{path}"))];
     let parameters: Vec<_> = operation.parameters.iter().map(parameter).collect();
     let query = parameters.prop_map(|parameters| parameters.concat());
     let target = (path, query).prop_map(|(path, query)| match query.is_empty() {
