@@ -202,8 +202,12 @@ async fn pgbackrest_makes_and_restores_a_backup_afterwards() -> Result<()> {
     if source()? >= 15 {
         return Ok(());
     }
-    let pgbackrest = "pgbackrest --config=../pgbackrest.conf --stanza=main";
-    let in_data = |arguments: &str| format!("sh -c 'cd {{dir}}/data && {pgbackrest} {arguments}'");
+    let pgbackrest = "pgbackrest --config=$(dirname $PWD)/pgbackrest.conf --stanza=main";
+    let in_data = |arguments: &str| {
+        format!(
+            "env 'PGPASSWORD={SUPERUSER_PASSWORD}' sh -c 'cd {{dir}}/data && {pgbackrest} {arguments}'"
+        )
+    };
     let archive = json!({"archive_mode": "on", "archive_command": format!("{pgbackrest} archive-push %p"),
         "password_encryption": "scram-sha-256"});
     let restore =
@@ -226,14 +230,13 @@ async fn pgbackrest_makes_and_restores_a_backup_afterwards() -> Result<()> {
         .prepare()
         .await?;
     let root = cluster.scratch().path().display().to_string();
-    for agent in &mut cluster.agents {
+    for agent in &cluster.agents {
         let (dir, port) = (agent.dir.display(), agent.postgres_port);
         let config = format!(
             "[global]\nrepo1-path={root}/repository\nlock-path={dir}/lock\nlog-level-file=off\nstart-fast=y\ncompress-type=none\n\
              [main]\npg1-path={dir}/data\npg1-port={port}\npg1-socket-path={root}\npg1-user={SUPERUSER}\n"
         );
         std::fs::write(agent.dir.join("pgbackrest.conf"), config)?;
-        agent.set_variable("PGPASSWORD", SUPERUSER_PASSWORD);
     }
     cluster.start_all()?;
     let leader = cluster.wait_healthy().await?;
