@@ -238,7 +238,7 @@ impl Machine {
             .read
             .is_cached
             .then(|| (self.memory.clone(), self.compared_with.clone()));
-        self.note_upgrade(now);
+        self.note_upgrade(now, actions);
         self.look_for_triggers(now);
         self.name_standby_leader(actions);
         self.compare_with_remote(now);

@@ -11,7 +11,8 @@ use super::state::{PhaseProgress, UpgradeJob, UpgradeTask};
 use super::undecided::PREPARATION_TIMEOUT;
 use super::{report, retry_at};
 use crate::decision::LogLevel;
-use crate::machine::{Action, JobReport, Machine};
+use crate::machine::{Action, Answer, JobReport, Machine};
+use crate::operation::state::PendingOperation;
 use crate::rewind::state::RewindState;
 use crate::time::Moment;
 
@@ -35,7 +36,8 @@ impl Machine {
     }
 
     /// Updates what depends on the record and on the leader key.
-    pub(crate) fn note_upgrade(&mut self, now: Moment) {
+    pub(crate) fn note_upgrade(&mut self, now: Moment, actions: &mut Vec<Action>) {
+        self.drop_impossible_restart(actions);
         let Some(view) = &self.view else { return };
         let memory = &mut self.memory;
         let record = view.upgrade_record();
@@ -66,6 +68,18 @@ impl Machine {
             if memory.role == Role::Primary {
                 memory.role = Role::Demoted;
             }
+        }
+    }
+
+    /// Ends a restart that was accepted before this member had to stay stopped. It would wait forever, and block `reinit`.
+    fn drop_impossible_restart(&mut self, actions: &mut Vec<Action>) {
+        if let Some(PendingOperation::Restart { .. }) = self.memory.operation
+            && let Some((ProblemKind::UpgradeKept | ProblemKind::UpgradeLeftBehind, _)) =
+                self.upgrade_problem()
+        {
+            self.memory.operation = None;
+            let (id, answer) = (self.restart_reply.take(), Answer::Failed);
+            actions.extend(id.map(|id| Action::Reply { id, answer }));
         }
     }
 

@@ -565,6 +565,18 @@ fn upgrade_other_version_stays_stopped_until_reinit() {
 }
 
 #[test]
+fn upgrade_other_version_ends_a_pending_restart() {
+    let missed = upgrade("pg2", Phase::Finished).switched();
+    let mut driver = Driver::starting(missed.stopped_standby());
+    driver.machine.memory.operation = Some(PendingOperation::Restart { timeout: None });
+    driver.machine.restart_reply = Some(1);
+    driver.rest();
+    let answer = Answer::Failed;
+    assert!(driver.seen.contains(&Action::Reply { id: 1, answer }));
+    assert_eq!(driver.machine.memory.operation, None);
+}
+
+#[test]
 fn upgrade_unknown_outcome_permits_no_guess() {
     let with_key = |me, text: &str| {
         World::of(me).with(|w| w.cluster.upgrade = Some(UpgradeKey::parse(text, Version(7))))
