@@ -87,9 +87,12 @@ test-upgrade:
 	    PRIMACY_TEST_RELEASE=$$commit $(CARGO) nextest run --workspace --locked --test upgrade --run-ignored only; \
 	done
 
+# PRIMACY_TEST_PG_BIN selects the old version; from 17, the tests upgrade to 18. This system's pgBackRest needs 13 and 15.
 test-planned:
 	@scripts/setup.sh --with-tests
 	$(CARGO) nextest run --workspace --locked --test e2e --run-ignored all -E 'test(/^(major_upgrade|rolling|sites)::/)'
+	@set -e; bin=$$(scripts/pg-root.sh 13); \
+	    PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --workspace --locked --test e2e --run-ignored all major_upgrade::data::pgbackrest
 
 # Builds as the calling user, and tests as root.
 test-deb:
