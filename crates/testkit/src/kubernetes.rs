@@ -299,7 +299,7 @@ impl KubernetesCluster {
     async fn success(&self, method: Method, path: &str, kind: &str, body: Bytes) -> Result<Value> {
         let group = match path.split(['/', '?']).next() {
             Some("roles" | "rolebindings") => "apis/rbac.authorization.k8s.io/v1",
-            Some("statefulsets") => "apis/apps/v1",
+            Some("statefulsets" | "deployments") => "apis/apps/v1",
             Some("poddisruptionbudgets") => "apis/policy/v1",
             _ => "api/v1",
         };
