@@ -157,7 +157,11 @@ impl Shell {
             // The settings ask the machine.
             Action::ForceHotStandbyFeedback(_) => self.postgres.pending.parameters = true,
             Action::Callback(event, role) => self.call_back(event, role),
-            Action::Reply { id, answer } => self.reply(id, answer),
+            Action::Reply { id, answer } => {
+                // The caller's next request must see what this one has changed.
+                self.publish();
+                self.reply(id, answer);
+            }
             Action::Journal(entry) => {
                 for reason in &entry.reasons {
                     tracing::debug!(rule = reason.rule.id(), "{}", reason.text);
