@@ -48,7 +48,7 @@ pub struct UpgradeRecord {
     pub settings: Map<String, Value>,
     /// The patch that reverses `settings`.
     pub previous_settings: Map<String, Value>,
-    /// The logical slots that are created anew.
+    /// The logical slots that are created again.
     pub recreate_slots: Vec<String>,
     /// Present from `staging` on.
     pub conversion: Option<UpgradeConversion>,

@@ -1,4 +1,4 @@
-//! The router admits nobody whom `pg_hba.conf` refuses, and survives bad input.
+//! The router refuses each client that `pg_hba.conf` refuses, and survives bad input.
 //!
 //! The router's own address, 127.0.0.1, is trusted wherever possible, so that the server hides no mistake of the router. Clients connect
 //! from other addresses of the loopback.

@@ -400,7 +400,7 @@ async fn pipelines_copies_cancels_and_new_routines() -> Result<()> {
     sql::execute(direct, "CREATE FUNCTION late() RETURNS text LANGUAGE sql AS $$SELECT set_config('app.late', 'kept', false)$$").await?;
     late.query("SELECT late()").await?;
 
-    // The client always has requests under way.
+    // The client always has open requests.
     let mut pipeline = Wire::connect(port).await?;
     let batch = [
         "P|INSERT INTO copied SELECT 2 FROM pg_sleep(0.01)|||",

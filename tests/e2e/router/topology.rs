@@ -75,7 +75,7 @@ async fn the_control_connection_and_the_stop() -> Result<()> {
         .await?;
     let direct = cluster.agents[0].postgres_port;
 
-    // A router says whom it cannot reach, once.
+    // A router logs each unreachable member once.
     let nobody = format!("127.0.0.1:{}", ports::free()?);
     let lost = json!({"router": {"members": [nobody], "hold_timeout": 1.5}});
     let lost = Router::start_minimal(&cluster, lost).await?;

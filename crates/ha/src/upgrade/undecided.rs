@@ -71,7 +71,7 @@ pub(crate) fn during_job(
     Some(Step::CancelJob)
 }
 
-/// Returns whether no failover is under way.
+/// Returns whether no failover is in progress.
 fn has_its_leader(s: &Situation<'_>, cluster: &Cluster, record: &UpgradeRecord) -> bool {
     let seal = &s.memory.seal;
     let is_suspected = seal.silence.as_ref().is_some_and(|it| it.is_suspicious);

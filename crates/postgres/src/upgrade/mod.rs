@@ -48,7 +48,7 @@ pub struct UpgradePlan {
     pub physical_slots: Vec<String>,
     /// The slot that other members keep for this one.
     pub own_slot: String,
-    /// The logical slots to create anew, if the old version is too old for pg_upgrade to migrate them.
+    /// The logical slots to create again, if the old version is too old for pg_upgrade to migrate them.
     pub recreate_slots: Vec<String>,
 }
 

@@ -28,7 +28,7 @@ use crate::{
 
 /// The environment variable whose value is the directory for which a process works.
 const OWNER_VARIABLE: &str = "PRIMACY_UPGRADE_DIRECTORY";
-/// The argument by which the agent tells a scratch server from the member's server.
+/// The argument by which the agent distinguishes a scratch server from the member's server.
 const SCRATCH_ARGUMENT: &str = "cluster_name=pg_upgrade";
 /// Only a part of the socket's name. It is pg_upgrade's default.
 const PORT: u16 = 50432;

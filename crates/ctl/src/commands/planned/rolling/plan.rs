@@ -133,7 +133,7 @@ impl Plan {
         for name in &self.members {
             let status = snapshot.status(name)?;
             if self.is_due(snapshot, name) {
-                // The WAL tells a standby that its primary has the lower value.
+                // A standby reads the lower value of its primary from the WAL.
                 require!(
                     lowered(status).is_none() || status.replayed >= mark,
                     "{name} has not replayed the leader's restart yet"
