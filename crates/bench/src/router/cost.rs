@@ -69,8 +69,13 @@ pub(super) async fn measure(options: &Options) -> Result<()> {
             "CREATE UNLOGGED TABLE copied (x text); SELECT pg_reload_conf()",
         )
         .await?;
+        // The router starts a thread for each core that it may use. Like its peers, it gets one.
+        let own = std::process::id().to_string();
+        let cores = taskset(&["-pc", &own])?;
+        taskset(&["-pc", "0", &own])?;
         let router =
             Router::start_with(&cluster, json!({"certfile": certificate, "keyfile": key})).await?;
+        taskset(&["-pc", &cores, &own])?;
         let haproxy = peers::haproxy(&cluster).await?;
         println!(
             "| CPU per request, µs (requests per second) | {} |\n|---|{}",
@@ -127,10 +132,7 @@ async fn compare(
     has_tls: bool,
 ) -> Result<Vec<String>> {
     for pid in ways.iter().filter_map(|(_, pid)| *pid) {
-        let pinned = Command::new("taskset")
-            .args(["-apc", "0", &pid.to_string()])
-            .output()?;
-        ensure!(pinned.status.success(), "taskset: {pinned:?}");
+        taskset(&["-apc", "0", &pid.to_string()])?;
     }
     let mut runs = vec![Vec::new(); ways.len()];
     for _ in 0..options.faults {
@@ -158,6 +160,14 @@ async fn compare(
         }
     };
     Ok(runs.iter().map(cell).collect())
+}
+
+/// Reads or sets the cores that a process may use, and returns them.
+fn taskset(arguments: &[&str]) -> Result<String> {
+    let output = Command::new("taskset").args(arguments).output()?;
+    ensure!(output.status.success(), "taskset: {output:?}");
+    let text = String::from_utf8(output.stdout)?;
+    Ok(text.split_whitespace().last().unwrap_or_default().into())
 }
 
 fn program(cluster: &TestCluster, name: &str) -> Result<Command> {
