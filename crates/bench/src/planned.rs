@@ -13,19 +13,18 @@ use crate::{Options, median};
 
 /// The version to upgrade to.
 const MAJOR: &str = "17";
-const TABLES: usize = 50;
 const SEGMENT_BYTES: u64 = 1 << 30;
 
 #[derive(Clone, Copy)]
 enum Work {
     SiteSwitchover,
     CutLink,
-    /// Contains the number of sparse segment files.
-    Upgrade(u32),
+    /// Contains the numbers of tables and of sparse segment files.
+    Upgrade(u32, u32),
 }
 
 /// Each kind of work with its name and its measures.
-const ROWS: [(Work, &str, &[&str]); 4] = [
+const ROWS: [(Work, &str, &[&str]); 5] = [
     (
         Work::SiteSwitchover,
         "site switchover",
@@ -37,17 +36,26 @@ const ROWS: [(Work, &str, &[&str]); 4] = [
         &["lost commits"],
     ),
     (
-        Work::Upgrade(0),
+        Work::Upgrade(50, 0),
         "major upgrade, 50 tables",
         UPGRADE_MEASURES,
     ),
     (
-        Work::Upgrade(1024),
+        Work::Upgrade(50, 1024),
         "major upgrade, 1 TB more",
         UPGRADE_MEASURES,
     ),
+    (
+        Work::Upgrade(2000, 0),
+        "major upgrade, 2,000 tables",
+        UPGRADE_MEASURES,
+    ),
 ];
-const UPGRADE_MEASURES: &[&str] = &["write outage, s", "received by a standby, with WAL, MB"];
+const UPGRADE_MEASURES: &[&str] = &[
+    "write outage, s",
+    "its estimate, s",
+    "received by a standby, with WAL, MB",
+];
 
 /// Prints the table.
 ///
@@ -68,7 +76,7 @@ pub(crate) async fn measure(options: &Options) -> Result<()> {
             let result = match work {
                 Work::SiteSwitchover => switch_sites(builder).await,
                 Work::CutLink => switch_sites_without_link(builder).await,
-                Work::Upgrade(segments) => upgrade(builder(), segments).await,
+                Work::Upgrade(tables, segments) => upgrade(builder(), tables, segments).await,
             };
             eprintln!("{name}: {result:.2?}");
             match result {
@@ -138,7 +146,7 @@ async fn switch_sites_without_link(builder: impl Fn() -> ClusterBuilder) -> Resu
     Ok(vec![lost as f64])
 }
 
-async fn upgrade(builder: ClusterBuilder, segments: u32) -> Result<Vec<f64>> {
+async fn upgrade(builder: ClusterBuilder, tables: u32, segments: u32) -> Result<Vec<f64>> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/pg-root.sh");
     let output = Command::new(script).arg(MAJOR).output()?;
     ensure!(output.status.success(), "{script}: {output:?}");
@@ -152,7 +160,7 @@ async fn upgrade(builder: ClusterBuilder, segments: u32) -> Result<Vec<f64>> {
     let leader = cluster.leader().await?;
     let port = cluster.agents[leader].postgres_port;
     // The ledger is one of the tables.
-    for number in 1..TABLES {
+    for number in 1..tables {
         let table = format!(
             "create table t{number} (id int primary key, value text); insert into t{number} select i, i from generate_series(1, 100) i"
         );
@@ -168,9 +176,17 @@ async fn upgrade(builder: ClusterBuilder, segments: u32) -> Result<Vec<f64>> {
         .await?;
     let standby = &cluster.agents[cluster.others(leader)[0]];
     let before = received_bytes(standby)?;
-    cluster
-        .control_ok(&["upgrade", "--to", MAJOR, "--force"])
+    // The test kit's own commands have a time limit that many tables exceed.
+    let output = tokio::process::Command::from(cluster.scratch().command(&cluster.executable))
+        .args(["upgrade", "--to", MAJOR, "--force", "-c"])
+        .arg(&cluster.agents[0].config)
+        .output()
         .await?;
+    ensure!(output.status.success(), "{output:?}");
+    let printed = String::from_utf8(output.stdout)?;
+    let estimate = (printed.split("stop for about ").nth(1))
+        .and_then(|rest| rest.split(' ').next()?.parse().ok())
+        .context("the command has printed no estimate")?;
     let received = received_bytes(standby)? - before;
     let leader = cluster.wait_healthy().await?;
     writers[leader]
@@ -184,6 +200,7 @@ async fn upgrade(builder: ClusterBuilder, segments: u32) -> Result<Vec<f64>> {
     cluster.pass();
     Ok(vec![
         ledger.longest_outage().as_secs_f64(),
+        estimate,
         received as f64 / 1e6,
     ])
 }
