@@ -1,7 +1,8 @@
 //! An upgrade that cannot succeed is refused with a remedy, and leaves no file and no key behind.
 
-use anyhow::{Result, ensure};
-use primacy_testkit::{StoreKind, TestCluster, sql, wait_until};
+use anyhow::{Context, Result, ensure};
+use primacy_testkit::certificates::Certificates;
+use primacy_testkit::{StoreKind, TestCluster, processes, sql, wait_until};
 use serde_json::json;
 
 use super::running::{Running, TIMEOUT};
@@ -30,7 +31,7 @@ async fn is_refused(cluster: &TestCluster, arguments: &[&str], texts: &[&str]) -
 #[ignore = "long: make test-planned"]
 async fn each_obstacle_is_named() -> Result<()> {
     let parameters = json!({"wal_level": "logical", "max_prepared_transactions": 2, "archive_mode": "on", "archive_command": "true"});
-    let cluster = cluster(StoreKind::Embedded)?
+    let mut cluster = cluster(StoreKind::Embedded)?
         .members(2)
         .witness()
         .merge_dynamic("postgresql", &json!({"parameters": parameters}))
@@ -119,6 +120,47 @@ async fn each_obstacle_is_named() -> Result<()> {
     Running::upgrade(&cluster, &["--check"])?
         .expect(0, "rehearsal")
         .await?;
+
+    // The next agent removes the scratch server of a killed one.
+    let command = Running::upgrade(&cluster, &["--check"])?;
+    let scratch = (cluster.agents[standby].data_dir()).with_extension("upgrade-check");
+    let server = wait_until("a scratch server", TIMEOUT, async || {
+        let pid = processes::postmaster_pid(&scratch.join("new")).filter(|pid| pid.as_raw() > 0);
+        pid.context("none runs")
+    });
+    let server = server.await?;
+    cluster.agents[standby].sigkill().await?;
+    cluster.start_agent(standby)?;
+    command.expect(3, "the request failed").await?;
+    wait_all_on(&cluster, source()?).await?;
+    ensure!(!processes::alive(server));
+
+    // TLS that the agents' settings do not show.
+    let files = Certificates::issue(cluster.scratch())?;
+    for statement in [
+        &format!(
+            "alter system set ssl_cert_file = '{}'",
+            files.file("member.pem")
+        ),
+        &format!(
+            "alter system set ssl_key_file = '{}'",
+            files.file("member-key.pem")
+        ),
+        "alter system set ssl = on",
+        "select pg_reload_conf()",
+    ] {
+        sql::execute(port, statement).await?;
+    }
+    let plain = "select pg_terminate_backend(pid) from pg_stat_replication join pg_stat_ssl using (pid) where not ssl";
+    wait_until("encrypted replication", TIMEOUT, async || {
+        sql::execute(port, plain).await?;
+        let query = "select ssl::text from pg_stat_replication join pg_stat_ssl using (pid) where state = 'streaming'";
+        ensure!(sql::text(port, query).await? == "true");
+        Ok(())
+    })
+    .await?;
+    wait_all_on(&cluster, source()?).await?;
+    is_refused(&cluster, &[], &["replication uses TLS", "restapi.certfile"]).await?;
 
     let (_, output) = Running::start(&cluster, &[])?.end().await?;
     ensure!(!output.contains("aborted"), "{output}");

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use primacy_config::scalar::{parse_bool, patch};
+use primacy_config::scalar::patch;
 use primacy_config::{Effective, GlobalConfig, SynchronousMode};
 use primacy_model::{Cluster, ReplicationState, State, UPGRADE_FORMAT, slot_name};
 use primacy_postgres::{CheckScope, Finding, FindingLevel, OperationLimit, UpgradeReport};
@@ -63,6 +63,11 @@ impl Upgrader {
             finding(FindingLevel::Warning, text)
         };
         findings.extend(warnings.into_iter().map(warning));
+        let kept = order.keep.as_ref().and_then(|name| cluster.member(name));
+        findings.extend(kept.filter(|it| it.data.tags.nofailover()).map(|it| {
+            let text = format!("{} has the tag nofailover: remove it before a --revert, which makes this member the only one with data", it.name);
+            finding(FindingLevel::Warning, text)
+        }));
         let scope = if leader.name != effective.local.name {
             findings.extend(delayed_replay(&effective));
             let api_url = leader.data.api_url.as_deref().unwrap_or_default();
@@ -75,13 +80,18 @@ impl Upgrader {
             }
             CheckScope::Member
         } else {
-            findings.extend(exposed_catalogs(&effective));
             match rehearses {
                 true => CheckScope::LeaderWithRehearsal,
                 false => CheckScope::Leader,
             }
         };
         let mut report = self.server.check_upgrade(&plan, scope, until).await;
+        if report.replication_uses_tls && effective.local.restapi.certfile.is_none() {
+            findings.push(refusal(
+                "replication uses TLS, but the REST API, which sends the catalogs with their password hashes, does not",
+                "Set restapi.certfile and restapi.keyfile",
+            ));
+        }
         report.findings.extend(findings);
         Ok(report)
     }
@@ -177,23 +187,6 @@ fn delayed_replay(effective: &Effective) -> Option<Finding> {
         refusal(
             "replay is delayed",
             "Remove recovery_min_apply_delay for the upgrade",
-        )
-    })
-}
-
-/// Refuses to send the catalogs less safely than replication sends them.
-fn exposed_catalogs(effective: &Effective) -> Option<Finding> {
-    let section = &effective.local.postgresql;
-    let mode = section.authentication.replication.settings.get("sslmode");
-    let uses_tls = match mode.map(|mode| mode.expose()) {
-        Some("disable" | "allow") => false,
-        Some("prefer") | None => section.parameters.get("ssl").and_then(parse_bool) == Some(true),
-        Some(_) => true,
-    };
-    (uses_tls && effective.local.restapi.certfile.is_none()).then(|| {
-        refusal(
-            "replication uses TLS, but the REST API, which sends the catalogs with their password hashes, does not",
-            "Set restapi.certfile and restapi.keyfile",
         )
     })
 }

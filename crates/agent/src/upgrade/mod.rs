@@ -44,11 +44,21 @@ pub(crate) struct Upgrader {
 }
 
 impl Upgrader {
+    /// Also removes, in the background, what a killed agent has left of its checks.
     pub(crate) fn new(
         server: Server,
         configuration: watch::Receiver<Arc<Effective>>,
         limits: TimingLimits,
     ) -> Arc<Self> {
+        let checked = server.clone();
+        tokio::spawn(async move {
+            if let Err(error) = checked.remove_abandoned_checks().await {
+                tracing::debug!(
+                    "the next check removes the files of the last: {}",
+                    chain(&error)
+                );
+            }
+        });
         Arc::new(Upgrader {
             server,
             configuration,

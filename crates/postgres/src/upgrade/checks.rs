@@ -68,6 +68,9 @@ pub struct UpgradeReport {
     pub bytes: u64,
     /// The expected write outage, from the rehearsal.
     pub estimate_seconds: Option<f64>,
+    /// A standby of this leader has an encrypted connection.
+    #[serde(skip)]
+    pub replication_uses_tls: bool,
 }
 
 impl UpgradeReport {
@@ -333,6 +336,10 @@ impl Server {
                 report.refuse(format!("{problem}: {}", names.join(", ")), remedy);
             }
         }
+
+        let encrypted = "SELECT pid FROM pg_stat_replication JOIN pg_stat_ssl USING (pid) \
+                         WHERE ssl AND pid NOT IN (SELECT active_pid FROM pg_replication_slots WHERE active AND slot_type = 'logical')";
+        report.replication_uses_tls = !list(encrypted).await?.is_empty();
 
         let settings = self.settings();
         let changes =

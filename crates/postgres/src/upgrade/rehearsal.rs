@@ -41,7 +41,7 @@ impl Server {
             Ok(CHECKING.lock().await)
         })
         .await?;
-        // An agent may have been killed during its checks.
+        // An earlier attempt to remove them may have failed.
         self.remove_scratch_clusters().await?;
         let create =
             self.upgrade_files("creating a directory for the checks", until, |layout, _| {
@@ -85,6 +85,19 @@ impl Server {
         };
         let checked = checked.await;
         checked.and(self.remove_scratch_clusters().await)
+    }
+
+    /// Stops and deletes the scratch clusters of an agent that was killed during its checks.
+    pub async fn remove_abandoned_checks(&self) -> Result<(), Error> {
+        let _checking = CHECKING.lock().await;
+        let until = OperationLimit::deadline(Instant::now() + CLEANUP_TIMEOUT);
+        let exists = self.upgrade_files("looking for files of checks", &until, |layout, _| {
+            Ok(layout.check.exists())
+        });
+        match exists.await? {
+            true => self.remove_scratch_clusters().await,
+            false => Ok(()),
+        }
     }
 
     async fn remove_scratch_clusters(&self) -> Result<(), Error> {
