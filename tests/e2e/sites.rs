@@ -156,6 +156,41 @@ async fn a_second_run_completes_a_killed_one() -> Result<()> {
     finish(sites, site, writers).await
 }
 
+/// The link is cut meanwhile, so that the command cannot end before the store fails.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "two minutes, `make test-planned` runs it"]
+async fn a_store_fails_during_the_outage() -> Result<()> {
+    let mut sites = start(StoreKind::Etcd3, 1).await?;
+    let writers = sites.writers(0).await?;
+    for (failing, state) in [
+        (1, "accepts writes again"),
+        (0, "Both sites may be read-only"),
+    ] {
+        let link = sites.cut_link_to(1).await?;
+        sites.wait_progress(&writers).await?;
+        let command = sites.switch_from(0).args(["--timeout", "12"]).spawn()?;
+        wait_until("the demotion", sites.0[0].timing.recovery(), async || {
+            ensure!(sites.0[0].agents[0].check("/standby-leader").await? == 200);
+            Ok(())
+        })
+        .await?;
+        sites.0[failing].take_quorum_away(0).await?;
+        let text = printed(command.wait_with_output().await?, 1)?;
+        ensure!(text.contains(state));
+        sites.0[failing].give_quorum_back().await?;
+        let way_back = (failing == 0).then(|| sites.switch_from(1).spawn());
+        sites.wait_progress(&writers).await?;
+        drop(link);
+        if let Some(command) = way_back {
+            printed(command?.wait_with_output().await?, 0)?;
+        }
+        sites.wait_primary_site(0).await?;
+    }
+    printed(sites.switch_from(0).output().await?, 0)?;
+    wait_settled(&sites, 1).await?;
+    finish(sites, 1, writers).await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "two minutes, `make test-all` runs it"]
 async fn opposite_runs_leave_one_primary() -> Result<()> {

@@ -103,6 +103,13 @@ async fn upgrade(builder: ClusterBuilder) -> Result<()> {
         ensure!(cluster.wait_healthy().await? == primary, "the leader moved");
         writer.wait_progress(cluster.timing.failover()).await?;
     }
+    // The released agent would ignore the record of a major upgrade.
+    let refusal = control(&cluster, &new, "upgrade --to 18 --force").await?;
+    let text = String::from_utf8_lossy(&refusal.stderr);
+    ensure!(
+        refusal.status.code() == Some(3) && text.contains("another release"),
+        "{refusal:?}"
+    );
     switch_over(&cluster, &old, primary).await?;
     writer.wait_progress(cluster.timing.failover()).await?;
     upgrade_member(&mut cluster, primary, false).await?;

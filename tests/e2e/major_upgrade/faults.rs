@@ -1,7 +1,9 @@
 //! Faults during an upgrade. The cluster must end on one version: the old one exactly if the upgrade was not committed.
 
 use anyhow::{Context, Result, ensure};
-use primacy_testkit::{Signal, StoreKind, TestCluster, processes, sql, wait_until};
+use primacy_testkit::{
+    ClusterBuilder, Signal, StoreKind, TestCluster, account, processes, sql, wait_until,
+};
 use serde_json::json;
 
 use super::running::{Running, TIMEOUT};
@@ -18,6 +20,8 @@ enum Fault {
     StandbysHostWhileStaging,
     PausedReplay,
     DamagedDownload,
+    LeadersDiskWhileConverting,
+    StandbysDiskWhileStaging,
     // The upgrade survives the following ones.
     StoreWhileConverting,
     StandbysAgentWhileStaging,
@@ -26,8 +30,8 @@ enum Fault {
 }
 
 /// Attempts one upgrade with each fault. Only the last one may succeed.
-async fn attempt_with(store: StoreKind, faults: &[Fault]) -> Result<()> {
-    let mut cluster = cluster(store)?.start().await?;
+async fn attempt_with(builder: ClusterBuilder, faults: &[Fault]) -> Result<()> {
+    let mut cluster = builder.start().await?;
     let writers = writers(&cluster).await?;
     let mut leader = wait_all_on(&cluster, source()?).await?;
     for &fault in faults {
@@ -135,6 +139,16 @@ async fn inject(
             std::fs::write(&files, bytes)?;
             cluster.agents[standby].sigcont()?;
         }
+        Fault::LeadersDiskWhileConverting | Fault::StandbysDiskWhileStaging => {
+            let is_leader = matches!(fault, Fault::LeadersDiskWhileConverting);
+            let disk = &cluster.disks[if is_leader { leader } else { standby }];
+            let pg_upgrade = command.freeze_pg_upgrade(cluster, leader).await?;
+            disk.fill()?;
+            processes::signal(pg_upgrade, Signal::SIGCONT);
+            // Writes must continue before an operator has made room.
+            command.wait_for("accepts writes after").await?;
+            disk.free()?;
+        }
         Fault::StoreWhileConverting => {
             let pg_upgrade = command.freeze_pg_upgrade(cluster, leader).await?;
             cluster.take_quorum_away(leader).await?;
@@ -200,7 +214,7 @@ mod long {
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             #[ignore = "long: make test-planned"]
             async fn $name() -> Result<()> {
-                attempt_with(StoreKind::$store, &$faults).await
+                attempt_with(cluster(StoreKind::$store)?, &$faults).await
             }
         )+};
     }
@@ -210,6 +224,16 @@ mod long {
         of_a_standby: Etcd3, [StandbysHostWhileStaging, PausedReplay, DamagedDownload, StandbysAgentWhileStaging];
         of_store_and_operator: Etcd3, [AbortWhileConverting, AbortWhilePreparing, OutageTooLong, StoreWhileConverting];
         of_a_standby_after_the_commit: Embedded, [StandbysHostAfterCommit];
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "long: make test-planned"]
+    async fn of_a_disk() -> Result<()> {
+        if !account::may_act_as_root()? {
+            return Ok(());
+        }
+        let faults = [LeadersDiskWhileConverting, StandbysDiskWhileStaging];
+        attempt_with(cluster(StoreKind::Etcd3)?.disks(600), &faults).await
     }
 
     /// The files contain password hashes. A standby that could not download them is found before the outage.
