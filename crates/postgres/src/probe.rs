@@ -39,9 +39,9 @@ const MAX_ROUND_TIME: Duration = Duration::from_secs(8);
 
 /// This SQLSTATE shows that all connections are in use, but not whether they make progress.
 const TOO_MANY_CONNECTIONS: &str = "53300";
-/// The SSLRequest message. A new backend responds with one byte before it checks authentication, limits, or the database. Disconnecting at
-/// that point leaves no entry in the server log.
-const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+/// The GSSENCRequest message. A new backend responds with one byte before it checks authentication, limits, or the database. Disconnecting
+/// at that point leaves no entry in the server log, whereas a server with TLS logs an abandoned SSLRequest.
+const GSS_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 48];
 /// Selects the flush position and the number of processes that wait for a WAL write. The wait event names cover all versions.
 const PROGRESS: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN NULL ELSE pg_current_wal_flush_lsn()::text END, \
      (SELECT count(*) FROM pg_stat_activity \
@@ -270,7 +270,7 @@ impl Address {
 pub async fn responds_to_connections(host: &str, port: u16, deadline: Instant) -> bool {
     let ask = async {
         let mut stream = primacy_net::connect_at_once(host, port, deadline).await?;
-        stream.write_all(&SSL_REQUEST).await?;
+        stream.write_all(&GSS_REQUEST).await?;
         stream.read_exact(&mut [0]).await
     };
     matches!(timeout_at(deadline, ask).await, Ok(Ok(_)))
@@ -279,7 +279,7 @@ pub async fn responds_to_connections(host: &str, port: u16, deadline: Instant) -
 async fn probe_connection(address: &Address, deadline: Instant) -> ProbeResult {
     let ask = async {
         let mut stream = address.connect().await?;
-        stream.write_all(&SSL_REQUEST).await?;
+        stream.write_all(&GSS_REQUEST).await?;
         stream.read(&mut [0]).await
     };
     match timeout_at(deadline, ask).await {

@@ -3,7 +3,9 @@
 use std::process::Command;
 
 use primacy_model::Secret;
-use primacy_postgres::{Credentials, Divergence, Error, WalsenderClient, describe};
+use primacy_postgres::{
+    Credentials, Divergence, Error, WalsenderClient, describe, responds_to_connections,
+};
 
 use crate::scratch::{Node, Scratch, soon, until};
 use crate::server_test;
@@ -77,11 +79,15 @@ server_test!(encryption, sessions_are_encrypted_as_libpq_has_it, {
     primary.server.initdb(&[], until()).await.unwrap();
     primary.start(None).await;
     primary.server.post_bootstrap(None, until()).await.unwrap();
+    let port = primary.server.settings().port;
+    assert!(responds_to_connections("127.0.0.1", port, soon()).await);
     for name in ["usual", "plain", "certified"] {
         primary.sql(&format!(
             "CREATE ROLE {name} LOGIN REPLICATION PASSWORD 'secret'"
         ));
     }
+    let log = std::fs::read_to_string(scratch.path("pg1.log")).unwrap();
+    assert!(!log.contains("could not accept"), "{log}");
 
     let file = |name: &str| scratch.path(name).display().to_string();
     let (authority, stranger) = (file("authority.crt"), file("stranger.crt"));
