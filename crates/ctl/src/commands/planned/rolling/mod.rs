@@ -25,6 +25,10 @@ use crate::signals::termination;
 /// Maximum time for each wait, unless `--timeout` is given. It is the default of `primary_start_timeout`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// Time in which no further member may report a pending restart before `--pending` selects them. A script runs the command right after
+/// `edit-config`, and an agent needs about a second to apply a change.
+const SETTLE_DELAY: Duration = Duration::from_secs(2);
+
 const NODE_COUNT: &str = "synchronous_node_count";
 
 /// Refuses options that would be ignored. Without `--rolling`, a `--dry-run` would restart members.
@@ -151,7 +155,16 @@ async fn check(
         let snapshot = Snapshot::read(site).await?;
         plan::require_healthy(&snapshot).map(|()| snapshot)
     };
-    let cluster = wait_for(progress, CHECK_TIMEOUT, healthy).await?.cluster;
+    let mut snapshot = wait_for(progress, CHECK_TIMEOUT, healthy).await?;
+    while matches!(selection, Selection::Pending) {
+        let before = with_pending_restart(&snapshot).count();
+        tokio::time::sleep(SETTLE_DELAY).await;
+        snapshot = wait_for(progress, CHECK_TIMEOUT, healthy).await?;
+        if with_pending_restart(&snapshot).count() <= before {
+            break;
+        }
+    }
+    let cluster = snapshot.cluster;
     // By themselves, the members look for a new release only every ten minutes.
     let problems = check::examine(&site.remote, &site.target, &cluster, None)
         .await
@@ -173,15 +186,18 @@ async fn check(
     Ok((snapshot, plan, steps))
 }
 
+fn with_pending_restart(snapshot: &Snapshot) -> impl Iterator<Item = &MemberName> {
+    let names = snapshot.statuses.keys();
+    names.filter(|name| snapshot.status(name).is_ok_and(|it| it.has_pending_restart))
+}
+
 fn finish(context: &mut Context, site: &Site, snapshot: &Snapshot) -> Result<(), Failure> {
     let (leader, _) = snapshot.leader().map_err(Failure::Refused)?;
     context.print(format!(
         "The rolling restart of {} is complete, and {} leads.",
         site.name, leader.name
     ))?;
-    let is_pending =
-        |name: &&MemberName| snapshot.status(name).is_ok_and(|it| it.has_pending_restart);
-    match snapshot.statuses.keys().filter(is_pending).join(", ") {
+    match with_pending_restart(snapshot).join(", ") {
         names if names.is_empty() => context.print("Nothing is left to do."),
         names => context.print(format!(
             "Still to do: a restart is pending on {names}. Run the command with --pending."
