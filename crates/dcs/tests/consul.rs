@@ -1,12 +1,13 @@
 //! The Consul store keeps the contract on a real cluster of three servers, whatever happens to it.
 
+mod replicated;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use primacy_config::{DcsSection, Secret};
-use primacy_dcs::conformance::{self, Fixture};
+use primacy_dcs::conformance;
 use primacy_dcs::{
     Change, ClusterStore, Condition, Consul, Credentials, Service, Store, StoreError, Write,
 };
@@ -17,12 +18,9 @@ use primacy_testkit::{http, wait_until};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-struct Fixed {
-    cluster: ConsulCluster,
-    clients: [Arc<Consul>; 3],
-    /// Cuts the responses to the first client, if it uses a relay.
-    cut: Option<Arc<AtomicBool>>,
-}
+use self::replicated::{Peculiarities, Replicated};
+
+type Fixed = Replicated<ConsulCluster, Consul>;
 
 fn open(section: Value) -> Consul {
     let config = json!({"consul": section});
@@ -49,43 +47,7 @@ impl Fixed {
     }
 }
 
-#[async_trait]
-impl Fixture for Fixed {
-    fn client(&self, number: usize) -> Arc<dyn Store> {
-        self.clients[number].clone()
-    }
-
-    async fn lose_answers(&self, client: usize, lose: bool) {
-        assert_eq!(client, 0, "only the first client uses the relay");
-        self.cut.as_ref().unwrap().store(lose, Ordering::SeqCst);
-    }
-
-    async fn freeze_member(&self, member: usize) {
-        self.cluster.freeze_server(member);
-    }
-
-    async fn thaw_member(&self, member: usize) {
-        self.cluster.thaw_server(member);
-    }
-
-    async fn kill_leader(&self) {
-        let leader = self.cluster.leader().await.unwrap();
-        self.cluster.kill_server(leader).unwrap();
-    }
-
-    async fn lose_quorum(&self) {
-        let leader = self.cluster.leader().await.unwrap();
-        self.cluster.kill_server(leader).unwrap();
-        self.cluster.freeze_server((leader + 1) % 3);
-    }
-
-    async fn restore(&self) {
-        for server in 0..3 {
-            self.cluster.thaw_server(server);
-        }
-        self.cluster.start_all().unwrap();
-    }
-}
+impl Peculiarities for Fixed {}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_faults() {

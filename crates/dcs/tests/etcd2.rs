@@ -1,17 +1,19 @@
 //! The store in version 2 of etcd's API keeps the contract on a real cluster of three, whatever happens to it.
 
+mod replicated;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use primacy_config::Secret;
-use primacy_dcs::conformance::{self, Fixture};
+use primacy_dcs::conformance;
 use primacy_dcs::{
-    Change, ClusterStore, Condition, Credentials, Entry, Etcd2, EtcdConfig, Outcome, Renewal,
-    Store, StoreError, WatchEvent, Write,
+    Change, ClusterStore, Condition, Credentials, Etcd2, EtcdConfig, Outcome, Renewal, Store,
+    StoreError, WatchEvent, Write,
 };
-use primacy_model::{Session, Status};
+use primacy_model::Status;
 use primacy_testkit::account;
 use primacy_testkit::etcd::EtcdCluster;
 use primacy_testkit::http;
@@ -19,16 +21,13 @@ use primacy_testkit::relay::{self, relay};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
+use self::replicated::{Peculiarities, Replicated};
+
 const ENABLED: &[&str] = &["--enable-v2"];
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-struct Etcd {
-    cluster: EtcdCluster,
-    clients: [Arc<Etcd2>; 3],
-    /// Cuts the responses to the first client, if it uses a relay.
-    cut: Option<Arc<AtomicBool>>,
-}
+type Etcd = Replicated<EtcdCluster, Etcd2>;
 
 fn client(endpoints: Vec<String>, use_proxies: bool) -> Arc<Etcd2> {
     let config = EtcdConfig {
@@ -55,53 +54,11 @@ impl Etcd {
 }
 
 #[async_trait]
-impl Fixture for Etcd {
-    fn client(&self, number: usize) -> Arc<dyn Store> {
-        self.clients[number].clone()
-    }
+impl Peculiarities for Etcd {
+    const SHOWS_LEASES: bool = false;
 
-    /// Others see only that the key will expire.
-    fn shows(&self, entry: &Entry, _lease: &Session) -> bool {
-        entry.lease.is_some()
-    }
-
-    async fn lose_answers(&self, client: usize, lose: bool) {
-        assert_eq!(client, 0, "only the first client uses the relay");
-        self.cut.as_ref().unwrap().store(lose, Ordering::SeqCst);
-    }
-
-    async fn freeze_member(&self, member: usize) {
-        self.cluster.freeze_member(member);
-    }
-
-    async fn thaw_member(&self, member: usize) {
-        self.cluster.thaw_member(member);
-    }
-
-    async fn hang_leader(&self) {
-        let leader = self.cluster.leader().await.unwrap();
-        self.cluster.hang_disk(leader).await.unwrap();
-    }
-
-    async fn kill_leader(&self) {
-        let leader = self.cluster.leader().await.unwrap();
-        self.cluster.kill_member(leader).unwrap();
-    }
-
-    async fn lose_quorum(&self) {
-        let leader = self.cluster.leader().await.unwrap();
-        self.cluster.kill_member(leader).unwrap();
-        self.cluster.freeze_member((leader + 1) % 3);
-    }
-
-    async fn restore(&self) {
-        for member in 0..3 {
-            self.cluster.thaw_member(member);
-            if let Ok(disk) = self.cluster.disk(member) {
-                let _ = disk.thaw();
-            }
-        }
-        self.cluster.start_all().unwrap();
+    async fn hang_disk(&self, server: usize) {
+        self.cluster.hang_disk(server).await.unwrap();
     }
 }
 

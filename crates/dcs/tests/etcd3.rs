@@ -1,13 +1,15 @@
 //! The etcd store keeps the contract on a real cluster of three, whatever happens to it.
 
+mod replicated;
+
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use primacy_dcs::conformance::{self, Fixture};
+use primacy_dcs::conformance;
 use primacy_dcs::{
     Change, ClusterStore, Condition, Discovery, Etcd3, EtcdConfig, Outcome, Store, StoreError,
     WatchEvent, Write,
@@ -23,12 +25,9 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::mpsc::Receiver;
 use tokio::time::{Instant, sleep, timeout};
 
-struct Etcd {
-    cluster: EtcdCluster,
-    clients: [Arc<Etcd3>; 3],
-    /// Cuts the responses to the first client, if it uses a relay.
-    cut: Option<Arc<AtomicBool>>,
-}
+use self::replicated::{Peculiarities, Replicated};
+
+type Etcd = Replicated<EtcdCluster, Etcd3>;
 
 fn client(endpoints: Vec<String>, use_proxies: bool) -> Arc<Etcd3> {
     let config = EtcdConfig {
@@ -77,48 +76,9 @@ impl Etcd {
 }
 
 #[async_trait]
-impl Fixture for Etcd {
-    fn client(&self, number: usize) -> Arc<dyn Store> {
-        self.clients[number].clone()
-    }
-
-    async fn lose_answers(&self, client: usize, lose: bool) {
-        assert_eq!(client, 0, "only the first client goes through the relay");
-        self.cut.as_ref().unwrap().store(lose, Ordering::SeqCst);
-    }
-
-    async fn freeze_member(&self, member: usize) {
-        self.cluster.freeze_member(member);
-    }
-
-    async fn thaw_member(&self, member: usize) {
-        self.cluster.thaw_member(member);
-    }
-
-    async fn hang_leader(&self) {
-        let leader = self.cluster.leader().await.unwrap();
-        self.cluster.hang_disk(leader).await.unwrap();
-    }
-
-    async fn kill_leader(&self) {
-        let leader = self.cluster.leader().await.unwrap();
-        self.cluster.kill_member(leader).unwrap();
-    }
-
-    async fn lose_quorum(&self) {
-        let leader = self.cluster.leader().await.unwrap();
-        self.cluster.kill_member(leader).unwrap();
-        self.cluster.freeze_member((leader + 1) % 3);
-    }
-
-    async fn restore(&self) {
-        for member in 0..3 {
-            self.cluster.thaw_member(member);
-            if let Ok(disk) = self.cluster.disk(member) {
-                let _ = disk.thaw();
-            }
-        }
-        self.cluster.start_all().unwrap();
+impl Peculiarities for Etcd {
+    async fn hang_disk(&self, server: usize) {
+        self.cluster.hang_disk(server).await.unwrap();
     }
 }
 

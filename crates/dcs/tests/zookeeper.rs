@@ -1,13 +1,15 @@
 //! The ZooKeeper store keeps the contract on a real ensemble of three servers, whatever happens to it.
 
+mod replicated;
+
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use primacy_config::{DcsSection, Effective, Map, TimingLimits};
-use primacy_dcs::conformance::{self, Fixture};
+use primacy_dcs::conformance;
 use primacy_dcs::{
     Change, Condition, Outcome, Renewal, Store, StoreError, StoreMemberState, Write, ZooKeeper,
 };
@@ -20,12 +22,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-struct Fixed {
-    ensemble: Ensemble,
-    clients: [Arc<ZooKeeper>; 3],
-    /// Cuts the responses to the first client, if it uses a relay.
-    cut: Option<Arc<AtomicBool>>,
-}
+use self::replicated::{Peculiarities, Replicated};
+
+type Fixed = Replicated<Ensemble, ZooKeeper>;
 
 fn client(servers: &[String]) -> Arc<ZooKeeper> {
     let config = json!({"zookeeper": {"hosts": servers}});
@@ -44,60 +43,19 @@ impl Fixed {
         let servers = [0, 1, 2].map(|server| ensemble.host(server));
         Fixed {
             clients: [0, 1, 2].map(|_| client(&servers)),
-            ensemble,
+            cluster: ensemble,
             cut: None,
         }
     }
 }
 
 #[async_trait]
-impl Fixture for Fixed {
-    fn client(&self, number: usize) -> Arc<dyn Store> {
-        self.clients[number].clone()
-    }
-
+impl Peculiarities for Fixed {
     /// The servers wait for a frozen leader for five seconds before they elect another one, and for lost votes.
-    fn recovery_timeout(&self) -> Duration {
-        Duration::from_secs(40)
-    }
+    const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
-    async fn lose_answers(&self, client: usize, lose: bool) {
-        assert_eq!(client, 0, "only the first client uses the relay");
-        self.cut.as_ref().unwrap().store(lose, Ordering::SeqCst);
-    }
-
-    async fn freeze_member(&self, member: usize) {
-        self.ensemble.freeze_server(member);
-    }
-
-    async fn thaw_member(&self, member: usize) {
-        self.ensemble.thaw_server(member);
-    }
-
-    async fn hang_leader(&self) {
-        let leader = self.ensemble.leader().await.unwrap();
-        self.ensemble.disk(leader).unwrap().freeze().unwrap();
-    }
-
-    async fn kill_leader(&self) {
-        let leader = self.ensemble.leader().await.unwrap();
-        self.ensemble.kill_server(leader).unwrap();
-    }
-
-    async fn lose_quorum(&self) {
-        let leader = self.ensemble.leader().await.unwrap();
-        self.ensemble.kill_server(leader).unwrap();
-        self.ensemble.freeze_server((leader + 1) % 3);
-    }
-
-    async fn restore(&self) {
-        for server in 0..3 {
-            self.ensemble.thaw_server(server);
-            if let Ok(disk) = self.ensemble.disk(server) {
-                let _ = disk.thaw();
-            }
-        }
-        self.ensemble.start_all().unwrap();
+    async fn hang_disk(&self, server: usize) {
+        self.cluster.disk(server).unwrap().freeze().unwrap();
     }
 }
 
@@ -116,7 +74,7 @@ async fn without_faults() {
 async fn lost_answers() {
     let mut zookeeper = Fixed::start().await;
     let cut = Arc::new(AtomicBool::new(false));
-    let server = zookeeper.ensemble.host(0);
+    let server = zookeeper.cluster.host(0);
     // The operation "multi", after the length and the number of the request. A write reads first.
     let is_transaction = |request: &[u8]| request.get(8..12) == Some(&14_i32.to_be_bytes());
     let address = relay_selected(server, cut.clone(), is_transaction)
@@ -471,8 +429,8 @@ async fn members(zookeeper: &Fixed) {
         states
     };
     assert_eq!(states().await, [Follower, Follower, Leader]);
-    let leader = zookeeper.ensemble.leader().await.unwrap();
-    zookeeper.ensemble.kill_server((leader + 1) % 3).unwrap();
+    let leader = zookeeper.cluster.leader().await.unwrap();
+    zookeeper.cluster.kill_server((leader + 1) % 3).unwrap();
     assert_eq!(states().await, [Follower, Leader, Silent]);
 }
 
