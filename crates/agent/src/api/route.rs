@@ -132,10 +132,9 @@ impl Query {
     /// Parses the text after the `?`. Drops parameters without a value.
     pub(crate) fn parse(text: &str) -> Self {
         Query(
-            text.split('&')
-                .filter_map(|pair| pair.split_once('='))
+            form_urlencoded::parse(text.as_bytes())
+                .into_owned()
                 .filter(|(_, value)| !value.is_empty())
-                .map(|(name, value)| (decode(name), decode(value)))
                 .collect(),
         )
     }
@@ -158,34 +157,6 @@ impl Query {
                 Some((key.strip_prefix("tag_")?, value.as_str())).filter(|_| first)
             })
     }
-}
-
-/// Decodes `+` and `%XX`. Keeps invalid escapes unchanged.
-fn decode(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&first, tail)) = rest.split_first() {
-        let escaped = (first == b'%')
-            .then(|| tail.get(..2))
-            .flatten()
-            .and_then(hexadecimal);
-        match escaped {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = &tail[2..];
-            }
-            None => {
-                bytes.push(if first == b'+' { b' ' } else { first });
-                rest = tail;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
-fn hexadecimal(digits: &[u8]) -> Option<u8> {
-    let digit = |byte: u8| (byte as char).to_digit(16);
-    Some((digit(*digits.first()?)? * 16 + digit(*digits.get(1)?)?) as u8)
 }
 
 #[cfg(test)]
