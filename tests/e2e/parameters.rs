@@ -205,3 +205,43 @@ async fn a_parameter_of_a_minor_release_applies_from_the_first_start() -> Result
     cluster.pass();
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_setting_without_an_effect_is_a_problem_while_it_exists() -> Result<()> {
+    let cluster = crate::cluster(StoreKind::Embedded)
+        .members(1)
+        .dynamic("synchronous_mode", false.into())
+        .start()
+        .await?;
+    let wait_listed = async |expected: &[&str]| {
+        wait_until("the problem", cluster.timing.recovery(), async || {
+            for command in ["list", "check"] {
+                let output = cluster.control(&[command]).await?;
+                let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+                let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+                let problems = text.matches("config.no-effect").count();
+                ensure!(problems == usize::from(!expected.is_empty()), "{text}");
+                ensure!(expected.iter().all(|it| text.contains(it)), "{text}");
+            }
+            Ok(())
+        })
+        .await
+    };
+    let mistakes = |mode: Value, value: Value| {
+        let parameters = json!({"work_men": value, "checkpoint_segments": value, "auto_explain.log_analyze": "on"});
+        json!({"synchronous_mode": mode, "postgresql": {"parameters": parameters}})
+    };
+    crate::synchrony::configure(&cluster, 0, mistakes(json!("quorom"), json!(64))).await?;
+    wait_listed(&[
+        "synchronous_mode in the dynamic configuration is 'quorom'",
+        "Did you mean postgresql.parameters.work_mem?",
+        "checkpoint_segments has no effect: PostgreSQL 1",
+    ])
+    .await?;
+    let logged = "written through the REST API: synchronous_mode in the dynamic configuration";
+    ensure!(cluster.agents[0].log().contains(logged));
+    crate::synchrony::configure(&cluster, 0, mistakes(json!(false), Value::Null)).await?;
+    wait_listed(&[]).await?;
+    cluster.pass();
+    Ok(())
+}

@@ -4,11 +4,11 @@ use indexmap::IndexMap;
 use primacy_model::SlotKind;
 use serde_json::Value;
 
-use crate::parameters::values::{recovery_parameter, unusable_values};
+use crate::parameters::{self, values::recovery_parameter};
+use crate::problems::ignored_settings;
 use crate::scalar::{
     parse_bool, parse_int, parse_int_in, parse_real, python_repr, python_str, truthy,
 };
-use crate::tree::object;
 use crate::{ConfigError, Map, TimingLimits, Warning, pitfalls, settings, timing};
 
 /// Minimum of `primary_silence_timeout`: the members exchange two messages in this time.
@@ -173,11 +173,11 @@ impl GlobalConfig {
     /// The members would refuse the configuration as a whole: a timing is not a number.
     pub fn check(dynamic: &Map, limits: TimingLimits) -> Result<Vec<Warning>, ConfigError> {
         timing::check(dynamic)?;
-        let mut warnings = Vec::new();
-        pitfalls::of_cluster(dynamic, &mut warnings);
-        warnings.extend(GlobalConfig::from_dynamic(dynamic, limits).1);
-        let parameters = object(object(dynamic, "postgresql"), "parameters");
-        warnings.extend(unusable_values(parameters));
+        let mut warnings = ignored_settings(dynamic);
+        let parameters = parameters::ignored::find(dynamic, None);
+        warnings.extend(parameters.ignored.into_iter().chain(parameters.doubtful));
+        timing::clamp(&mut dynamic.clone(), limits, &mut warnings);
+        pitfalls::risks_of_cluster(dynamic, &mut warnings);
         Ok(warnings)
     }
 
@@ -196,30 +196,24 @@ impl GlobalConfig {
             warnings,
         };
 
-        let [ttl, loop_wait, retry_timeout] = timing::KEYS.map(|key| read.whole_seconds(key, None));
+        let [ttl, loop_wait, retry_timeout] = timing::KEYS.map(|key| read.whole_seconds(key));
         let strict = read.bool("synchronous_mode_strict");
-        let node_count = read
-            .int("synchronous_node_count", None)
-            .max(strict.into())
-            .max(0);
-        let stop_timeout = read.int("primary_stop_timeout", Some("master_stop_timeout"));
+        let node_count = read.int("synchronous_node_count").max(strict.into()).max(0);
+        let stop_timeout = read.int("primary_stop_timeout");
         let global = GlobalConfig {
             ttl,
             leader_ttl: timing::leader_ttl(&dynamic, &mut read.warnings),
             loop_wait,
             retry_timeout,
             limited: None,
-            maximum_lag_on_failover: natural(read.int("maximum_lag_on_failover", None)),
-            maximum_lag_on_syncnode: positive(read.int("maximum_lag_on_syncnode", None)),
-            max_timelines_history: usize::try_from(read.int("max_timelines_history", None))
-                .unwrap_or(0),
-            primary_start_timeout: read
-                .whole_seconds("primary_start_timeout", Some("master_start_timeout")),
-            has_primary_start_timeout: ["primary_start_timeout", "master_start_timeout"]
-                .iter()
-                .any(|key| dynamic.get(*key).is_some_and(|value| !value.is_null())),
+            maximum_lag_on_failover: natural(read.int("maximum_lag_on_failover")),
+            maximum_lag_on_syncnode: positive(read.int("maximum_lag_on_syncnode")),
+            max_timelines_history: usize::try_from(read.int("max_timelines_history")).unwrap_or(0),
+            primary_start_timeout: read.whole_seconds("primary_start_timeout"),
+            has_primary_start_timeout: settings::spellings("primary_start_timeout")
+                .any(|key| dynamic.get(key).is_some_and(|value| !value.is_null())),
             primary_stop_timeout: positive(stop_timeout).map(Duration::from_secs),
-            primary_hang_timeout: read.whole_seconds("primary_hang_timeout", None),
+            primary_hang_timeout: read.whole_seconds("primary_hang_timeout"),
             standby_silence_timeout: read.seconds("standby_silence_timeout"),
             primary_silence_timeout: match read.seconds("primary_silence_timeout") {
                 Duration::ZERO => Duration::ZERO,
@@ -229,7 +223,7 @@ impl GlobalConfig {
                 .get("primary_silence_timeout")
                 .is_some_and(|it| !it.is_null()),
             drain_timeout: read.seconds("drain_timeout").min(DRAIN_TIMEOUT_MAX),
-            primary_race_backoff: read.whole_seconds("primary_race_backoff", None),
+            primary_race_backoff: read.whole_seconds("primary_race_backoff"),
             synchronous_mode: match read.synchronous_mode() {
                 _ if standby_cluster.is_some() => SynchronousMode::Off,
                 mode => mode,
@@ -269,13 +263,12 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     /// The old name counts only when the new one is absent.
-    fn int(&mut self, key: &str, old_key: Option<&str>) -> i64 {
-        let default = settings::default_of(key).and_then(parse_int).unwrap_or(0);
-        let key = match old_key {
-            Some(old_key) if !self.dynamic.contains_key(key) => old_key,
-            _ => key,
-        };
-        let Some(value) = self.dynamic.get(key) else {
+    fn int(&mut self, key: &'static str) -> i64 {
+        let default = settings::default_of_known(key).and_then(parse_int);
+        let default = default.unwrap_or(0);
+        let dynamic = self.dynamic;
+        let given = settings::spellings(key).find_map(|key| Some((key, dynamic.get(key)?)));
+        let Some((key, value)) = given else {
             return default;
         };
         parse_int(value).unwrap_or_else(|| {
@@ -289,14 +282,14 @@ impl Reader<'_> {
         })
     }
 
-    fn whole_seconds(&mut self, key: &str, old_key: Option<&str>) -> Duration {
-        Duration::from_secs(natural(self.int(key, old_key)))
+    fn whole_seconds(&mut self, key: &'static str) -> Duration {
+        Duration::from_secs(natural(self.int(key)))
     }
 
     /// Seconds, also with a fraction.
     fn seconds(&mut self, key: &str) -> Duration {
         let duration = |value: &Value| Duration::try_from_secs_f64(parse_real(value)?).ok();
-        let default = settings::default_of(key)
+        let default = settings::default_of_known(key)
             .and_then(duration)
             .unwrap_or_default();
         let Some(value) = self.dynamic.get(key) else {
@@ -310,12 +303,18 @@ impl Reader<'_> {
     }
 
     fn bool(&mut self, key: &str) -> bool {
-        let Some(value) = self.dynamic.get(key) else {
+        self.switch(key, "a boolean")
+    }
+
+    /// Reads a boolean. An unreadable value means off, as in Patroni.
+    fn switch(&mut self, key: &str, expected: &str) -> bool {
+        let default = settings::default_of_known(key);
+        let Some(value) = self.dynamic.get(key).or(default) else {
             return false;
         };
         parse_bool(value).unwrap_or_else(|| {
             if truthy(value) {
-                self.warn(key, value, "a boolean", "off");
+                self.warn(key, value, expected, "off");
             }
             false
         })
@@ -326,14 +325,14 @@ impl Reader<'_> {
             Some(value) if python_str(value).eq_ignore_ascii_case("quorum") => {
                 SynchronousMode::Quorum
             }
-            _ if self.bool("synchronous_mode") => SynchronousMode::On,
+            _ if self.switch("synchronous_mode", "true, false, or quorum") => SynchronousMode::On,
             _ => SynchronousMode::Off,
         }
     }
 
     fn member_slots_ttl(&mut self) -> Option<Duration> {
         let key = "member_slots_ttl";
-        let default = settings::default_of(key).unwrap_or(&Value::Null);
+        let default = settings::default_of_known(key).unwrap_or(&Value::Null);
         let given = self.dynamic.get(key).unwrap_or(default);
         let seconds = parse_int_in(given, Some("s")).or_else(|| {
             let default_text = python_str(default);

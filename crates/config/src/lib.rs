@@ -14,6 +14,7 @@ mod error;
 mod global;
 mod guc_map;
 mod invisible;
+mod mistyped;
 mod pitfalls;
 mod router;
 

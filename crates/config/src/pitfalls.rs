@@ -8,7 +8,7 @@ use crate::parameters::values::is_recovery_parameter;
 use crate::scalar::{parse_bool, truthy};
 use crate::settings::{self, Kind, Layer, TakesEffect};
 use crate::tree::object;
-use crate::{Map, Warning, invisible};
+use crate::{Map, Warning, invisible, mistyped};
 
 /// Returns the keys of a section that apply only in this layer.
 fn only_in(layer: Layer, section: &str) -> impl Iterator<Item = &'static str> {
@@ -73,13 +73,28 @@ pub(crate) fn of_member(tree: &Map, warnings: &mut Vec<Warning>) {
 
 /// Checks the dynamic configuration.
 pub(crate) fn of_cluster(tree: &Map, warnings: &mut Vec<Warning>) {
+    risks_of_cluster(tree, warnings);
+    mistakes_of_cluster(tree, warnings);
+}
+
+/// Warns about settings of the dynamic configuration that may be intended.
+pub(crate) fn risks_of_cluster(tree: &Map, warnings: &mut Vec<Warning>) {
     warnings.extend(invisible::warnings(tree));
     let mut warn = Warnings(warnings);
+    warn.of_remote(object(tree, "standby_cluster"));
+    warn.of_slots(tree);
+}
+
+/// Warns about settings of the dynamic configuration that the agents ignore or misread.
+pub(crate) fn mistakes_of_cluster(tree: &Map, warnings: &mut Vec<Warning>) {
+    mistyped::of_cluster(tree, &of_postgresql(), warnings);
+    let mut warn = Warnings(warnings);
     for key in only_in(Layer::Member, "").filter(|key| given(tree, key)) {
-        warn.no_effect(
-            &format!("{key} in the dynamic configuration"),
-            "it is read from each member's own configuration",
-        );
+        let why = match key == "bootstrap" && given(object(tree, key), "dcs") {
+            true => "the settings below bootstrap.dcs belong at the top level",
+            false => "it is read from each member's own configuration",
+        };
+        warn.no_effect(&format!("{key} in the dynamic configuration"), why);
     }
     warn.belongs_under(
         tree,
@@ -105,7 +120,8 @@ pub(crate) fn of_cluster(tree: &Map, warnings: &mut Vec<Warning>) {
             .iter()
             .filter(|key| tree.get(**key).is_some_and(truthy));
         let counts = filled.next();
-        for (ignored, counts) in filled.zip(counts.into_iter().cycle()) {
+        let pairs = filled.zip(counts.into_iter().cycle());
+        for (ignored, counts) in pairs.filter(|(a, b)| tree.get(**a) != tree.get(**b)) {
             warn.no_effect(
                 &format!("{ignored} in the dynamic configuration"),
                 &format!("{counts} takes precedence"),
@@ -113,21 +129,10 @@ pub(crate) fn of_cluster(tree: &Map, warnings: &mut Vec<Warning>) {
         }
     }
     let standby_cluster = object(tree, "standby_cluster");
-    if !standby_cluster.is_empty() && !is_standby_cluster(tree) {
+    if standby_cluster.values().any(truthy) && !is_standby_cluster(tree) {
         warn.no_effect(
             "standby_cluster",
             "it needs a host, a port or a restore_command",
-        );
-    }
-    warn.of_remote(standby_cluster);
-    warn.of_slots(tree);
-    for key in standby_cluster
-        .keys()
-        .filter(|key| !settings::has("standby_cluster", key))
-    {
-        warn.no_effect(
-            &format!("standby_cluster.{key}"),
-            "there is no such setting",
         );
     }
     warn.flags(tree);
@@ -336,10 +341,11 @@ impl Warnings<'_> {
         for flag in flags {
             if let Some(value @ Value::String(text)) = flag.value_in(tree)
                 && truthy(value)
-                && parse_bool(value) == Some(false)
+                && parse_bool(value) != Some(true)
             {
+                let text = text.escape_debug();
                 self.0.push(Warning(format!(
-                    "{} is the string '{text}', which counts as true: write false, without quotes",
+                    "{} is the string '{text}', which counts as true: write true or false, without quotes",
                     flag.key
                 )));
             }

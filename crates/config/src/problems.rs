@@ -2,16 +2,92 @@
 
 use itertools::Itertools;
 use primacy_model::{Problem, ProblemKind};
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use crate::parameters::{self, Installed};
 use crate::scalar::{parse_bool, python_str, same, truthy};
 use crate::tree::object;
 use crate::{
-    DcsSection, Effective, GlobalConfig, GucMap, Map, SynchronousMode, TimingLimits, Warning,
+    ConfigError, DcsSection, Effective, GlobalConfig, GucMap, Map, SynchronousMode, TimingLimits,
+    Warning, pitfalls, timing,
 };
 
 /// Returns the problems of the cluster-wide configuration. A member's own file may correct them for that member.
 pub fn of_cluster(scope: &str, dynamic: &Map) -> Vec<Problem> {
+    [of_ignored(scope, dynamic, None), of_effects(scope, dynamic)].concat()
+}
+
+/// Returns all warnings about a change of the cluster-wide configuration. Those that the change has not caused come last.
+///
+/// # Errors
+/// As [`GlobalConfig::check`]: the change must be refused.
+pub fn of_edit(
+    scope: &str,
+    old: &Map,
+    new: &Map,
+    limits: TimingLimits,
+) -> Result<Vec<Warning>, ConfigError> {
+    let warnings = |dynamic: &Map| -> Result<Vec<Warning>, ConfigError> {
+        let mut warnings = GlobalConfig::check(dynamic, limits)?;
+        let problems = of_effects(scope, dynamic);
+        warnings.extend(problems.iter().map(|it| Warning(it.to_string())));
+        Ok(warnings)
+    };
+    let before = warnings(old).unwrap_or_default();
+    let (older, mut caused): (Vec<_>, Vec<_>) = warnings(new)?
+        .into_iter()
+        .partition(|it| before.contains(it));
+    let older = older
+        .iter()
+        .map(|it| format!("as before this change: {it}"));
+    caused.extend(older.map(Warning));
+    Ok(caused)
+}
+
+/// Returns a finding for each setting of the cluster that certainly has no effect, or another one than it seems to have.
+pub fn of_ignored(scope: &str, dynamic: &Map, installed: Option<Installed<'_>>) -> Vec<Problem> {
+    let mut dynamic = dynamic.clone();
+    // Zalando's operator copies the rules of the members' own files to this key.
+    if let Some(Value::Array(rules)) = dynamic.get("pg_hba")
+        && installed.is_none_or(|it| {
+            let is_in_use = |rule: &Value| it.pg_hba.iter().any(|used| rule == used);
+            rules.iter().all(is_in_use)
+        })
+    {
+        dynamic.shift_remove("pg_hba");
+    }
+    let mut warnings = ignored_settings(&dynamic);
+    warnings.extend(parameters::ignored::find(&dynamic, installed).ignored);
+    let problem = |it: Warning| Problem::new(ProblemKind::NoEffect, scope, it.0);
+    warnings.into_iter().map(problem).collect()
+}
+
+/// Returns the warnings about ignored settings other than PostgreSQL's parameters. A timing that is only adjusted is not among them.
+pub(crate) fn ignored_settings(dynamic: &Map) -> Vec<Warning> {
+    let limits = TimingLimits::EMBEDDED;
+    let member = json!({
+        "scope": "any", "name": "any", "raft": {}, "restapi": {"listen": "localhost:1"},
+        "postgresql": {"listen": "localhost:2", "data_dir": "/", "authentication": {}},
+    });
+    let refusal = Effective::build(&member, dynamic, limits)
+        .err()
+        .map(|error| {
+            Warning(format!(
+                "{error}. Until that is corrected, the agents apply no change below postgresql"
+            ))
+        });
+    // Null requests the default.
+    let mut dynamic = dynamic.clone();
+    dynamic.retain(|_, value| !value.is_null());
+    timing::clamp(&mut dynamic, limits, &mut Vec::new());
+    let mut warnings = GlobalConfig::from_dynamic(&dynamic, limits).1;
+    warnings.extend(refusal);
+    pitfalls::mistakes_of_cluster(&dynamic, &mut warnings);
+    warnings
+}
+
+/// Returns the problems that the cluster-wide settings cause by taking effect.
+fn of_effects(scope: &str, dynamic: &Map) -> Vec<Problem> {
     let global = GlobalConfig::from_dynamic(dynamic, TimingLimits::EMBEDDED).0;
     let postgresql = object(dynamic, "postgresql");
     [
@@ -176,7 +252,7 @@ pub fn ignored_bootstrap_values(
     // A new cluster stores the adjusted timings.
     let adjusted = |map: &Map| {
         let mut map = map.clone();
-        crate::timing::clamp(&mut map, limits, &mut Vec::new());
+        timing::clamp(&mut map, limits, &mut Vec::new());
         map
     };
     let mut found = Vec::new();
@@ -217,8 +293,6 @@ fn differences(path: &str, file: &Map, cluster: &Map, found: &mut Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

@@ -176,7 +176,11 @@ pub(crate) fn clamp(dynamic: &mut Map, limits: TimingLimits, warnings: &mut Vec<
 /// Returns a timing in seconds, or its default if the value is not a number.
 pub(crate) fn get(dynamic: &Map, key: &str) -> i64 {
     let given = dynamic.get(key).and_then(parse_int);
-    given.unwrap_or_else(|| settings::default_of(key).and_then(parse_int).unwrap_or(0))
+    given.unwrap_or_else(|| {
+        settings::default_of_known(key)
+            .and_then(parse_int)
+            .unwrap_or(0)
+    })
 }
 
 #[cfg(test)]

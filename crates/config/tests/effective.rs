@@ -184,11 +184,11 @@ fn a_data_directory_has_a_name_that_others_begin_with() {
 
 #[test]
 fn timings_are_clamped_and_kept_for_the_cache() {
-    let dynamic = json!({"ttl": 20, "loop_wait": 10, "retry_timeout": 10, "x": 1});
+    let dynamic = json!({"ttl": 20, "loop_wait": 10, "retry_timeout": 10, "x-own": 1});
     let effective = build(&local(json!({})), dynamic);
     assert_eq!(
         Value::Object(effective.dynamic),
-        json!({"ttl": 20, "loop_wait": 1, "retry_timeout": 9, "x": 1})
+        json!({"ttl": 20, "loop_wait": 1, "retry_timeout": 9, "x-own": 1})
     );
     assert_eq!(effective.global.retry_timeout, Duration::from_secs(9));
     assert_eq!(effective.warnings.len(), 1);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use primacy_config::problems::of_edit;
 use primacy_config::scalar::{patch, same};
 use primacy_config::{GlobalConfig, Warning};
 use primacy_dcs::{Expected, Outcome, StoreError};
@@ -23,9 +24,9 @@ impl Api {
             return Err(Answer::Page(ErrorPage::Unavailable));
         };
         self.refuse_unusable(&changes)?;
-        let mut config = stored.value;
+        let mut config = stored.value.clone();
         if patch(&mut config, &changes) {
-            self.warn_of_unusable_values(&config);
+            self.warn_of_unusable_values(&stored.value, &config);
             let expected = Expected::Version(stored.version);
             match self
                 .store
@@ -57,9 +58,10 @@ impl Api {
             .map(|stored| Value::Object(stored.value));
         let config = Value::Object(config);
         if let Value::Object(object) = &config
-            && stored.is_none_or(|stored| !same(&config, &stored))
+            && stored.as_ref().is_none_or(|stored| !same(&config, stored))
         {
-            self.warn_of_unusable_values(object);
+            let old = stored.as_ref().and_then(Value::as_object);
+            self.warn_of_unusable_values(old.unwrap_or(&Map::new()), object);
             match self
                 .store
                 .write_config(object, Expected::Anything, self.store_deadline())
@@ -89,16 +91,12 @@ impl Api {
     }
 
     /// Logs what the members will refuse, ignore, or adjust.
-    fn warn_of_unusable_values(&self, config: &Map<String, Value>) {
-        let warnings = GlobalConfig::check(config, self.limits).unwrap_or_else(|error| {
+    fn warn_of_unusable_values(&self, old: &Map<String, Value>, new: &Map<String, Value>) {
+        let warnings = of_edit(&self.published().scope, old, new, self.limits);
+        for warning in warnings.unwrap_or_else(|error| {
             let text = format!("{error}. All members keep their present settings");
             vec![Warning(text)]
-        });
-        let problems = primacy_config::problems::of_cluster(&self.published().scope, config);
-        for warning in warnings
-            .into_iter()
-            .chain(problems.iter().map(|it| Warning(it.to_string())))
-        {
+        }) {
             tracing::warn!("Configuration written through the REST API: {warning}");
         }
     }

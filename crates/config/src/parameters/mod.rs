@@ -1,5 +1,6 @@
 //! The parameters handed to PostgreSQL.
 
+pub(crate) mod ignored;
 mod rules;
 pub(crate) mod values;
 
@@ -9,6 +10,7 @@ use indexmap::IndexMap;
 use itertools::Itertools;
 use primacy_model::Role;
 
+pub use self::ignored::Installed;
 use self::rules::Table;
 pub use self::values::is_recovery_parameter;
 use self::values::validated;

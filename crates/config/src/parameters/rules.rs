@@ -69,6 +69,11 @@ impl Table {
         self.0.contains_key(&name.to_ascii_lowercase())
     }
 
+    /// Returns the names of all versions, in lower case.
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
     /// Validates a value for this server version.
     pub(super) fn validate(&self, name: &str, value: &Value, server_version: u32) -> Validation {
         // PostgreSQL accepts any name with a dot, but a single line that it cannot parse invalidates the whole file.

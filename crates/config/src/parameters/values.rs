@@ -1,10 +1,11 @@
 //! Checks the values of single parameters.
 
+use itertools::Itertools;
 use serde_json::Value;
 
 use super::rules::{Table, Validation};
+use crate::Warning;
 use crate::scalar::python_str;
-use crate::{Map, Warning};
 
 /// Validates a recovery setting for the newest server version. An invalid value yields `None` and a warning.
 pub(crate) fn recovery_parameter(
@@ -22,19 +23,10 @@ pub(crate) fn recovery_parameter(
     )
 }
 
-/// Returns a warning for each parameter whose value no server accepts and that is therefore left out.
-pub(crate) fn unusable_values(parameters: &Map) -> Vec<Warning> {
-    let newest = u32::MAX - 1;
-    let validated = parameters
-        .iter()
-        .filter(|(_, value)| !value.is_null())
-        .map(|(name, value)| Table::ordinary().validate(name, value, newest));
-    validated
-        .filter_map(|validation| match validation {
-            Validation::Removed(warning) => Some(warning),
-            Validation::Kept(_) | Validation::Clamped(..) | Validation::Unknown => None,
-        })
-        .collect()
+/// Returns the names of PostgreSQL's own parameters in all versions, sorted.
+pub(crate) fn parameter_names() -> Vec<&'static str> {
+    let names = Table::ordinary().names().chain(Table::recovery().names());
+    names.sorted_unstable().collect()
 }
 
 /// Returns whether this is a recovery parameter. Those are never written among the ordinary parameters.

@@ -52,7 +52,7 @@ pub(crate) enum Kind {
     /// Address that accepts connections.
     Reachable,
     ReachableList,
-    /// A possibly empty list of addresses that accept connections.
+    /// A possibly empty list of addresses. One that accepts no connection is only a warning.
     AllReachable,
     IpAddress,
     SynchronousMode,

@@ -3,6 +3,7 @@
 
 mod kind;
 mod page;
+mod similar;
 mod table;
 
 use std::collections::HashMap;
@@ -16,6 +17,8 @@ use crate::{Map, yaml};
 
 pub(crate) use kind::Kind;
 pub use page::{explain, reference};
+pub use similar::nearest;
+pub(crate) use similar::resembling;
 
 /// Settings that stand together in the reference.
 struct Group {
@@ -217,6 +220,25 @@ pub(crate) fn find(key: &str) -> Option<&'static Setting> {
         .map(|entry| entry.setting)
 }
 
+/// Returns the default value of a setting that the code reads by this key. `None` means that it has no fixed one.
+///
+/// # Panics
+/// The table has no such setting. Every test of the defaults therefore finds a misspelled key.
+pub(crate) fn default_of_known(key: &str) -> Option<&'static Value> {
+    let default = default_of(key);
+    assert!(
+        default.is_some() || find(key).is_some(),
+        "{key} is not in the table of settings"
+    );
+    default
+}
+
+/// Returns the key of a setting, and then its old names.
+pub(crate) fn spellings(key: &'static str) -> impl Iterator<Item = &'static str> {
+    let old = all().filter(move |it| matches!(it.setting.kind, Kind::OldName(new) if new == key));
+    std::iter::once(key).chain(old.map(|it| it.key.as_str()))
+}
+
 /// Returns the first sentence about a setting.
 pub(crate) fn summary(key: &str) -> Option<&'static str> {
     let description = find(key)?.description;
@@ -282,6 +304,12 @@ mod tests {
                 assert!(variables.insert(variable), "{variable}");
             }
         }
+    }
+
+    #[test]
+    #[should_panic(expected = "synchronus_mode is not in the table")]
+    fn the_code_cannot_read_a_misspelled_setting() {
+        default_of_known("synchronus_mode");
     }
 
     #[test]

@@ -67,7 +67,7 @@ pub(super) static GROUPS: &[Group] = &[
                 "A replica that is further behind the last known WAL position of the leader does not take over.";
             "check_timeline" Unchecked(&Bool), Is("false"), Live =>
                 "Replicas on an older timeline than the cluster's do not take over.";
-            "failsafe_mode" Unchecked(&Bool), Is("false"), Live =>
+            "failsafe_mode" Unchecked(&Bool), Unset, Live =>
                 "If the store fails, the primary continues as long as all other members respond to it. If the key is absent, it does so for about a minute; an explicit `false` turns that off too.";
             "pause" Unchecked(&Bool), Is("false"), Live =>
                 "Maintenance mode: the agents observe PostgreSQL, but do not start, stop, or promote it. Set it with `pause` and `resume`.";
@@ -97,6 +97,16 @@ pub(super) static GROUPS: &[Group] = &[
                 "Maximum time for which the host of the primary may be silent before its synchronous standbys replace it, without a wait for its lease. At least 0.5. If it is not set, a primary that has neither `use_pg_rewind` nor `remove_data_directory_on_diverged_timelines` gets 5 s. Raise it above the longest pause of your hosts, for example during a live migration or a snapshot. With 0, a failover waits until the lease has expired.";
             "standby_silence_timeout" Unchecked(&Positive), Is("2.5"), Live =>
                 "Maximum time for which commits wait for a synchronous standby that has gone silent. Raise it if your hosts stand still for longer, for example during a live migration. With 0, commits wait until the member key expires or PostgreSQL's `wal_sender_timeout` is over.";
+        },
+    },
+    Group {
+        title: "Problems",
+        layer: Cluster,
+        origin: Primacy,
+        sections: &[("", "")],
+        settings: settings! {
+            "acknowledged_problems" Unchecked(&TEXTS), Unset, Live =>
+                "Ids of warnings that the operator accepts. They stay visible, but count neither for the exit status of `check` nor for alerts. Critical problems cannot be acknowledged.";
         },
     },
     Group {
@@ -290,7 +300,8 @@ pub(super) static GROUPS: &[Group] = &[
         origin: Patroni,
         sections: &[("postgresql", "POSTGRESQL_")],
         settings: settings! {
-            "bin_dir" Unchecked(&Path), Like("`$PATH`"), AgentRestart, Env => "Directory of PostgreSQL's programs.";
+            "bin_dir" Unchecked(&Path), Like("`$PATH`"), AgentRestart, Env =>
+                "Directory of PostgreSQL's programs. Without it and without `postgres` in `$PATH`, the agent uses `/usr/lib/postgresql/N/bin` or `/usr/pgsql-N/bin`: the version of the data, or the newest for a new cluster.";
             "database" Unchecked(&Text), Is("postgres"), AgentRestart => "Database to which the agent connects.";
             "use_unix_socket" Unchecked(&Flag), Is("false"), Live => "The agent connects through the Unix socket.";
             "use_unix_socket_repl" Unchecked(&Flag), Is("false"), Live => "Local replication connections use the Unix socket.";
