@@ -277,6 +277,21 @@ impl Cluster {
     pub fn upgrade_record(&self) -> Option<&UpgradeRecord> {
         self.upgrade.as_ref()?.record.as_ref().ok()
     }
+
+    /// Returns why operators may not change the cluster: from the stop of the old primary until the store has the identifier of the new one.
+    pub fn refusal_during_upgrade(&self) -> Option<String> {
+        let record = self.upgrade_record()?;
+        match record.phase {
+            UpgradePhase::Converting | UpgradePhase::Staging => {}
+            UpgradePhase::Committed
+                if self.initialize.system_identifier() == Some(&record.old_identifier) => {}
+            _ => return None,
+        }
+        let (to, phase) = (record.to, record.phase.as_str());
+        Some(format!(
+            "the upgrade to PostgreSQL {to} is in the phase {phase}. `primacy upgrade` follows it"
+        ))
+    }
 }
 
 #[cfg(test)]

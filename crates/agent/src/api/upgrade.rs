@@ -73,8 +73,7 @@ impl Api {
         }
     }
 
-    /// Refuses changes of the leader, the servers, and the settings, from the stop of the old primary until the store has the identifier
-    /// of the new one.
+    /// Refuses changes of the leader, the servers, and the settings.
     pub(super) fn refuse_during_upgrade(&self, route: Route) -> Result<(), Answer> {
         use Route::*;
         if !matches!(
@@ -85,23 +84,10 @@ impl Api {
         }
         let status = self.published();
         let cluster = status.view(Instant::now());
-        let Some((cluster, record)) = cluster.and_then(|it| Some((it, it.upgrade_record()?)))
-        else {
-            return Ok(());
-        };
-        match record.phase {
-            UpgradePhase::Converting | UpgradePhase::Staging => {}
-            UpgradePhase::Committed
-                if cluster.initialize.system_identifier() == Some(&record.old_identifier) => {}
-            _ => return Ok(()),
+        match cluster.and_then(|it| it.refusal_during_upgrade()) {
+            Some(text) => Err(Answer::text(409, text)),
+            None => Ok(()),
         }
-        let (to, phase) = (record.to, record.phase.as_str());
-        Err(Answer::text(
-            409,
-            format!(
-                "the upgrade to PostgreSQL {to} is in the phase {phase}. `primacy upgrade` follows it"
-            ),
-        ))
     }
 
     fn upgrader(&self) -> Result<&Arc<Upgrader>, Answer> {

@@ -43,11 +43,11 @@ async fn edit_config_with_options() {
         .await
         .is(0, "Not changed\n", "");
     world
-        .run("edit-config -q -s ttl=20 --force", "")
+        .run("edit-config -q -s ttl=35 --force", "")
         .await
         .is(0, "Configuration changed\n", "");
     world
-        .run("edit-config -q -s ttl=20", "")
+        .run("edit-config -q -s ttl=35", "")
         .await
         .is(0, "", "");
     world
@@ -91,7 +91,7 @@ async fn edit_config_applies_its_options_in_their_order_and_not_in_that_of_the_l
         "edit-config -q --force -p c=pg -s postgresql.parameters.c=set -s b=first -s b=last --apply {apply} --replace {replace}"
     );
     let changed = world.run(&line, "").await;
-    changed.is(0, "Configuration changed\n", "");
+    assert_eq!(changed.output, "Configuration changed\n", "{changed:?}");
     assert_eq!(
         serde_json::from_str::<Value>(&world.get("config").await.unwrap()).unwrap(),
         json!({"a": "apply", "b": "last", "postgresql": {"parameters": {"c": "pg"}}})
@@ -138,6 +138,82 @@ async fn edit_config_prints_what_the_members_will_adjust_or_ignore() {
             "{line}: {}",
             changed.errors
         );
+    }
+}
+
+/// Scripts rely on `--force`, so the value is stored.
+#[tokio::test]
+async fn edit_config_warns_in_spite_of_quiet_and_asks_without_force() {
+    let world = World::demo().await;
+    let before = world.get("config").await;
+    let asked = world
+        .run("edit-config -q -s synchronus_mode=true", "n\n")
+        .await;
+    assert_eq!(asked.output, "Apply these changes? [y/N]: ");
+    assert!(
+        asked.errors.contains("Did you mean synchronous_mode?"),
+        "{asked:?}"
+    );
+    assert_eq!(world.get("config").await, before);
+
+    for (option, typed, warning) in [
+        (
+            "--apply -",
+            "synchronous_mode: “quorum”",
+            "is '“quorum”': expected true, false, or quorum; off is used",
+        ),
+        (
+            "-p wrok_mem=4MB",
+            "",
+            "Did you mean postgresql.parameters.work_mem?",
+        ),
+        (
+            "--replace -",
+            "bootstrap: {dcs: {ttl: 40}}",
+            "below bootstrap.dcs belong at the top level",
+        ),
+    ] {
+        let changed = world
+            .run(&format!("edit-config -q --force {option}"), typed)
+            .await;
+        assert_eq!(changed.code, ExitCode::SUCCESS, "{changed:?}");
+        assert_eq!(changed.output, "Configuration changed\n");
+        let first = changed.errors.lines().next().unwrap_or_default();
+        assert!(first.contains(warning), "{changed:?}");
+    }
+}
+
+#[tokio::test]
+async fn edit_config_is_refused_while_an_upgrade_has_stopped_the_primary() {
+    let world = World::demo().await;
+    let (old, new) = ("7710395762296189624", "7710395762296189625");
+    for (ttl, phase, identifier, is_refused) in [
+        (31, "converting", old, true),
+        (32, "staging", old, true),
+        (33, "committed", old, true),
+        (34, "committed", new, false),
+        (35, "aborted", old, false),
+    ] {
+        let record = json!({
+            "format": 1, "id": "u", "phase": phase, "from": 15, "to": 17, "leader": "pg0", "members": ["pg0", "pg1"],
+            "keep": null, "max_outage": 60, "old_identifier": old, "settings": {}, "previous_settings": {}, "recreate_slots": [],
+            "conversion": {"checkpoint": 100, "new_identifier": new, "manifest_sha256": "00"}, "archive_ready": false,
+            "converting_at": "2026-12-26T03:00:05Z", "committed_at": null, "remaining_work": [], "error": null,
+        });
+        world.put("upgrade", &record.to_string()).await;
+        world.put("initialize", identifier).await;
+        let before = world.get("config").await;
+        let outcome = world
+            .run(&format!("edit-config -q --force -s ttl={ttl}"), "")
+            .await;
+        let refusal = format!(
+            "Error: the upgrade to PostgreSQL 17 is in the phase {phase}. `primacy upgrade` follows it. Nothing was changed\n"
+        );
+        match is_refused {
+            true => outcome.is(1, "", &refusal),
+            false => outcome.is(0, "Configuration changed\n", ""),
+        }
+        assert_eq!(world.get("config").await == before, is_refused, "{phase}");
     }
 }
 
@@ -225,7 +301,7 @@ async fn edit_config_loses_against_a_concurrent_change() {
         world.directory.path().join("go"),
     );
     let script = format!(
-        "sh -c 'touch {}; until test -e {}; do sleep 0.01; done; echo ttl: 1 > $0'",
+        "sh -c 'touch {}; until test -e {}; do sleep 0.01; done; echo ttl: 41 > $0'",
         begun.display(),
         go.display()
     );

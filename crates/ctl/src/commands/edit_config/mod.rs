@@ -5,8 +5,9 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use primacy_config::{GlobalConfig, Map, yaml};
+use primacy_config::{Map, problems, yaml};
 use primacy_dcs::Expected;
+use primacy_model::Cluster;
 use serde_json::Value;
 
 use super::written;
@@ -34,6 +35,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
             target.scope
         );
     };
+    refuse_during_upgrade(&cluster)?;
     let before = rendered(&stored.value);
     let edited = if ["replace", "apply", "set", "pg"]
         .iter()
@@ -52,19 +54,17 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
             context.print("Not changed")
         };
     }
-    let warnings = GlobalConfig::check(&edited.config, remote.limits)
+    let warnings = problems::of_edit(&target.scope, &stored.value, &edited.config, remote.limits)
         .map_err(|error| Failure::refused(format!("{error}. Nothing was changed")))?;
     if !quiet {
         show(context, &unified(&before, &edited.text)).await?;
-        for warning in warnings {
-            context.warn(warning.to_string());
-        }
-        let mut problems = primacy_config::problems::of_cluster(&target.scope, &edited.config);
-        let changed = changed_parameters(&stored.value, &edited.config);
-        if !changed.is_empty() {
-            problems.extend(super::check::overridden(&remote, &cluster, changed).await);
-        }
-        for problem in problems {
+    }
+    for warning in warnings {
+        context.warn(warning.to_string());
+    }
+    let changed = changed_parameters(&stored.value, &edited.config);
+    if !changed.is_empty() {
+        for problem in super::check::overridden(&remote, &cluster, changed).await {
             context.warn(problem.to_string());
         }
     }
@@ -74,6 +74,8 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     if !context.confirmed("Apply these changes?").await? {
         return Ok(());
     }
+    // An upgrade may have begun while the operator edited or read.
+    refuse_during_upgrade(&remote.read(&target).await?)?;
     let expected = Expected::Version(stored.version);
     let outcome = remote
         .cluster(&target)
@@ -84,6 +86,13 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         "Config modification aborted due to concurrent changes",
     )?;
     context.print("Configuration changed")
+}
+
+fn refuse_during_upgrade(cluster: &Cluster) -> Result<(), Failure> {
+    match cluster.refusal_during_upgrade() {
+        Some(reason) => Err(Failure::refused(format!("{reason}. Nothing was changed"))),
+        None => Ok(()),
+    }
 }
 
 fn changed_parameters(old: &Map, new: &Map) -> Map {
