@@ -13,6 +13,7 @@ use crate::synchrony::configure;
 async fn diverged_primary_returns() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded)
         .postgresql("remove_data_directory_on_rewind_failure", false.into())
+        .merge_dynamic("postgresql", &json!({"use_pg_rewind": false}))
         .start()
         .await?;
     let writer = cluster.writer().await?;
@@ -27,6 +28,21 @@ async fn diverged_primary_returns() -> Result<()> {
     let new = cluster.wait_new_leader(old).await?;
     writer.wait_progress(cluster.timing.failover()).await?;
     cluster.start_agent(old)?;
+    // Each change of the settings reaches the running agent: pg_rewind is off, fails, and succeeds.
+    for (text, change) in [
+        (
+            "cannot be repaired automatically",
+            json!({"use_pg_rewind": true, "rewind": ["no-such-option"]}),
+        ),
+        ("pg_rewind failed", json!({"rewind": null})),
+    ] {
+        wait_until(text, cluster.timing.recovery(), async || {
+            ensure!(cluster.agents[old].log()[log_before..].contains(text));
+            Ok(())
+        })
+        .await?;
+        configure(&cluster, new, json!({"postgresql": change})).await?;
+    }
     ensure!(
         cluster.wait_healthy().await? == new,
         "the returned primary took the lead again"
@@ -34,7 +50,7 @@ async fn diverged_primary_returns() -> Result<()> {
 
     let log = cluster.agents[old].log().split_off(log_before);
     ensure!(
-        log.contains("pg_rewind"),
+        log.contains("running pg_rewind") && !log.contains("replica has been created"),
         "the diverged primary came back without pg_rewind"
     );
     ensure_nowhere(&cluster).await?;

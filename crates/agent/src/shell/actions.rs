@@ -138,22 +138,7 @@ impl Shell {
             Action::WriteFailsafe(map) => {
                 self.queue(Publication::Failsafe(map));
             }
-            Action::ApplyDynamic(dynamic) => {
-                if let Err(error) = self.configuration.take_dynamic(&dynamic) {
-                    tracing::error!(
-                        "the dynamic configuration cannot be used: {}",
-                        chain(&error)
-                    );
-                    return;
-                }
-                // The next step may already write the recovery settings.
-                let settings = self.settings(None);
-                if settings.recovery_conf != self.postgres.server.settings().recovery_conf {
-                    self.postgres.server.replace_settings(settings);
-                }
-                self.postgres.pending.parameters = true;
-                self.postgres.pending.access_rules = true;
-            }
+            Action::ApplyDynamic(dynamic) => self.take_dynamic(&dynamic),
             // The settings ask the machine.
             Action::ForceHotStandbyFeedback(_) => self.postgres.pending.parameters = true,
             Action::Callback(event, role) => self.call_back(event, role),

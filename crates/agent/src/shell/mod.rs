@@ -129,6 +129,8 @@ struct PendingSettings {
     access_rules: bool,
     /// The server is to read its files again even if none changes.
     reload: bool,
+    /// The dynamic configuration has changed settings that the machine has not received.
+    machine: bool,
 }
 
 /// The observations of the server, and the requests that wait for one.
@@ -271,6 +273,7 @@ impl Shell {
                     parameters: true,
                     access_rules: true,
                     reload: false,
+                    machine: false,
                 },
                 cancel_job: CancellationToken::new(),
                 upgrader: parts.upgrader,
@@ -451,6 +454,10 @@ impl Shell {
                 self.observations.waiters = std::mem::take(&mut self.observations.next_waiters);
                 self.observe(clock::now(), Instant::now() + OBSERVATION_TIMEOUT, true);
             }
+        }
+        // This is another step of the machine, so it must follow all actions of this one.
+        if std::mem::take(&mut self.postgres.pending.machine) {
+            self.configure_machine();
         }
     }
 

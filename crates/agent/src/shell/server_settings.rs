@@ -1,8 +1,9 @@
 //! Applies a changed configuration to the machine and to PostgreSQL's files.
 
+use primacy_config::Map;
 use primacy_config::parameters::Managed;
 use primacy_dcs::Credentials;
-use primacy_ha::Event;
+use primacy_ha::{Event, Local};
 use primacy_model::{Process, Role, chain};
 
 use super::{Reread, SYNCHRONOUS_STANDBY_NAMES, Shell};
@@ -101,14 +102,40 @@ impl Shell {
         self.apply_configuration();
     }
 
-    /// Passes the local settings to the machine. A new address is published only after PostgreSQL has restarted with it.
-    fn configure_machine(&mut self) {
-        let effective = self.configuration.effective();
-        let mut local = settings::local(
-            effective,
+    /// Applies a dynamic configuration from the store.
+    pub(super) fn take_dynamic(&mut self, dynamic: &Map) {
+        let before = self.machine_settings();
+        if let Err(error) = self.configuration.take_dynamic(dynamic) {
+            tracing::error!(
+                "the dynamic configuration cannot be used: {}",
+                chain(&error)
+            );
+            return;
+        }
+        self.postgres.pending.machine |= before != self.machine_settings();
+        // The next step may already write the recovery settings, or repeat a failed rewind with them.
+        let (settings, in_use) = (self.settings(None), self.postgres.server.settings());
+        if settings.recovery_conf != in_use.recovery_conf
+            || settings.rewind_options != in_use.rewind_options
+        {
+            self.postgres.server.replace_settings(settings);
+            self.postgres.pending.machine = true;
+        }
+        self.postgres.pending.parameters = true;
+        self.postgres.pending.access_rules = true;
+    }
+
+    fn machine_settings(&self) -> Local {
+        settings::local(
+            self.configuration.effective(),
             self.guards.fencing.is_required(),
             self.store.client.store().takeover_method(),
-        );
+        )
+    }
+
+    /// Passes the local settings to the machine. A new address is published only after PostgreSQL has restarted with it.
+    pub(super) fn configure_machine(&mut self) {
+        let mut local = self.machine_settings();
         self.postgres.address.awaits_restart = self.postgres.server.listens_elsewhere();
         if self.postgres.address.awaits_restart {
             local.conn_url.clone_from(&self.postgres.address.conn_url);

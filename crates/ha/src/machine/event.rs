@@ -96,7 +96,7 @@ pub enum Event {
     Fence(FenceState),
     /// A key of the cluster changed.
     StoreChanged(StoreKey),
-    /// The local configuration was read again.
+    /// The local configuration has changed, or the dynamic one has changed how this member starts or repairs its server.
     Configured(Box<Local>),
     /// PostgreSQL's parameters were compared with its files.
     PendingRestart {

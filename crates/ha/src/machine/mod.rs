@@ -38,6 +38,7 @@ use crate::failsafe::requests::PromiseRequests;
 use crate::lease::state::{FenceState, Lease};
 use crate::member;
 use crate::operation::state::Shutdown;
+use crate::rewind::state::RewindState;
 use crate::seal::SealRequest;
 use crate::server::state::JobInFlight;
 use crate::situation::{Local, Memory};
@@ -391,6 +392,10 @@ impl Machine {
             }
             Event::Configured(local) => {
                 self.local = *local;
+                // The operator may have removed the cause. A rewind that has written leaves a marker, which prevents another one.
+                if self.memory.rewind == RewindState::Failed && !self.global.pause {
+                    self.memory.rewind = RewindState::Needed;
+                }
                 self.memory.follow.configured = None;
                 self.passes.rerun_requested = true;
             }

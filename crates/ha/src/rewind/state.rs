@@ -23,7 +23,7 @@ pub enum RewindState {
     NotNeeded,
     /// pg_rewind succeeded, and the server has not started since.
     Succeeded,
-    /// pg_rewind failed permanently.
+    /// pg_rewind failed, and runs again only after a change of the configuration.
     Failed,
 }
 

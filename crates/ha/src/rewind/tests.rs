@@ -357,6 +357,29 @@ fn divergence_compare_though_repair_is_impossible() {
     assert!(driver.pass_time(CYCLE, compares));
 }
 
+#[test]
+fn divergence_rewind_follows_a_change_of_the_settings() {
+    let rewinds = |action: &Action| matches!(action, Action::StartJob(Job::Rewind { .. }));
+    for (state, is_paused, expected) in [
+        (RewindState::Needed, false, true),
+        (RewindState::Failed, false, true),
+        (RewindState::Failed, true, false),
+    ] {
+        let mut driver = replica();
+        driver.machine.local.use_pg_rewind = state == RewindState::Failed;
+        driver.machine.global.pause = is_paused;
+        driver.machine.memory.rewind = state;
+        receives(&mut driver, None);
+        assert!(!driver.pass_time(CYCLE, rewinds), "{state:?}");
+
+        let mut local = driver.machine.local.clone();
+        local.use_pg_rewind = true;
+        let actions = driver.step(Event::Configured(Box::new(local)));
+        driver.finish(actions);
+        assert_eq!(driver.saw(rewinds), expected, "{state:?}, {is_paused}");
+    }
+}
+
 /// The leader failed before a comparison was possible.
 #[test]
 fn race_diverged_by_the_history_of_the_cluster() {
