@@ -571,7 +571,8 @@ rules! {
         condition: "After `pg_rewind` failed, a member is copied again only if `remove_data_directory_on_rewind_failure` or \
                     `remove_data_directory_on_diverged_timelines` is on.",
         reason: "Data is deleted only if the configuration or an operator demands it.",
-        remedy: "Check the log of the agent for the cause, then run `primacy reinit` for this member.",
+        remedy: "Check the log of the agent for the cause. `pg_rewind` runs again after a change of the member's file, or of \
+                 `postgresql.rewind` or `restore_command`. Otherwise run `primacy reinit` for this member.",
     }
     DivergenceRewindInterrupted = "divergence.rewind-interrupted" {
         condition: "A data directory in which `pg_rewind` was interrupted is neither started nor rewound again.",
@@ -705,7 +706,8 @@ rules! {
     BootstrapExistingCluster = "bootstrap.existing-cluster" {
         condition: "No new cluster is created while another member has the data of an existing one.",
         reason: "The store was emptied or replaced. A new cluster would take the place of the existing data.",
-        remedy: "Start the agent of the last primary. If that server is lost, run `primacy failover --candidate MEMBER`.",
+        remedy: "First check that `scope`, `namespace`, and the store's hosts are those of the other members: otherwise a failover \
+                 creates a second primary. Then start the agent of the last primary. If that server is lost, run `primacy failover --candidate MEMBER`.",
     }
     BootstrapExistingData = "bootstrap.existing-data" {
         condition: "If the store knows no cluster, the last primary registers its data as the cluster.",
@@ -944,7 +946,8 @@ rules! {
     NewStoreStandby = "new-store.standby" {
         condition: "If the store knows no earlier leader, a member whose data a standby used last does not lead by itself.",
         reason: "The store was emptied or replaced. The standby may lack commits that the last primary has.",
-        remedy: "Start the agent of the last primary. If that server is lost, run `primacy failover --candidate MEMBER`.",
+        remedy: "First check that `scope`, `namespace`, and the store's hosts are those of the other members: otherwise a failover \
+                 creates a second primary. Then start the agent of the last primary. If that server is lost, run `primacy failover --candidate MEMBER`.",
     }
     NewStoreWait = "new-store.wait" {
         condition: "If the store knows no earlier leader, a stopped primary waits for one `ttl` before it races for the leader lock.",

@@ -50,7 +50,8 @@ pub(crate) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> 
             LogLevel::Warning,
             format!(
                 "the store knows of no earlier leader, and a standby used the data of {me} last: it may lack commits, so it does not \
-                 become the primary by itself. Start the agent of the last primary. If that server is lost, run \
+                 become the primary by itself. First check that `scope`, `namespace`, and the store's hosts are those of the other \
+                 members: otherwise a failover creates a second primary. Then start the agent of the last primary. If that server is lost, run \
                  `primacy failover --candidate {me}`"
             ),
         );

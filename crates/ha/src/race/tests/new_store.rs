@@ -57,7 +57,9 @@ fn new_store_standby_never_leads_by_itself() {
         for world in [standby(), initialized(standby()), paused(standby())] {
             let decision = world.decide();
             assert_eq!(decision.step, Step::Wait);
-            let advice = "run `primacy failover --candidate pg2`";
+            let advice = "First check that `scope`, `namespace`, and the store's hosts are those of the other members: otherwise a \
+                          failover creates a second primary. Then start the agent of the last primary. If that server is lost, run \
+                          `primacy failover --candidate pg2`";
             assert!(
                 decision
                     .log_lines
