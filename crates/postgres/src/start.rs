@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 use itertools::Itertools;
-use primacy_model::{PostmasterIdentity, Process, Readiness, Timeline};
+use primacy_model::{ControlState, PostmasterIdentity, Process, Readiness, Timeline};
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{ChildStdin, Command};
@@ -153,7 +153,8 @@ impl Server {
         };
         let may_repeat = matches!(error, Error::Exited { .. })
             && !request.cancel.is_cancelled()
-            && self.exited_by_itself(postmaster, deadline).await;
+            && self.exited_by_itself(postmaster, deadline).await
+            && !self.has_failed_in_crash_recovery(request, deadline).await;
         let older = match may_repeat {
             true => self.changed_since_last_start(deadline).await,
             false => Vec::new(),
@@ -180,6 +181,20 @@ impl Server {
                 Err(error)
             }
         }
+    }
+
+    /// Returns whether a primary got as far as crash recovery, so that its settings are an unlikely cause of the failure. Comparing
+    /// them runs a program for each, which would delay the failover by seconds. The member's next start compares them.
+    async fn has_failed_in_crash_recovery(
+        &self,
+        request: &StartRequest,
+        deadline: Instant,
+    ) -> bool {
+        // The checkpoint at the end of a recovery has the second state.
+        let states = [ControlState::InCrashRecovery, ControlState::ShuttingDown];
+        request.recovery.is_none()
+            && request.timeout.is_some()
+            && (self.control_file(deadline).await).is_ok_and(|it| states.contains(&it.data.state))
     }
 
     /// Returns what the server follows. A restore follows nothing, and keeps its own recovery settings.
