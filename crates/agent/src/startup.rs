@@ -16,7 +16,9 @@ use primacy_ha::{Machine, SealCounts, becomes_primary, rival};
 use primacy_model::{
     CitusGroup, Cluster, Initialize, JournalRecord, Observation, Role, State, chain,
 };
+use primacy_net::HttpClient;
 use primacy_postgres::{ObserveOptions, Server};
+use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -131,6 +133,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         && let Some(url) = &namesake.data.api_url
         && let Some(liveness) = route(url, "liveness")
         && (peers.get(&liveness, within(DUPLICATE_NAME_TIMEOUT)).await).is_ok()
+        && !is_another_member(&peers, url, &config).await
     {
         let text = format!(
             "Can't start; there is already a node named '{}' running",
@@ -213,7 +216,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     .with_journal(Arc::clone(&journal))
     .with_pulses(contact.clone(), standbys.clone())
     .with_routers(routers.clone())
-    .with_checks(checks)
+    .with_checks(checks, configuration.subscribe())
     .with_server(server.clone())
     .with_upgrader(Arc::clone(&upgrader))
     .with_citus(citus);
@@ -293,6 +296,17 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         return Err(anyhow!(exit.reason));
     }
     Ok(if logged { 0 } else { logging::BROKEN })
+}
+
+/// Returns whether the agent at `url` has another name or scope. This member has then published a wrong address before.
+async fn is_another_member(peers: &HttpClient, url: &str, config: &LocalConfig) -> bool {
+    let Ok(response) = peers.get(url, within(DUPLICATE_NAME_TIMEOUT)).await else {
+        return false;
+    };
+    let status: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+    let differs =
+        |key: &str, own: &str| status["patroni"][key].as_str().is_some_and(|it| it != own);
+    differs("name", &config.name) || differs("scope", &config.scope)
 }
 
 /// Fails if data that last ran in the cluster `last` would be a second primary beside `previous`. With `uses_cache`, the configuration

@@ -3,6 +3,7 @@
 //! This crate uses no I/O, clocks, or random numbers. Any version of Primacy or Patroni may have written a value in the store, so an
 //! invalid value never makes a read fail. It is treated as absent wherever Patroni does so.
 
+mod addresses;
 mod cluster;
 mod commands;
 mod document;
@@ -16,6 +17,7 @@ mod member;
 mod name;
 mod probes;
 mod problem;
+mod profile;
 mod role;
 pub mod routing;
 mod secret;
@@ -27,6 +29,7 @@ mod tags;
 mod time;
 mod upgrade;
 
+pub use addresses::shared_addresses;
 pub use cluster::{Cluster, DynamicConfig, Initialize, Leader, Session, Version};
 pub use commands::{Callbacks, CustomBootstrap, ReplicaMethod, ToolOptions};
 pub use document::{cluster_document, json_line};
@@ -43,6 +46,7 @@ pub use member::{
 pub use name::{MemberName, SystemIdentifier, Timeline};
 pub use probes::{Probes, RefusedLogins};
 pub use problem::{Problem, ProblemKind, Severity, readable_size};
+pub use profile::{AccessRule, PeerContact, Profile, ProfileSetting};
 pub use role::{Role, State};
 pub use secret::Secret;
 pub use server::{

@@ -52,11 +52,21 @@ impl WalsenderClient {
         credentials: &Credentials,
         deadline: Instant,
     ) -> Result<Self, Error> {
+        Self::connect_as(target, credentials, "Patroni", deadline).await
+    }
+
+    /// Connects with this `application_name`.
+    pub(crate) async fn connect_as(
+        target: &Conninfo,
+        credentials: &Credentials,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<Self, Error> {
         let deadline = deadline.min(Instant::now() + CONNECT_TIMEOUT);
         let mut failure = Error::unreachable(&target.address(), "no host given");
         let tls = session_tls(target, credentials);
         for (host, port) in target.addresses() {
-            match Self::connect_to(&host, port, &tls, credentials, deadline).await {
+            match Self::connect_to(&host, port, &tls, credentials, name, deadline).await {
                 Ok(client) => return Ok(client),
                 Err(error) => failure = error,
             }
@@ -69,6 +79,7 @@ impl WalsenderClient {
         port: u16,
         tls: &SessionTls,
         credentials: &Credentials,
+        name: &str,
         deadline: Instant,
     ) -> Result<Self, Error> {
         let address = format!("{host}:{port}");
@@ -95,7 +106,9 @@ impl WalsenderClient {
                 address: address.clone(),
             };
             let started = client
-                .bounded(deadline, async |client| client.start(credentials).await)
+                .bounded(deadline, async |client| {
+                    client.start(credentials, name).await
+                })
                 .await;
             match started {
                 Ok(()) => return Ok(client),
@@ -217,12 +230,12 @@ impl WalsenderClient {
         result.map_err(|_| self.unexpected("no answer in time"))?
     }
 
-    async fn start(&mut self, credentials: &Credentials) -> Result<(), Error> {
+    async fn start(&mut self, credentials: &Credentials, name: &str) -> Result<(), Error> {
         let user = user(credentials);
         let parameters = [
             ("user", user.as_str()),
             ("replication", "true"),
-            ("application_name", "Patroni"),
+            ("application_name", name),
         ];
         let mut packet = BytesMut::new();
         frontend::startup_message(parameters, &mut packet)

@@ -1,13 +1,16 @@
 //! `POST /check`: runs the tests that are too costly for each pass. It changes nothing, and is protected because it opens connections.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use primacy_config::GucMap;
+use primacy_model::{Problem, State};
 use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
 
-use super::Api;
 use super::answer::Answer;
+use super::peer_tests::PeerTests;
+use super::{Api, profile};
 use crate::problems::CheckRequest;
 use crate::request::Request;
 
@@ -25,18 +28,58 @@ impl Api {
             Some(_) => return Err(Answer::text(400, "parameters must be an object")),
         };
         let tests = async {
-            let monitor = self.checks.as_ref()?;
             self.ask(|reply| Request::Observe { reply }).await.ok()?;
-            let (reply, problems) = oneshot::channel();
-            monitor
-                .send(CheckRequest { parameters, reply })
-                .await
-                .ok()?;
-            problems.await.ok()
+            match parameters {
+                Some(_) => Some(json!({"problems": self.monitored(parameters).await?})),
+                None => {
+                    self.test(body.get("profile") == Some(&Value::Bool(true)))
+                        .await
+                }
+            }
         };
         match tokio::time::timeout(TIMEOUT, tests).await {
-            Ok(Some(problems)) => Ok(Answer::json(200, json!({"problems": problems}))),
+            Ok(Some(document)) => Ok(Answer::json(200, document)),
             _ => Err(Answer::text(503, "the tests did not end in time")),
         }
+    }
+
+    /// Returns the findings of the problem monitor.
+    async fn monitored(&self, parameters: Option<GucMap>) -> Option<Vec<Problem>> {
+        let (monitor, _) = self.checks.as_ref()?;
+        let (reply, problems) = oneshot::channel();
+        let request = CheckRequest { parameters, reply };
+        monitor.send(request).await.ok()?;
+        problems.await.ok()
+    }
+
+    async fn test(&self, with_profile: bool) -> Option<Value> {
+        let (status, server) = (self.published(), self.server.as_ref()?);
+        let effective = Arc::clone(&self.checks.as_ref()?.1.borrow());
+        let section = &effective.local.postgresql;
+        let peers = PeerTests {
+            status: &status,
+            server,
+            client: self.peers(),
+            use_pg_rewind: section.use_pg_rewind,
+        };
+        let profile = async {
+            match with_profile && status.state == State::Running {
+                true => Some(profile::collect(&status, server, section).await),
+                false => None,
+            }
+        };
+        let (problems, (peers, of_logins), profile) =
+            tokio::join!(self.monitored(None), peers.run(), profile);
+        let (profile, of_profile) = profile.unzip();
+        // The monitor's text of a problem has the better remedy.
+        let others = Problem::joined([of_logins, of_profile.unwrap_or_default()].concat());
+        let problems = Problem::distinct([problems?, others].concat());
+        let mut document = json!({"problems": problems, "peers": peers});
+        match profile {
+            Some(Ok(profile)) => document["profile"] = json!(profile),
+            Some(Err(error)) => document["profile_error"] = error.into(),
+            None => {}
+        }
+        Some(document)
     }
 }

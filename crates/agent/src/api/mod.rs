@@ -21,6 +21,8 @@ mod made;
 mod members;
 mod metrics;
 mod operations;
+mod peer_tests;
+mod profile;
 mod read;
 mod restart;
 mod route;
@@ -41,7 +43,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use parking_lot::{Mutex, RwLock};
-use primacy_config::{GlobalConfig, TimingLimits};
+use primacy_config::{Effective, GlobalConfig, TimingLimits};
 use primacy_dcs::{ClusterStore, StoreError};
 use primacy_model::{Cluster, ConnUrl};
 use primacy_net::{HeaderMap, HttpClient, Peer, Request as HttpRequest, RequestBody, header};
@@ -85,7 +87,7 @@ pub struct Api {
     standbys: SharedStandbys,
     routers: Routers,
     known_addresses: KnownAddresses,
-    checks: Option<mpsc::Sender<CheckRequest>>,
+    checks: Option<(mpsc::Sender<CheckRequest>, watch::Receiver<Arc<Effective>>)>,
     server: Option<primacy_postgres::Server>,
     upgrader: Option<Arc<Upgrader>>,
     /// Set only in the coordinator group of a Citus cluster.
@@ -159,9 +161,13 @@ impl Api {
         self
     }
 
-    /// Sets the task that runs the tests of `POST /check`.
-    pub(crate) fn with_checks(mut self, checks: mpsc::Sender<CheckRequest>) -> Self {
-        self.checks = Some(checks);
+    /// Sets the task that runs the tests of `POST /check`, and the configuration that they need.
+    pub(crate) fn with_checks(
+        mut self,
+        checks: mpsc::Sender<CheckRequest>,
+        configuration: watch::Receiver<Arc<Effective>>,
+    ) -> Self {
+        self.checks = Some((checks, configuration));
         self
     }
 

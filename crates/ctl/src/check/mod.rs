@@ -1,6 +1,10 @@
 //! Judges whether a failover would work now. There is no I/O here: the command collects the facts.
 
+mod causes;
+mod change;
+mod differences;
 pub(crate) mod haproxy;
+mod members;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -11,21 +15,32 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
+use primacy_config::scalar::parse_bool;
 use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_dcs::Majority;
 use primacy_ha::{Forecast, PeerReport, Rule, SilenceTimeout};
 use primacy_model::routing::RouterStatus;
-use primacy_model::{Cluster, ConnUrl, Member, MemberName, Problem, ProblemKind, Severity};
+use primacy_model::{
+    Cluster, ConnUrl, Member, MemberName, PeerContact, Problem, ProblemKind, Profile, Severity,
+    shared_addresses,
+};
 use serde_json::Value;
 
 use crate::render::distinct_routers;
 
+pub(crate) use change::settle_time;
+use report::Doubt;
 pub(crate) use report::{Failover, Report};
 
 /// Time after which a failover counts as untested.
 const UNTESTED_AGE: SignedDuration = SignedDuration::from_hours(180 * 24);
 /// Time for the leader race and the promotion.
 const PROMOTION_TIME: Duration = Duration::from_secs(1);
+/// The limits of every test.
+const NEVER_TESTED: [&str; 2] = [
+    "the promotion itself, the results of scripts, and the time to replay WAL (`primacy drill` tests them)",
+    "passwords in pg_hba.conf, arguments of commands, and settings that sessions change themselves",
+];
 
 /// What is known about a cluster.
 pub(crate) struct Facts<'a> {
@@ -46,6 +61,10 @@ pub(crate) struct MemberFacts {
     pub(crate) clock_offset: Option<i64>,
     /// The result of its own tests. `None` if its agent has none.
     pub(crate) problems: Option<Vec<Problem>>,
+    /// What clients would find on it, or why that is unknown. `None` if its agent reports neither.
+    pub(crate) profile: Option<Result<Profile, String>>,
+    /// The results of its requests to the other agents.
+    pub(crate) peers: BTreeMap<MemberName, PeerContact>,
     pub(crate) routers: Vec<RouterStatus>,
 }
 
@@ -53,70 +72,212 @@ pub(crate) struct MemberFacts {
 pub(crate) struct StoreFacts {
     pub(crate) majority: Option<Majority>,
     pub(crate) read_time: Duration,
+    /// Roles or states changed while the members were asked, so their responses may not fit the cluster.
+    pub(crate) has_changed: bool,
     pub(crate) problems: Vec<Problem>,
 }
 
 /// Judges the loss of the leader's host, or a switchover to `chosen`.
 pub(crate) fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
+    let (cluster, is_switchover) = (facts.cluster, chosen.is_some());
     let forecast = facts.forecast(chosen);
-    let mut problems = Vec::new();
-    if chosen.is_none() && !facts.cluster.is_unlocked() && !facts.global.pause {
-        problems.extend(
-            forecast
-                .problem(facts.scope)
-                .map_or_else(|| facts.unintended_exclusions(&forecast), |it| vec![it]),
-        );
-        problems.extend(facts.majority_lost_with_leader());
-    }
-    problems.extend(facts.store_problems());
-    problems.extend(
-        facts
-            .cluster
-            .members
-            .iter()
-            .flat_map(|it| facts.member_problems(it)),
-    );
-    // The leader's own forecast rests on older facts. If this one agrees, it supplies the start time.
-    problems.retain(|it| !it.is(ProblemKind::NoCandidate) || forecast.winners.is_empty());
-    problems.extend(
-        facts
-            .different_versions()
-            .into_iter()
-            .chain(facts.untested_failover()),
-    );
+    let hidden = facts.hidden_candidates(&forecast, chosen);
     let untested = facts
         .members
         .keys()
         .filter(|name| facts.of(name).is_some_and(|it| it.problems.is_none()));
     let untested: Vec<MemberName> = untested.cloned().collect();
-    if let Some(config) = facts
-        .cluster
-        .config
-        .as_ref()
-        .filter(|_| !untested.is_empty())
-    {
+    let mut problems = Vec::new();
+    if !is_switchover && !cluster.is_unlocked() && !facts.global.pause {
+        match forecast.problem(facts.scope) {
+            Some(problem) => problems.extend(hidden.is_empty().then_some(problem)),
+            None => problems.extend(facts.unintended_exclusions(&forecast)),
+        }
+        problems.extend(facts.majority_lost_with_leader());
+    }
+    problems.extend(facts.store_problems());
+    problems.extend(shared_addresses(cluster));
+    problems.extend(
+        cluster
+            .members
+            .iter()
+            .flat_map(|it| facts.member_problems(it)),
+    );
+    // A copied file has two wrong addresses.
+    let addresses = problems
+        .extract_if(.., |it| it.is(ProblemKind::Address))
+        .collect();
+    problems.extend(Problem::joined(addresses));
+    problems.extend(facts.absent_members());
+    // The leader's own forecast rests on older facts. If this one agrees, it supplies the start time.
+    problems.retain(|it| !it.is(ProblemKind::NoCandidate) || forecast.winners.is_empty());
+    problems.retain(|it| {
+        !it.is(ProblemKind::Unreachable) || hidden.iter().all(|name| ***name != *it.member)
+    });
+    problems.extend(facts.differences(&problems));
+    problems.extend(facts.different_versions());
+    problems.extend(facts.untested_failover());
+    if let Some(config) = cluster.config.as_ref().filter(|_| !untested.is_empty()) {
         problems.extend(Problem::joined(primacy_config::problems::of_cluster(
             facts.scope,
             &config.value,
         )));
     }
-    let problems = Problem::distinct(problems);
-    let is_switchover = chosen.is_some();
-    Report {
-        failover: facts.failover(&forecast, &problems, is_switchover),
+    let problems = cluster.triage(causes::without_consequences(problems));
+    let is_failover_lossless = facts.is_synchronous() && facts.commits_wait();
+    // A switchover begins with a clean shutdown, which sends all WAL to the standbys.
+    let exceptions = match is_failover_lossless && !is_switchover {
+        true => facts.exceptions(&forecast),
+        false => Vec::new(),
+    };
+    let is_lossless = is_switchover || is_failover_lossless && exceptions.is_empty();
+    let mut report = Report {
+        failover: facts.failover(&forecast, &problems, is_switchover, is_lossless),
+        doubt: None,
         is_switchover,
         awaits_repair: !is_switchover
             && facts.is_fast()
-            && SilenceTimeout::awaits_repair(&facts.global, facts.cluster),
+            && SilenceTimeout::awaits_repair(&facts.global, cluster),
+        exceptions,
+        unlogged: facts
+            .leaders_profile()
+            .map(|it| it.unlogged.clone())
+            .unwrap_or_default(),
         problems,
+        not_tested: facts.not_tested(&untested),
         untested,
         routers: distinct_routers(facts.members.values().flatten().flat_map(|it| &it.routers)),
+    };
+    let is_critical = |it: &Problem| it.severity == Severity::Critical;
+    if let Some(Err(error)) = hidden.first().and_then(|it| facts.members.get(*it)) {
+        let names = hidden.iter().join(", ");
+        report.failover = Failover::Fails(format!(
+            "this command cannot reach the agents of {names}: {error}"
+        ));
+        report.doubt = Some(Doubt::Unreachable);
+        report.not_tested.clear();
+    } else if report.status() == 2
+        && !facts.global.pause
+        && report
+            .problems
+            .iter()
+            .filter(|it| is_critical(it))
+            .all(change::is_transient)
+        && let Some(sign) = facts.change()
+    {
+        let withheld = report
+            .problems
+            .extract_if(.., |it| is_critical(it))
+            .collect();
+        report.doubt = Some(Doubt::Change { sign, withheld });
     }
+    report
 }
 
 impl Facts<'_> {
-    fn of(&self, member: &MemberName) -> Option<&MemberFacts> {
-        self.members.get(member)?.as_ref().ok()
+    fn profile(&self, name: &MemberName) -> Option<&Profile> {
+        self.of(name)?.profile.as_ref()?.as_ref().ok()
+    }
+
+    fn leaders_profile(&self) -> Option<&Profile> {
+        self.profile(self.cluster.leader_name()?)
+    }
+
+    /// Returns the running standbys that may lead, now or after the synchronous standby has changed.
+    fn possible_leaders(&self) -> impl Iterator<Item = &Member> {
+        let standbys = self
+            .cluster
+            .members
+            .iter()
+            .filter(|it| !self.cluster.is_led_by(&it.name));
+        standbys.filter(|it| self.is_running(it) && !it.data.tags.nofailover())
+    }
+
+    fn not_tested(&self, untested: &[MemberName]) -> Vec<String> {
+        let mut items = Vec::new();
+        if !untested.is_empty() {
+            let names = untested.iter().join(", ");
+            items.push(format!("logins, files, slots, disks, and the archive on {names} (Patroni, or an older release)"));
+        }
+        let mut parts = Vec::new();
+        for member in self
+            .cluster
+            .leader_member()
+            .into_iter()
+            .chain(self.possible_leaders())
+        {
+            let name = &member.name;
+            let unknown = match self.cluster.is_led_by(name) {
+                true => {
+                    "synchronous_commit of roles and databases, and differences from the standbys"
+                }
+                false => "differences from the leader in settings, access rules, and extensions",
+            };
+            match self.of(name).and_then(|it| it.profile.as_ref()) {
+                Some(Ok(profile)) => {
+                    parts.extend(profile.untested.iter().map(|it| (it.clone(), name)))
+                }
+                Some(Err(error)) => parts.push((format!("{unknown} ({error})"), name)),
+                None => parts.push((unknown.to_owned(), name)),
+            }
+        }
+        for part in parts.iter().map(|(part, _)| part).unique() {
+            let names = parts
+                .iter()
+                .filter(|(it, _)| it == part)
+                .map(|(_, name)| name)
+                .join(", ");
+            items.push(format!("on {names}: {part}"));
+        }
+        items.extend(NEVER_TESTED.map(String::from));
+        items
+    }
+
+    fn is_synchronous(&self) -> bool {
+        let leader = self.cluster.leader_name();
+        self.global.synchronous_mode != SynchronousMode::Off
+            && leader.is_some_and(|it| self.cluster.sync.has_leader(it))
+    }
+
+    /// Returns whether commits wait for a standby by default. Without a profile, only the cluster's configuration is known.
+    fn commits_wait(&self) -> bool {
+        let in_effect = self
+            .leaders_profile()
+            .and_then(|it| it.settings.get("synchronous_commit"));
+        let section = self
+            .cluster
+            .config
+            .as_ref()
+            .and_then(|it| it.value.get("postgresql"));
+        let level = match in_effect {
+            Some(setting) => setting.value.to_lowercase().into(),
+            None => section.map_or(Value::Null, |it| {
+                it["parameters"]["synchronous_commit"].clone()
+            }),
+        };
+        level != "local" && parse_bool(&level) != Some(false)
+    }
+
+    /// Returns the commits that a failover may lose although commits wait by default.
+    fn exceptions(&self, forecast: &Forecast) -> Vec<String> {
+        let mut exceptions = self
+            .leaders_profile()
+            .map(|it| it.unconfirmed_commits.clone())
+            .unwrap_or_default();
+        let skips_fsync = |name: &&MemberName| {
+            let setting = self.profile(name).and_then(|it| it.settings.get("fsync"));
+            setting.is_some_and(|it| it.value == "off")
+        };
+        let servers = self
+            .cluster
+            .leader_name()
+            .into_iter()
+            .chain(&forecast.winners);
+        let names = servers.filter(skips_fsync).join(", ");
+        if !names.is_empty() {
+            exceptions.push(format!("before a power failure (fsync = off on {names})"));
+        }
+        exceptions
     }
 
     pub(crate) fn forecast(&self, chosen: Option<&MemberName>) -> Forecast {
@@ -137,16 +298,22 @@ impl Facts<'_> {
 
     /// Returns whether the standbys would replace the leader before its lease has expired.
     fn is_fast(&self) -> bool {
-        let (cluster, global) = (self.cluster, &self.global);
-        global.synchronous_mode != SynchronousMode::Off
-            && cluster
-                .leader_name()
-                .is_some_and(|it| cluster.sync.has_leader(it))
-            && !global.primary_silence_timeout.is_zero()
-            && cluster.members.iter().all(|it| it.data.seals)
+        self.has_fast_failover() && self.agents_cooperate()
     }
 
-    fn failover(&self, forecast: &Forecast, problems: &[Problem], is_switchover: bool) -> Failover {
+    fn has_fast_failover(&self) -> bool {
+        self.is_synchronous()
+            && !self.global.primary_silence_timeout.is_zero()
+            && self.cluster.members.iter().all(|it| it.data.seals)
+    }
+
+    fn failover(
+        &self,
+        forecast: &Forecast,
+        problems: &[Problem],
+        is_switchover: bool,
+        is_lossless: bool,
+    ) -> Failover {
         let Self {
             cluster, global, ..
         } = self;
@@ -185,8 +352,6 @@ impl Facts<'_> {
         if let Some(Problem { member, id, .. }) = problems.iter().find(is_fatal) {
             return Failover::Fails(format!("{member} has a critical problem [{id}]"));
         }
-        let is_synchronous =
-            global.synchronous_mode != SynchronousMode::Off && cluster.sync.has_leader(leader);
         let time = match (is_switchover, self.is_fast()) {
             (true, _) => PROMOTION_TIME,
             (false, true) => {
@@ -198,17 +363,10 @@ impl Facts<'_> {
                     + global.primary_race_backoff.min(global.loop_wait)
             }
         };
-        let parameters = cluster
-            .config
-            .as_ref()
-            .and_then(|it| it.value.get("postgresql"));
-        let commit = parameters.map_or(&Value::Null, |it| &it["parameters"]["synchronous_commit"]);
-        let commits_wait =
-            commit != "local" && primacy_config::scalar::parse_bool(commit) != Some(false);
         Failover::Works {
             candidate: candidate.clone(),
             seconds: time.as_secs_f64().ceil() as u64,
-            is_lossless: is_switchover || is_synchronous && commits_wait,
+            is_lossless,
         }
     }
 
@@ -221,10 +379,17 @@ impl Facts<'_> {
             Rule::RaceWatchdog,
             Rule::RaceFailsafe,
         ];
-        let losers = forecast
-            .losers
-            .iter()
-            .filter(|(name, it)| faults.contains(&it.rule) && self.of(name).is_some());
+        let should_lead = |name: &MemberName| {
+            self.of(name).is_some() && self.possible_leaders().any(|it| it.name == *name)
+        };
+        let withdrew = |name: &MemberName| {
+            self.cluster
+                .member(name)
+                .is_some_and(|it| it.data.withdrawn.is_some() && self.is_running(it))
+        };
+        let losers = forecast.losers.iter().filter(|(name, it)| {
+            faults.contains(&it.rule) && (should_lead(name) || withdrew(name))
+        });
         let problems = losers.map(|(name, it)| {
             Problem::new(
                 ProblemKind::CannotTakeOver,
@@ -235,62 +400,12 @@ impl Facts<'_> {
         problems.collect()
     }
 
-    fn member_problems(&self, member: &Member) -> Vec<Problem> {
-        let name = &member.name;
-        let facts = match self.members.get(name) {
-            Some(Ok(facts)) => facts,
-            Some(Err(error)) => {
-                let silent = Problem::new(
-                    ProblemKind::Unreachable,
-                    name,
-                    format!("the agent of {name} does not respond: {error}"),
-                );
-                return [vec![silent], member.data.problems.clone()].concat();
-            }
-            None => return Vec::new(),
-        };
-        if let Some(problems) = &facts.problems {
-            return problems.clone();
-        }
-        // The status of a Patroni member shows some of the problems.
-        let mut problems = Vec::new();
-        let status = &facts.status;
-        if status["role"] == "replica"
-            && status["state"] == "running"
-            && status["replication_state"] != "streaming"
-            && !member.data.tags.nostream()
-        {
-            problems.push(Problem::new(
-                ProblemKind::NotStreaming,
-                name,
-                format!(
-                    "{name} receives no WAL from its upstream. PostgreSQL's log contains the reason"
-                ),
-            ));
-        }
-        if status["xlog"]["paused"] == true {
-            problems.push(Problem::new(
-                ProblemKind::ReplayDelayed,
-                name,
-                format!("replay on {name} is paused. Resume it: `SELECT pg_wal_replay_resume()`"),
-            ));
-        }
-        let leader = self.cluster.leader_name();
-        problems.extend(leader.and_then(|leader| {
-            Problem::of_clock(
-                name,
-                leader,
-                facts.clock_offset? - self.of(leader)?.clock_offset?,
-            )
-        }));
-        problems
-    }
-
     fn store_problems(&self) -> Vec<Problem> {
         let StoreFacts {
             majority,
             read_time,
             problems,
+            ..
         } = &self.store;
         let mut found = problems.clone();
         found.extend(majority.iter().flat_map(Majority::problems));
@@ -361,21 +476,25 @@ impl Facts<'_> {
             .then(|| Problem::new(ProblemKind::Versions, self.scope, text))
     }
 
+    fn start_time(&self, name: &MemberName) -> Option<Timestamp> {
+        timestamp(self.of(name)?.status["postmaster_start_time"].as_str()?)
+    }
+
     /// Without a history, the first leader has led at least since its server started.
-    fn untested_failover(&self) -> Option<Problem> {
-        let time = |text: &str| text.replacen(' ', "T", 1).parse::<Timestamp>().ok();
-        let changed = match self
+    fn last_promotion(&self) -> Option<Timestamp> {
+        match self
             .cluster
             .history
             .as_ref()
             .and_then(|it| it.entries.last())
         {
-            Some(entry) => time(entry.timestamp.as_ref()?),
-            None => time(
-                self.of(self.cluster.leader_name()?)?.status["postmaster_start_time"].as_str()?,
-            ),
-        };
-        let age = self.now.duration_since(changed?);
+            Some(entry) => timestamp(entry.timestamp.as_ref()?),
+            None => self.start_time(self.cluster.leader_name()?),
+        }
+    }
+
+    fn untested_failover(&self) -> Option<Problem> {
+        let age = self.now.duration_since(self.last_promotion()?);
         let text = format!(
             "the leader last changed {} days ago. Test it: `primacy drill {}`",
             age.as_hours() / 24,
@@ -383,6 +502,10 @@ impl Facts<'_> {
         );
         (age > UNTESTED_AGE).then(|| Problem::new(ProblemKind::Untested, self.scope, text))
     }
+}
+
+fn timestamp(text: &str) -> Option<Timestamp> {
+    text.replacen(' ', "T", 1).parse().ok()
 }
 
 /// Reads `[scheme://]host:port[/path]`.

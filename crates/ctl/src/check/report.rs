@@ -2,21 +2,31 @@
 
 use itertools::Itertools;
 use primacy_model::routing::RouterStatus;
-use primacy_model::{MemberName, Problem, Severity};
+use primacy_model::{Cluster, MemberName, Problem, ProblemKind, Severity};
 use serde_json::{Value, json};
 
+use super::{causes, haproxy};
+use crate::escape;
 use crate::render::{problem_lines, router_line};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Report {
     pub(crate) failover: Failover,
+    /// Why `failover` is no verdict.
+    pub(crate) doubt: Option<Doubt>,
     /// The question was about a switchover.
     pub(crate) is_switchover: bool,
     /// The standbys wait longer, because the leader could not rejoin by itself.
     pub(crate) awaits_repair: bool,
+    /// The commits that may be lost although replication is synchronous: `in database shop (synchronous_commit = off)`.
+    pub(crate) exceptions: Vec<String>,
+    /// The databases that have unlogged tables.
+    pub(crate) unlogged: Vec<String>,
     pub(crate) problems: Vec<Problem>,
     /// Members whose agents cannot test their servers.
     pub(crate) untested: Vec<MemberName>,
+    /// Everything that the verdict does not cover.
+    pub(crate) not_tested: Vec<String>,
     pub(crate) routers: Vec<RouterStatus>,
 }
 
@@ -31,70 +41,174 @@ pub(crate) enum Failover {
     Fails(String),
 }
 
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Doubt {
+    /// The cluster is changing. The `withheld` problems are critical only if they last.
+    Change {
+        sign: String,
+        withheld: Vec<Problem>,
+    },
+    /// This command cannot reach agents that probably run.
+    Unreachable,
+}
+
 impl Report {
-    /// Returns the exit status for monitoring.
-    pub(crate) fn status(&self) -> u8 {
-        let is_critical = self
-            .problems
-            .iter()
-            .any(|it| it.severity == Severity::Critical);
-        match self.failover {
-            Failover::Works { .. } if !is_critical => u8::from(!self.problems.is_empty()),
-            _ => 2,
+    /// Returns a report without problems.
+    pub(crate) fn new(failover: Failover) -> Self {
+        Report {
+            failover,
+            doubt: None,
+            is_switchover: false,
+            awaits_repair: false,
+            exceptions: Vec::new(),
+            unlogged: Vec::new(),
+            problems: Vec::new(),
+            untested: Vec::new(),
+            not_tested: Vec::new(),
+            routers: Vec::new(),
         }
     }
 
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn is_changing(&self) -> bool {
+        matches!(self.doubt, Some(Doubt::Change { .. }))
+    }
+
+    /// Treats the present state as lasting, even if the cluster is changing.
+    pub(crate) fn settled(mut self) -> Self {
+        if let Some(Doubt::Change { withheld, .. }) =
+            self.doubt.take_if(|it| *it != Doubt::Unreachable)
+        {
+            self.problems = Problem::distinct([withheld, self.problems].concat());
+        }
+        self
+    }
+
+    pub(crate) fn add_haproxy(&mut self, found: haproxy::Findings, cluster: &Cluster) {
+        if let Failover::Works {
+            candidate, seconds, ..
+        } = &mut self.failover
+        {
+            *seconds += found.delay.as_secs_f64().ceil() as u64;
+            if found.unreached.contains(candidate) {
+                self.failover = Failover::Fails(format!(
+                    "{candidate} would take over, but HAProxy would not follow"
+                ));
+            }
+        }
+        self.problems =
+            cluster.triage([std::mem::take(&mut self.problems), found.problems].concat());
+        self.not_tested.extend(found.untested);
+    }
+
+    /// Returns the exit status for monitoring.
+    pub(crate) fn status(&self) -> u8 {
+        let has = |severity| self.problems.iter().any(|it| it.severity == severity);
+        match (&self.doubt, &self.failover) {
+            _ if has(Severity::Critical) => 2,
+            (Some(Doubt::Unreachable), _) => 3,
+            (Some(Doubt::Change { .. }), _) => 1,
+            (None, Failover::Works { .. }) => u8::from(has(Severity::Warning)),
+            (None, Failover::Fails(_)) => 2,
+        }
+    }
+
+    fn verdict(&self) -> String {
         let change = if self.is_switchover {
             "switchover"
         } else {
             "failover"
         };
-        let mut text = match &self.failover {
-            Failover::Works {
-                candidate,
-                seconds,
-                is_lossless,
-            } => {
-                let loss = match is_lossless {
-                    true => "without losing an acknowledged commit",
-                    false => "and the last commits may be lost",
+        match (&self.doubt, &self.failover) {
+            (Some(Doubt::Change { sign, .. }), _) => format!("There is no verdict yet: {sign}."),
+            (Some(Doubt::Unreachable), Failover::Fails(reason)) => {
+                format!("A {change} could not be tested: {reason}.")
+            }
+            (_, Failover::Fails(reason)) => format!("A {change} would fail now: {reason}."),
+            (
+                _,
+                Failover::Works {
+                    candidate,
+                    seconds,
+                    is_lossless,
+                },
+            ) => {
+                let loss = match (is_lossless, self.exceptions.as_slice()) {
+                    (true, _) => "without losing an acknowledged commit".to_owned(),
+                    (false, []) => "and the last commits may be lost".to_owned(),
+                    (false, list) => format!(
+                        "and keep the acknowledged commits, except commits {}",
+                        list.join(", ")
+                    ),
+                };
+                let differs =
+                    |it: &Problem| it.is(ProblemKind::Differs) && it.severity == Severity::Warning;
+                let caveat = match self.problems.iter().any(differs) {
+                    true => " Clients may notice differences between the members.",
+                    false => "",
                 };
                 format!(
-                    "A {change} would work now: {candidate} would take over within about {seconds} s, {loss}.\n"
+                    "A {change} would work now: {candidate} would take over within about {seconds} s, {loss}.{caveat}"
                 )
             }
-            Failover::Fails(reason) => format!("A {change} would fail now: {reason}.\n"),
-        };
-        if self.awaits_repair && matches!(self.failover, Failover::Works { .. }) {
-            text += "The standbys wait 5 s for a silent leader, because a replaced one would need `reinit`. With use_pg_rewind, they wait 1 s.\n";
+        }
+    }
+
+    pub(crate) fn text(&self) -> String {
+        let mut text = escape::line(&self.verdict()) + "\n";
+        if self.doubt.is_none() && matches!(self.failover, Failover::Works { .. }) {
+            if !self.unlogged.is_empty() {
+                let names = escape::line(&self.unlogged.join(", "));
+                text +=
+                    &format!("The unlogged tables in these databases would be empty: {names}.\n");
+            }
+            if self.awaits_repair {
+                text += "The standbys wait 5 s for a silent leader, because a replaced one would need `reinit`. With use_pg_rewind, they wait 1 s.\n";
+            }
         }
         for router in &self.routers {
             text += &format!("Router {}.\n", router_line(router));
         }
         if !self.problems.is_empty() {
-            text += &format!("\n{}\n", problem_lines(&self.problems).join("\n"));
-        }
-        if !self.untested.is_empty() {
-            let names = self.untested.iter().join(", ");
             text += &format!(
-                "\nNot tested on {names} (Patroni, or an older release): logins, files, slots, disks, and the archive.\n"
+                "\n{}\n",
+                problem_lines(&causes::merged(&self.problems)).join("\n")
             );
+        }
+        if !self.not_tested.is_empty() {
+            let lines = self
+                .not_tested
+                .iter()
+                .map(|it| escape::line(it))
+                .join("\n- ");
+            text += &format!("\nNot tested:\n- {lines}\n");
         }
         text
     }
 
     pub(crate) fn json(&self) -> Value {
-        let failover = match &self.failover {
-            Failover::Works {
-                candidate,
-                seconds,
-                is_lossless,
-            } => {
-                json!({"works": true, "candidate": candidate, "seconds": seconds, "lossless": is_lossless})
+        let failover = match (&self.doubt, &self.failover) {
+            (Some(Doubt::Change { sign: reason, .. }), _)
+            | (Some(Doubt::Unreachable), Failover::Fails(reason)) => {
+                json!({"works": null, "reason": reason})
             }
-            Failover::Fails(reason) => json!({"works": false, "reason": reason}),
+            (
+                _,
+                Failover::Works {
+                    candidate,
+                    seconds,
+                    is_lossless,
+                },
+            ) => {
+                json!({
+                    "works": true, "candidate": candidate, "seconds": seconds, "lossless": is_lossless,
+                    "exceptions": self.exceptions, "unlogged": self.unlogged,
+                })
+            }
+            (_, Failover::Fails(reason)) => json!({"works": false, "reason": reason}),
         };
-        json!({"failover": failover, "problems": self.problems, "untested": self.untested, "routers": self.routers})
+        json!({
+            "failover": failover, "problems": self.problems, "untested": self.untested, "not_tested": self.not_tested,
+            "routers": self.routers,
+        })
     }
 }

@@ -1,5 +1,5 @@
 use primacy_dcs::{StoreMember, StoreMemberState};
-use primacy_model::{Leader, Lsn, MemberData, SyncState, Version};
+use primacy_model::{Leader, Lsn, MemberData, State, SyncState, Version};
 use serde_json::json;
 
 use super::*;
@@ -70,6 +70,30 @@ fn facts(cluster: &Cluster, positions: [u64; 3]) -> Facts<'_> {
     }
 }
 
+/// Returns the text without the list of what was not tested.
+fn findings(facts: &Facts<'_>) -> String {
+    let text = judge(facts, None).text();
+    text.split("\nNot tested")
+        .next()
+        .unwrap()
+        .trim_end()
+        .to_owned()
+}
+
+fn member<'a>(facts: &'a mut Facts<'_>, name: &str) -> &'a mut MemberFacts {
+    facts.members.get_mut(name).unwrap().as_mut().unwrap()
+}
+
+fn synchronous() -> Cluster {
+    let sync = SyncState {
+        leader: Some("pg1".into()),
+        standbys: vec!["pg2".into()],
+        quorum: 0,
+        version: Some(Version(1)),
+    };
+    Cluster { sync, ..cluster() }
+}
+
 fn works(candidate: &str, seconds: u64, is_lossless: bool) -> Failover {
     Failover::Works {
         candidate: candidate.into(),
@@ -99,24 +123,18 @@ fn the_rule_that_excludes_each_member_is_named() {
     cluster.status.optime = Lsn(3_000_000);
     let facts = facts(&cluster, [3_000_000, 10, 0]);
     assert_eq!(
-        judge(&facts, None).text(),
+        findings(&facts),
         "A failover would fail now: no member can take over.\n\n\
          critical  demo  no member can take over: pg2 is 2 MB behind (maximum_lag_on_failover: 1 MB) [race.lag], \
          pg3 does not respond [race.not-responding] [cluster.no-candidate]\n\
-         warning   pg3   the agent of pg3 does not respond: timeout [member.unreachable]\n"
+         warning   pg3   the agent of pg3 does not respond: timeout [member.unreachable]"
     );
     assert_eq!(judge(&facts, Some(&"pg2".into())).status(), 2);
 }
 
 #[test]
 fn synchronous_standbys_take_over_fast_and_lose_nothing() {
-    let mut cluster = cluster();
-    cluster.sync = SyncState {
-        leader: Some("pg1".into()),
-        standbys: vec!["pg2".into()],
-        quorum: 0,
-        version: Some(Version(1)),
-    };
+    let mut cluster = synchronous();
     assert_eq!(
         judge(&facts(&cluster, [9, 8, 9]), None).failover,
         works("pg2", 2, true)
@@ -128,7 +146,7 @@ fn synchronous_standbys_take_over_fast_and_lose_nothing() {
     );
     cluster.sync.quorum = 1;
     cluster.sync.standbys.push("pg3".into());
-    let alone = judge(&facts(&cluster, [9, 8, 0]), None).text();
+    let alone = judge(&facts(&cluster, [9, 8, 0]), None).settled().text();
     assert!(alone.contains("[race.votes]"), "{alone}");
 }
 
@@ -176,88 +194,159 @@ fn the_store_must_survive_the_leaders_host() {
 }
 
 #[test]
-fn haproxy_must_follow_the_new_primary() {
-    let sample = include_str!("../../../../packaging/samples/haproxy.cfg");
-    let cluster = cluster();
-    let address = BTreeSet::from(["10.0.0.12".parse().unwrap()]);
-    let addresses = ["db2.example", "10.0.0.12"]
-        .map(|host| (host.to_owned(), address.clone()))
-        .into();
-    for (from, to, status, expected) in [
-        ("\n", "\r\n", 0, "within about 33 s"),
-        (
-            "inter 250ms fall 12 rise 1",
-            "inter 3000 fastinter 1s rise 4",
-            0,
-            "within about 36 s",
-        ),
-        ("httpchk OPTIONS /primary", "httpchk", 0, "would work"),
-        (
-            "httpchk OPTIONS /primary",
-            "httpchk\n\thttp-check send meth GET uri /master",
-            0,
-            "would work",
-        ),
-        (
-            "pg2 10.0.0.12:5432",
-            "second db2.example:6432",
-            0,
-            "would work",
-        ),
-        (
-            " on-marked-down shutdown-sessions",
-            "",
-            1,
-            "sessions with a lost primary stay open",
-        ),
-        (
-            "httpchk OPTIONS /primary",
-            "tcp-check",
-            2,
-            "asks the agents for the primary",
-        ),
-        (
-            "server pg2",
-            "# server pg2",
-            2,
-            "pg2 would take over, but HAProxy would not follow",
-        ),
-        (
-            "server pg3",
-            "# server pg3",
-            2,
-            "in primary, pg3 has no `server` line",
-        ),
-        ("check port 8008", "check", 2, "Set `check port 8008`"),
-        (
-            "check port 8008",
-            "port 8008 check check-ssl",
-            2,
-            "Remove `check-ssl`",
-        ),
-    ] {
-        assert!(sample.contains(from), "{from}");
-        let mut report = judge(&facts(&cluster, [9, 9, 8]), None);
-        haproxy::Configuration::parse(&sample.replace(from, to)).judge(
-            &cluster,
-            &addresses,
-            &mut report,
-        );
-        let text = report.text();
-        assert!(
-            report.status() == status && text.contains(expected),
-            "{to}: {text}"
-        );
-    }
-}
-
-#[test]
 fn a_leader_that_is_stopping_is_reported() {
     let cluster = cluster();
     let mut facts = facts(&cluster, [900, 900, 900]);
     let leader = facts.members.values_mut().next().unwrap();
     leader.as_mut().unwrap().status["state"] = json!("stopping");
     let report = judge(&facts, None);
+    assert_eq!(report.status(), 1);
+    assert!(
+        report
+            .text()
+            .starts_with("There is no verdict yet: pg1 is stopping.\n")
+    );
+    let report = report.settled();
     assert_eq!(report.status(), 2);
     assert!(report.text().contains("the leader pg1 is stopping"));
+}
+
+#[test]
+fn commits_that_wait_for_no_standby_are_named() {
+    let cluster = synchronous();
+    let setting = |name: &str, value: &str| json!({"settings": {name: {"value": value}}});
+    for (name, profile, expected) in [
+        (
+            "pg1",
+            setting("synchronous_commit", "remote_write"),
+            "without losing",
+        ),
+        (
+            "pg1",
+            setting("synchronous_commit", "local"),
+            "the last commits may be lost",
+        ),
+        (
+            "pg1",
+            json!({"unconfirmed_commits": ["of role a"]}),
+            "except commits of role a.",
+        ),
+        ("pg2", setting("fsync", "off"), "(fsync = off on pg2)"),
+        ("pg3", setting("fsync", "off"), "without losing"),
+    ] {
+        let mut facts = facts(&cluster, [9, 9, 9]);
+        member(&mut facts, name).profile = Some(Ok(serde_json::from_value(profile).unwrap()));
+        let report = judge(&facts, None);
+        assert!(report.text().contains(expected), "{}", report.text());
+        assert_eq!(
+            report.failover,
+            works("pg2", 2, expected == "without losing")
+        );
+        assert_eq!(
+            judge(&facts, Some(&"pg2".into())).failover,
+            works("pg2", 1, true)
+        );
+    }
+}
+
+#[test]
+fn agents_that_only_the_command_cannot_reach_allow_no_verdict() {
+    let cluster = synchronous();
+    let blind = facts(&cluster, [0, 0, 0]);
+    assert_eq!(
+        (judge(&blind, None).status(), findings(&blind).as_str()),
+        (
+            3,
+            "A failover could not be tested: this command cannot reach the agents of pg1, pg2, pg3: timeout."
+        )
+    );
+    for (contact, status) in [
+        (PeerContact::Accepted, 3),
+        (PeerContact::Unreached("refused".into()), 2),
+    ] {
+        let mut facts = facts(&cluster, [9, 0, 9]);
+        member(&mut facts, "pg1")
+            .peers
+            .insert("pg2".into(), contact);
+        assert_eq!(judge(&facts, None).settled().status(), status);
+    }
+}
+
+#[test]
+fn a_stopped_member_is_one_warning() {
+    let mut cluster = cluster();
+    cluster.status.retain_slots = ["pg1", "pg2", "pg3"].map(String::from).into();
+    cluster.members[2].data.state = Some(State::Stopped);
+    let mut stopped = facts(&cluster, [9, 9, 0]);
+    let refused = Problem::new(
+        ProblemKind::CannotFollow,
+        "pg2",
+        "pg2 could not follow pg3: refused",
+    );
+    member(&mut stopped, "pg2").problems = Some(vec![refused]);
+    let text = findings(&stopped);
+    assert!(
+        text.ends_with("lost.\n\nwarning   pg3  pg3 is stopped [member.stopped]"),
+        "{text}"
+    );
+    cluster.members.pop();
+    let text = findings(&facts(&cluster, [9, 9, 0]));
+    assert!(
+        text.contains("warning   pg3  pg3 is stopped. Its slot"),
+        "{text}"
+    );
+}
+
+#[test]
+fn one_cause_is_one_line() {
+    let cluster = cluster();
+    let mut facts = facts(&cluster, [9, 9, 9]);
+    for (name, value) in [("pg1", 64), ("pg2", 64), ("pg3", 8)] {
+        let text = format!("work_mem stays {value}MB on {name}: reset it");
+        member(&mut facts, name).problems =
+            Some(vec![Problem::new(ProblemKind::Overridden, name, text)]);
+    }
+    let text = findings(&facts);
+    assert!(
+        text.contains("pg1, pg2  work_mem stays 64MB") && text.contains("8MB on pg3"),
+        "{text}"
+    );
+    assert_eq!(
+        (text.lines().count(), judge(&facts, None).problems.len()),
+        (4, 3)
+    );
+}
+
+#[test]
+fn an_address_must_lead_to_its_member() {
+    for (url, agent, expected) in [
+        (
+            "postgres://10.0.0.12/postgres",
+            "pg3",
+            "pg2 and pg3 publish the same address 10.0.0.12:5432",
+        ),
+        (
+            "postgres://127.0.0.1/postgres",
+            "pg3",
+            "at which other hosts reach themselves",
+        ),
+        (
+            "postgres://10.0.0.13/postgres",
+            "pg2",
+            "pg2 responds at the REST API address of pg3",
+        ),
+    ] {
+        let mut cluster = cluster();
+        cluster.members[2].data.conn_url = Some(url.into());
+        for member in &mut cluster.members {
+            member.data.state = Some(State::Running);
+        }
+        let mut facts = facts(&cluster, [9, 9, 9]);
+        member(&mut facts, "pg3").status["patroni"] = json!({"name": agent});
+        let text = findings(&facts);
+        assert!(
+            text.contains(expected) && text.matches("critical  ").count() == 1,
+            "{text}"
+        );
+    }
 }

@@ -3,21 +3,25 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use itertools::Itertools;
 use jiff::Timestamp;
 use primacy_model::routing::RouterStatus;
-use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind};
+use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind, Profile};
 use primacy_net::Method;
+use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::Failure;
-use crate::check::{Facts, Failover, MemberFacts, Report, StoreFacts, haproxy, judge};
+use crate::check::{Facts, Failover, MemberFacts, Report, StoreFacts, haproxy, judge, settle_time};
 use crate::context::{Context, Remote, Target, global_config};
 use crate::error::refuse;
 use crate::http::{Answer, REQUEST_TIMEOUT};
 
 /// Maximum time for the status of a member. A failover would not wait longer for it either.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time between two tests of a cluster that is changing. Each costs every member several logins.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let report = failover_report(context).await.map_err(untested)?;
@@ -47,38 +51,33 @@ fn print(context: &mut Context, report: &Report) -> Result<(), Failure> {
 }
 
 async fn failover_report(context: &Context) -> Result<Report, Failure> {
-    let proxy = context
-        .options
-        .text("haproxy")
-        .map(read_haproxy)
-        .transpose()?;
+    let files = context.options.texts("haproxy");
+    let proxy = haproxy::Configuration::read(&files, &context.variables)?;
     let (target, remote) = (context.target_of_own_group()?, context.connect()?);
-    let cluster = match read(&remote, &target).await {
-        Err(Failure::NoMajority(problem)) => {
-            let failover = Failover::Fails("the store has no majority".into());
-            return Ok(Report {
-                failover,
-                is_switchover: false,
-                awaits_repair: false,
-                problems: vec![*problem],
-                untested: Vec::new(),
-                routers: Vec::new(),
-            });
-        }
-        cluster => cluster?,
-    };
-    let mut report = examine(&remote, &target, &cluster, None).await;
-    if let Some(proxy) = proxy {
-        let resolve = async |host: String| {
-            let found = timeout(RESPONSE_TIMEOUT, tokio::net::lookup_host((host.clone(), 0))).await;
-            Some((host, found.ok()?.ok()?.map(|it| it.ip()).collect()))
+    let began = Instant::now();
+    let (cluster, mut report) = loop {
+        let cluster = match read(&remote, &target).await {
+            Err(Failure::NoMajority(problem)) => {
+                return Ok(Report {
+                    problems: vec![*problem],
+                    ..Report::new(Failover::Fails("the store has no majority".into()))
+                });
+            }
+            cluster => cluster?,
         };
-        let addresses = join_all(proxy.hosts(&cluster).into_iter().map(resolve)).await;
-        proxy.judge(
-            &cluster,
-            &addresses.into_iter().flatten().collect(),
-            &mut report,
-        );
+        let report = examine(&remote, &target, &cluster, None).await;
+        if !report.is_changing() || began.elapsed() > settle_time(&global_config(&cluster)) {
+            break (cluster, report.settled());
+        }
+        sleep(RETRY_INTERVAL).await;
+    };
+    match proxy {
+        Some(proxy) => report.add_haproxy(proxy.examine(&remote, &cluster).await, &cluster),
+        None if report.routers.is_empty() && !report.not_tested.is_empty() => {
+            let item = "how clients find the new primary (`--haproxy FILE` tests HAProxy)";
+            report.not_tested.push(item.into());
+        }
+        None => {}
     }
     Ok(report)
 }
@@ -105,7 +104,7 @@ async fn switchover_report(context: &Context) -> Result<Report, Failure> {
     let candidate = chosen.or_else(|| facts.forecast(None).winners.into_iter().next());
     Ok(Report {
         is_switchover: true,
-        ..judge(&facts, candidate.as_ref())
+        ..judge(&facts, candidate.as_ref()).settled()
     })
 }
 
@@ -118,14 +117,6 @@ async fn read(remote: &Remote, target: &Target) -> Result<Cluster, Failure> {
         ))),
         false => Ok(cluster),
     }
-}
-
-fn read_haproxy(path: &str) -> Result<haproxy::Configuration, Failure> {
-    let bytes = crate::console::read_file(path)
-        .map_err(|error| Failure::refused(format!("cannot read {path}: {error}")))?;
-    Ok(haproxy::Configuration::parse(&String::from_utf8_lossy(
-        &bytes,
-    )))
 }
 
 /// Tests whether a failover would work now, or a switchover to `candidate`.
@@ -148,6 +139,7 @@ async fn collect<'a>(remote: &Remote, target: &'a Target, cluster: &'a Cluster) 
         .iter()
         .map(|member| async { (member.name.clone(), ask(remote, member).await) });
     let (members, majority) = tokio::join!(join_all(members), remote.majority());
+    let later = remote.read(target).await;
     Facts {
         scope: &target.scope,
         cluster,
@@ -156,35 +148,90 @@ async fn collect<'a>(remote: &Remote, target: &'a Target, cluster: &'a Cluster) 
         store: StoreFacts {
             majority,
             read_time,
+            has_changed: later.is_ok_and(|it| roles(&it) != roles(cluster)),
             problems: remote.store.problems(),
         },
         now: Timestamp::now(),
     }
 }
 
+/// Returns the parts of the cluster that a switchover or a restart changes.
+fn roles(cluster: &Cluster) -> impl PartialEq {
+    let members = cluster.members.iter();
+    let members = members.map(|it| {
+        (
+            &it.name,
+            it.data.state,
+            it.data.role,
+            it.data.timeline,
+            &it.data.tags,
+        )
+    });
+    (
+        cluster.leader_name(),
+        &cluster.sync,
+        &cluster.failover,
+        members.collect::<Vec<_>>(),
+    )
+}
+
+/// Replaces the seconds since 1970, with which the TLS library reports an expired certificate, by dates.
+fn with_dates(error: String) -> String {
+    if !error.contains("(UNIX)") {
+        return error;
+    }
+    let date = |word: &str| {
+        let seconds = word.parse().ok().filter(|_| word.len() == 10)?;
+        Some(
+            Timestamp::from_second(seconds)
+                .ok()?
+                .strftime("%F %T UTC")
+                .to_string(),
+        )
+    };
+    let words = error
+        .split(' ')
+        .map(|it| date(it).unwrap_or_else(|| it.to_owned()));
+    words.format(" ").to_string().replace(" (UNIX)", "")
+}
+
 async fn ask(remote: &Remote, member: &Member) -> Result<MemberFacts, String> {
-    let response = remote.get(member, "", RESPONSE_TIMEOUT).await?;
+    let response = remote
+        .get(member, "", RESPONSE_TIMEOUT)
+        .await
+        .map_err(with_dates)?;
     let clock_offset = response
         .date
         .map(|it| it.as_second() - Timestamp::now().as_second());
     let status: Value = serde_json::from_str(&response.body)
         .map_err(|_| format!("status code {} without JSON", response.status))?;
-    let problems = request_tests(remote, member, &json!({}), REQUEST_TIMEOUT)
-        .await
-        .unwrap_or_else(|error| {
+    let tests = request_tests(remote, member, &json!({"profile": true}), REQUEST_TIMEOUT).await;
+    let problems = match &tests {
+        Ok(tests) => tests
+            .as_ref()
+            .map(|it| Problem::list_from_json(&it["problems"])),
+        Err(error) => {
             let text = format!(
                 "{} did not run its tests: {error}. Check ctl.authentication and restapi.allowlist",
                 member.name
             );
             let failure = Problem::new(ProblemKind::Unreachable, &member.name, text);
             Some([vec![failure], Problem::list_from_json(&status["problems"])].concat())
-        });
+        }
+    };
+    let tests = tests.ok().flatten().unwrap_or_default();
+    let profile = match tests["profile_error"].as_str() {
+        Some(error) => Some(Err(error.to_owned())),
+        None => Profile::deserialize(&tests["profile"]).ok().map(Ok),
+    };
     let routing = remote.get(member, "routing", RESPONSE_TIMEOUT).await.ok();
     let routing = routing.and_then(|it| serde_json::from_str(&it.body).ok());
     Ok(MemberFacts {
         status,
         clock_offset,
         problems,
+        profile,
+        peers: Deserialize::deserialize(&tests["peers"]).unwrap_or_default(),
         routers: RouterStatus::list_from_json(&routing.unwrap_or_default()),
     })
 }
@@ -204,7 +251,7 @@ pub(super) async fn overridden(
         .await
         .into_iter()
         .filter_map(|it| it.ok()?)
-        .flatten()
+        .flat_map(|it| Problem::list_from_json(&it["problems"]))
         .collect()
 }
 
@@ -214,14 +261,26 @@ async fn request_tests(
     member: &Member,
     body: &Value,
     limit: Duration,
-) -> Result<Option<Vec<Problem>>, String> {
+) -> Result<Option<Value>, String> {
     let Answer { status, body, .. } = remote
         .members
         .call(member, Method::POST, "check", Some(body), limit)
         .await?;
     match (status, serde_json::from_str::<Value>(&body)) {
-        (200, Ok(document)) => Ok(Some(Problem::list_from_json(&document["problems"]))),
+        (200, Ok(document)) => Ok(Some(document)),
         (501, _) => Ok(None),
         _ => Err(format!("status code {status}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_times_of_an_expired_certificate_are_dates() {
+        let error = "verification time 1798285432 (UNIX), but certificate is not valid after 1798285000 (432 seconds ago)";
+        assert_eq!(
+            super::with_dates(error.into()),
+            "verification time 2026-12-26 11:43:52 UTC, but certificate is not valid after 2026-12-26 11:36:40 UTC (432 seconds ago)"
+        );
     }
 }

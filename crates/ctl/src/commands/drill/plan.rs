@@ -70,7 +70,7 @@ impl Plan {
                 target.scope
             )));
         }
-        let check = examine(remote, target, &cluster, candidate).await;
+        let check = examine(remote, target, &cluster, candidate).await.settled();
         (report.check, report.check_text) = (check.json(), check.text());
         let (best, is_lossless) = match &check.failover {
             Failover::Works {
@@ -78,6 +78,7 @@ impl Plan {
                 is_lossless,
                 ..
             } => (candidate, *is_lossless),
+            Failover::Fails(reason) if check.doubt.is_some() => refuse!("{reason}"),
             Failover::Fails(reason) => {
                 return Err(Failure::Refused(format!("a failover would fail: {reason}")));
             }
@@ -87,9 +88,13 @@ impl Plan {
         }
         let leader = suitable_leader(&cluster, options).map_err(Failure::Refused)?;
         if options.kill && !is_lossless && !options.allow_data_loss {
+            if !check.exceptions.is_empty() {
+                let list = check.exceptions.join(", ");
+                refuse!("--kill can lose commits {list}. Change that, or add --allow-data-loss");
+            }
             refuse!(
                 "replication is asynchronous, so --kill can lose commits of your applications. \
-                 Turn on synchronous_mode, or add --allow-data-loss"
+                 Turn on synchronous_mode and synchronous_commit, or add --allow-data-loss"
             );
         }
         if options.kill && !supports_kill(remote, leader).await? {

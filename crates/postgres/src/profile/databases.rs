@@ -1,0 +1,115 @@
+//! Logs in to each database, and finds out what its objects need of the host.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use primacy_model::Profile;
+use serde::Deserialize;
+use tokio::time::Instant;
+
+use super::{Catalog, document};
+use crate::{Error, Server};
+
+/// Maximum time in which further databases are examined. Each costs a process, and a server may have thousands.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Classes of SQLSTATEs that reveal nothing about the host: the agent's role is not permitted, the database was dropped or closed, no
+/// connection is free, or the server stops.
+const INCONCLUSIVE: [&str; 5] = ["28", "3D", "53", "55", "57"];
+
+#[derive(Deserialize)]
+struct Database {
+    /// Whether each extension in use is installed.
+    extensions: BTreeMap<String, bool>,
+    /// The versions of the collations in use, according to this host's libraries.
+    collations: BTreeMap<String, String>,
+    libraries: Vec<String>,
+    has_unlogged_tables: bool,
+}
+
+impl Server {
+    /// Returns the libraries that the functions of the databases need.
+    pub(super) async fn add_databases(
+        &self,
+        catalog: &Catalog,
+        profile: &mut Profile,
+        deadline: Instant,
+    ) -> BTreeSet<String> {
+        let (sql, end) = (query(catalog.major), Instant::now() + SCAN_TIMEOUT);
+        let (mut libraries, mut skipped) = (BTreeSet::new(), Vec::new());
+        for name in &catalog.databases {
+            if Instant::now() > end {
+                skipped.push((name, "the time ran out".to_owned()));
+                continue;
+            }
+            let target = self.settings().local_conninfo().with("dbname", name);
+            let key = format!("database {name}");
+            let found = match self.open_session(&target, "Patroni", true, deadline).await {
+                Ok(session) => document::<Database>(&session, &sql, deadline).await,
+                // For example, the host lacks the locale of the database.
+                Err(Error::Refused { code, problem, .. })
+                    if !INCONCLUSIVE.iter().any(|it| code.starts_with(it)) =>
+                {
+                    profile
+                        .resources
+                        .insert(key, format!("unusable ({problem})"));
+                    continue;
+                }
+                Err(error) => Err(error),
+            };
+            let database = match found {
+                Ok(database) => database,
+                Err(error) => {
+                    skipped.push((name, error.to_string()));
+                    continue;
+                }
+            };
+            profile.resources.insert(key, "usable".to_owned());
+            for (extension, is_installed) in database.extensions {
+                let state = if is_installed { "installed" } else { "missing" };
+                profile
+                    .resources
+                    .insert(format!("extension {extension}"), state.to_owned());
+            }
+            for (collation, version) in database.collations {
+                profile.resources.insert(
+                    format!("collation {collation}"),
+                    format!("version {version}"),
+                );
+            }
+            libraries.extend(database.libraries);
+            profile
+                .unlogged
+                .extend(database.has_unlogged_tables.then(|| name.clone()));
+        }
+        if let Some((name, reason)) = skipped.first() {
+            profile.untested.push(format!(
+                "extensions and collations in {} of {} databases ({name}: {reason})",
+                skipped.len(),
+                catalog.databases.len()
+            ));
+        }
+        libraries
+    }
+}
+
+fn query(major: u32) -> String {
+    // Before version 15, only collations have versions. Those of the C library all have the same one.
+    let default_version = match major {
+        15.. => "pg_database_collation_actual_version(d.oid)",
+        _ => {
+            "(SELECT pg_collation_actual_version(oid) FROM pg_collation \
+             WHERE collprovider = 'c' AND collversion IS NOT NULL AND d.datcollate !~ '^(C|POSIX)([.]|$)' LIMIT 1)"
+        }
+    };
+    format!(
+        "SELECT json_build_object( \
+         'extensions', (SELECT coalesce(json_object_agg(extname, extname IN (SELECT name FROM pg_available_extensions)), '{{}}') FROM pg_extension), \
+         'collations', (SELECT coalesce(json_object_agg(name, version), '{{}}') FROM ( \
+            SELECT collname::text AS name, pg_collation_actual_version(oid) AS version FROM pg_collation \
+            WHERE collversion IS NOT NULL AND oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass) \
+            UNION ALL SELECT coalesce(to_jsonb(d) ->> 'datlocale', to_jsonb(d) ->> 'daticulocale', datcollate::text), {default_version} \
+            FROM pg_database d WHERE datname = current_database()) c WHERE version IS NOT NULL), \
+         'libraries', ARRAY(SELECT DISTINCT probin FROM pg_proc WHERE probin IS NOT NULL), \
+         'has_unlogged_tables', EXISTS (SELECT FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'))"
+    )
+}
