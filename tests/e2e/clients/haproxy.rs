@@ -6,11 +6,14 @@ use anyhow::{Result, ensure};
 use primacy_testkit::client::output;
 use primacy_testkit::{HaProxy, StoreKind, Target, TestCluster, Writer, sql, wait_until};
 
+use super::haproxy_check::{Verdict, wait_verdict};
+
 /// The usual configuration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn by_http() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded).start().await?;
     demoted_member_gets_no_connection(&cluster).await?;
+    super::haproxy_check::compare(&cluster, super::haproxy_check::COMMON).await?;
     client_survives_a_failover(cluster).await
 }
 
@@ -52,7 +55,36 @@ async fn by_https_with_client_certificates() -> Result<()> {
             agent.name
         );
     }
+    check_uses_the_certificates(&cluster).await?;
     client_survives_a_failover(cluster).await
+}
+
+async fn check_uses_the_certificates(cluster: &TestCluster) -> Result<()> {
+    drop(HaProxy::start(cluster).await?);
+    let file = cluster.scratch().path().join("haproxy-tls.cfg");
+    let sample = std::fs::read_to_string(&file)?;
+    for (from, to, verdict) in [
+        ("", "", Verdict::Works),
+        (
+            " crt ",
+            " # crt ",
+            Verdict::Fault("does not answer the health check"),
+        ),
+        (
+            " crt ",
+            " verifyhost other.example crt ",
+            Verdict::Fault("does not answer the health check"),
+        ),
+        ("check-ssl", "", Verdict::Fault("Add `check-ssl`")),
+        ("ca.pem", "missing.pem", Verdict::Untested("missing.pem")),
+    ] {
+        cluster
+            .scratch()
+            .account()
+            .write(&file, &sample.replace(from, to))?;
+        wait_verdict(cluster, &file, verdict).await?;
+    }
+    Ok(())
 }
 
 async fn client_survives_a_failover(mut cluster: TestCluster) -> Result<()> {

@@ -3,6 +3,7 @@
 mod barman;
 pub(crate) mod check_patroni;
 mod haproxy;
+mod haproxy_check;
 mod libpq;
 mod pgbackrest;
 mod pgbouncer;
