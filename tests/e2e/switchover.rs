@@ -176,11 +176,32 @@ async fn through_commands() -> Result<()> {
         cluster.wait_healthy().await? == candidate,
         "not the candidate leads"
     );
+    to_the_asynchronous_standby(&cluster).await?;
     writer.wait_progress(cluster.timing.failover()).await?;
 
     writers.push(writer);
     let ledger = TestCluster::collect(writers).await?;
     cluster.finish(ledger).await
+}
+
+async fn to_the_asynchronous_standby(cluster: &TestCluster) -> Result<()> {
+    let leader = cluster.leader().await?;
+    cluster.wait_list_true().await?;
+    let before = cluster.agents[leader].get("/config").await?;
+    let candidate = 3 - leader - cluster.synchronous_standby().await?;
+    let name = &cluster.agents[candidate].name;
+    let line = [
+        "switchover",
+        "--candidate",
+        name,
+        "--force",
+        "--make-synchronous",
+    ];
+    let printed = cluster.control_ok(&line).await?;
+    ensure!(cluster.wait_healthy().await? == candidate, "{printed}");
+    let after = cluster.agents[candidate].get("/config").await?;
+    ensure!(after == before, "{after}");
+    Ok(())
 }
 
 /// Runs of equal health check results: the result, the time of the last request, and the time of the first response.

@@ -173,7 +173,10 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
             }
             let command = command
                 .override_usage(format!("{} {name} {usage}", program.name()))
-                .help_template(HELP)
+                .help_template(match *name {
+                    WHY => HELP.replace("Options:", "Arguments:\n{positionals}\n\nOptions:"),
+                    _ => HELP.to_owned(),
+                })
                 .disable_help_flag(true)
                 .args_override_self(true)
                 .args(arguments(name))
@@ -186,6 +189,12 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
                 }
                 Program::Primacy if *name == "restart" => command
                     .args(rolling_options())
+                    .args(configuration_options()),
+                Program::Primacy if *name == "switchover" => command
+                    .arg(flag(
+                        "make-synchronous",
+                        "If the candidate is an asynchronous standby, make all standbys synchronous until it leads",
+                    ))
                     .args(configuration_options()),
                 Program::Primacy => command.args(configuration_options()),
             }
@@ -485,11 +494,12 @@ fn arguments(command: &str) -> Vec<Arg> {
         CHECK => vec![
             cluster(),
             flag("json", "Print the result as JSON"),
-            file("haproxy", None, "Also test whether HAProxy with this configuration would follow a failover"),
+            file("haproxy", None, "Also test whether HAProxy with this file or directory would follow a failover; may be repeated")
+                .action(ArgAction::Append),
             group(),
         ],
         WHY => vec![
-            members(),
+            members().help("Show only the entries of these members, and other members' entries that mention them"),
             option("CLUSTER_NAME", None, "The cluster, instead of the configured one").long("cluster"),
             option("at", None, "Show entries within one minute of this time: ISO 8601, or a time of day"),
             option("since", None, "Show only entries from this time on"),

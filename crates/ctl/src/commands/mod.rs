@@ -7,6 +7,7 @@ mod edit_config;
 mod flush;
 mod history;
 mod list;
+mod make_synchronous;
 mod migrate;
 mod pause;
 mod planned;

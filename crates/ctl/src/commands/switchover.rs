@@ -7,6 +7,7 @@ use primacy_model::{Cluster, FailoverRequest, Member, MemberData};
 use primacy_net::Method;
 use serde_json::{Map, Value, json};
 
+use super::make_synchronous;
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote, Target, global_config, store_deadline};
 use crate::error::refuse;
@@ -14,6 +15,9 @@ use crate::http::{Answer, REQUEST_TIMEOUT};
 use crate::members::leader;
 use crate::schedule::{iso_8601, parse, precise_timestamp, suggestion};
 use crate::{Failure, Program};
+
+/// The leader's refusal of an asynchronous candidate.
+const NOT_SYNCHRONOUS: &str = "candidate name does not match with sync_standby";
 
 /// A planned or a forced change of leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +73,23 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
         context.warn(text);
     }
     match ask_member(&remote, &cluster, &plan).await {
+        Ok(answer)
+            if let Some(candidate) = &plan.candidate
+                && context.program == Program::Primacy
+                && (answer.status, answer.body.as_str()) == (412, NOT_SYNCHRONOUS) =>
+        {
+            let (leader, name) = (cluster.leader_name(), &candidate.name);
+            if !context.options.is_set("make-synchronous") {
+                finish(context, &remote, &target, kind, &answer).await?;
+                if !make_synchronous::offer(context, &cluster, name).await? {
+                    return Ok(());
+                }
+            }
+            let text =
+                make_synchronous::switch_over(context, &remote, &target, leader, name).await?;
+            context.print(format!("{} {text}", precise_timestamp()))?;
+            context.show_members(&target, &remote.read(&target).await?)
+        }
         Ok(answer) => finish(context, &remote, &target, kind, &answer).await,
         Err(error) => {
             context.warn(&error);
@@ -148,6 +169,11 @@ async fn plan(
         Kind::Switchover => choose_time(context, cluster).await?,
         Kind::Failover => None,
     };
+    if scheduled_at.is_some() && context.options.is_set("make-synchronous") {
+        return Err(context
+            .options
+            .invalid("'--make-synchronous' cannot be used with a scheduled time."));
+    }
 
     let demoting = leader
         .as_ref()

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, Member};
 use primacy_net::Method;
 use serde_json::{Value, json};
@@ -64,6 +65,15 @@ impl Action {
             }),
             _ if cluster.is_led_by(name) => {
                 Err("The leader is selected. Select a standby with the arrow keys.")
+            }
+            ActionKind::Switchover
+                if global_config(cluster).synchronous_mode == SynchronousMode::On
+                    && !cluster.is_unlocked()
+                    && !cluster.sync.has_standby(name) =>
+            {
+                Err(
+                    "This standby is asynchronous. `primacy switchover --candidate NAME` offers to make it synchronous first.",
+                )
             }
             ActionKind::Switchover => {
                 let leader = cluster

@@ -155,6 +155,7 @@ fn problem_lines(snapshot: &Snapshot, width: u16) -> (String, Lines) {
         let label = match problem.severity {
             Severity::Critical => label.red().bold(),
             Severity::Warning => label.yellow(),
+            Severity::Acknowledged => label.dim(),
         };
         let since = problem.since.map(|at| format!(" (since {})", time(at)));
         wrap(

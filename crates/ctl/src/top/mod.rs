@@ -68,10 +68,11 @@ pub(crate) async fn run(
     let mut requests = JoinSet::new();
     loop {
         let extras = extension.extras();
+        view.expire_message(&monitor.snapshot(), std::time::Instant::now());
         terminal.draw(|frame| draw::draw(frame, &mut view, &monitor.snapshot(), &extras))?;
         tokio::select! {
             () = tokio::time::sleep(FRAME_INTERVAL) => {}
-            Some(Ok(outcome)) = requests.join_next() => view.message = Some(outcome),
+            Some(Ok(outcome)) = requests.join_next() => view.show(outcome),
             key = terminal.key() => match key.map_or(Effect::Quit, |key| view.press(key, &monitor.snapshot())) {
                 Effect::None => {}
                 Effect::Quit => return Ok(()),

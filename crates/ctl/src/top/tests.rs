@@ -1,4 +1,6 @@
-use primacy_model::{Cluster, Leader, Member, MemberData, Version};
+use std::time::{Duration, Instant};
+
+use primacy_model::{Cluster, DynamicConfig, Leader, Member, MemberData, Version};
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::KeyCode;
@@ -106,4 +108,31 @@ fn question_is_visible_in_a_small_terminal() {
     view.press(KeyCode::Char('R').into(), &snapshot);
     assert!(screen(&mut view, &snapshot, 30, 5).contains("[y/N]"));
     screen(&mut view, &snapshot, 1, 1);
+}
+
+#[test]
+fn refusal_of_an_asynchronous_standby_names_the_way_and_ends_with_the_roles() {
+    let (mut view, mut snapshot, start) = (View::default(), snapshot(), Instant::now());
+    let mut cluster = snapshot.cluster.clone().unwrap();
+    cluster.config = Some(DynamicConfig {
+        value: json!({"synchronous_mode": true})
+            .as_object()
+            .unwrap()
+            .clone(),
+        version: Version(1),
+    });
+    snapshot.update_store(Ok(cluster.clone()));
+    view.expire_message(&snapshot, start);
+    for key in [KeyCode::Down, KeyCode::Char('S')] {
+        view.press(key.into(), &snapshot);
+    }
+    let mut is_shown = |snapshot: &Snapshot, minutes: u64| {
+        view.expire_message(snapshot, start + Duration::from_secs(60 * minutes));
+        screen(&mut view, snapshot, 120, 24).contains("primacy switchover --candidate")
+    };
+    assert!(is_shown(&snapshot, 1));
+    cluster.leader.as_mut().unwrap().name = "pg3".into();
+    snapshot.update_store(Ok(cluster));
+    assert!(is_shown(&snapshot, 2));
+    assert!(!is_shown(&snapshot, 3));
 }

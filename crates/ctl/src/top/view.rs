@@ -1,5 +1,7 @@
 //! The state of the view, and the effect of each key on it.
 
+use std::time::{Duration, Instant};
+
 use primacy_model::MemberName;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
@@ -9,6 +11,9 @@ use crate::context::Target;
 
 /// Lines by which a page key scrolls. The journal has about this height in a small terminal.
 const SCROLL_LINES: isize = 5;
+
+/// Time for which a message stays after a change of the leader. It may be the outcome of that very switchover.
+const MESSAGE_DELAY: Duration = Duration::from_secs(10);
 
 /// Keys that change the cluster are capital letters, so that a slip of the finger opens no question.
 const ACTION_KEYS: [(&str, &str); 4] = [
@@ -27,6 +32,9 @@ pub(super) struct View {
     /// The action that waits for its confirmation.
     pub(super) question: Option<Box<Action>>,
     pub(super) message: Option<String>,
+    /// The leader in the last frame, and when the current message becomes obsolete.
+    leader: Option<MemberName>,
+    message_expiry: Option<Instant>,
     pub(super) shows_reasons: bool,
     /// Lines scrolled downwards. It is negative for the journal, which starts at its end.
     pub(super) scroll: isize,
@@ -70,6 +78,22 @@ impl View {
             .unwrap_or_default()
     }
 
+    pub(super) fn show(&mut self, message: String) {
+        (self.message, self.message_expiry) = (Some(message), None);
+    }
+
+    /// Removes a message about roles that have changed since.
+    pub(super) fn expire_message(&mut self, snapshot: &Snapshot, now: Instant) {
+        let leader = snapshot.current_cluster().and_then(|it| it.leader_name());
+        if leader.is_some() && leader != self.leader.as_ref() {
+            self.leader = leader.cloned();
+            self.message_expiry.get_or_insert(now + MESSAGE_DELAY);
+        }
+        if self.message_expiry.take_if(|it| *it <= now).is_some() {
+            self.message = None;
+        }
+    }
+
     pub(super) fn press(&mut self, key: KeyEvent, snapshot: &Snapshot) -> Effect {
         if key.modifiers.contains(KeyModifiers::CONTROL) {
             return match key.code {
@@ -79,10 +103,10 @@ impl View {
         }
         if let Some(action) = self.question.take() {
             if matches!(key.code, KeyCode::Char('y' | 'Y')) {
-                self.message = Some(format!("{}: requested", action.title));
+                self.show(format!("{}: requested", action.title));
                 return Effect::Perform(action);
             }
-            self.message = Some(format!("{}: cancelled", action.title));
+            self.show(format!("{}: cancelled", action.title));
             return Effect::None;
         }
         self.message = None;
@@ -119,7 +143,7 @@ impl View {
         };
         match action {
             Ok(action) => self.question = Some(Box::new(action)),
-            Err(reason) => self.message = Some(reason.into()),
+            Err(reason) => self.show(reason.into()),
         }
     }
 }

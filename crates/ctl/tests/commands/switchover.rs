@@ -1,5 +1,6 @@
 //! Changes of leader: immediate, scheduled, and through the store.
 
+use primacy_ctl::Program;
 use serde_json::json;
 
 use crate::world::World;
@@ -228,4 +229,62 @@ async fn switchover_that_a_member_does_not_know_becomes_a_failover() {
         "{asked:?}"
     );
     assert_eq!(body(&asked[0]), body(&asked[1]));
+}
+
+#[tokio::test]
+async fn only_consent_makes_an_asynchronous_candidate_synchronous() {
+    const REFUSAL: &str = "candidate name does not match with sync_standby";
+    let world = World::demo().await;
+    let config = r#"{"synchronous_mode":true}"#;
+    let streaming = json!({"replication_state": "streaming"});
+    world.member("pg2", streaming).await;
+    let nosync = json!({"replication_state": "streaming", "tags": {"nosync": true}});
+    world.member("pg3", nosync).await;
+    world.put("config", config).await;
+    let (primacy, patronictl) = (Program::Primacy, Program::Patronictl);
+    let line = "switchover --leader pg0 --scheduled now --candidate";
+    for (program, rest, typed, code, text) in [
+        (patronictl, "pg2", "y\ny\n", 0, REFUSAL),
+        (primacy, "pg2", "y\n", 0, "Make all standbys synchronous"),
+        (primacy, "pg2", "y\nn\n", 0, "Make all standbys synchronous"),
+        (primacy, "pg2 --force", "y\n", 0, "With --make-synchronous"),
+        (primacy, "pg3", "y\ny\n", 0, "it has the tag nosync"),
+        (
+            primacy,
+            "pg3 --force --make-synchronous",
+            "",
+            1,
+            "it has the tag nosync",
+        ),
+    ] {
+        world.answer(412, REFUSAL);
+        let outcome = world
+            .run_as(program, &format!("{line} {rest}"), typed)
+            .await;
+        outcome.is(code, &outcome.output, &outcome.errors);
+        assert!(
+            (outcome.output.clone() + &outcome.errors).contains(text),
+            "{outcome:?}"
+        );
+        assert_eq!(world.asked().len(), 1, "{rest}");
+        assert_eq!(world.get("config").await.unwrap(), config);
+    }
+
+    // The setting is restored whatever happens after the consent.
+    let sync = r#"{"leader":"pg0","sync_standby":"pg1,pg2"}"#;
+    world.put("sync", sync).await;
+    let line = format!("{line} pg2");
+    for (status, code) in [(200, 0), (503, 1)] {
+        world.answer(412, REFUSAL);
+        world.answer(status, "text");
+        let outcome = world.run_as(primacy, &line, "y\ny\n").await;
+        outcome.is(code, &outcome.output, &outcome.errors);
+        assert!(
+            outcome.errors.contains("synchronous_node_count to 3"),
+            "{outcome:?}"
+        );
+        assert_eq!(world.asked().len(), 2);
+        let stored = world.get("config").await.unwrap();
+        assert!(!stored.contains("synchronous_node_count"), "{stored}");
+    }
 }

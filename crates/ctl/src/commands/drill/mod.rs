@@ -7,7 +7,7 @@ mod client;
 mod database;
 mod interrupt;
 mod options;
-mod overrides;
+pub(super) mod overrides;
 mod plan;
 mod rehearsal;
 mod report;

@@ -1,4 +1,4 @@
-//! Cluster-wide settings that a drill changes for one step.
+//! Cluster-wide settings that a drill or a switchover changes for one step.
 //!
 //! A write with an unknown outcome may have been applied, so each change is recorded before it is written. If an operator
 //! has changed the same setting since, the operator's value stays.
@@ -14,7 +14,7 @@ use crate::context::store_deadline;
 /// Attempts to restore a setting. Together, they outlast an election in the store.
 const RESTORE_ATTEMPTS: usize = 3;
 
-pub(super) struct Overrides {
+pub(crate) struct Overrides {
     store: ClusterStore,
     active: Vec<Override>,
 }
@@ -33,13 +33,13 @@ impl Override {
 }
 
 impl Overrides {
-    pub(super) fn new(store: ClusterStore) -> Self {
+    pub(crate) fn new(store: ClusterStore) -> Self {
         let active = Vec::new();
         Overrides { store, active }
     }
 
     /// Changes a setting. Returns a sentence with the command that undoes the change, in case this process is killed.
-    pub(super) async fn set(&mut self, key: &'static str, value: Value) -> Result<String, String> {
+    pub(crate) async fn set(&mut self, key: &'static str, value: Value) -> Result<String, String> {
         let mut config = self.read().await?;
         let original = config.value.insert(key.into(), value.clone());
         let change = Override {
@@ -58,7 +58,7 @@ impl Overrides {
     }
 
     /// Restores all settings. The error contains the commands that an operator must run.
-    pub(super) async fn restore(&mut self) -> Result<(), String> {
+    pub(crate) async fn restore(&mut self) -> Result<(), String> {
         let mut outcome = Ok(());
         for _ in 0..RESTORE_ATTEMPTS {
             if self.active.is_empty() {
