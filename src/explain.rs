@@ -82,23 +82,9 @@ fn similar(name: &str) -> Vec<String> {
     let containing = names().filter(|known| !name.is_empty() && known.contains(name));
     let mut found: Vec<&str> = containing.take(5).collect();
     if found.is_empty() {
-        found.extend(names().min_by_key(|known| distance(name, known)));
+        found.extend(settings::nearest(name, names()));
     }
     found.iter().map(|name| format!("`{name}`")).collect()
-}
-
-/// Returns how many characters must be inserted, removed, or replaced to get from `a` to `b`.
-fn distance(a: &str, b: &str) -> usize {
-    let mut row: Vec<usize> = (0..=b.chars().count()).collect();
-    for (i, from) in a.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], i + 1);
-        for (j, to) in b.chars().enumerate() {
-            let replaced = diagonal + usize::from(from != to);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(diagonal + 1).min(row[j] + 1);
-        }
-    }
-    row[b.chars().count()]
 }
 
 fn wrapped(text: &str) -> String {
@@ -155,20 +141,6 @@ mod tests {
                 .contains("`race.lag` or `switchover.lag` or `maximum_lag_on_failover`")
         );
         assert!(suggestion("").contains("did you mean `"));
-    }
-
-    #[test]
-    fn distances() {
-        for (a, b, expected) in [
-            ("", "", 0),
-            ("", "lag", 3),
-            ("lag", "lag", 0),
-            ("lag", "flag", 1),
-            ("race.lag", "race.lost", 2 + 1),
-            ("kitten", "sitting", 3),
-        ] {
-            assert_eq!(distance(a, b), expected, "{a} {b}");
-        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Defines the command lines of all program names, also for help, completions, and manual pages. `primacy_ctl` parses operator commands.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::builder::PossibleValuesParser;
@@ -50,6 +51,20 @@ pub(crate) fn primacy() -> Command {
         .subcommand(man())
 }
 
+/// Returns the command and its arguments, without the options before it that select the configuration.
+pub(crate) fn from_command_on(arguments: &[OsString]) -> Option<(String, Vec<OsString>)> {
+    let (command, matches) = Command::new(PRIMACY)
+        .no_binary_name(true)
+        .args(primacy_ctl::configuration_options())
+        .args_override_self(true)
+        .allow_external_subcommands(true)
+        .try_get_matches_from(arguments)
+        .ok()?
+        .remove_subcommand()?;
+    let rest = matches.get_many::<OsString>("").into_iter().flatten();
+    Some((command, rest.cloned().collect()))
+}
+
 /// The agent, with Patroni's command line.
 pub(crate) fn agent(name: &'static str) -> Command {
     AgentArgs::augment_args(Command::new(name))
@@ -91,10 +106,10 @@ pub(crate) fn demo() -> Command {
 
 pub(crate) fn explain() -> Command {
     Command::new("explain")
-        .about("Explain a setting, or a rule that `primacy why` names, or list all rules")
+        .about("Explain a setting, a problem that `list` or `check` reports, or a rule that `why` names")
         .arg(
             Arg::new("NAME")
-                .help("Key of a setting, such as ttl, or id of a rule, such as race.lag"),
+                .help("Key of a setting (ttl), id of a problem (archive.fails), or id of a rule (race.lag). Without it, list all rules"),
         )
 }
 
@@ -136,5 +151,23 @@ mod tests {
         for name in names() {
             of(name).unwrap().debug_assert();
         }
+    }
+
+    #[test]
+    fn the_command_is_found_after_configuration_options() {
+        let words = |line: &str| line.split(' ').map(OsString::from).collect::<Vec<_>>();
+        for options in [
+            "-c man",
+            "-cx.yml -k",
+            "--config-file=x --dcs-url etcd3://h -c y",
+        ] {
+            let found = from_command_on(&words(&format!("{options} explain --help ttl")));
+            assert_eq!(
+                found,
+                Some(("explain".into(), words("--help ttl"))),
+                "{options}"
+            );
+        }
+        assert_eq!(from_command_on(&words("-c explain")), None);
     }
 }

@@ -87,6 +87,25 @@ fn primacy(arguments: Vec<OsString>) -> ExitCode {
             println!("primacy {}", env!("CARGO_PKG_VERSION"));
             ExitCode::SUCCESS
         }
+        _ if first.starts_with('-') => after_options(arguments),
+        _ => ctl(Program::Primacy, arguments),
+    }
+}
+
+/// Runs a command that follows `-c FILE` or its like. An alias puts these options before every command, also one that needs none.
+fn after_options(arguments: Vec<OsString>) -> ExitCode {
+    let (command, rest) = grammar::from_command_on(&arguments).unwrap_or_default();
+    match command.as_str() {
+        "explain" | "completions" | "man" | "demo" | "help" => {
+            primacy([vec![command.into()], rest].concat())
+        }
+        // To ignore the option would start a server with another configuration.
+        "agent" | "witness" | "router" => {
+            eprintln!(
+                "Error: `{command}` takes no options before it. Run `primacy {command} FILE`"
+            );
+            ExitCode::from(2)
+        }
         _ => ctl(Program::Primacy, arguments),
     }
 }
@@ -212,7 +231,9 @@ fn man(arguments: Vec<OsString>) -> ExitCode {
 }
 
 fn explain(arguments: Vec<OsString>) -> ExitCode {
-    let matches = match read(grammar::explain(), "primacy explain".into(), arguments) {
+    let ignored = primacy_ctl::configuration_options().map(|option| option.hide(true));
+    let command = grammar::explain().args(ignored);
+    let matches = match read(command, "primacy explain".into(), arguments) {
         Ok(matches) => matches,
         Err(code) => return code,
     };

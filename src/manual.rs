@@ -224,10 +224,16 @@ const OPERATOR: [Section; 3] = [
     },
     Section {
         heading: "FILES",
-        entries: &[(
-            "~/.config/patroni/patronictl.yaml",
-            "The default configuration file, below $XDG_CONFIG_HOME if that is set. An agent's configuration file also works.",
-        )],
+        entries: &[
+            (
+                "~/.config/patroni/patronictl.yaml",
+                "The default configuration file, below $XDG_CONFIG_HOME if that is set. An agent's configuration file also works.",
+            ),
+            (
+                "/etc/primacy/primacy.yml",
+                "Read by primacy, not by patronictl, if no other file is given and neither --dcs-url nor the environment names a store.",
+            ),
+        ],
     },
 ];
 

@@ -1,5 +1,5 @@
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +24,9 @@ use crate::{Console, Failure, OpenStore, Program};
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for the members of the store to respond, for which they need no leader.
 const STORE_MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The agent's file in the package's service, which `primacy` reads if nothing else names a store.
+const PACKAGED_FILE: &str = "/etc/primacy/primacy.yml";
 
 /// The external dependencies of a command.
 pub struct CommandEnvironment {
@@ -84,7 +87,9 @@ impl Context {
         surroundings: CommandEnvironment,
     ) -> Result<Self, Failure> {
         let Parsed {
-            global, options, ..
+            global,
+            options,
+            command,
         } = parsed;
         let CommandEnvironment {
             variables,
@@ -104,8 +109,20 @@ impl Context {
             own.or_else(global).or_else(variable)
         };
         let insecure = options.is_set("insecure") || global.get_flag("insecure");
-        let mut tree = load(given("config-file", "PATRONICTL_CONFIG_FILE"), &variables)?;
-        if let Some(url) = given("dcs-url", "DCS_URL") {
+        let file = given("config-file", "PATRONICTL_CONFIG_FILE");
+        let url = given("dcs-url", "DCS_URL");
+        let needs_store = match command.as_str() {
+            "version" => options.cluster().is_some(),
+            "why" => options.text("file").is_none(),
+            _ => true,
+        };
+        let mut tree = match file {
+            None if program == Program::Primacy && needs_store && url.is_none() => {
+                load_default(Path::new(PACKAGED_FILE), &variables)?
+            }
+            file => load(file, &variables)?,
+        };
+        if let Some(url) = url {
             for warning in override_store(&mut tree, &url)? {
                 console.warn(&warning);
             }
@@ -345,6 +362,24 @@ fn load(named: Option<String>, variables: &BTreeMap<String, String>) -> Result<M
     }
 }
 
+/// Loads the configuration if no file is named. `packaged` comes last, so it changes no command that works without it.
+fn load_default(packaged: &Path, variables: &BTreeMap<String, String>) -> Result<Map, Failure> {
+    let tree = load(None, variables)?;
+    let mut stores = primacy_config::local::STORES.into_iter();
+    if stores.any(|it| tree.contains_key(it)) || usual_path(variables).is_some_and(|it| it.exists())
+    {
+        return Ok(tree);
+    }
+    let name = packaged.display();
+    match std::fs::File::open(packaged) {
+        Ok(_) => load(Some(name.to_string()), variables),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(tree),
+        Err(error) => refuse!(
+            "cannot read {name}: {error}. Run the command as its owner, or name another file with -c"
+        ),
+    }
+}
+
 fn usual_path(variables: &BTreeMap<String, String>) -> Option<PathBuf> {
     let set = |name: &str| {
         variables
@@ -367,4 +402,45 @@ fn warnings_wanted(variables: &BTreeMap<String, String>) -> bool {
             "ERROR" | "CRITICAL" | "FATAL"
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_packaged_file_comes_last() {
+        let directory = tempfile::tempdir().unwrap();
+        let packaged = directory.path().join("primacy.yml");
+        let scope = |more: &[(&str, &str)]| {
+            let home = [("XDG_CONFIG_HOME", directory.path().to_str().unwrap())];
+            let variables = home.iter().chain(more);
+            let variables =
+                variables.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+            let tree = load_default(&packaged, &variables.collect()).unwrap();
+            tree.get("scope")
+                .and_then(Value::as_str)
+                .unwrap_or("none")
+                .to_owned()
+        };
+        assert_eq!(scope(&[]), "none");
+        std::fs::write(&packaged, "{scope: packaged, etcd3: {host: h:1}}").unwrap();
+        assert_eq!(scope(&[]), "packaged");
+        assert_eq!(scope(&[("PATRONI_SCOPE", "variable")]), "variable");
+        assert_eq!(scope(&[("PATRONI_CONSUL_HOST", "h:1")]), "none");
+        assert_eq!(
+            scope(&[(
+                "PATRONI_CONFIGURATION",
+                "{scope: whole, etcd3: {host: h:1}}"
+            )]),
+            "whole"
+        );
+        std::fs::create_dir(directory.path().join("patroni")).unwrap();
+        std::fs::write(
+            directory.path().join("patroni/patronictl.yaml"),
+            "scope: own",
+        )
+        .unwrap();
+        assert_eq!(scope(&[]), "own");
+    }
 }
