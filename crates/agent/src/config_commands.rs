@@ -31,6 +31,9 @@ pub(crate) fn validate(path: Option<&Path>, ignore_listen_port: bool, print: boo
         for warning in warnings {
             eprintln!("Warning: {warning}");
         }
+        for warning in validate::silent_partners(&tree) {
+            eprintln!("Warning: {warning}");
+        }
         if !primacy_config::local::STORES
             .iter()
             .any(|store| tree.get(store).is_some())

@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::TcpListener;
 
-use primacy_config::validate::{Options, validate, with_defaults};
+use primacy_config::validate::{Options, silent_partners, validate, with_defaults};
 use serde_json::{Value, json};
 
 /// A valid configuration in a directory with stand-ins for PostgreSQL's executables.
@@ -475,4 +475,20 @@ fn the_embedded_store_allows_short_timings() {
         lines.retain(|line| line.starts_with("bootstrap"));
         assert_eq!(lines.len(), errors, "{lines:?}");
     }
+}
+
+#[test]
+fn a_stopped_member_of_the_embedded_store_is_only_a_warning() {
+    let site = Site::new();
+    let running = site.store.local_addr().unwrap().to_string();
+    let with = |partners: Value| json!({"etcd3": null, "raft": {"self_addr": "127.0.0.2:1", "partner_addrs": partners}});
+    let changes = with(json!(["127.0.0.2:1", "127.0.0.3:1", running]));
+    assert_eq!(
+        silent_partners(&changes),
+        [
+            "raft.partner_addrs: 127.0.0.3:1 is not reachable. If its agent runs, check the address and the firewall"
+        ]
+    );
+    assert_eq!(site.lines(changes), [""; 0]);
+    assert_eq!(site.lines(with(json!(["a:b"]))).len(), 1);
 }

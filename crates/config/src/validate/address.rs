@@ -52,6 +52,11 @@ pub(super) fn reachable(text: &str, _: Options) -> Result<(), String> {
     }
 }
 
+/// Checks only the form of the address.
+pub(super) fn well_formed(text: &str) -> Result<(), String> {
+    split(text).map(drop)
+}
+
 pub(super) fn ipv4(text: &str, _: Options) -> Result<(), String> {
     text.parse::<Ipv4Addr>()
         .map(drop)

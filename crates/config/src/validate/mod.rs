@@ -32,6 +32,28 @@ pub fn validate(local: &Value, options: Options) -> Vec<String> {
     report.lines
 }
 
+/// Returns a warning for each other member of the embedded store that accepts no connection. That is no fault: the members are
+/// agents, and none of them runs while a new cluster is prepared.
+pub fn silent_partners(local: &Value) -> Vec<String> {
+    let raft = &local["raft"];
+    let partners = raft["partner_addrs"].as_array().into_iter().flatten();
+    partners
+        .filter(|partner| **partner != raft["self_addr"])
+        .map(python_str)
+        .filter(|partner| address::well_formed(partner).is_ok())
+        .filter_map(|partner| {
+            let reason = address::reachable(&partner, Options::default()).err()?;
+            let subject = match reason.contains(&partner) {
+                true => reason,
+                false => format!("{partner} is not reachable: {reason}"),
+            };
+            Some(format!(
+                "raft.partner_addrs: {subject}. If its agent runs, check the address and the firewall"
+            ))
+        })
+        .collect()
+}
+
 /// Returns the major version of the configured `postgres` in the format of `server_version_num`, such as 150000.
 ///
 /// # Errors

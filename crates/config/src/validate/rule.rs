@@ -89,7 +89,7 @@ pub(super) fn check(value: &Value, kind: &Kind, options: Options) -> Vec<Fault> 
             Some(items) => ruled(
                 items
                     .iter()
-                    .try_for_each(|item| address::reachable(&python_str(item), options)),
+                    .try_for_each(|item| address::well_formed(&python_str(item))),
             ),
         },
         Kind::IpAddress => {
