@@ -1,12 +1,15 @@
 //! Prometheus: its own parser reads the metrics, and a server with the sample's configuration and alerts scrapes them.
+//! It also evaluates the queries of the Grafana dashboard.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::client::output;
 use primacy_testkit::settings::SCOPE;
-use primacy_testkit::{Client, Sample, StoreKind, TestCluster, http, ports, wait_until};
-use serde_json::Value;
+use primacy_testkit::{
+    Client, Router, Sample, StoreKind, TestCluster, http, ports, sql, wait_until,
+};
+use serde_json::{Value, json};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -14,6 +17,10 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 async fn scrapes_and_alerts() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded)
         .members(2)
+        .merge_dynamic(
+            "postgresql",
+            &json!({"parameters": {"archive_mode": "on", "archive_command": "true"}}),
+        )
         .start()
         .await?;
     let writer = cluster.writer().await?;
@@ -21,8 +28,9 @@ async fn scrapes_and_alerts() -> Result<()> {
         promtool_understands(&cluster, member).await?;
     }
 
-    let prometheus = Prometheus::start(&cluster)?;
-    prometheus.wait_value("sum(up)", "2").await?;
+    let router = Router::start(&cluster).await?;
+    let prometheus = Prometheus::start(&cluster, &router)?;
+    prometheus.wait_value("sum(up)", "3").await?;
     prometheus
         .wait_value("sum by (scope) (patroni_primary)", "1")
         .await?;
@@ -31,6 +39,12 @@ async fn scrapes_and_alerts() -> Result<()> {
         .await?;
     // The store has an even number of members.
     prometheus.wait_alerts(&["Problem"]).await?;
+    // The router reports only the reasons that some session has.
+    let unmovable = sql::connect(router.port, "test").await?;
+    unmovable
+        .batch_execute("CREATE TEMPORARY TABLE t ()")
+        .await?;
+    dashboard_has_data(&cluster, &prometheus).await?;
     cluster.control_ok(&["pause", "--wait", SCOPE]).await?;
     prometheus
         .wait_alerts(&["Problem", "ClusterIsPaused"])
@@ -39,6 +53,76 @@ async fn scrapes_and_alerts() -> Result<()> {
 
     let ledger = TestCluster::collect([writer]).await?;
     cluster.finish(ledger).await
+}
+
+/// Every query and every metric in it has samples, with the labels that the legend shows.
+async fn dashboard_has_data(cluster: &TestCluster, prometheus: &Prometheus) -> Result<()> {
+    let sample = Sample::read("grafana-dashboard.json")?.with("$scope", SCOPE)?;
+    let text = sample
+        .with("$router", ".+")?
+        .with("$__rate_interval", "1m")?
+        .text()?;
+    let words = text.split(|it: char| !it.is_alphanumeric() && it != '_');
+    for metric in words.filter(|it| it.starts_with("patroni_") || it.starts_with("primacy_")) {
+        prometheus.wait_samples(metric).await?;
+    }
+    let dashboard: Value = serde_json::from_str(&text)?;
+    for variable in dashboard["templating"]["list"]
+        .as_array()
+        .context("no variables")?
+    {
+        let query = variable["query"]
+            .as_str()
+            .and_then(|it| it.strip_prefix("label_values("));
+        if let Some((metric, label)) =
+            query.and_then(|it| it.trim_end_matches(')').split_once(", "))
+        {
+            let samples = prometheus.wait_samples(metric).await?;
+            ensure!(samples[0]["metric"][label].is_string(), "{variable}");
+        }
+    }
+    let panels = dashboard["panels"].as_array().context("no panels")?;
+    for target in panels
+        .iter()
+        .flat_map(|it| it["targets"].as_array())
+        .flatten()
+    {
+        let samples = prometheus
+            .wait_samples(target["expr"].as_str().context("no query")?)
+            .await?;
+        let legend = target["legendFormat"].as_str().unwrap_or_default();
+        for (label, _) in legend.split("{{").filter_map(|it| it.split_once("}}")) {
+            ensure!(
+                samples[0]["metric"][label].is_string(),
+                "{target}: {samples:?}"
+            );
+        }
+    }
+    let query = |title: &str| {
+        let panel = panels.iter().find(|it| it["title"] == title);
+        panel
+            .and_then(|it| it["targets"][0]["expr"].as_str())
+            .context("no such panel")
+    };
+    let leader = cluster.leader().await?;
+    let samples = prometheus.wait_samples(query("Leader")?).await?;
+    ensure!(
+        samples.len() == 1 && samples[0]["metric"]["name"] == *cluster.agents[leader].name,
+        "{samples:?}"
+    );
+    for (title, function, value) in [
+        ("Roles", "max", "4"),
+        ("Roles", "min", "3"),
+        ("Synchronous standbys", "max", "1"),
+        ("Failover candidates", "max", "1"),
+        ("Spare store members", "max", "0"),
+        ("Replay lag", "count", "1"),
+    ] {
+        prometheus
+            .wait_value(&format!("{function}({} >= 0)", query(title)?), value)
+            .await?;
+    }
+    Ok(())
 }
 
 /// `promtool check metrics` exits with 3 for naming complaints and with 1 for parse errors.
@@ -70,7 +154,7 @@ struct Prometheus {
 }
 
 impl Prometheus {
-    fn start(cluster: &TestCluster) -> Result<Self> {
+    fn start(cluster: &TestCluster, router: &Router) -> Result<Self> {
         let scratch = cluster.scratch();
         Sample::read("prometheus-rules.yml")?.write(scratch)?;
         let target = |member: usize| format!("127.0.0.1:{}", cluster.agents[member].rest_port);
@@ -78,6 +162,13 @@ impl Prometheus {
             .with("10.0.0.11:8008", &target(0))?
             .with("10.0.0.12:8008", &target(1))?
             .with(", '10.0.0.13:8008'", "")?
+            .with("# - job_name", "- job_name")?
+            .with("#   static_configs", "  static_configs")?
+            .with("#   - targets", "  - targets")?
+            .with(
+                "10.0.0.21:8009', '10.0.0.22:8009",
+                &format!("127.0.0.1:{}", router.http_port),
+            )?
             .with("interval: 15s", "interval: 1s")?
             .with("timeout: 5s", "timeout: 1s")?
             .write(scratch)?;
@@ -102,15 +193,28 @@ impl Prometheus {
         Ok(answer.json()?["data"].take())
     }
 
+    async fn query(&self, query: &str) -> Result<Vec<Value>> {
+        let encoded: String = query.bytes().map(|it| format!("%{it:02X}")).collect();
+        let answer = self.get(&format!("/api/v1/query?query={encoded}")).await?;
+        answer["result"].as_array().cloned().context("no result")
+    }
+
+    async fn wait_samples(&self, query: &str) -> Result<Vec<Value>> {
+        wait_until(query, TEST_TIMEOUT, async || {
+            let samples = self.query(query).await?;
+            ensure!(!samples.is_empty(), "no sample");
+            Ok(samples)
+        })
+        .await
+    }
+
     /// Waits until a query has one result with this value.
     async fn wait_value(&self, query: &str, expected: &str) -> Result<()> {
-        let path = format!("/api/v1/query?query={}", query.replace(' ', "+"));
         wait_until(query, TEST_TIMEOUT, async || {
-            let answer = self.get(&path).await?;
-            let results = answer["result"].as_array().context("no result")?;
+            let results = self.query(query).await?;
             ensure!(
                 results.len() == 1 && results[0]["value"][1] == expected,
-                "not {expected}: {answer}"
+                "not {expected}: {results:?}"
             );
             Ok(())
         })
