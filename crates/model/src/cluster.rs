@@ -108,7 +108,7 @@ impl Cluster {
     /// Returns the problems that the members publish, the most urgent first.
     pub fn problems(&self) -> Vec<Problem> {
         let reports = self.members.iter().flat_map(|it| &it.data.problems);
-        Problem::distinct(reports.cloned().collect())
+        self.triage(reports.cloned().collect())
     }
 
     pub fn leader_name(&self) -> Option<&MemberName> {

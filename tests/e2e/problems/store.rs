@@ -67,18 +67,9 @@ async fn old_etcd_becomes_unreachable() -> Result<()> {
         .dynamic("loop_wait", json!(1))
         .start()
         .await?;
-    let version = std::process::Command::new("etcd")
-        .arg("--version")
-        .output()?;
-    if String::from_utf8(version.stdout)?.contains(" 3.4.23") {
-        wait_shown(
-            &cluster,
-            0,
-            ProblemKind::StoreRelease,
-            "etcd 3.4.23 can confirm an expired lease while its disk hangs",
-        )
-        .await?;
-    }
+    // Debian's etcd has a fault that affects only Patroni.
+    let (_, text) = run(&cluster, "check").await?;
+    ensure!(!text.contains(ProblemKind::StoreRelease.id()), "{text}");
     cluster.store.kill()?;
     wait_reported(
         &cluster,

@@ -1,12 +1,16 @@
 //! Problems as lines of text.
 
+use itertools::Itertools;
 use jiff::tz::TimeZone;
-use primacy_model::Problem;
+use primacy_model::{Problem, Severity};
 
 use crate::escape;
 
-/// Returns one line for each problem: severity, member, text, id, and start in the local time zone.
+/// Returns one line for each problem: severity, member, text, id, and start in the local time zone. The acknowledged ones share the
+/// last line.
 pub fn problem_lines(problems: &[Problem]) -> Vec<String> {
+    let (acknowledged, problems): (Vec<_>, Vec<_>) =
+        (problems.iter()).partition(|it| it.severity == Severity::Acknowledged);
     let width = problems
         .iter()
         .map(|it| escape::line(&it.member).chars().count())
@@ -25,7 +29,13 @@ pub fn problem_lines(problems: &[Problem]) -> Vec<String> {
             since.unwrap_or_default()
         )
     };
-    problems.iter().map(line).collect()
+    let mut lines: Vec<String> = problems.into_iter().map(line).collect();
+    if !acknowledged.is_empty() {
+        let name = |it: &&Problem| format!("{} ({})", it.id, it.member);
+        let names = acknowledged.iter().map(name).join(", ");
+        lines.push(format!("Acknowledged: {}", escape::line(&names)));
+    }
+    lines
 }
 
 /// Reads the zone's file directly if possible. [`TimeZone::system`] first lists all zones, which would slow `list` down by a sixth.

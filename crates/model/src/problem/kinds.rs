@@ -63,7 +63,7 @@ kinds! {
         => "Start it, or replace it.";
     StoreSize "store.size" Warning: "The store has an even number of members. It survives no more losses than with one member fewer."
         => "Add a member. For the embedded store, a witness is enough.";
-    StoreRelease "store.release" Warning: "This release of etcd can confirm an expired lease while its disk hangs. Primacy verifies each renewal; Patroni does not."
+    StoreRelease "store.release" Warning: "This release of etcd can confirm an expired lease while its disk hangs. It is reported while a member runs Patroni or Primacy 0.1.0; later releases verify each renewal."
         => "Update etcd to 3.4.31, 3.5.13, or later.";
     StoreSlow "store.slow" Warning: "A read took more than a quarter of `retry_timeout`. Only `check` reports it."
         => "Check the disks and the network of the store, or raise `retry_timeout` and `ttl`.";
@@ -72,6 +72,18 @@ kinds! {
 
     Unreachable "member.unreachable" Warning: "The agent does not respond to `check`, or refuses its request."
         => "Start the agent, or correct the section `ctl` of the configuration.";
+    Stopped "member.stopped" Warning: "PostgreSQL does not run on a member, or the member is gone and the leader still retains its slot. Only `check` reports it."
+        => "Start the member, or wait for its copy or restart. After the removal of a member, the warning ends with `member_slots_ttl`.";
+    Address "member.address" Critical: "Two members publish one address, or another server or agent responds at a member's address."
+        => "Correct `postgresql.connect_address` or `restapi.connect_address` in the member's file, then run `primacy reload`.";
+    Isolated "member.isolated" Warning: "An agent cannot reach the REST API of another one, or is refused there. The leader race, the fast failover, and failsafe mode need these requests. Only `check` reports it."
+        => "Check the firewall, the section `ctl` of the caller, and `restapi.allowlist` of the other member.";
+    Differs "member.differs" Warning: "Clients would notice a difference between the leader and a member that may take over: in settings, access rules, extensions, libraries, collations, certificates, or scripts. Only `check` reports it."
+        => "Make the members equal, preferably with `primacy edit-config`, or tag the member `nofailover`.";
+    PrePromote "member.pre-promote" Critical: "The program of `pre_promote` is missing or not executable, so the member would give up its promotion. Only `check` reports it."
+        => "Install the program, or correct `postgresql.pre_promote`.";
+    MissingFile "member.missing-file" Warning: "The program of a callback is missing or not executable, or a preloaded library is missing. Only `check` reports it."
+        => "Install the file, or correct the setting.";
     CannotTakeOver "member.cannot-take-over" Warning: "A rule excludes the member from the leader race, and the configuration does not ask for that. Only `check` reports it."
         => "Remove the obstacle that the text names.";
     Clock "member.clock" Warning: "The clocks of the member and of the leader differ by 5 s or more. Leases do not depend on them; schedules and logs do."
@@ -87,6 +99,8 @@ kinds! {
         => "Correct the line that the text names.";
     StartFailed "postgres.start-failed" Critical: "PostgreSQL did not start, or has crashed twice within a minute."
         => "Correct what PostgreSQL's error names. The agent keeps trying.";
+    StoppedExternally "postgres.stopped-externally" Warning: "Another program has shut PostgreSQL down, outside a pause. The agent treats that as a failure. It is reported for a minute."
+        => "Use `primacy restart` or `primacy pause`. Disable the distribution's service for PostgreSQL.";
     SettingsRefused "postgres.settings-refused" Warning: "PostgreSQL runs, and cannot start with its configured settings."
         => "Set the previous value with `primacy edit-config`.";
     Hang "postgres.hang" Critical: "PostgreSQL runs and does not respond."
@@ -95,6 +109,11 @@ kinds! {
         => "Run `primacy restart CLUSTER --rolling --pending`.";
     DiskSpace "postgres.disk-space" Warning: "Less than 5 % of the disk of the data or of the WAL is free."
         => "Enlarge the disk, or look for slots and an archive that retain WAL. Never delete files in `pg_wal`.";
+
+    Expiring "credentials.expiring" Warning: "A certificate in use, one of its authorities, or the password of one of the agent's roles expires within 14 days. Certificates with a short lifetime are reported later."
+        => "Renew the certificate and run `primacy reload`, or give the role a later `VALID UNTIL`.";
+    Expired "credentials.expired" Warning: "A certificate in use, one of its authorities, or the password of one of the agent's roles has expired. Open connections hide that until the next restart or failover."
+        => "Renew the certificate and send SIGHUP to the agent, or give the role a later `VALID UNTIL`.";
 
     NotStreaming "replica.not-streaming" Warning: "A standby receives no WAL from its upstream."
         => "The text contains the upstream's error and the remedy.";
@@ -119,12 +138,12 @@ kinds! {
         => "Let the consumer catch up before a switchover. For failover slots, set `sync_replication_slots` and `hot_standby_feedback`.";
     SlotDiverged "slot.diverged" Warning: "A logical consumer may have read WAL of a former primary that the new one lacks. It may then also miss changes of the new primary. It is reported for a day, or until the agent restarts."
         => "Compare the consumer's data with the primary's, or copy it again. From PostgreSQL 17 on, synchronous mode protects slots with the option `failover`.";
-    SlotUnknown "slot.unknown" Warning: "A slot existed before the server joined the cluster. The agent keeps it, and a failover loses it."
+    SlotUnknown "slot.unknown" Warning: "A slot on the leader belongs to no member and is not in `slots` or `ignore_slots`, or a slot existed before its server joined the cluster. A failover loses it."
         => "Add it to `slots` or `ignore_slots`, or drop it.";
 
     ArchiveUnset "archive.unset" Warning: "`archive_mode` is on without a command or library, so WAL accumulates."
         => "Set `archive_command`.";
-    ArchiveFails "archive.fails" Warning: "The last attempt to archive WAL failed, so WAL accumulates."
+    ArchiveFails "archive.fails" Warning: "The last attempt to archive WAL failed, or a file has waited for more than a minute. WAL accumulates."
         => "PostgreSQL's log contains the output of the command.";
     ArchiveGap "archive.gap" Warning: "WAL of a former primary is in no archive. It is reported for a day, or until the agent restarts."
         => "Take a new base backup.";
@@ -142,8 +161,8 @@ kinds! {
 
     Overridden "config.overridden" Warning: "`ALTER SYSTEM` takes precedence over a configured parameter."
         => "Run `ALTER SYSTEM RESET` on that member, then `primacy reload`.";
-    NoEffect "config.no-effect" Warning: "The configuration or `ALTER SYSTEM` sets a parameter that the agent manages."
-        => "Remove it. Change parameters such as `max_connections` with `primacy edit-config`.";
+    NoEffect "config.no-effect" Warning: "The cluster's configuration has an unknown key, a key in the wrong place, or a value that the agents cannot read. Or the configuration or `ALTER SYSTEM` sets a parameter that the agent manages."
+        => "Correct or remove the setting that the text names, with `primacy edit-config`. Keys of your own may begin with `x-`.";
     LeaderTtl "config.leader-ttl" Warning: "`leader_ttl` does not shorten a failover, because a member does not support it or the store grants no such lease."
         => "The text names the member, or the setting of the store.";
     NoReplicationRule "config.no-replication-rule" Warning: "No line of `postgresql.pg_hba` permits replication, so a replica that restarts cannot connect."
@@ -153,7 +172,7 @@ kinds! {
         => "The text contains the router's reason. Check `postgresql.authentication.router` and `pg_hba` of that member.";
 
     ProxyRouting "haproxy.routing" Critical: "HAProxy would not send clients to a new primary. Only `check --haproxy` reports it."
-        => "List every member that may lead, with `option httpchk` and `check port` of its REST API.";
+        => "Correct the section that the text names. It needs a `bind`, `mode tcp`, `option httpchk OPTIONS /primary`, and a `server` with `check port` for each member that may lead.";
     ProxySessions "haproxy.sessions" Warning: "HAProxy would keep sessions with a lost primary open. Only `check --haproxy` reports it."
         => "Add `on-marked-down shutdown-sessions`.";
 }

@@ -1,6 +1,7 @@
 //! Conditions that an operator must correct. The log, the journal, `list`, the REST API, the metrics, and `check` all show this list.
 
 mod kinds;
+mod triage;
 
 use std::fmt;
 
@@ -20,10 +21,12 @@ const MAX_CLOCK_OFFSET_SECONDS: i64 = 5;
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// Writes are stopped, or a failover would fail.
-    Critical,
+    Critical = 0,
+    /// A warning whose id is in `acknowledged_problems`. Earlier releases read it as a warning.
+    Acknowledged = 2,
     /// Everything else, and severities of later releases.
     #[serde(other)]
-    Warning,
+    Warning = 1,
 }
 
 impl fmt::Display for Severity {
@@ -31,6 +34,7 @@ impl fmt::Display for Severity {
         f.pad(match self {
             Severity::Critical => "critical",
             Severity::Warning => "warning",
+            Severity::Acknowledged => "acknowledged",
         })
     }
 }
