@@ -28,7 +28,7 @@ pub use server::{
 };
 pub use srv::{SrvError, SrvResolver};
 pub use tls::{
-    Ciphers, ClientCertificate, ClientVerification, Duplex, Encrypted, Passphrase, RelayAcceptor,
-    Roots, TlsClient, TlsClientOptions, TlsError, TlsServer, TlsServerOptions, Verify,
-    install_crypto_provider,
+    CertificateNames, CertificateSource, Ciphers, ClientCertificate, ClientVerification, Duplex,
+    Encrypted, Passphrase, RelayAcceptor, Roots, TlsClient, TlsClientOptions, TlsError, TlsServer,
+    TlsServerOptions, Validity, Verify, install_crypto_provider,
 };

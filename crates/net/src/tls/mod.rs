@@ -3,6 +3,8 @@
 mod ciphers;
 mod client;
 mod current;
+mod expiry;
+mod names;
 mod pem;
 mod relay;
 mod server;
@@ -17,6 +19,8 @@ pub use ciphers::Ciphers;
 pub(crate) use client::refused_by_peer;
 pub use client::{ClientCertificate, Duplex, Roots, TlsClient, TlsClientOptions, Verify};
 pub(crate) use current::CurrentTls;
+pub use expiry::{CertificateSource, Validity};
+pub use names::CertificateNames;
 pub use pem::Passphrase;
 pub use relay::{Encrypted, RelayAcceptor};
 pub use server::{ClientVerification, TlsServer, TlsServerOptions};
