@@ -12,6 +12,13 @@ groups:
     for: 10m
     labels: {severity: warning}
     annotations: {summary: '{{ $labels.name }} of {{ $labels.scope }} reports {{ $labels.id }}; `primacy list` prints the remedy'}
+  # `Problem` fires up to 14 days earlier. The second condition excludes short-lived certificates that are renewed in time.
+  - alert: CredentialExpires
+    expr: >
+      primacy_credential_expiry_timestamp_seconds - time() < 3 * 86400
+      and on (scope, name) primacy_problem{id=~"credentials.expir(ing|ed)", severity="warning"}
+    labels: {severity: critical}
+    annotations: {summary: '{{ $labels.credential }} of {{ $labels.name }} in {{ $labels.scope }} has expired, or expires within three days'}
   - alert: ClusterHasNoPrimary
     expr: sum by (scope) (patroni_primary) + sum by (scope) (patroni_standby_leader) == 0
     for: 1m

@@ -1,15 +1,21 @@
 //! The data that the shell and the problem monitor exchange.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use primacy_dcs::Majority;
-use primacy_ha::{Event, Job, JobReport, Machine, RenewalResult};
-use primacy_model::{Problem, ProblemKind, State};
+use primacy_ha::{Event, Job, JobReport, Machine, Moment, RenewalResult};
+use primacy_model::{ControlState, Problem, ProblemKind, State};
 use primacy_postgres::Survey;
 use tokio::time::Instant;
 
+use crate::clock;
+
 /// Time within which a second crash shows that restarting PostgreSQL does not help.
 const CRASH_MAX_AGE: Duration = Duration::from_secs(60);
+/// Time for which a stop by another program is reported. The log and the journal keep it.
+const EXTERNAL_STOP_MAX_AGE: Duration = Duration::from_secs(60);
 
 /// The problems of a member, and the figures that its metrics show.
 #[derive(Clone, Debug, Default)]
@@ -23,6 +29,8 @@ pub struct Diagnosis {
     pub clock_offset: Option<i64>,
     /// Known for the embedded store, and while another one fails.
     pub majority: Option<Majority>,
+    /// When each certificate and each password stops working.
+    pub expiries: BTreeMap<String, Timestamp>,
 }
 
 impl Diagnosis {
@@ -37,6 +45,13 @@ impl Diagnosis {
             .cloned()
             .collect()
     }
+
+    /// Returns whether the member key would list the same problems, possibly with other figures.
+    pub(crate) fn lists_the_same(&self, other: &Diagnosis) -> bool {
+        let identity = |it: Problem| (it.id, it.member);
+        let listed = |it: &Diagnosis| it.for_member_key().into_iter().map(identity);
+        listed(self).eq(listed(other))
+    }
 }
 
 /// Errors of the agent's actions that no later success has ended.
@@ -48,12 +63,20 @@ pub struct Failures {
     pub start: Option<String>,
     /// The last two times when PostgreSQL ended by itself, the older one first.
     crashes: [Option<Instant>; 2],
+    /// When PostgreSQL was last shut down cleanly by another program.
+    external_stop: Option<Instant>,
+    /// An observation that began before this time may show a server that the job had stopped.
+    last_job_end: Option<Moment>,
 }
 
 impl Failures {
     /// Returns whether PostgreSQL starts and ends again, as it does if a promotion finds no space for WAL.
     pub(crate) fn keeps_crashing(&self) -> bool {
         self.crashes[0].is_some_and(|at| at.elapsed() < CRASH_MAX_AGE)
+    }
+
+    pub(crate) fn was_stopped_externally(&self) -> bool {
+        (self.external_stop).is_some_and(|at| at.elapsed() < EXTERNAL_STOP_MAX_AGE)
     }
 
     /// Records the result of an action, before the machine learns of it.
@@ -77,12 +100,21 @@ impl Failures {
                 self.store = None
             }
             Event::Observed { observation, .. } if observation.wal.is_some() => self.start = None,
-            Event::Observed { observation, .. }
-                if should_run && !observation.process.is_alive() =>
+            Event::Observed { observation, sent }
+                if should_run
+                    && !observation.process.is_alive()
+                    && self.last_job_end <= Some(*sent) =>
             {
-                self.crashes = [self.crashes[1], Some(Instant::now())];
+                let now = Some(Instant::now());
+                match observation.control.as_ref().map(|it| it.state) {
+                    Some(ControlState::ShutDown | ControlState::ShutDownInRecovery) => {
+                        self.external_stop = now
+                    }
+                    _ => self.crashes = [self.crashes[1], now],
+                }
             }
             Event::JobDone(report) => {
+                self.last_job_end = Some(clock::now());
                 let error = match report {
                     JobReport::Failed(error) => Some(error.clone()),
                     _ => None,

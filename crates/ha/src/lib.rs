@@ -73,7 +73,7 @@ pub use seal::{
 pub use server::state::{JobInFlight, StartOptions, StartProgress};
 pub use situation::{Local, Memory, Situation, StoreView};
 pub use slots::state::SlotsProgress;
-pub use slots::{LogicalSlot, LogicalSlotChange, SlotChange, shares_slot, unknown_slots};
+pub use slots::{LogicalSlot, LogicalSlotChange, SlotChange, is_unknown_slot, shares_slot};
 pub use time::Moment;
 pub use upgrade::state::{PhaseProgress, UpgradeJob, UpgradeProgress, UpgradeTask};
 pub use watchdog::state::WatchdogProgress;

@@ -2,15 +2,19 @@
 //!
 //! The query shares its session with the HA loop, so it reads nothing whose size has no limit, such as the list of WAL files.
 
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use primacy_model::Lsn;
+use itertools::Itertools;
+use jiff::Timestamp;
 use serde::Deserialize;
 use tokio::time::Instant;
 
+use crate::connection::user;
 use crate::promoting::blocking_sessions;
 use crate::server_log::collected_lines;
-use crate::{Error, Server};
+use crate::{Credentials, Error, Server, Settings};
 
 /// The facts about a running server.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -30,6 +34,10 @@ pub struct Survey {
     pub replay_blocker: Option<ReplayBlocker>,
     /// `None` if this server does not archive.
     pub archiver: Option<Archiver>,
+    /// `None` if `ssl` is off. The text is empty if the parameter is not set.
+    pub ssl_ca_file: Option<String>,
+    /// `VALID UNTIL` of the agent's roles for which a password is configured.
+    pub password_ends: BTreeMap<String, Timestamp>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -73,26 +81,16 @@ pub struct Archiver {
     pub is_configured: bool,
     /// Failed attempts since the statistics were reset.
     pub failures: u64,
-    /// The file of the last attempt, if that failed.
+    /// The file of the last attempt, if that failed. PostgreSQL does not count a command that is missing or killed as a failure.
     pub failing_file: Option<String>,
-    position: u64,
-    segment_size: u64,
-}
-
-impl Archiver {
-    /// Returns how many files wait behind a failure.
-    pub fn waiting(&self) -> u64 {
-        let Some(file) = &self.failing_file else {
-            return 0;
-        };
-        let number = |range| u64::from_str_radix(file.get(range)?, 16).ok();
-        // The name of a timeline history contains no position.
-        let start = number(8..16).zip(number(16..24));
-        let start = start.map_or(self.position, |(high, low)| {
-            (high << 32) + low * self.segment_size
-        });
-        (Lsn(start).behind(Lsn(self.position)) / self.segment_size).max(1)
-    }
+    /// A file was archived within the last minute.
+    pub has_progress: bool,
+    /// The number of files that wait for the archive.
+    #[serde(skip)]
+    pub waiting: usize,
+    /// The first of them, and for how long it has waited.
+    #[serde(skip)]
+    pub oldest: Option<(String, Duration)>,
 }
 
 /// The space of the file system that contains a directory.
@@ -106,12 +104,18 @@ pub struct DiskSpace {
 impl Server {
     /// Collects the facts.
     pub async fn survey(&self, deadline: Instant) -> Result<Survey, Error> {
-        let rows = self.query(&survey_query(), deadline).await?;
+        let rows = self
+            .query(&survey_query(&self.settings()), deadline)
+            .await?;
         let json = rows.first().and_then(|row| row.get(0)).unwrap_or_default();
         // The parser's error would quote values.
         let mut survey: Survey = serde_json::from_str(json)
             .map_err(|_| Error::NotPossible("PostgreSQL returned an unexpected result".into()))?;
         survey.slots_without_wal = self.slots_without_wal(deadline).await.unwrap_or_default();
+        if let Some(archiver) = &mut survey.archiver {
+            let read = self.in_data_dir("reading pg_wal/archive_status", deadline, waiting_files);
+            (archiver.waiting, archiver.oldest) = read.await?;
+        }
         Ok(survey)
     }
 
@@ -163,9 +167,43 @@ impl Server {
     }
 }
 
+impl Settings {
+    /// Returns the configured roles, each with its key in `postgresql.authentication`.
+    pub fn roles(&self) -> Vec<(&'static str, &Credentials)> {
+        let mut roles = vec![
+            ("superuser", &self.superuser),
+            ("replication", &self.replication),
+        ];
+        roles.extend(self.rewind.as_ref().map(|it| ("rewind", it)));
+        roles.extend(self.router.as_ref().map(|it| ("router", it)));
+        roles
+    }
+}
+
+/// Returns how many files wait for the archive, and the name and the waiting time of the first.
+fn waiting_files(data_dir: &Path) -> Result<(usize, Option<(String, Duration)>), Error> {
+    let directory = data_dir.join("pg_wal/archive_status");
+    let entries = std::fs::read_dir(&directory).map_err(Error::file("read", &directory))?;
+    let names: Vec<String> = (entries.flatten())
+        .filter_map(|it| Some(it.file_name().to_str()?.strip_suffix(".ready")?.to_owned()))
+        .collect();
+    let oldest = names.iter().min().and_then(|name| {
+        let marker = directory.join(format!("{name}.ready"));
+        let since = marker.metadata().ok()?.modified().ok()?;
+        Some((name.clone(), since.elapsed().unwrap_or_default()))
+    });
+    Ok((names.len(), oldest))
+}
+
 /// `pg_file_settings` also shows an error for a valid change that needs a restart; `pending_restart` distinguishes the two. The
 /// errors of `pg_hba.conf` are omitted, because they may quote an LDAP password.
-fn survey_query() -> String {
+fn survey_query(settings: &Settings) -> String {
+    let literal = |(_, role)| format!("'{}'", user(role).replace('\'', "''"));
+    let roles = settings.roles().into_iter();
+    let roles = roles
+        .filter(|(_, it)| it.password.is_some())
+        .map(literal)
+        .join(", ");
     format!(
         "WITH files AS (SELECT *, bool_or(applied) OVER () AS reloadable FROM pg_file_settings), \
          settings AS (SELECT lower(name) AS name, vartype, unit, pending_restart FROM pg_settings), \
@@ -187,11 +225,15 @@ fn survey_query() -> String {
          'max_wal_size', pg_size_bytes(current_setting('max_wal_size')), \
          'commits_waiting', (SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'IPC' AND wait_event = 'SyncRep'), \
          'replay_blocker', CASE WHEN pg_last_wal_receive_lsn() > lsn THEN (SELECT row_to_json(b) FROM ({blockers} ORDER BY xact_start LIMIT 1) b) END, \
+         'ssl_ca_file', CASE WHEN current_setting('ssl') = 'on' THEN current_setting('ssl_ca_file') END, \
+         'password_ends', (SELECT coalesce(json_object_agg(rolname, \
+            to_char(greatest(rolvaliduntil, 'epoch') AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS+00')), '{{}}') \
+            FROM pg_roles WHERE rolname = ANY (ARRAY[{roles}]::name[]) AND rolvaliduntil < '9999-01-01'), \
          'archiver', (SELECT json_build_object( \
             'is_configured', concat(current_setting('archive_command'), current_setting('archive_library', true)) <> '', \
             'failures', failed_count, \
             'failing_file', CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity') THEN last_failed_wal END, \
-            'position', lsn - '0/0', 'segment_size', pg_size_bytes(current_setting('wal_segment_size'))) \
+            'has_progress', coalesce(last_archived_time > now() - interval '1 minute', false)) \
             FROM pg_stat_archiver WHERE current_setting('archive_mode') = 'always' \
                 OR current_setting('archive_mode') = 'on' AND NOT pg_is_in_recovery()) \
          ) FROM wal",

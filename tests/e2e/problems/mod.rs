@@ -4,6 +4,7 @@ mod check;
 mod commands;
 mod replicas;
 mod server;
+mod silent;
 mod start;
 mod store;
 

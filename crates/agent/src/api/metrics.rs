@@ -266,11 +266,20 @@ impl Page {
                 );
                 self.gauge(
                     "primacy_archive_waiting_segments",
-                    "WAL segments that wait behind a failed attempt.",
-                    archiver.waiting(),
+                    "WAL files that wait for the archive.",
+                    archiver.waiting,
                 );
             }
         }
+        let expiries = diagnosis.expiries.iter().map(|(name, end)| {
+            let seconds = u64::try_from(end.as_second()).unwrap_or(0);
+            (format!("credential=\"{}\"", label(name)), seconds)
+        });
+        self.labelled(
+            "primacy_credential_expiry_timestamp_seconds",
+            "Epoch seconds at which a certificate, one of its authorities, or a password expires.",
+            expiries.collect(),
+        );
         if let Some(candidates) = diagnosis.candidates {
             self.gauge(
                 "primacy_failover_candidates",

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use primacy_config::SynchronousMode;
+use primacy_config::{LocalConfig, SynchronousMode};
 use primacy_ha::{
-    Forecast, PeerReport, SilenceTimeout, members_without_short_lease, unknown_slots,
+    Forecast, PeerReport, SilenceTimeout, is_unknown_slot, members_without_short_lease,
 };
 use primacy_model::{
-    Cluster, Member, Problem, ProblemKind, ReplicationState, Role, State, WalStatus, slot_name,
+    Cluster, Member, Problem, ProblemKind, ReplicationSlot, ReplicationState, Role, SlotKind,
+    State, WalStatus, shared_addresses, slot_name,
 };
 use tokio::time::Instant;
 
@@ -18,7 +19,7 @@ use crate::published::StatusSnapshot;
 /// Time for which an expired slot is reported. Its member may have left for good.
 const EXPIRED_SLOT_MAX_AGE: Duration = Duration::from_secs(3600);
 
-pub(super) fn problems(status: &StatusSnapshot, use_pg_rewind: bool) -> Vec<Problem> {
+pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Problem> {
     let (name, scope) = (&status.name, &status.scope);
     let mut found = Vec::new();
     let mut report =
@@ -56,6 +57,11 @@ pub(super) fn problems(status: &StatusSnapshot, use_pg_rewind: bool) -> Vec<Prob
     let Some(cluster) = status.view(Instant::now()) else {
         return found;
     };
+    for shared in shared_addresses(cluster) {
+        if *name == *shared.member {
+            report(ProblemKind::Address, name, shared.text);
+        }
+    }
     if cluster.is_unlocked() && status.role != Role::Uninitialized && !status.global.pause {
         report(
             ProblemKind::NoLeader,
@@ -74,7 +80,7 @@ pub(super) fn problems(status: &StatusSnapshot, use_pg_rewind: bool) -> Vec<Prob
         report(ProblemKind::FalseAlarm, scope, text);
     }
     if status.may_have_diverged && status.job.is_none() && !cluster.is_unlocked() {
-        let cause = if use_pg_rewind {
+        let cause = if config.postgresql.use_pg_rewind {
             "pg_rewind has not succeeded"
         } else {
             "use_pg_rewind is off"
@@ -96,16 +102,47 @@ pub(super) fn problems(status: &StatusSnapshot, use_pg_rewind: bool) -> Vec<Prob
             report(ProblemKind::LeaderTtl, name, text);
         }
     }
-    for slot in unknown_slots(cluster, &status.global, &status.observation.foreign_slots) {
-        report(
-            ProblemKind::SlotUnknown,
-            name,
-            format!(
-                "slot {slot} on {name} belongs to no member, and a failover loses it. Add it to slots or ignore_slots, or drop it"
-            ),
-        );
+    let citus = config.citus.as_ref().map(|it| it.database.as_str());
+    // With `use_slots` off, the operator manages the slots. A standby drops those that it does not need.
+    let manages_slots = status.global.use_slots && cluster.is_led_by(name);
+    for slot in observed_slots(status) {
+        if (manages_slots || status.observation.foreign_slots.contains(&slot.name))
+            && cluster.config.is_some()
+            && is_unknown_slot(slot, cluster, &status.global, citus)
+        {
+            let text = format!(
+                "slot {} on {name} belongs to no member, and a failover loses it. Drop it, add it to ignore_slots, or keep it: {}",
+                slot.name,
+                keeping_command(scope, slot)
+            );
+            report(ProblemKind::SlotUnknown, name, text);
+        }
     }
     found
+}
+
+pub(super) fn observed_slots(status: &StatusSnapshot) -> &[ReplicationSlot] {
+    let wal = status.observation.wal.as_ref();
+    wal.and_then(|it| it.slots.as_deref()).unwrap_or_default()
+}
+
+/// Returns the command that makes a slot permanent.
+fn keeping_command(scope: &str, slot: &ReplicationSlot) -> String {
+    // The shell and YAML both read the value. Other names are left to the editor.
+    let is_plain = |it: &str| {
+        it.starts_with(|it: char| it.is_ascii_alphabetic())
+            && (it.chars()).all(|it| it.is_ascii_alphanumeric() || "_-".contains(it))
+    };
+    let set = format!("-s slots.{}", slot.name);
+    match &slot.kind {
+        SlotKind::Physical => format!("`primacy edit-config {scope} {set}.type=physical`"),
+        SlotKind::Logical { database, plugin } if is_plain(database) && is_plain(plugin) => {
+            format!(
+                "`primacy edit-config {scope} {set}.type=logical {set}.database={database} {set}.plugin={plugin}`"
+            )
+        }
+        SlotKind::Logical { .. } => format!("add it to slots with `primacy edit-config {scope}`"),
+    }
 }
 
 pub(super) fn commits_wait(status: &StatusSnapshot) -> bool {

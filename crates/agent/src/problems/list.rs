@@ -10,7 +10,7 @@ use tokio::time::Instant;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Conditions that every switchover, restart, or busy minute causes for a moment. They are problems only if they last.
-const TRANSIENT: [ProblemKind; 12] = [
+const TRANSIENT: [ProblemKind; 13] = [
     ProblemKind::NoLeader,
     ProblemKind::NoCandidate,
     ProblemKind::NotPromoted,
@@ -21,6 +21,7 @@ const TRANSIENT: [ProblemKind; 12] = [
     ProblemKind::ReplayDelayed,
     ProblemKind::SlotRetainsWal,
     ProblemKind::SlotIncomplete,
+    ProblemKind::SlotUnknown,
     ProblemKind::ArchiveFails,
     ProblemKind::RouterCannotUse,
 ];

@@ -4,6 +4,8 @@
 //! long enough to be a problem. The shell publishes the result in the member key and in the REST API.
 
 mod cluster;
+mod expiry;
+mod ignored;
 mod list;
 mod monitor;
 mod server;

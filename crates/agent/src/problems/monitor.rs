@@ -3,19 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use jiff::Timestamp;
 use primacy_config::problems::{self as configured, no_rewind};
 use primacy_config::{Effective, GucMap};
 use primacy_dcs::Store;
 use primacy_model::{
-    Member, PostmasterIdentity, Problem, ProblemKind, Readiness, Role, Severity, State,
+    Cluster, Member, PostmasterIdentity, Problem, ProblemKind, Readiness, Role, Severity, State,
 };
 use primacy_postgres::{LoginRole, Server, Survey};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::cluster::{self, ExpiredSlots};
+use super::expiry::{self, Certificates};
 use super::list::{Change, ProblemList};
 use super::{server, store};
 use crate::diagnosis::Diagnosis;
@@ -61,6 +61,10 @@ struct Memory {
     list: ProblemList,
     expired_slots: ExpiredSlots,
     survey: Option<Survey>,
+    certificates: Certificates,
+    /// The last cluster view. Acknowledgements must outlast an outage of the store.
+    cluster: Arc<Cluster>,
+    has_new_configuration: bool,
     /// `None` if the tests are due.
     costly: Option<CostlyResults>,
 }
@@ -70,6 +74,8 @@ struct CostlyResults {
     postmaster: Option<PostmasterIdentity>,
     findings: Vec<Problem>,
     clock_offset: Option<i64>,
+    /// The error with which the leader refuses the superuser.
+    superuser_refusal: Option<String>,
 }
 
 impl Monitor {
@@ -84,6 +90,7 @@ impl Monitor {
                 Some(check) = checks.recv() => Some(check),
                 Ok(()) = self.configuration.changed() => {
                     memory.costly = None;
+                    memory.has_new_configuration = true;
                     due = Instant::now() + CHANGE_DELAY;
                     continue;
                 }
@@ -113,9 +120,7 @@ impl Monitor {
                 Some(CheckRequest { reply, .. }) => {
                     memory.costly = None;
                     due = self.round(&mut memory, true).await;
-                    let findings =
-                        [memory.list.findings(), self.logins_at_members().await].concat();
-                    let _ = reply.send(Problem::joined(findings));
+                    let _ = reply.send(memory.list.findings());
                 }
             }
         }
@@ -130,34 +135,46 @@ impl Monitor {
         let (status, effective) = (self.status(), Arc::clone(&self.configuration.borrow()));
         // The members see each other's changes within two passes.
         let delay = 2 * status.global.loop_wait;
+        let is_thorough = std::mem::take(&mut memory.has_new_configuration) || is_check;
         let ((of_store, majority), disk, ()) = tokio::join!(
             store::problems(&status, &effective.local.dcs, self.store.as_ref()),
             self.server.disk_space(deadline()),
             self.examine_server(memory, &status, &effective, is_check),
         );
+        let (settings, survey) = (self.server.settings(), memory.survey.as_ref());
+        let certificates = &mut memory.certificates;
+        (certificates.update(&effective.local, &settings, survey, is_thorough)).await;
+        let (name, scope, wall) = (&status.name, &status.scope, Timestamp::now());
         let forecast = cluster::forecast(&status);
         let mut findings = [
             of_store,
-            cluster::problems(&status, effective.local.postgresql.use_pg_rewind),
-            server::problems(&status, &self.server, memory.survey.as_ref(), disk.as_ref()),
+            cluster::problems(&status, &effective.local),
+            server::problems(&status, &self.server, survey, disk.as_ref()),
+            certificates.problems(name, scope, wall),
+            survey.map_or_else(Vec::new, |it| expiry::of_passwords(scope, it, wall)),
+            super::ignored::problems(&status, &self.server),
             configured::of_member(&effective),
             memory.expired_slots.problems(&status),
             self.routers.problems(&status),
         ]
         .concat();
         findings.extend(memory.costly.iter().flat_map(|it| it.findings.clone()));
+        let refusal = (memory.costly.as_ref()).and_then(|it| it.superuser_refusal.as_ref());
+        findings.extend(refusal.map(|error| server::rewind_refused(name, &settings, error)));
+        let archiver = survey.and_then(|it| it.archiver.as_ref());
+        if let Some(mut problem) = archiver.and_then(|it| server::archive_fails(name, it)) {
+            if let Some(error) = server::archive_error(&self.collected_log().await) {
+                problem.text += &format!(" ({error})");
+            }
+            findings.push(problem);
+        }
         let of_upgrade = status.upgrade_problem.clone();
         findings.extend(of_upgrade.map(|(kind, text)| Problem::new(kind, &status.name, text)));
         let promise_end = promise_end(&status);
         findings.extend(promise_end.map(|end| promised(&status, end)));
         findings.extend(forecast.as_ref().and_then(|it| it.problem(&status.scope)));
         if status.failures.keeps_crashing() {
-            let log = self
-                .server
-                .collected_log(deadline())
-                .await
-                .unwrap_or_default();
-            findings.push(server::keeps_crashing(&status.name, &log));
+            findings.push(server::keeps_crashing(name, &self.collected_log().await));
         }
         let now = Instant::now();
         if cluster::lacks_wal(&status) {
@@ -168,7 +185,11 @@ impl Monitor {
                 .is_some_and(|at| now >= at + delay);
             findings.push(self.not_streaming(&status, has_lasted).await);
         }
-        for change in memory.list.update(findings, delay, now, Timestamp::now()) {
+        if let Some(view) = status.view.as_ref().filter(|it| it.config.is_some()) {
+            memory.cluster = Arc::clone(view);
+        }
+        let findings = memory.cluster.triage(Problem::joined(findings));
+        for change in memory.list.update(findings, delay, now, wall) {
             self.log(&status, change);
         }
 
@@ -181,6 +202,7 @@ impl Monitor {
             candidates: forecast.map(|it| it.candidates()),
             clock_offset: memory.costly.as_ref().and_then(|it| it.clock_offset),
             majority,
+            expiries: memory.certificates.dates(memory.survey.as_ref()),
         };
         let _ = self
             .shell
@@ -197,6 +219,29 @@ impl Monitor {
             .list
             .unconfirmed_since()
             .map_or(regular, |at| regular.min(at + delay))
+    }
+
+    async fn collected_log(&self) -> String {
+        let log = self.server.collected_log(deadline()).await;
+        log.unwrap_or_default()
+    }
+
+    /// Logs in to the leader's server as the superuser, if pg_rewind would. Local logins often need no password, and so hide a wrong one.
+    async fn superuser_refusal(
+        &self,
+        status: &StatusSnapshot,
+        effective: &Effective,
+    ) -> Option<String> {
+        let section = &effective.local.postgresql;
+        if !section.use_pg_rewind || section.authentication.rewind.is_some() {
+            return None;
+        }
+        let leader = status.view(Instant::now())?.leader_member();
+        let leader = leader.filter(|it| it.name != status.name)?;
+        let address = conninfo(&leader.data.connection()?.into());
+        (self.server)
+            .login_refusal_at(&address, LoginRole::Rewind, deadline())
+            .await
     }
 
     /// Updates the facts about a running server. If a query fails, the old facts stay, because their problems have not ended.
@@ -220,6 +265,10 @@ impl Monitor {
         match self.server.survey(deadline()).await {
             Ok(survey) => memory.survey = Some(survey),
             Err(error) => tracing::debug!("cannot look for problems of PostgreSQL: {error}"),
+        }
+        // The end of this problem must not wait for the next run of all tests.
+        if let Some(costly) = (memory.costly.as_mut()).filter(|it| it.superuser_refusal.is_some()) {
+            costly.superuser_refusal = self.superuser_refusal(status, effective).await;
         }
         // A new cluster has no roles yet while its job runs.
         let is_current =
@@ -280,6 +329,7 @@ impl Monitor {
             postmaster,
             findings,
             clock_offset,
+            superuser_refusal: self.superuser_refusal(status, effective).await,
         });
     }
 
@@ -306,45 +356,14 @@ impl Monitor {
         )
     }
 
-    /// Tests the logins that this member needs after a failover to any other one.
-    async fn logins_at_members(&self) -> Vec<Problem> {
-        let status = self.status();
-        let name = &status.name;
-        let use_pg_rewind = self.configuration.borrow().local.postgresql.use_pg_rewind;
-        let test = async |member: &Member| {
-            let (other, address) = (&member.name, conninfo(&member.data.connection()?.into()));
-            let login = |role| self.server.login_error_at(&address, role, deadline());
-            if let Some(error) = login(LoginRole::Replication).await {
-                let text = format!(
-                    "{name} could not follow {other}: {error}. Check postgresql.pg_hba of {other}, the password, and the firewall"
-                );
-                return Some(Problem::new(ProblemKind::CannotFollow, name, text));
-            }
-            let error = use_pg_rewind.then(|| login(LoginRole::Rewind))?.await?;
-            Some(no_rewind(name, &error))
-        };
-        let cluster = status
-            .view(Instant::now())
-            .filter(|_| !status.tags.nostream());
-        let may_lead = |it: &&Member| {
-            it.name != *name && it.data.state == Some(State::Running) && !it.data.tags.nofailover()
-        };
-        let members: Vec<&Member> = cluster
-            .map(|it| it.members.iter().filter(may_lead).collect())
-            .unwrap_or_default();
-        let mut tests = Vec::new();
-        for member in members {
-            tests.push(test(member));
-        }
-        join_all(tests).await.into_iter().flatten().collect()
-    }
-
     fn log(&self, status: &StatusSnapshot, change: Change) {
         match &change {
             Change::Ended(problem) => tracing::info!("problem ended [{}]", problem.id),
             Change::Started(problem) | Change::Lasts(problem) => match problem.severity {
                 Severity::Critical => tracing::error!("{problem}"),
                 Severity::Warning => tracing::warn!("{problem}"),
+                Severity::Acknowledged if matches!(change, Change::Lasts(_)) => {}
+                Severity::Acknowledged => tracing::info!("acknowledged: {problem}"),
             },
         }
         let text = match change {
@@ -385,6 +404,7 @@ fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
             it.leader.is_some(),
             it.sync.version,
             it.members.len(),
+            it.config.as_ref().map(|it| it.version),
             it.status.retain_slots.len(),
         )
     });
@@ -392,6 +412,8 @@ fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
         failures.store.is_some(),
         failures.copy.is_some(),
         failures.start.is_some(),
+        failures.keeps_crashing(),
+        failures.was_stopped_externally(),
         status.job.is_some(),
         status.may_have_diverged,
         status.watchdog_failed,
@@ -407,6 +429,7 @@ fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
         status.fence,
         status.upgrade_problem.as_ref().map(|(kind, _)| *kind),
         server.probes.refused_logins,
+        cluster::observed_slots(status).len(),
         cluster,
         flags,
     )

@@ -6,7 +6,7 @@ use primacy_config::GucMap;
 use primacy_config::problems::{archive_unset, no_rewind};
 use primacy_config::scalar::same_setting;
 use primacy_model::{Problem, ProblemKind, Readiness, State, readable_size};
-use primacy_postgres::{DiskSpace, LoginRole, Server, Settings, Survey, is_recovery_guc};
+use primacy_postgres::{Archiver, DiskSpace, LoginRole, Server, Settings, Survey, is_recovery_guc};
 use tokio::time::Instant;
 
 use crate::published::StatusSnapshot;
@@ -16,6 +16,8 @@ const MAX_RETAINED_BYTES: u64 = 256 << 20;
 /// WAL that a slot with a consumer may retain, in multiples of `max_wal_size`, for which the disk was sized.
 const MAX_RETAINED_WAL_SIZES: u64 = 4;
 const MIN_FREE_PERCENT: u64 = 5;
+/// Maximum time for which a file may wait for the archive. A working archive takes a file within seconds.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which a gap in the archive is reported. The agent cannot see the next base backup, which usually runs daily.
 const ARCHIVE_GAP_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Time for which a diverged logical consumer is reported. The agent cannot see its repair, and a failover at night must be seen by day.
@@ -94,9 +96,60 @@ pub(super) fn keeps_crashing(member: &str, log: &str) -> Problem {
     let cause = fatal_lines(log).rfind(|line| line.contains("could not"));
     let text = format!(
         "PostgreSQL on {member} has crashed repeatedly: {}",
-        cause.unwrap_or("its log contains the reason")
+        cause.unwrap_or(
+            "its log contains the reason. A stop with `pg_ctl -m immediate` also counts as a crash"
+        )
     );
     Problem::new(ProblemKind::StartFailed, member, text)
+}
+
+/// Returns the problem of an archive that fails, hangs, or is too slow, without PostgreSQL's error.
+pub(super) fn archive_fails(member: &str, archiver: &Archiver) -> Option<Problem> {
+    let (oldest, waited) = archiver.oldest.as_ref()?;
+    let (waiting, seconds) = (archiver.waiting, waited.as_secs());
+    let text = match &archiver.failing_file {
+        _ if !archiver.is_configured => return None,
+        Some(file) => format!(
+            "archiving has failed {} times, last for {file}; {waiting} segments wait. PostgreSQL's log on {member} contains the error",
+            archiver.failures
+        ),
+        None if *waited < ARCHIVE_TIMEOUT => return None,
+        None if archiver.has_progress => format!(
+            "the archive is slower than the WAL of {member}: {waiting} segments wait, {oldest} for {seconds} s. Archive in parallel, or \
+             check the archive's storage"
+        ),
+        None => format!(
+            "{member} archives nothing: {waiting} segments wait, {oldest} for {seconds} s. The command or library is missing, is killed, \
+             or hangs. See PostgreSQL's log"
+        ),
+    };
+    Some(Problem::new(ProblemKind::ArchiveFails, member, text))
+}
+
+/// Returns how the archive command last ended, if the log shows that. The command and its output may contain credentials.
+pub(super) fn archive_error(log: &str) -> Option<String> {
+    let endings = [
+        "archive command failed with exit code ",
+        "archive command was terminated by signal ",
+    ];
+    let last = endings.map(|it| Some((log.rfind(it)?, it)));
+    let (start, ending) = last.into_iter().max()??;
+    let rest = log[start + ending.len()..].chars();
+    let number: String = rest.take_while(char::is_ascii_digit).take(3).collect();
+    Some(format!("{ending}{number}"))
+}
+
+/// Returns the problem of a role that another member's server refuses, although pg_rewind needs it there.
+pub(super) fn rewind_refused(member: &str, settings: &Settings, error: &str) -> Problem {
+    let role = match settings.rewind {
+        Some(_) => "rewind",
+        None => "superuser",
+    };
+    let remedy = format!(
+        "Correct postgresql.authentication.{role} or pg_hba on every member, then run `primacy reload {}`",
+        settings.scope
+    );
+    no_rewind(member, &format!("{error}. {remedy}"))
 }
 
 /// Returns the remedy if PostgreSQL has chosen a timeline from a history file that does not belong to its data.
@@ -160,6 +213,9 @@ impl Findings<'_> {
                     space.unwrap_or_default()
                 ),
             );
+        }
+        if status.failures.was_stopped_externally() {
+            self.report(ProblemKind::StoppedExternally, format!("PostgreSQL on {name} was stopped by another program, and the agent starts it again. Use `primacy restart` or `primacy pause`"));
         }
         let probes: Vec<&str> = status
             .observation
@@ -227,9 +283,10 @@ impl Findings<'_> {
                 LoginRole::Replication => {
                     self.report(ProblemKind::LoginRefused, refused("replication"))
                 }
-                LoginRole::Rewind => self
-                    .found
-                    .push(no_rewind(name, &format!("{error}. {}", remedy("rewind")))),
+                LoginRole::Rewind => {
+                    self.found
+                        .push(rewind_refused(name, &server.settings(), &error))
+                }
             }
         }
     }
@@ -371,13 +428,8 @@ impl Findings<'_> {
     }
 
     fn archive(&mut self, server: &Server, survey: Option<&Survey>) {
-        if let Some(archiver) = survey.and_then(|it| it.archiver.as_ref()) {
-            if !archiver.is_configured {
-                self.found.push(archive_unset(self.name));
-            } else if let Some(file) = &archiver.failing_file {
-                // The command and its output may contain credentials.
-                self.report(ProblemKind::ArchiveFails, format!("archiving has failed {} times, last for {file}; {} segments wait. PostgreSQL's log on {} contains the error", archiver.failures, archiver.waiting(), self.name));
-            }
+        if survey.is_some_and(|it| it.archiver.as_ref().is_some_and(|it| !it.is_configured)) {
+            self.found.push(archive_unset(self.name));
         }
         if let Some((count, directory)) = server.archive_backlog() {
             self.report(ProblemKind::ArchiveFails, format!("{count} WAL files of the former primary {} wait for the archive in {}. Keep its agent running; its log contains the error", self.name, directory.display()));
@@ -394,6 +446,42 @@ impl Findings<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_archive_fails_if_a_file_waits_too_long() {
+        for (waited, has_failed, has_progress, expected) in [
+            (None, true, false, None),
+            (Some(59), false, false, None),
+            (Some(1), true, true, Some("archiving has failed 3 times")),
+            (Some(60), false, false, Some("pg1 archives nothing")),
+            (Some(60), false, true, Some("the archive is slower")),
+        ] {
+            let archiver = Archiver {
+                is_configured: true,
+                failures: 3,
+                failing_file: has_failed.then(|| "file".into()),
+                has_progress,
+                waiting: waited.iter().count(),
+                oldest: waited.map(|it| ("file".into(), Duration::from_secs(it))),
+            };
+            let text = archive_fails("pg1", &archiver).map(|it| it.text);
+            let start = text
+                .as_deref()
+                .map(|it| &it[..expected.map_or(0, str::len)]);
+            assert_eq!(start, expected, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_exit_status_of_the_archive_command_is_quoted() {
+        let log = "FATAL:  archive command failed with exit code 127; DETAIL:  The failed archive command was: push --key=secret; ";
+        let error = archive_error(log).unwrap();
+        assert_eq!(error, "archive command failed with exit code 127");
+        let later = format!("{log}FATAL:  archive command was terminated by signal 9: Killed");
+        let error = archive_error(&later).unwrap();
+        assert_eq!(error, "archive command was terminated by signal 9");
+        assert_eq!(archive_error("LOG:  checkpoint starting"), None);
+    }
 
     #[test]
     fn a_foreign_history_file_gets_a_remedy() {

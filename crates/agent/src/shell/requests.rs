@@ -26,9 +26,14 @@ impl Shell {
                 return None;
             }
             Request::Diagnosed(diagnosis) => {
-                self.diagnosis = diagnosis;
+                let before = std::mem::replace(&mut self.diagnosis, diagnosis);
                 self.publish();
-                return None;
+                if self.diagnosis.lists_the_same(&before) {
+                    return None;
+                }
+                // `list` reads the member key, which would otherwise show the change up to `loop_wait` later.
+                self.machine.republish_member();
+                OperatorRequest::WakeUp
             }
             Request::Observe { reply } => {
                 if self.observations.running > 0 {

@@ -44,6 +44,11 @@ impl Machine {
         }
     }
 
+    /// Makes the next pass publish the member key, because a field that the shell adds has changed.
+    pub fn republish_member(&mut self) {
+        self.published.member = None;
+    }
+
     /// Publishes the member key after every regular pass, and immediately if a field changes on which other members act.
     pub(crate) fn publish_member(&mut self, now: Moment, actions: &mut Vec<Action>) {
         let mut data = member::data(

@@ -5,10 +5,9 @@
 //!
 //! [`Observation::foreign_slots`]: primacy_model::Observation::foreign_slots
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use primacy_config::GlobalConfig;
-use primacy_model::{Cluster, ReplicationSlot, slot_name};
+use primacy_model::ReplicationSlot;
 
 use super::SlotChange;
 use super::wanted::DesiredSlot;
@@ -34,26 +33,4 @@ pub(super) fn adoptions(
         .map(|slot| SlotChange::Adopt {
             name: slot.name.clone(),
         })
-}
-
-/// Returns the foreign slots that neither a member nor the configuration accounts for.
-pub fn unknown_slots<'a>(
-    cluster: &Cluster,
-    global: &GlobalConfig,
-    foreign: &'a BTreeSet<String>,
-) -> Vec<&'a String> {
-    let is_member = |name: &String| {
-        let mut members = cluster.members.iter();
-        members.any(|member| slot_name(&member.name) == *name)
-    };
-    let is_known = |name: &String| {
-        global.permanent_slots.contains_key(name)
-            || cluster.status.retain_slots.contains(name)
-            || is_member(name)
-            || global
-                .ignore_slots
-                .iter()
-                .any(|matcher| matcher.name.as_ref() == Some(name))
-    };
-    foreign.iter().filter(|name| !is_known(name)).collect()
 }

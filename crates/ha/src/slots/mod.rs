@@ -29,9 +29,9 @@ use crate::situation::Situation;
 
 pub use change::{LogicalSlot, LogicalSlotChange, SlotChange};
 pub(crate) use change::{describe, describe_logical};
+pub use unknown::is_unknown_slot;
 pub use wanted::shares_slot;
 
-pub use foreign::unknown_slots;
 pub(crate) use logical::{is_ready, logical_slots};
 pub(crate) use path::hot_standby_feedback;
 pub(crate) use physical::ahead_of_holders;

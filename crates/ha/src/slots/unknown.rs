@@ -3,6 +3,7 @@
 //!
 //! A slot goes at once if it was accounted for earlier, or if another member leads: its consumer has moved to that member.
 
+use primacy_config::GlobalConfig;
 use primacy_model::{Cluster, ReplicationSlot, SlotKind, slot_name};
 
 use super::state::SlotUse;
@@ -11,6 +12,25 @@ use crate::decision::LogLevel;
 use crate::machine::{Action, Machine};
 use crate::situation::Situation;
 use crate::time::Moment;
+
+/// Returns whether no member, no setting, and no program that manages its own slots accounts for this slot.
+pub fn is_unknown_slot(
+    slot: &ReplicationSlot,
+    cluster: &Cluster,
+    global: &GlobalConfig,
+    citus_database: Option<&str>,
+) -> bool {
+    let (name, kind) = (&slot.name, &slot.kind);
+    let mut members = cluster.members.iter();
+    let is_known = global.permanent_slots.contains_key(name)
+        || cluster.status.retain_slots.contains(name)
+        || members.any(|it| slot_name(&it.name) == *name)
+        || global.ignore_slots.iter().any(|it| it.matches(name, kind))
+        || citus_database.is_some_and(|database| is_own_slot(name, kind, database))
+        || slot.failover
+        || is_for_table_copy(slot);
+    !is_known
+}
 
 /// Returns whether an inactive slot that is not wanted may still have a consumer.
 pub(super) fn may_be_needed(s: &Situation<'_>, cluster: &Cluster, slot: &ReplicationSlot) -> bool {
@@ -55,19 +75,9 @@ impl Machine {
             return;
         }
         for slot in existing {
-            let (name, kind) = (&slot.name, &slot.kind);
-            let citus = self.local.citus_database.as_ref();
-            let is_known = global.permanent_slots.contains_key(name)
-                || cluster.status.retain_slots.contains(name)
-                || cluster
-                    .members
-                    .iter()
-                    .any(|it| slot_name(&it.name) == *name)
-                || global.ignore_slots.iter().any(|it| it.matches(name, kind))
-                || citus.is_some_and(|database| is_own_slot(name, kind, database))
-                || self.server.foreign_slots.contains(name)
-                || slot.failover
-                || is_for_table_copy(slot);
+            let (name, citus) = (&slot.name, self.local.citus_database.as_deref());
+            let is_known = !is_unknown_slot(slot, cluster, global, citus)
+                || self.server.foreign_slots.contains(name);
             // A consumer that polls with SQL is rarely seen active, but it moves the slot.
             let position = slot.confirmed_flush_lsn.or(slot.restart_lsn);
             let used_now = SlotUse::Unknown {

@@ -72,6 +72,27 @@ impl Server {
         role: LoginRole,
         deadline: Instant,
     ) -> Option<String> {
+        let error = self.login_at(other, role, deadline).await?;
+        Some(error.to_string())
+    }
+
+    /// As [`Self::login_error_at`], but returns no error of a server that is only not reachable or not ready.
+    pub async fn login_refusal_at(
+        &self,
+        other: &Conninfo,
+        role: LoginRole,
+        deadline: Instant,
+    ) -> Option<String> {
+        let error = self.login_at(other, role, deadline).await?;
+        refusal(&error).map(|_| error.to_string())
+    }
+
+    async fn login_at(
+        &self,
+        other: &Conninfo,
+        role: LoginRole,
+        deadline: Instant,
+    ) -> Option<Error> {
         let settings = self.settings();
         let error = match role {
             LoginRole::Replication => {
@@ -89,7 +110,7 @@ impl Server {
             .await
             .err(),
         };
-        error.filter(|it| !is_full(it)).map(|it| it.to_string())
+        error.filter(|it| !is_full(it))
     }
 
     /// Tests each login once.
