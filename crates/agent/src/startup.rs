@@ -216,7 +216,8 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     .with_journal(Arc::clone(&journal))
     .with_pulses(contact.clone(), standbys.clone())
     .with_routers(routers.clone())
-    .with_checks(checks, configuration.subscribe())
+    .with_checks(checks)
+    .with_configuration(configuration.subscribe())
     .with_server(server.clone())
     .with_upgrader(Arc::clone(&upgrader))
     .with_citus(citus);

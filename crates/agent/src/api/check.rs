@@ -45,7 +45,7 @@ impl Api {
 
     /// Returns the findings of the problem monitor.
     async fn monitored(&self, parameters: Option<GucMap>) -> Option<Vec<Problem>> {
-        let (monitor, _) = self.checks.as_ref()?;
+        let monitor = self.checks.as_ref()?;
         let (reply, problems) = oneshot::channel();
         let request = CheckRequest { parameters, reply };
         monitor.send(request).await.ok()?;
@@ -53,8 +53,11 @@ impl Api {
     }
 
     async fn test(&self, with_profile: bool) -> Option<Value> {
-        let (status, server) = (self.published(), self.server.as_ref()?);
-        let effective = Arc::clone(&self.checks.as_ref()?.1.borrow());
+        let Some((server, configuration)) = self.server.as_ref().zip(self.configuration.as_ref())
+        else {
+            return Some(json!({"problems": self.monitored(None).await?}));
+        };
+        let (status, effective) = (self.published(), Arc::clone(&configuration.borrow()));
         let section = &effective.local.postgresql;
         let peers = PeerTests {
             status: &status,

@@ -87,7 +87,8 @@ pub struct Api {
     standbys: SharedStandbys,
     routers: Routers,
     known_addresses: KnownAddresses,
-    checks: Option<(mpsc::Sender<CheckRequest>, watch::Receiver<Arc<Effective>>)>,
+    checks: Option<mpsc::Sender<CheckRequest>>,
+    configuration: Option<watch::Receiver<Arc<Effective>>>,
     server: Option<primacy_postgres::Server>,
     upgrader: Option<Arc<Upgrader>>,
     /// Set only in the coordinator group of a Citus cluster.
@@ -132,6 +133,7 @@ impl Api {
             routers: Routers::default(),
             known_addresses: KnownAddresses::default(),
             checks: None,
+            configuration: None,
             server: None,
             upgrader: None,
             citus: None,
@@ -161,13 +163,18 @@ impl Api {
         self
     }
 
-    /// Sets the task that runs the tests of `POST /check`, and the configuration that they need.
-    pub(crate) fn with_checks(
+    /// Sets the task that runs the tests of `POST /check`.
+    pub(crate) fn with_checks(mut self, checks: mpsc::Sender<CheckRequest>) -> Self {
+        self.checks = Some(checks);
+        self
+    }
+
+    /// Sets the configuration for the tests of other members and of the server.
+    pub(crate) fn with_configuration(
         mut self,
-        checks: mpsc::Sender<CheckRequest>,
         configuration: watch::Receiver<Arc<Effective>>,
     ) -> Self {
-        self.checks = Some((checks, configuration));
+        self.configuration = Some(configuration);
         self
     }
 

@@ -14,12 +14,12 @@ use primacy_postgres::{LoginRole, Server};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::peers::{ASK_TIMEOUT, route};
+use crate::peers::route;
 use crate::published::StatusSnapshot;
 use crate::upstream::conninfo;
 
-/// Maximum time for one login, which is given up after three seconds.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum time for one request or login. A login is given up after three seconds.
+const TEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(super) struct PeerTests<'a> {
     pub(super) status: &'a StatusSnapshot,
@@ -42,66 +42,66 @@ impl PeerTests<'_> {
     }
 
     async fn test(&self, member: &Member) -> ((MemberName, PeerContact), Option<Problem>) {
-        let name = member.name.clone();
-        let started = match self.start_time(member).await {
-            Ok(started) => started,
-            Err(error) => return ((name, PeerContact::Unreached(error)), None),
-        };
+        let contact = self
+            .contact(member)
+            .await
+            .unwrap_or_else(PeerContact::Unreached);
         let may_follow = !self.status.tags.nostream() && !member.data.tags.nofailover();
         let mut problem = None;
-        if started.is_some() && may_follow {
-            problem = self.login_problem(member).await;
+        if may_follow
+            && !matches!(contact, PeerContact::Unreached(_))
+            && let Some(started) = self.start_time(member).await
+            && let Some(found) = self.login_problem(member).await
+            && self.start_time(member).await == Some(started)
+        {
+            problem = Some(found);
         }
-        if problem.is_some() && self.start_time(member).await != Ok(started) {
-            problem = None;
-        }
-        let contact = self.refusal(member).await;
-        (
-            (
-                name,
-                contact.map_or(PeerContact::Accepted, PeerContact::Refused),
-            ),
-            problem,
-        )
+        ((member.name.clone(), contact), problem)
     }
 
-    /// Returns when the member's server started, or `None` if it does not run.
-    async fn start_time(&self, member: &Member) -> Result<Option<String>, String> {
+    /// Sends a protected request that tests nothing, and so does not wait for the member's server. Patroni does not know it.
+    async fn contact(&self, member: &Member) -> Result<PeerContact, String> {
         let url = member
             .data
             .api_url
             .as_ref()
-            .ok_or("it publishes no api_url")?;
-        let response = self.client.get(url, Instant::now() + ASK_TIMEOUT).await;
-        let body = response.map_err(|error| error.to_string())?.body;
-        let status: Value = serde_json::from_slice(&body).unwrap_or_default();
-        match status["patroni"]["name"].as_str() {
-            Some(other) if other != member.name.as_str() => {
-                Err(format!("{other} responds at {url}"))
-            }
-            _ if status["state"] != "running" => Ok(None),
-            _ => Ok(status["postmaster_start_time"].as_str().map(str::to_owned)),
-        }
-    }
-
-    /// Returns the status code with which the member refuses a protected request. This one tests nothing, and Patroni does not know it.
-    async fn refusal(&self, member: &Member) -> Option<u16> {
-        let url = route(member.data.api_url.as_ref()?, "check")?;
+            .and_then(|it| route(it, "check"));
+        let url = url.ok_or("it publishes no api_url")?;
         let body = Bytes::from_static(br#"{"upstreams": []}"#);
-        let deadline = Instant::now() + ASK_TIMEOUT;
         let request = self
             .client
-            .request(Method::POST, &url, HeaderMap::new(), body, deadline);
-        Some(request.await.ok()?.status.as_u16()).filter(|code| matches!(code, 401 | 403))
+            .request(Method::POST, &url, HeaderMap::new(), body, deadline());
+        Ok(
+            match request
+                .await
+                .map_err(|error| error.to_string())?
+                .status
+                .as_u16()
+            {
+                code @ (401 | 403) => PeerContact::Refused(code),
+                _ => PeerContact::Accepted,
+            },
+        )
+    }
+
+    /// Returns when the member's server started, or `None` unless the member reports that it runs.
+    async fn start_time(&self, member: &Member) -> Option<Value> {
+        let response = self
+            .client
+            .get(member.data.api_url.as_ref()?, deadline())
+            .await
+            .ok()?;
+        let status: Value = serde_json::from_slice(&response.body).ok()?;
+        let is_member = status["patroni"]["name"]
+            .as_str()
+            .is_none_or(|it| it == member.name.as_str());
+        (is_member && status["state"] == "running").then(|| status["postmaster_start_time"].clone())
     }
 
     async fn login_problem(&self, member: &Member) -> Option<Problem> {
         let (name, other) = (&self.status.name, &member.name);
         let address = conninfo(&member.data.connection()?.into());
-        let login = |role| {
-            self.server
-                .login_error_at(&address, role, Instant::now() + LOGIN_TIMEOUT)
-        };
+        let login = |role| self.server.login_error_at(&address, role, deadline());
         if let Some(error) = login(LoginRole::Replication).await {
             let text = format!(
                 "{name} could not follow {other}: {error}. Check postgresql.pg_hba of {other}, the password, and the firewall"
@@ -114,4 +114,8 @@ impl PeerTests<'_> {
             .await?;
         Some(no_rewind(name, &error))
     }
+}
+
+fn deadline() -> Instant {
+    Instant::now() + TEST_TIMEOUT
 }

@@ -70,7 +70,7 @@ fn compare(leader: &Profile, candidate: &Profile, is_known: impl Fn(&str) -> boo
         candidate
             .replay_limit
             .iter()
-            .map(|it| format!("it holds replay back with `{it}`, and needs the tag nofailover")),
+            .map(|it| format!("it delays replay with `{it}`, and needs the tag nofailover")),
     );
     found
 }

@@ -135,7 +135,9 @@ impl Server {
                 .filter_map(Setting::to_profile)
                 .collect(),
             access_rules: Some(catalog.rules.iter().map(Rule::to_profile).collect()),
-            replay_limit: catalog.settings.iter().find_map(Setting::replay_limit),
+            replay_limit: Some(catalog.setting("recovery_min_apply_delay"))
+                .filter(|it| *it != "0")
+                .map(|it| format!("recovery_min_apply_delay = {it}")),
             unconfirmed_commits: catalog
                 .defaults
                 .iter()

@@ -102,19 +102,6 @@ impl Setting {
         };
         Some((name.to_owned(), setting))
     }
-
-    /// Returns the name and the value if this setting delays or ends replay.
-    pub(super) fn replay_limit(&self) -> Option<String> {
-        let Setting { name, value, .. } = self;
-        let limits = match name.strip_prefix("recovery_") {
-            Some("min_apply_delay") => value != "0",
-            Some("target" | "target_lsn" | "target_name" | "target_time" | "target_xid") => {
-                !value.is_empty()
-            }
-            _ => false,
-        };
-        limits.then(|| format!("{name} = {value}"))
-    }
 }
 
 /// Splits the value of a setting such as `shared_preload_libraries`.

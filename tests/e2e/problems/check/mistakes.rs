@@ -52,12 +52,6 @@ async fn mistakes_of_other_people() -> Result<()> {
             "`recovery_min_apply_delay = 8h`",
         ),
         (
-            POSTGRESQL,
-            "  recovery_conf: {recovery_target_name: before}",
-            1,
-            "`recovery_target_name = before`",
-        ),
-        (
             RESTAPI,
             "  allowlist: [127.0.0.9]",
             1,
