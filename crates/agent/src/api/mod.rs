@@ -21,6 +21,8 @@ mod made;
 mod members;
 mod metrics;
 mod operations;
+mod peer_tests;
+mod profile;
 mod read;
 mod restart;
 mod route;
@@ -41,7 +43,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use parking_lot::{Mutex, RwLock};
-use primacy_config::{GlobalConfig, TimingLimits};
+use primacy_config::{Effective, GlobalConfig, TimingLimits};
 use primacy_dcs::{ClusterStore, StoreError};
 use primacy_model::{Cluster, ConnUrl};
 use primacy_net::{HeaderMap, HttpClient, Peer, Request as HttpRequest, RequestBody, header};
@@ -86,6 +88,7 @@ pub struct Api {
     routers: Routers,
     known_addresses: KnownAddresses,
     checks: Option<mpsc::Sender<CheckRequest>>,
+    configuration: Option<watch::Receiver<Arc<Effective>>>,
     server: Option<primacy_postgres::Server>,
     upgrader: Option<Arc<Upgrader>>,
     /// Set only in the coordinator group of a Citus cluster.
@@ -130,6 +133,7 @@ impl Api {
             routers: Routers::default(),
             known_addresses: KnownAddresses::default(),
             checks: None,
+            configuration: None,
             server: None,
             upgrader: None,
             citus: None,
@@ -162,6 +166,15 @@ impl Api {
     /// Sets the task that runs the tests of `POST /check`.
     pub(crate) fn with_checks(mut self, checks: mpsc::Sender<CheckRequest>) -> Self {
         self.checks = Some(checks);
+        self
+    }
+
+    /// Sets the configuration for the tests of other members and of the server.
+    pub(crate) fn with_configuration(
+        mut self,
+        configuration: watch::Receiver<Arc<Effective>>,
+    ) -> Self {
+        self.configuration = Some(configuration);
         self
     }
 
