@@ -1,6 +1,7 @@
 //! One SQL session with any server. Its options override the defaults that a server, a database, or a role may have.
 
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use itertools::Itertools;
@@ -27,11 +28,16 @@ pub(crate) struct Connection {
     superuser: bool,
     /// Major version of the server.
     major: u32,
+    /// Requests without a response, also those that timed out or were cancelled.
+    unanswered: AtomicUsize,
 }
 
 impl Drop for Connection {
+    /// The driver of an idle session sends `Terminate` and ends. Without that message, a server with TLS logs an error.
     fn drop(&mut self) {
-        self.driver.abort();
+        if self.unanswered.load(Relaxed) > 0 {
+            self.driver.abort();
+        }
     }
 }
 
@@ -210,6 +216,7 @@ impl Connection {
             address,
             superuser,
             major,
+            unanswered: AtomicUsize::new(0),
         })
     }
 
@@ -224,14 +231,9 @@ impl Connection {
         sql: &str,
         deadline: Instant,
     ) -> Result<Vec<SimpleQueryRow>, Error> {
-        let messages = match timeout_at(deadline, self.client.simple_query(sql)).await {
-            Ok(result) => result.map_err(|error| sql_error(&self.address, &error))?,
-            Err(_) => {
-                return Err(Error::NoAnswer {
-                    address: self.address.clone(),
-                });
-            }
-        };
+        let messages = self
+            .request(self.client.simple_query(sql), deadline)
+            .await?;
         Ok(messages
             .into_iter()
             .filter_map(|message| match message {
@@ -243,11 +245,22 @@ impl Connection {
 
     /// Returns the `bytea` that a statement selects. The text format would double its size.
     pub(crate) async fn bytes(&self, sql: &str, deadline: Instant) -> Result<Vec<u8>, Error> {
-        let address = self.address.clone();
-        let row = timeout_at(deadline, self.client.query_one(sql, &[])).await;
-        let row = row.map_err(|_| Error::NoAnswer { address })?;
-        row.and_then(|row| row.try_get(0))
-            .map_err(|error| sql_error(&self.address, &error))
+        let select = async { self.client.query_one(sql, &[]).await?.try_get(0) };
+        self.request(select, deadline).await
+    }
+
+    async fn request<T>(
+        &self,
+        request: impl Future<Output = Result<T, tokio_postgres::Error>>,
+        deadline: Instant,
+    ) -> Result<T, Error> {
+        self.unanswered.fetch_add(1, Relaxed);
+        let Ok(result) = timeout_at(deadline, request).await else {
+            let address = self.address.clone();
+            return Err(Error::NoAnswer { address });
+        };
+        self.unanswered.fetch_sub(1, Relaxed);
+        result.map_err(|error| sql_error(&self.address, &error))
     }
 
     /// The first column of the first row.

@@ -1,6 +1,8 @@
 //! A small client for physical replication mode, which tokio-postgres does not speak.
 
 use std::ops::Range;
+use std::pin::Pin;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
@@ -10,7 +12,7 @@ use postgres_protocol::message::backend::{DataRowBody, ErrorResponseBody, Messag
 use postgres_protocol::message::frontend;
 use primacy_model::{Lsn, SystemIdentifier, Timeline};
 use primacy_net::{Duplex, SessionTls, may_take_another_way};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_postgres::fallible_iterator::FallibleIterator;
 
@@ -41,6 +43,19 @@ pub struct WalsenderClient {
     stream: Box<dyn Duplex>,
     buffer: BytesMut,
     address: String,
+    is_logged_in: bool,
+}
+
+impl Drop for WalsenderClient {
+    /// Sends `Terminate` if that needs no wait. Without that message, a server with TLS logs an error.
+    fn drop(&mut self) {
+        if self.is_logged_in {
+            let mut message = BytesMut::new();
+            frontend::terminate(&mut message);
+            let mut context = Context::from_waker(Waker::noop());
+            let _ = Pin::new(&mut self.stream).poll_write(&mut context, &message);
+        }
+    }
 }
 
 type Row = Vec<Option<String>>;
@@ -104,6 +119,7 @@ impl WalsenderClient {
                 stream,
                 buffer: BytesMut::new(),
                 address: address.clone(),
+                is_logged_in: false,
             };
             let started = client
                 .bounded(deadline, async |client| {
@@ -242,7 +258,9 @@ impl WalsenderClient {
             .map_err(|error| self.unexpected(error))?;
         self.send(&packet).await?;
         self.authenticate(&user, credentials).await?;
-        self.answer().await.map(drop)
+        self.answer().await?;
+        self.is_logged_in = true;
+        Ok(())
     }
 
     async fn authenticate(&mut self, user: &str, credentials: &Credentials) -> Result<(), Error> {

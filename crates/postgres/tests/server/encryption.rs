@@ -81,13 +81,24 @@ server_test!(encryption, sessions_are_encrypted_as_libpq_has_it, {
     primary.server.post_bootstrap(None, until()).await.unwrap();
     let port = primary.server.settings().port;
     assert!(responds_to_connections("127.0.0.1", port, soon()).await);
+    let (own, settings) = (primary.conninfo(), primary.server.settings());
+    WalsenderClient::connect(&own, &settings.replication, soon())
+        .await
+        .unwrap();
+    describe(&own, &settings.superuser, &["port"], soon())
+        .await
+        .unwrap();
+    primary.observe().await;
     for name in ["usual", "plain", "certified"] {
         primary.sql(&format!(
             "CREATE ROLE {name} LOGIN REPLICATION PASSWORD 'secret'"
         ));
     }
     let log = std::fs::read_to_string(scratch.path("pg1.log")).unwrap();
-    assert!(!log.contains("could not accept"), "{log}");
+    assert!(
+        !log.contains("could not accept") && !log.contains("could not receive"),
+        "{log}"
+    );
 
     let file = |name: &str| scratch.path(name).display().to_string();
     let (authority, stranger) = (file("authority.crt"), file("stranger.crt"));
