@@ -12,7 +12,7 @@ use primacy_config::local::{Citus, LocalConfig};
 use primacy_config::parameters::Managed;
 use primacy_config::{DcsSection, Environment, WatchdogMode, from_environment};
 use primacy_dcs::{ClusterStore, StoreError};
-use primacy_ha::{Machine, SealCounts, becomes_primary, rival};
+use primacy_ha::{Exit, Machine, SealCounts, becomes_primary, rival};
 use primacy_model::{
     CitusGroup, Cluster, Initialize, JournalRecord, Observation, Role, State, chain,
 };
@@ -86,19 +86,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         tracing::warn!("{warning}");
     }
 
-    let unseen = configuration.server_settings(None, Role::Uninitialized, Managed::default());
-    settings::check_pgpass(&unseen)?;
-    let server = Server::new(unseen);
-    // Each runs `postgres`, which takes much of the time until the REST API responds.
-    let deadline = within(CHECK_TIMEOUT);
-    let (version, known) = tokio::join!(server.check(deadline), server.known_parameters(deadline));
-    let version = version?;
-    configuration.know(known?);
-    server.replace_settings(configuration.server_settings(
-        Some(version),
-        Role::Uninitialized,
-        Managed::default(),
-    ));
+    let (server, version) = check_host(&mut configuration).await?;
 
     let effective = configuration.effective();
     let (fencing, fence_supervisor) = Fencing::new(config.fencing, &config.postgresql.data_dir)?;
@@ -129,19 +117,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         return Ok(0);
     };
     let peers = settings::peer_client(&config);
-    if let Some(namesake) = cluster.member(&config.name)
-        && let Some(url) = &namesake.data.api_url
-        && let Some(liveness) = route(url, "liveness")
-        && (peers.get(&liveness, within(DUPLICATE_NAME_TIMEOUT)).await).is_ok()
-        && !is_another_member(&peers, url, &config).await
-    {
-        let text = format!(
-            "Can't start; there is already a node named '{}' running",
-            config.name
-        );
-        crate::critical!("{text}");
-        bail!("{text}: it answers at {url}");
-    }
+    refuse_namesake(&cluster, &config, &peers).await?;
 
     let journal = Arc::new(Journal::open(&config));
     let (requests, request_queue) = mpsc::channel(REQUESTS_MAX);
@@ -287,6 +263,51 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     if let Some(node) = opened.node {
         node.shutdown().await;
     }
+    report_exit(exit, logging)
+}
+
+/// Checks PostgreSQL's programs and files. Returns the server, with the settings for its version, and that version.
+async fn check_host(configuration: &mut Configuration) -> anyhow::Result<(Server, u32)> {
+    let unseen = configuration.server_settings(None, Role::Uninitialized, Managed::default());
+    settings::check_pgpass(&unseen)?;
+    let server = Server::new(unseen);
+    // Each runs `postgres`, which takes much of the time until the REST API responds.
+    let deadline = within(CHECK_TIMEOUT);
+    let (version, known) = tokio::join!(server.check(deadline), server.known_parameters(deadline));
+    let version = version?;
+    configuration.know(known?);
+    server.replace_settings(configuration.server_settings(
+        Some(version),
+        Role::Uninitialized,
+        Managed::default(),
+    ));
+    Ok((server, version))
+}
+
+/// Fails if an agent with this member's name responds.
+async fn refuse_namesake(
+    cluster: &Cluster,
+    config: &LocalConfig,
+    peers: &HttpClient,
+) -> anyhow::Result<()> {
+    if let Some(namesake) = cluster.member(&config.name)
+        && let Some(url) = &namesake.data.api_url
+        && let Some(liveness) = route(url, "liveness")
+        && (peers.get(&liveness, within(DUPLICATE_NAME_TIMEOUT)).await).is_ok()
+        && !is_another_member(peers, url, config).await
+    {
+        let text = format!(
+            "Can't start; there is already a node named '{}' running",
+            config.name
+        );
+        crate::critical!("{text}");
+        bail!("{text}: it answers at {url}");
+    }
+    Ok(())
+}
+
+/// Logs the reason for the exit, closes the log, and returns the exit code.
+fn report_exit(exit: Exit, logging: Logging) -> anyhow::Result<u8> {
     if exit.code == 0 {
         tracing::info!("{}", exit.reason);
     } else {
