@@ -14,9 +14,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{ClientCertificate, TlsClient, TlsClientOptions, Verify, pem};
 use crate::connect::connect;
+use crate::libpq::SSL_REQUEST;
 
-/// PostgreSQL's `SSLRequest`.
-const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 /// Maximum number of certificates in a chain. Authorities that have signed each other form a circle.
 const MAX_CHAIN_LENGTH: usize = 8;
 
