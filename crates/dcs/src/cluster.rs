@@ -70,7 +70,7 @@ pub enum Subject {
 }
 
 impl Subject {
-    fn of_key(key: &str) -> Subject {
+    pub(crate) fn of_key(key: &str) -> Subject {
         match key {
             "initialize" => Subject::Initialize,
             "config" => Subject::Config,

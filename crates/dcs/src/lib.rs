@@ -19,6 +19,7 @@ mod memory;
 mod migration;
 mod minimum;
 mod mirror;
+mod namespace;
 mod store;
 mod takeover;
 mod upgrade;
@@ -36,6 +37,7 @@ pub use majority::Majority;
 pub use memory::{Fault, MemoryStore};
 pub use migration::{Migration, Obstacle, Progress};
 pub use mirror::Mirror;
+pub use namespace::Namespace;
 pub use store::{
     Change, Condition, Credentials, Entry, Outcome, Renewal, Snapshot, Store, StoreError,
     StoreMember, StoreMemberState, Unchanged, WatchEvent, Write,
