@@ -158,6 +158,11 @@ docs:
 	@scripts/setup.sh
 	PRIMACY_WRITE_DOCS=1 $(CARGO) nextest run --workspace --locked --test settings --test rules --test problems --bin primacy
 
+# The screenshots are in target/console-screenshots.
+test-console:
+	@scripts/setup.sh --with-tests --with-browser
+	$(CARGO) nextest run --workspace --locked --test e2e --run-ignored all -E 'test(/^console::/)'
+
 fmt:
 	$(CARGO) fmt --all
 

@@ -46,6 +46,9 @@ if [[ ${2:-} == --with-drivers ]]; then
         "file /usr/share/java/postgresql.jar libpostgresql-jdbc-java"
     )
 fi
+if [[ ${2:-} == --with-browser ]]; then
+    needed+=("command chromium chromium" "command chromedriver chromium-driver")
+fi
 if [[ ${1:-} == --with-linters ]]; then
     needed+=("command shellcheck shellcheck")
 fi

@@ -52,6 +52,11 @@ async fn a_failover_is_explained() -> Result<()> {
     writer.wait_progress(cluster.timing.failover()).await?;
 
     let reported = cluster.control_ok(&["why", "--limit", "500"]).await?;
+    let sentence = format!("{new_name} took over from {old_name} in ");
+    ensure!(
+        reported.starts_with("Changes of leader\n") && reported.contains(&sentence),
+        "{reported}"
+    );
     for expected in [
         format!("no member leads; the last leader was {old_name}"),
         format!("{new_name} since "),
@@ -78,6 +83,9 @@ async fn a_failover_is_explained() -> Result<()> {
 
     cluster.start_agent(old)?;
     cluster.wait_healthy().await?;
+    let reported = cluster.control_ok(&["why"]).await?;
+    let cause = format!("because the lease of {old_name} expired.");
+    ensure!(reported.contains(&cause), "{reported}");
     let agent = &cluster.agents[old];
     let journal = agent.get("/journal?limit=5000").await?;
     let begun = journal.as_array().into_iter().flatten().filter(|entry| {

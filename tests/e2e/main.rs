@@ -31,6 +31,7 @@ mod commands;
 mod commands_keys;
 mod config_commands;
 mod configurations;
+mod console;
 mod consul;
 mod control;
 mod dns;

@@ -8,6 +8,7 @@
 
 mod address;
 mod command_line;
+mod console;
 mod effective;
 mod environment;
 mod error;
@@ -36,6 +37,7 @@ pub mod validate;
 pub mod yaml;
 
 pub use address::{HostPort, Listen};
+pub use console::ConsoleConfig;
 pub use effective::{ClientConfig, Effective};
 pub use environment::{Environment, from_environment};
 pub use error::ConfigError;

@@ -58,8 +58,8 @@ pub(crate) struct Context {
     pub(crate) variables: BTreeMap<String, String>,
     stores: Box<dyn OpenStore>,
     /// The configuration: file, environment, and the store's URL of the command line.
-    tree: Map,
-    insecure: bool,
+    pub(crate) tree: Map,
+    pub(crate) insecure: bool,
 }
 
 /// The clients for the store and the members.
@@ -341,7 +341,10 @@ pub(crate) fn global_config(cluster: &Cluster) -> GlobalConfig {
 }
 
 /// Loads the configuration. A missing file is an error unless it is the default file.
-fn load(named: Option<String>, variables: &BTreeMap<String, String>) -> Result<Map, Failure> {
+pub(crate) fn load(
+    named: Option<String>,
+    variables: &BTreeMap<String, String>,
+) -> Result<Map, Failure> {
     let path = named
         .clone()
         .map(PathBuf::from)

@@ -25,6 +25,7 @@ mod schedule;
 mod signals;
 mod store;
 pub mod top;
+mod web;
 
 pub use cli::{Program, command, configuration_options, is_command, subcommands};
 pub use commands::run;

@@ -79,6 +79,7 @@ pub(crate) enum TakesEffect {
     PostgresqlRestart,
     AgentRestart,
     RouterRestart,
+    ConsoleRestart,
     /// The setting has no effect, for this reason.
     Never(&'static str),
 }

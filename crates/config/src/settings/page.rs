@@ -114,6 +114,7 @@ fn takes_effect(layer: Layer, setting: &Setting) -> String {
         (TakesEffect::PostgresqlRestart, _) => "PostgreSQL restart".to_owned(),
         (TakesEffect::AgentRestart, _) => "agent restart".to_owned(),
         (TakesEffect::RouterRestart, _) => "router restart".to_owned(),
+        (TakesEffect::ConsoleRestart, _) => "console restart".to_owned(),
         (TakesEffect::Never(reason), _) => format!("never: {reason}"),
     }
 }

@@ -9,7 +9,9 @@ use super::Kind::{
 };
 use super::Layer::{Both, Cluster, Member};
 use super::Origin::{Patroni, Primacy};
-use super::TakesEffect::{AgentRestart, Live, Never, PostgresqlRestart, RouterRestart};
+use super::TakesEffect::{
+    AgentRestart, ConsoleRestart, Live, Never, PostgresqlRestart, RouterRestart,
+};
 use super::Variable::{self, Env, EnvAsText, EnvBesideOthers};
 use super::{Group, Setting};
 
@@ -538,6 +540,25 @@ pub(super) static GROUPS: &[Group] = &[
         settings: settings! {
             "drain_timeout" Unchecked(&PositiveOrZero), Is("10"), Live =>
                 "Maximum time for which a planned stop of PostgreSQL waits for long transactions of routers. With 0, routers are not drained.";
+        },
+    },
+    Group {
+        title: "Console",
+        layer: Member,
+        origin: Primacy,
+        sections: &[("console", "CONSOLE_")],
+        settings: settings! {
+            "listen" Unchecked(&Listen), Is("127.0.0.1:8010"), ConsoleRestart, Env =>
+                "Address of `primacy console`. One that other hosts can reach needs `authentication`, and `certfile` or `proxy_tls`.";
+            "url" Unchecked(&Text), Unset, ConsoleRestart, Env =>
+                "Address that browsers use, such as `https://db.example.com/console/`. Without it, the console accepts only `localhost` and IP addresses as its name.";
+            "authentication.username" Unchecked(&Text), Unset, ConsoleRestart, Env =>
+                "User name that every request needs. The login replaces the token that the console prints at its start.";
+            "authentication.password" Unchecked(&Text), Unset, ConsoleRestart, Env => "Password of this user.";
+            "certfile" Unchecked(&Path), Unset, ConsoleRestart, Env => "Certificate. If it is set, the console uses HTTPS.";
+            "keyfile" Unchecked(&Path), Unset, ConsoleRestart, Env => "Key of the certificate, if it is not in `certfile`.";
+            "proxy_tls" Unchecked(&Bool), Is("false"), ConsoleRestart, Env =>
+                "Whether a proxy in front of the console provides HTTPS.";
         },
     },
     Group {

@@ -29,11 +29,16 @@ const ONE: &str = "[OPTIONS] [CLUSTER_NAME]";
 const MANY: &str = "[OPTIONS] [CLUSTER_NAMES]...";
 const MEMBERS: &str = "[OPTIONS] CLUSTER_NAME [MEMBER_NAMES]...";
 
-const SUMMARIES: [Summary; 26] = [
+const SUMMARIES: [Summary; 27] = [
     Summary(
         CHECK,
         ONE,
         "Check whether a failover would work now, and what would go wrong",
+    ),
+    Summary(
+        CONSOLE,
+        "[OPTIONS]",
+        "Show all clusters of a store in a browser",
     ),
     Summary("demote-cluster", ONE, "Demote cluster to a standby cluster"),
     Summary(
@@ -114,6 +119,7 @@ const QUERY: &str = "query";
 
 /// patronictl has no such commands.
 const CHECK: &str = "check";
+const CONSOLE: &str = "console";
 const DRILL: &str = "drill";
 const STORE: &str = "store";
 const SWITCHOVER_SITE: &str = "switchover-site";
@@ -164,7 +170,17 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
         .iter()
         .filter(|Summary(name, ..)| {
             program == Program::Primacy
-                || ![CHECK, DRILL, STORE, SWITCHOVER_SITE, TOP, UPGRADE, WHY].contains(name)
+                || ![
+                    CHECK,
+                    CONSOLE,
+                    DRILL,
+                    STORE,
+                    SWITCHOVER_SITE,
+                    TOP,
+                    UPGRADE,
+                    WHY,
+                ]
+                .contains(name)
         })
         .map(|Summary(name, usage, about)| {
             let command = Command::new(*name).about(*about);
@@ -187,6 +203,12 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
                 Program::Primacy if *name == QUERY => {
                     command.args(configuration_options().map(|option| option.short(None::<char>)))
                 }
+                Program::Primacy if *name == CONSOLE => command
+                    .args(configuration_options())
+                    .mut_arg("config-file", |option| {
+                        let help = "Configuration file; may be repeated";
+                        option.action(ArgAction::Append).help(help)
+                    }),
                 Program::Primacy if *name == "restart" => command
                     .args(rolling_options())
                     .args(configuration_options()),
@@ -348,6 +370,10 @@ fn arguments(command: &str) -> Vec<Arg> {
             force(),
         ],
         "promote-cluster" => vec![cluster(), force()],
+        CONSOLE => vec![
+            option("listen", None, "The address of the console, instead of console.listen (default: 127.0.0.1:8010)").value_name("HOST:PORT"),
+            flag("allow-changes", "Offer switchover, restart, reinit, pause, resume, and edits of the settings"),
+        ],
         DRILL => vec![
             cluster(),
             option("candidate", None, "The member to switch over to (default: the one that check names)"),

@@ -120,7 +120,7 @@ async fn read(remote: &Remote, target: &Target) -> Result<Cluster, Failure> {
 }
 
 /// Tests whether a failover would work now, or a switchover to `candidate`.
-pub(super) async fn examine(
+pub(crate) async fn examine(
     remote: &Remote,
     target: &Target,
     cluster: &Cluster,

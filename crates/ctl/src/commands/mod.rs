@@ -1,6 +1,6 @@
 //! The commands, one per module.
 
-mod check;
+pub(crate) mod check;
 mod drill;
 mod dsn;
 mod edit_config;
@@ -21,9 +21,9 @@ mod standby_cluster;
 mod store;
 mod switchover;
 mod top;
-mod upgrade;
+pub(crate) mod upgrade;
 mod version;
-mod why;
+pub(crate) mod why;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -132,6 +132,7 @@ async fn carry_out(
     let context = &mut context;
     match command {
         "check" => check::run(context).await,
+        "console" => crate::web::run(context).await,
         "demote-cluster" => standby_cluster::run(context, standby_cluster::Kind::Demote).await,
         "drill" => drill::run(context).await,
         "dsn" => dsn::run(context).await,

@@ -58,6 +58,12 @@ impl MergedJournal {
         leaders
     }
 
+    /// Returns the entries of a period, both ends included.
+    pub(crate) fn slice(&self, since: Timestamp, until: Timestamp) -> &[JournalRecord] {
+        let rest = &self.records[self.records.partition_point(|it| it.at < since)..];
+        &rest[..rest.partition_point(|it| it.at <= until)]
+    }
+
     /// Keeps the entries that these members wrote or that mention them.
     #[must_use]
     pub fn about(mut self, names: &[String]) -> Self {
@@ -180,11 +186,13 @@ impl MergedJournal {
                 sentence(record)
             ));
             for reason in &record.reasons {
-                text.push_str(&format!("{indent}- {reason}\n"));
+                text.push_str(&match reason.text == record.text {
+                    true => format!("{indent}- [{}]\n", reason.rule),
+                    false => format!("{indent}- {reason}\n"),
+                });
             }
-            if !record.peers.is_empty() {
-                let peers = record.peers.iter().map(answer).join("; ");
-                text.push_str(&format!("{indent}asked {peers}\n"));
+            if let Some(answers) = answers(record) {
+                text.push_str(&format!("{indent}{answers}\n"));
             }
             if record.repeated > 0 {
                 text.push_str(&format!(
@@ -197,14 +205,16 @@ impl MergedJournal {
     }
 
     /// Returns each entry with the names of the members that recorded it.
-    fn entries(&self) -> Vec<(String, &JournalRecord)> {
+    pub(crate) fn entries(&self) -> Vec<(String, &JournalRecord)> {
         let mut entries: Vec<(Vec<&str>, &JournalRecord)> = Vec::new();
         for record in &self.records {
-            let same = entries.iter_mut().rev().find(|(_, earlier)| {
+            let earlier = entries.iter_mut().rev();
+            let mut recent =
+                earlier.take_while(|it| record.at.duration_since(it.1.at) <= MERGE_WINDOW);
+            let same = recent.find(|(_, earlier)| {
                 record.kind == JournalKind::Event
                     && earlier.kind == JournalKind::Event
                     && earlier.text == record.text
-                    && record.at.duration_since(earlier.at) <= MERGE_WINDOW
             });
             match same {
                 Some((members, _)) if !members.contains(&record.member.as_str()) => {
@@ -234,16 +244,34 @@ fn omits_leader(record: &JournalRecord) -> bool {
         && beginnings.iter().any(|it| record.text.starts_with(it))
 }
 
+/// Returns the text of an entry and its step. Omits one of them if both say the same.
 pub(crate) fn sentence(record: &JournalRecord) -> String {
-    if record.step.is_empty() || record.text.is_empty() || record.text == record.step {
-        let texts = [record.text.as_str(), record.step.as_str()];
-        return texts
-            .into_iter()
-            .find(|text| !text.is_empty())
-            .unwrap_or_default()
-            .to_owned();
+    // Every start of a standby has the name that Patroni's REST API gives it, also one after a switchover.
+    let renamed = |text: &str| text.replace("restarting after failure", "starting as a secondary");
+    let (text, step) = (renamed(&record.text), renamed(&record.step));
+    let job = step.strip_prefix("start: ").unwrap_or(&step);
+    if text.is_empty() {
+        step
+    } else if job.is_empty() || format!(" {text} ").contains(&format!(" {job} ")) {
+        text
+    } else if has_same_verb(&text, job) && !text.contains(" because ") {
+        std::cmp::max_by_key(step, text, String::len)
+    } else {
+        format!("{text} -> {step}")
     }
-    format!("{} -> {}", record.text, record.step)
+}
+
+/// Returns whether the texts begin like "following" and "follow", or "writing" and "write".
+fn has_same_verb(text: &str, step: &str) -> bool {
+    let verb = step.split(' ').next().unwrap_or_default();
+    let gerund = text.split(' ').next().unwrap_or_default();
+    gerund.ends_with("ing") && gerund.starts_with(verb.trim_end_matches('e'))
+}
+
+/// Returns what the other members reported, if the decision asked them.
+pub(crate) fn answers(record: &JournalRecord) -> Option<String> {
+    let peers = record.peers.iter().map(answer).join("; ");
+    (!peers.is_empty()).then(|| format!("asked {peers}"))
 }
 
 fn answer((name, peer): (&MemberName, &Option<JournalPeer>)) -> String {
@@ -279,7 +307,7 @@ fn row(record: &JournalRecord) -> Vec<Value> {
     ]
 }
 
-fn time(at: Timestamp, zone: &TimeZone, date: bool) -> String {
+pub(crate) fn time(at: Timestamp, zone: &TimeZone, date: bool) -> String {
     let format = if date {
         "%Y-%m-%d %H:%M:%S.%3f"
     } else {
@@ -289,7 +317,7 @@ fn time(at: Timestamp, zone: &TimeZone, date: bool) -> String {
 }
 
 /// `1.4 s`, `2 min 5 s`, `3 h 10 min`.
-fn span(duration: SignedDuration) -> String {
+pub(crate) fn span(duration: SignedDuration) -> String {
     let seconds = duration.as_secs();
     match seconds {
         ..60 => format!("{:.1} s", duration.as_secs_f64()),
@@ -488,6 +516,47 @@ What happened, and why
         assert_eq!(texts, ["pg1", "pg2", "pg3", "pg3", "pg2"]);
         let limited = night().between(None, None, 2);
         assert_eq!(limited.records.len(), 2);
+    }
+
+    #[test]
+    fn an_entry_says_a_thing_once() {
+        for (text, step, expected) in [
+            ("following nobody", "follow nobody", "following nobody"),
+            (
+                "changing replication slots",
+                "change slots: create pg2, drop pg3",
+                "change slots: create pg2, drop pg3",
+            ),
+            (
+                "running post_bootstrap",
+                "start: post_bootstrap",
+                "running post_bootstrap",
+            ),
+            (
+                "starting as a secondary",
+                "start: restarting after failure",
+                "starting as a secondary",
+            ),
+            (
+                "restarting after failure: done",
+                "",
+                "starting as a secondary: done",
+            ),
+            (
+                "promoted self",
+                "start: promote",
+                "promoted self -> start: promote",
+            ),
+            (
+                "following a leader because of x",
+                "follow b",
+                "following a leader because of x -> follow b",
+            ),
+        ] {
+            let mut record = record(0, "pg1", None, JournalKind::Step, text);
+            record.step = step.into();
+            assert_eq!(sentence(&record), expected);
+        }
     }
 
     #[test]

@@ -2,14 +2,15 @@
 
 mod format;
 mod history;
-mod journal;
+pub(crate) mod journal;
+pub(crate) mod leader_changes;
 mod member_table;
 mod problems;
 mod result;
 mod routers;
 mod store;
 mod table;
-mod topology;
+pub(crate) mod topology;
 
 pub use format::Format;
 pub use history::history;

@@ -2,17 +2,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A member as the tree needs it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Node<'a> {
-    pub(super) name: &'a str,
-    pub(super) leads: bool,
-    pub(super) replicatefrom: Option<&'a str>,
+pub(crate) struct Node<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) leads: bool,
+    pub(crate) replicatefrom: Option<&'a str>,
 }
 
 /// Orders the members as a replication tree, and returns their indexes and depths. The leader has depth 0, and its direct standbys have
 /// depth 1 even if no member leads.
 ///
 /// If members replicate in a cycle, the first of them by name is shown under the leader.
-pub(super) fn tree(nodes: &[Node<'_>]) -> Vec<(usize, usize)> {
+pub(crate) fn tree(nodes: &[Node<'_>]) -> Vec<(usize, usize)> {
     let index_of = |name: &str| {
         nodes
             .iter()

@@ -6,7 +6,8 @@
 mod action;
 mod draw;
 mod extension;
-mod monitor;
+pub(crate) mod monitor;
+pub(crate) mod overview;
 mod poll;
 mod rows;
 mod snapshot;

@@ -32,7 +32,7 @@ impl Monitor {
     pub(super) fn start(
         remote: Arc<Remote>,
         target: Target,
-        fallback: Option<Member>,
+        fallback: impl IntoIterator<Item = Member>,
         interval: Duration,
     ) -> Self {
         let (sender, snapshot) = watch::channel(Snapshot::default());
@@ -43,7 +43,7 @@ impl Monitor {
             interval,
         };
         let mut tasks = JoinSet::new();
-        tasks.spawn(shared.follow_store(target, fallback));
+        tasks.spawn(shared.follow_store(target, Vec::from_iter(fallback)));
         Monitor {
             snapshot,
             _tasks: tasks,
@@ -56,7 +56,7 @@ impl Monitor {
 }
 
 impl Shared {
-    async fn follow_store(self, target: Target, fallback: Option<Member>) {
+    async fn follow_store(self, target: Target, fallback: Vec<Member>) {
         let store = self.remote.cluster(&target);
         let (mut followed, mut tasks) = (BTreeSet::new(), JoinSet::new());
         let mut ticks = self.ticks();
@@ -65,8 +65,8 @@ impl Shared {
             let read = store.read(Instant::now() + RESPONSE_TIMEOUT).await;
             self.snapshot.send_modify(|snapshot| {
                 snapshot.update_store(read.map_err(|error| chain(&error)));
-                if let (None, Some(member)) = (&snapshot.cluster, &fallback) {
-                    snapshot.add_member(member);
+                if snapshot.cluster.is_none() {
+                    fallback.iter().for_each(|it| snapshot.add_member(it));
                 }
             });
             while let Some(Ok(name)) = tasks.try_join_next() {
@@ -108,7 +108,7 @@ impl Shared {
 }
 
 /// Returns the member that the configuration file describes, if it belongs to the target.
-pub(super) fn local_member(context: &Context, target: &Target) -> Option<Member> {
+pub(crate) fn local_member(context: &Context, target: &Target) -> Option<Member> {
     if context.configured_scope()? != target.scope || context.configured_group() != target.group {
         return None;
     }

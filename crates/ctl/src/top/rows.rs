@@ -142,13 +142,13 @@ fn notes(status: &MemberStatus, extra: Option<&String>) -> String {
     Vec::from_iter(extra.map(String::as_str).into_iter().chain(flags)).join(", ")
 }
 
-fn position(status: &MemberStatus, key: &str) -> Option<Lsn> {
+pub(super) fn position(status: &MemberStatus, key: &str) -> Option<Lsn> {
     status.document["xlog"][key]
         .as_u64()
         .and_then(|bytes| Lsn(bytes).known())
 }
 
-fn wal_end(status: &MemberStatus) -> Option<Lsn> {
+pub(super) fn wal_end(status: &MemberStatus) -> Option<Lsn> {
     let keys = ["location", "received_location", "replayed_location"];
     keys.into_iter()
         .filter_map(|key| position(status, key))

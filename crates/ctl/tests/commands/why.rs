@@ -1,9 +1,9 @@
 //! `why`, which merges the members' journals.
 
 use primacy_ctl::Program;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::world::World;
+use crate::world::{CONFIG, World};
 
 #[tokio::test]
 async fn why() {
@@ -77,4 +77,60 @@ async fn why() {
         "{}",
         unknown.errors
     );
+}
+
+fn entries(seconds: std::ops::Range<i64>) -> String {
+    let entry = |second: i64| {
+        let at = jiff::Timestamp::from_second(2_209_000_000 + second).unwrap();
+        json!({"at": at, "member": "pg0", "kind": "event", "text": format!("entry {second}"), "leader": "pg0"})
+    };
+    Value::from_iter(seconds.map(entry)).to_string()
+}
+
+/// A member whose agent responds, although the store does not.
+async fn without_store() -> World {
+    let world = World::empty().await;
+    let config = CONFIG.replace(
+        "listen: 127.0.0.1:1",
+        &format!("listen: 127.0.0.1:{}", world.port),
+    );
+    std::fs::write(
+        world.directory.path().join("config.yml"),
+        format!("name: pg0\n{config}"),
+    )
+    .unwrap();
+    world.store.set_fault(primacy_dcs::Fault::Unavailable);
+    world
+}
+
+#[tokio::test]
+async fn the_local_agent_is_asked_without_the_store() {
+    let world = without_store().await;
+    world.answer(200, &entries(0..3));
+    let printed = world.run_as(Program::Primacy, "why", "").await;
+    assert!(printed.output.contains("entry 2"), "{printed:?}");
+    assert!(
+        printed.errors.contains("only pg0 was asked: "),
+        "{printed:?}"
+    );
+
+    let printed = world.run_as(Program::Primacy, "why", "").await;
+    assert_eq!(printed.code, std::process::ExitCode::FAILURE, "{printed:?}");
+}
+
+#[tokio::test]
+async fn a_long_period_is_read_completely_and_omissions_are_named() {
+    let world = World::empty().await;
+    world.member("pg0", json!({})).await;
+    for (format, stream) in [("pretty", 0), ("json", 1)] {
+        world.answer(200, &entries(500..2500));
+        world.answer(200, &entries(0..501));
+        let line = format!("why --since 2030-01-01T00:00Z -f {format}");
+        let printed = world.run_as(Program::Primacy, &line, "").await;
+        let notice = "Only the newest 100 of 2500 entries are shown. `--limit 2500` shows all.";
+        assert!(
+            [&printed.output, &printed.errors][stream].contains(notice),
+            "{printed:?}"
+        );
+    }
 }

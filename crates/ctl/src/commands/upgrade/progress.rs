@@ -126,7 +126,7 @@ impl Printer {
     }
 }
 
-fn meaning(phase: UpgradePhase) -> &'static str {
+pub(crate) fn meaning(phase: UpgradePhase) -> &'static str {
     match phase {
         UpgradePhase::Preparing => "initdb and checkpoints",
         UpgradePhase::Converting => "writes stop, and pg_upgrade runs",
@@ -138,7 +138,11 @@ fn meaning(phase: UpgradePhase) -> &'static str {
     }
 }
 
-fn activity(record: &UpgradeRecord, cluster: &Cluster, member: &Member) -> Option<String> {
+pub(crate) fn activity(
+    record: &UpgradeRecord,
+    cluster: &Cluster,
+    member: &Member,
+) -> Option<String> {
     let progress = record.progress_of(cluster, &member.name)?;
     let state = match progress.state {
         UpgradeState::Failed => return Some(format!("failed: {}", progress.detail.as_ref()?)),

@@ -1,0 +1,83 @@
+//! The question before a change. The operator answers with the name of the cluster.
+
+use maud::{Markup, html};
+
+use super::frame;
+use super::parts::{banner, findings, prose, verdict};
+use crate::web::App;
+use crate::web::address::ClusterId;
+use crate::web::jobs::Outcome;
+use crate::web::summary::Health;
+use crate::web::watched::Picture;
+
+/// The form is sent to the address of this page, which names the operation.
+pub(in crate::web) fn operation(
+    app: &App,
+    picture: &Picture,
+    title: &str,
+    consequence: &str,
+    dry_run: Option<&Outcome>,
+) -> Markup {
+    let leader = picture
+        .overview
+        .cluster
+        .as_ref()
+        .and_then(|it| it.leader_name());
+    let body = html! {
+        form.card.dialog method="post" {
+            h1 { (title) }
+            p { (prose(consequence)) }
+            @if let Some(outcome) = dry_run {
+                @let text = outcome.text();
+                @let (sentence, rest) = text.split_once('\n').unwrap_or((&text, ""));
+                (banner(if outcome.has_succeeded { Health::Healthy } else { Health::Warning }, html! { strong { (prose(sentence)) } }))
+                @if !rest.trim().is_empty() { pre { (rest.trim()) } }
+            } @else {
+                (verdict(picture))
+                (findings(&picture.overview.findings))
+            }
+            input type="hidden" name="leader" value=[leader];
+            (question(&picture.id, title, "cluster"))
+        }
+    };
+    frame(app, title, Some(&picture.id), body)
+}
+
+pub(in crate::web) fn edit(
+    app: &App,
+    id: &ClusterId,
+    text: &str,
+    version: u64,
+    difference: &str,
+    warnings: &str,
+) -> Markup {
+    let class = |line: &str| match line.bytes().next() {
+        Some(b'+') => "added",
+        Some(b'-') => "removed",
+        Some(b'@') => "muted",
+        _ => "",
+    };
+    let body = html! {
+        form.card.dialog method="post" action=(id.url("store")) {
+            h1 { "Change the settings of " (id.name) }
+            pre.difference { @for line in difference.lines().skip(2) { span class=(class(line)) { (line) "\n" } } }
+            @for line in warnings.lines() {
+                (banner(Health::Warning, prose(line.split_once(" - WARNING - ").map_or(line, |it| it.1))))
+            }
+            input type="hidden" name="version" value=(version);
+            input type="hidden" name="settings" value=(text);
+            (question(id, "Store the settings", "settings"))
+        }
+    };
+    frame(app, "Change the settings", Some(id), body)
+}
+
+fn question(id: &ClusterId, action: &str, back: &str) -> Markup {
+    html! {
+        div.question {
+            label for="confirmation" { "To confirm, type the name of the cluster: " strong { (id.name) } }
+            input id="confirmation" name="confirmation" data-name=(id.name) autocomplete="off" autocapitalize="none" spellcheck="false" required autofocus;
+            div.buttons { button.primary { (action) } a.button href=(id.url(back)) { "Cancel" } }
+        }
+    }
+}

@@ -1,0 +1,312 @@
+//! The requests. Only `POST /confirm` and `POST /store` change a cluster.
+//!
+//! A request names a cluster and a member. The console looks both up in the store, and never calls an address from a request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Form, Path, Query, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Redirect, Response, Sse};
+use axum::routing::{get, post};
+use axum::{Extension, Router, middleware};
+use itertools::Itertools;
+use maud::Markup;
+use primacy_config::{Map, yaml};
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+
+use super::access::{Viewer, guard};
+use super::address::Address;
+use super::jobs::{self, Command};
+use super::pages::{self, Page, confirm, settings};
+use super::watched::Watched;
+use super::{App, live, secrets};
+use crate::context::global_config;
+use crate::top::overview::Operation;
+
+/// Maximum time for which a page waits for its first data. Later data arrives as events.
+const FIRST_DATA_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Maximum time for which a confirmation waits for the verdict of `check`. A silent member delays that by three seconds.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+type Shared = State<Arc<App>>;
+/// The error is a complete page too.
+type Reply<T> = Result<T, (StatusCode, Markup)>;
+
+pub(super) fn router(app: Arc<App>) -> Router {
+    let file = |kind, text: &'static str| {
+        get(move || async move { ([(header::CONTENT_TYPE, kind)], text) })
+    };
+    Router::new()
+        .route(
+            "/",
+            get(|app: Shared, address: Query<Address>| page(app, Path("clusters".into()), address)),
+        )
+        .route("/{page}", get(page))
+        .route("/events/{page}", get(events))
+        .route("/confirm", get(ask).post(perform))
+        .route("/edit", get(edit).post(review))
+        .route("/store", post(store))
+        .route(
+            "/console.css",
+            file("text/css; charset=utf-8", include_str!("console.css")),
+        )
+        .route(
+            "/console.js",
+            file("text/javascript; charset=utf-8", include_str!("console.js")),
+        )
+        .route("/icon.svg", file("image/svg+xml", include_str!("icon.svg")))
+        .layer(middleware::from_fn_with_state(app.clone(), guard))
+        .with_state(app)
+}
+
+async fn page(
+    State(app): Shared,
+    Path(name): Path<String>,
+    Query(address): Query<Address>,
+) -> Reply<Markup> {
+    let page = find_page(&app, &name)?;
+    match page {
+        Page::Clusters => wait_for_stores(&app).await,
+        _ => drop(watch(&app, &address).await?),
+    }
+    Ok(page.document(&app, &address))
+}
+
+async fn events(
+    State(app): Shared,
+    Path(name): Path<String>,
+    Query(address): Query<Address>,
+) -> Reply<Response> {
+    let page = find_page(&app, &name)?;
+    let events = Sse::new(live::events(move || page.content(&app, &address)));
+    // Otherwise, nginx would collect the events.
+    Ok(([("x-accel-buffering", "no")], events).into_response())
+}
+
+fn find_page(app: &App, name: &str) -> Reply<Page> {
+    Page::find(name)
+        .ok_or_else(|| refusal(app, StatusCode::NOT_FOUND, "The console has no such page."))
+}
+
+fn refusal(app: &App, status: StatusCode, text: &str) -> (StatusCode, Markup) {
+    (status, pages::refusal(app, text))
+}
+
+async fn wait_until(limit: Duration, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + limit;
+    while !condition() && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn wait_for_stores(app: &App) {
+    let have_responded = || {
+        let mut listings = app.stores.iter().map(|it| it.listing.lock());
+        listings.all(|it| it.confirmed_at.is_some() || it.error.is_some())
+    };
+    wait_until(FIRST_DATA_TIMEOUT, have_responded).await;
+}
+
+async fn watch(app: &App, address: &Address) -> Reply<Arc<Watched>> {
+    wait_for_stores(app).await;
+    let watched = app.watches.view(&address.cluster(), &app.stores);
+    let watched =
+        watched.ok_or_else(|| refusal(app, StatusCode::NOT_FOUND, pages::NO_SUCH_CLUSTER))?;
+    wait_until(FIRST_DATA_TIMEOUT, || {
+        watched.observer.overview().is_complete
+    })
+    .await;
+    Ok(watched)
+}
+
+/// Every step toward a change begins here.
+async fn watch_for_change(app: &App, address: &Address) -> Reply<Arc<Watched>> {
+    let text = "This console is read-only. Start it with --allow-changes.";
+    match app.allows_changes {
+        true => watch(app, address).await,
+        false => Err(refusal(app, StatusCode::FORBIDDEN, text)),
+    }
+}
+
+/// The fields of all forms.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Fields {
+    /// The name of the cluster, as the operator has typed it.
+    confirmation: String,
+    /// The leader, and the version of the settings, that the operator has seen.
+    leader: String,
+    version: u64,
+    settings: String,
+}
+
+impl Fields {
+    fn require_confirmation(&self, app: &App, address: &Address) -> Reply<()> {
+        let text = "The confirmation is not the name of the cluster. Nothing was changed.";
+        match self.confirmation == address.name {
+            true => Ok(()),
+            false => Err(refusal(app, StatusCode::BAD_REQUEST, text)),
+        }
+    }
+}
+
+/// Returns the requested operation with its title and its consequence, if it is possible.
+fn describe(app: &App, watched: &Watched, address: &Address) -> Reply<(Operation, String, String)> {
+    let conflict = |text: &str| refusal(app, StatusCode::CONFLICT, text);
+    let operation = address
+        .operation
+        .ok_or_else(|| conflict("The address names no operation."))?;
+    let described = watched.observer.describe(operation, &address.member);
+    let (title, consequence) = described.map_err(|it| conflict(&it))?;
+    let is_paused = watched
+        .observer
+        .overview()
+        .cluster
+        .is_some_and(|it| global_config(&it).pause);
+    match (operation, is_paused) {
+        (Operation::Pause, true) => Err(conflict("The cluster is paused already.")),
+        (Operation::Resume, false) => Err(conflict("The cluster is not paused.")),
+        _ => Ok((operation, title, consequence)),
+    }
+}
+
+async fn ask(State(app): Shared, Query(address): Query<Address>) -> Reply<Markup> {
+    let watched = watch_for_change(&app, &address).await?;
+    let (operation, ..) = describe(&app, &watched, &address)?;
+    let mut dry_run = None;
+    match operation {
+        Operation::Switchover => {
+            dry_run = Some(
+                Command::dry_run_of_switchover(&address.member)
+                    .run(&watched)
+                    .await,
+            )
+        }
+        _ => wait_until(VERDICT_TIMEOUT, || watched.picture().verdict.is_some()).await,
+    }
+    // The page names the roles of this moment.
+    let (_, title, consequence) = describe(&app, &watched, &address)?;
+    Ok(confirm::operation(
+        &app,
+        &watched.picture(),
+        &title,
+        &consequence,
+        dry_run.as_ref(),
+    ))
+}
+
+async fn perform(
+    State(app): Shared,
+    Extension(viewer): Extension<Viewer>,
+    Query(address): Query<Address>,
+    Form(fields): Form<Fields>,
+) -> Reply<Redirect> {
+    let watched = watch_for_change(&app, &address).await?;
+    fields.require_confirmation(&app, &address)?;
+    let (operation, title, _) = describe(&app, &watched, &address)?;
+    let command = Command::of(operation, &address.member, &fields.leader);
+    jobs::start(app, &viewer, &watched, title, command);
+    Ok(Redirect::to(&watched.id.url("cluster")))
+}
+
+/// Reads the settings from the store itself: an edit must not begin with an old copy.
+async fn stored_settings(app: &App, watched: &Watched) -> Reply<(Map, u64)> {
+    let target = super::address::target_of(&watched.id.name);
+    let cluster = watched.source.remote.read(&target).await;
+    let config = cluster
+        .map_err(|it| it.to_string())
+        .and_then(|it| it.config.ok_or(settings::NO_SETTINGS.into()));
+    let config = config.map_err(|it| refusal(app, StatusCode::CONFLICT, &it))?;
+    Ok((config.value, config.version.0))
+}
+
+async fn edit(State(app): Shared, Query(address): Query<Address>) -> Reply<Markup> {
+    let watched = watch_for_change(&app, &address).await?;
+    let (stored, version) = stored_settings(&app, &watched).await?;
+    let text = as_text(secrets::masked_map(&stored));
+    Ok(settings::editor(&app, &watched.id, &text, version, None))
+}
+
+fn as_text(settings: Map) -> String {
+    yaml::to_block(&Value::Object(settings), yaml::KeyOrder::Sorted)
+}
+
+/// Returns the patch of an edit and its difference, or the editor with the mistake.
+async fn prepare(app: &App, watched: &Watched, fields: &Fields) -> Reply<(Map, String)> {
+    let (stored, version) = stored_settings(app, watched).await?;
+    let mistake = |text: &str| {
+        let editor = settings::editor(
+            app,
+            &watched.id,
+            &fields.settings,
+            fields.version,
+            Some(text),
+        );
+        (StatusCode::CONFLICT, editor)
+    };
+    if version != fields.version {
+        return Err(mistake(
+            "Another client has changed the settings meanwhile. Nothing was stored. Cancel, and begin again.",
+        ));
+    }
+    let edited = match yaml::parse("the settings", &fields.settings) {
+        Ok(Value::Object(edited)) if !edited.is_empty() => edited,
+        Ok(_) => return Err(mistake("The settings must be a mapping of keys to values.")),
+        Err(error) => return Err(mistake(&error.to_string())),
+    };
+    let patch = secrets::patch(&stored, &edited).map_err(|it| mistake(&it))?;
+    if patch.is_empty() {
+        return Err(mistake("The text has no change."));
+    }
+    let before = as_text(secrets::masked_map(&stored));
+    Ok((patch, crate::diff::unified(&before, &as_text(edited))))
+}
+
+async fn review(
+    State(app): Shared,
+    Query(address): Query<Address>,
+    Form(fields): Form<Fields>,
+) -> Reply<Markup> {
+    let watched = watch_for_change(&app, &address).await?;
+    let (patch, difference) = prepare(&app, &watched, &fields).await?;
+    let outcome = Command::edit(patch, false).run(&watched).await;
+    let (id, text, version) = (&watched.id, &fields.settings, fields.version);
+    match outcome.has_succeeded {
+        true => Ok(confirm::edit(
+            &app,
+            id,
+            text,
+            version,
+            &difference,
+            &outcome.errors,
+        )),
+        false => Err((
+            StatusCode::CONFLICT,
+            settings::editor(&app, id, text, version, Some(&outcome.errors)),
+        )),
+    }
+}
+
+async fn store(
+    State(app): Shared,
+    Extension(viewer): Extension<Viewer>,
+    Query(address): Query<Address>,
+    Form(fields): Form<Fields>,
+) -> Reply<Redirect> {
+    let watched = watch_for_change(&app, &address).await?;
+    fields.require_confirmation(&app, &address)?;
+    let (patch, _) = prepare(&app, &watched, &fields).await?;
+    let title = format!(
+        "Change {}",
+        settings::leaves("", &patch)
+            .iter()
+            .map(|it| &it.0)
+            .join(", ")
+    );
+    jobs::start(app, &viewer, &watched, title, Command::edit(patch, true));
+    Ok(Redirect::to(&watched.id.url("settings")))
+}
