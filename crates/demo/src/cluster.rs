@@ -1,4 +1,4 @@
-//! Starts, kills, freezes, and restarts the three agents, and starts their router.
+//! Starts, kills, freezes, and restarts the three agents, and starts their router and their console.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
@@ -26,6 +26,7 @@ use crate::setup::{MemberLayout, Setup};
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(25);
 /// Number of log bytes to show when an agent exits unexpectedly.
 const LOG_TAIL: i64 = 2048;
+const CONSOLE_LOG: &str = "console.log";
 
 pub(crate) struct Cluster {
     setup: Setup,
@@ -40,7 +41,7 @@ impl Cluster {
         let agents = setup.members.iter().map(|_| Mutex::default()).collect();
         let router = spawn(
             &setup,
-            "router",
+            &["router"],
             &setup.router_file("yml"),
             &setup.router_file("log"),
         );
@@ -54,6 +55,12 @@ impl Cluster {
         for member in 0..cluster.members().len() {
             cluster.start_agent(member)?;
         }
+        let console = ["console", "--listen=127.0.0.1:0", "--allow-changes", "-c"];
+        let (config, log) = (
+            cluster.members()[0].config(),
+            cluster.directory().join(CONSOLE_LOG),
+        );
+        spawn(&cluster.setup, &console, &config, &log).context("cannot start the console")?;
         Ok(cluster)
     }
 
@@ -72,7 +79,7 @@ impl Cluster {
 
     fn start_agent(&self, member: usize) -> anyhow::Result<()> {
         let place = &self.setup.members[member];
-        let agent = spawn(&self.setup, "agent", &place.config(), &place.log())
+        let agent = spawn(&self.setup, &["agent"], &place.config(), &place.log())
             .with_context(|| format!("cannot start the agent of {}", place.name))?;
         *self.agents[member].lock() = Some(agent);
         Ok(())
@@ -81,6 +88,15 @@ impl Cluster {
     /// Returns the address at which clients reach the primary.
     pub(crate) fn router(&self) -> SocketAddr {
         self.setup.router[0]
+    }
+
+    /// Returns the first line that the console has printed: its address, or why it has not started.
+    pub(crate) fn console(&self) -> String {
+        let log = std::fs::read_to_string(self.directory().join(CONSOLE_LOG)).unwrap_or_default();
+        log.lines()
+            .next()
+            .unwrap_or("The console starts ...")
+            .to_owned()
     }
 
     /// Adds what the demo has done to the timeline.
@@ -259,7 +275,7 @@ impl Cluster {
 }
 
 /// Starts a command of this executable in the directory of its configuration.
-fn spawn(setup: &Setup, name: &str, config: &Path, log: &Path) -> anyhow::Result<Child> {
+fn spawn(setup: &Setup, arguments: &[&str], config: &Path, log: &Path) -> anyhow::Result<Child> {
     let directory = config.parent().unwrap_or(&setup.directory);
     let log = OpenOptions::new()
         .append(true)
@@ -269,7 +285,7 @@ fn spawn(setup: &Setup, name: &str, config: &Path, log: &Path) -> anyhow::Result
         .with_context(|| format!("cannot open {}", log.display()))?;
     let mut command = setup.program();
     command
-        .arg(name)
+        .args(arguments)
         .arg(config)
         .env(process::MARKER, &setup.directory)
         // The report parses log timestamps as UTC.

@@ -137,8 +137,9 @@ impl Controls<'_> {
                 self.demo.cluster.directory().display()
             ),
             text: format!(
-                "{rate:.0} transactions/s   {total} acknowledged   {} errors\n{state}",
-                tally.errors
+                "{rate:.0} transactions/s   {total} acknowledged   {} errors\n{state}\n{}",
+                tally.errors,
+                self.demo.cluster.console()
             ),
             is_alarming: waiting >= OUTAGE,
         }

@@ -136,6 +136,7 @@ async fn run_scenario(setup: Setup, fault: Fault, json: bool) -> anyhow::Result<
     say("starting three members ...");
     let demo = Demo::start(setup)?;
     demo.ready().await?;
+    say(&demo.cluster.console());
     say(&format!(
         "the cluster is complete and written to; {fault} ..."
     ));
