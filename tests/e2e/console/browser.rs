@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::fleet::{keys, write};
 use super::webdriver::Browser;
-use super::{Console, TIMEOUT, url_in};
+use super::{Console, TIMEOUT, install, url_in};
 
 /// WebDriver's code of the key.
 const ENTER: char = '\u{e007}';
@@ -26,6 +26,12 @@ async fn an_operator_finds_a_problem_makes_changes_and_loses_the_store() -> Resu
     browser.wait_for("body", "It contains a token").await?;
     browser.open(&console.url).await?;
     browser.wait_for(".fleet", "<script> is stopped").await?;
+
+    browser.click("[href='cluster?name=orders']").await?;
+    browser.wait_for(".work", "pg3 makes a new copy").await?;
+    browser.wait_for(".node.outside", "Upstream").await?;
+    browser.screenshots("cluster-of-silent-agents").await?;
+    browser.click(".brand").await?;
 
     a_problem_is_found(&cluster, &browser).await?;
     a_switchover_needs_its_confirmation(&cluster, &browser).await?;
@@ -95,38 +101,36 @@ async fn add_neighbors(cluster: &TestCluster) -> Result<()> {
         ),
         ("sessions", json!({"xlog_location": 899_950_000})),
     ];
+    let standby = json!({"standby_cluster": {"host": "orders.example.com", "port": 5432}});
     let keys = neighbors
         .iter()
         .flat_map(|(name, last)| keys(name, port, last));
+    let config = std::fs::read_to_string(&cluster.agents[0].config)?;
+    write(&config, keys.collect()).await?;
     write(
-        &std::fs::read_to_string(&cluster.agents[0].config)?,
-        keys.collect(),
+        &config,
+        vec![("/service/orders/config".into(), standby.to_string())],
     )
     .await
 }
 
 async fn a_problem_is_found(cluster: &TestCluster, browser: &Browser) -> Result<()> {
-    let leader = cluster.leader().await?;
-    let port = cluster.agents[cluster.others(leader)[0]].postgres_port;
-    sql::execute(port, "select pg_wal_replay_pause()").await?;
-    sql::execute(
-        cluster.agents[leader].postgres_port,
-        "create table planted ()",
-    )
-    .await?;
-    browser.wait_for(".problem", "is paused").await?;
+    let port = cluster.agents[0].postgres_port;
+    sql::execute(port, "alter system set log_line_prefix = '%m '").await?;
+    cluster.control_ok(&["reload", "e2e", "--force"]).await?;
+    browser.wait_for(".problem", "ALTER SYSTEM").await?;
     browser.screenshots("clusters").await?;
     browser.press("body", "/").await?;
     ensure!(browser.run("return document.activeElement.id").await? == "filter");
-    browser.press("#filter", "replay").await?;
+    browser.press("#filter", "alter").await?;
     browser.wait_for("tbody tr:only-child", "e2e").await?;
     browser.press("tbody a", &ENTER.to_string()).await?;
     browser
-        .wait_for(".findings", "Resume paused replay")
+        .wait_for(".findings", "What to do: Run ALTER SYSTEM RESET")
         .await?;
     browser.wait_for(".verdict", "Checked at").await?;
     browser.screenshots("cluster-with-problem").await?;
-    sql::execute(port, "select pg_wal_replay_resume()").await
+    sql::execute(port, "alter system reset all").await
 }
 
 async fn a_switchover_needs_its_confirmation(
@@ -216,9 +220,7 @@ async fn other_pages_cannot_change_anything(
 #[ignore = "needs Chromium: `make test-console` runs it"]
 async fn a_failover_of_the_demo_is_watched() -> Result<()> {
     let (browser, scratch) = (Browser::start().await?, Scratch::new()?);
-    let executable = scratch.path().join("primacy");
-    std::fs::hard_link(crate::EXECUTABLE, &executable)
-        .or_else(|_| std::fs::copy(crate::EXECUTABLE, &executable).map(drop))?;
+    install(&scratch)?;
     let tmux = |arguments: &[&str]| {
         let output = scratch
             .command("tmux")
@@ -253,11 +255,11 @@ async fn a_failover_of_the_demo_is_watched() -> Result<()> {
     browser.wait_for(".stack", "took over from").await?;
     tmux(&["send-keys", "b"])?;
     browser.wait_for(".edge.async", "async").await?;
-    browser.wait_for(".heading", "healthy").await?;
     browser
         .wait_for(".verdict", "A failover would work now")
         .await?;
     browser.wait_for(".node.outside", "Router").await?;
+    browser.wait_for(".heading", "healthy").await?;
     browser.screenshots("cluster").await?;
     browser.click(".tabs a:nth-child(2)").await?;
     browser.wait_for(".phases", "Repair").await?;

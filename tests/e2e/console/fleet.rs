@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout};
 
-use super::{Console, TIMEOUT, text_of};
+use super::{Console, TIMEOUT, install, text_of};
 
 /// Returns the keys of a healthy cluster of three. `last` is merged into the key of its last member.
 pub(super) fn keys(name: &str, agent_port: u16, last: &Value) -> Vec<(String, String)> {
@@ -102,17 +102,13 @@ async fn a_thousand_clusters_appear_and_no_agent_is_asked() -> Result<()> {
             .filter(|it| !it.0.ends_with("/leader")),
     );
     write(&text, all).await?;
-    let (config, executable) = (
-        scratch.path().join("console.yml"),
-        scratch.path().join("primacy"),
-    );
+    let config = scratch.path().join("console.yml");
     scratch.account().write(&config, &text)?;
-    std::fs::hard_link(crate::EXECUTABLE, &executable)
-        .or_else(|_| std::fs::copy(crate::EXECUTABLE, &executable).map(drop))?;
+    let command = scratch.command(install(&scratch)?);
 
     // The second file names the same store.
     let began = Instant::now();
-    let console = Console::start(&scratch, &executable, &config, &["-c", "console.yml"]).await?;
+    let console = Console::start(command, &config, &["-c", "console.yml"]).await?;
     console.wait_for("/", "1000 all").await?;
     let (start, began) = (began.elapsed(), Instant::now());
     let page = console.get("/").await?.body;

@@ -7,7 +7,7 @@ mod webdriver;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::Child;
+use std::process::{Child, Command};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -30,20 +30,16 @@ struct Console {
 impl Console {
     async fn of(cluster: &TestCluster, arguments: &[&str]) -> Result<Self> {
         let config = &cluster.agents[0].config;
-        Self::start(cluster.scratch(), &cluster.executable, config, arguments).await
+        let mut command = cluster.scratch().command(&cluster.executable);
+        command.envs(cluster.store.environment());
+        Self::start(command, config, arguments).await
     }
 
     /// Starts a console, and opens its address if that has a token.
-    async fn start(
-        scratch: &Scratch,
-        executable: &Path,
-        config: &Path,
-        arguments: &[&str],
-    ) -> Result<Self> {
+    async fn start(mut command: Command, config: &Path, arguments: &[&str]) -> Result<Self> {
         let port = primacy_testkit::ports::free()?;
-        let log = scratch.path().join(format!("console-{port}.log"));
+        let log = config.with_file_name(format!("console-{port}.log"));
         let file = File::create(&log)?;
-        let mut command = scratch.command(executable);
         command
             .args(["console", &format!("--listen=127.0.0.1:{port}"), "-c"])
             .arg(config)
@@ -124,6 +120,15 @@ impl Drop for Console {
         let _ = self.process.wait();
         eprintln!("--- console\n{}", self.log());
     }
+}
+
+/// Puts the executable where the unprivileged account can run it.
+fn install(scratch: &Scratch) -> Result<PathBuf> {
+    let executable = scratch.path().join("primacy");
+    if std::fs::hard_link(crate::EXECUTABLE, &executable).is_err() {
+        std::fs::copy(crate::EXECUTABLE, &executable)?;
+    }
+    Ok(executable)
 }
 
 fn url_in(output: &str) -> Result<String> {

@@ -154,7 +154,7 @@ async fn a_login_replaces_the_token(cluster: &TestCluster) -> Result<()> {
     scratch
         .account()
         .write(&config, &format!("{agent}console: {section}\n"))?;
-    let console = Console::start(scratch, &cluster.executable, &config, &[]).await?;
+    let console = Console::start(scratch.command(&cluster.executable), &config, &[]).await?;
     for (password, status) in [("wrong", 401), ("right", 200)] {
         let roots = Roots::File(certificates.file("ca.pem").into());
         let tls = TlsClientOptions {
@@ -277,6 +277,32 @@ async fn a_switchover_is_explained(cluster: &TestCluster, console: &Console) -> 
         !why.contains("after failure") && !why.contains("-> follow nobody"),
         "{why}"
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "`make test-console` runs it"]
+async fn the_other_stores_are_listed() -> Result<()> {
+    for store in [
+        StoreKind::Etcd,
+        StoreKind::Consul,
+        StoreKind::Zookeeper,
+        StoreKind::ConfigMaps,
+    ] {
+        let builder = crate::cluster(store)
+            .members(1)
+            .dynamic("synchronous_mode", false.into());
+        let cluster = builder.start().await?;
+        let console = Console::of(&cluster, &["--allow-changes"]).await?;
+        let page = console.wait_for("/", "e2e pg1 1 of 1").await?;
+        ensure!(
+            page.contains("does not list its clusters") == (store == StoreKind::ConfigMaps),
+            "{page}"
+        );
+        console.post(PAUSE, &[CONFIRMED]).await?;
+        console.wait_for(PAGES[1], "Resume").await?;
+        cluster.pass();
+    }
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use primacy_net::{ClientOptions, HeaderMap, HttpClient, Method};
 use primacy_testkit::{Scratch, account, ports, processes, wait_until};
 use serde_json::{Value, json};
@@ -148,10 +148,12 @@ impl Browser {
             TIMEOUT,
             async || {
                 let text = self.run(&script).await?;
-                ensure!(
-                    text.as_str().is_some_and(|it| it.contains(expected)),
-                    "{text}"
-                );
+                if !text.as_str().is_some_and(|it| it.contains(expected)) {
+                    bail!(
+                        "{text} in {}",
+                        self.run("return document.body.innerText").await?
+                    );
+                }
                 Ok(())
             },
         )

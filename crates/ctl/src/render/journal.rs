@@ -186,7 +186,7 @@ impl MergedJournal {
                 sentence(record)
             ));
             for reason in &record.reasons {
-                text.push_str(&match reason.text == record.text {
+                text.push_str(&match sentence(record).contains(&reason.text) {
                     true => format!("{indent}- [{}]\n", reason.rule),
                     false => format!("{indent}- {reason}\n"),
                 });
@@ -254,8 +254,13 @@ pub(crate) fn sentence(record: &JournalRecord) -> String {
         step
     } else if job.is_empty() || format!(" {text} ").contains(&format!(" {job} ")) {
         text
-    } else if has_same_verb(&text, job) && !text.contains(" because ") {
-        std::cmp::max_by_key(step, text, String::len)
+    } else if has_same_verb(&text, job) && job.contains([':', '"']) {
+        // The step has the values.
+        step
+    } else if has_same_verb(&text, job)
+        && job.rsplit(' ').next().is_some_and(|it| text.contains(it))
+    {
+        text
     } else {
         format!("{text} -> {step}")
     }
@@ -548,9 +553,9 @@ What happened, and why
                 "promoted self -> start: promote",
             ),
             (
-                "following a leader because of x",
-                "follow b",
-                "following a leader because of x -> follow b",
+                "following a new leader",
+                "follow pg2",
+                "following a new leader -> follow pg2",
             ),
         ] {
             let mut record = record(0, "pg1", None, JournalKind::Step, text);

@@ -28,8 +28,8 @@ use crate::top::overview::Operation;
 
 /// Maximum time for which a page waits for its first data. Later data arrives as events.
 const FIRST_DATA_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Maximum time for which a confirmation waits for the verdict of `check`. A silent member delays that by three seconds.
-const VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for which a change waits for the members' responses, or for the verdict of `check`. A silent member takes three seconds.
+const RESPONSES_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 type Shared = State<Arc<App>>;
@@ -71,7 +71,7 @@ async fn page(
     let page = find_page(&app, &name)?;
     match page {
         Page::Clusters => wait_for_stores(&app).await,
-        _ => drop(watch(&app, &address).await?),
+        _ => drop(watch(&app, &address, FIRST_DATA_TIMEOUT).await?),
     }
     Ok(page.document(&app, &address))
 }
@@ -111,23 +111,20 @@ async fn wait_for_stores(app: &App) {
     wait_until(FIRST_DATA_TIMEOUT, have_responded).await;
 }
 
-async fn watch(app: &App, address: &Address) -> Reply<Arc<Watched>> {
+async fn watch(app: &App, address: &Address, limit: Duration) -> Reply<Arc<Watched>> {
     wait_for_stores(app).await;
     let watched = app.watches.view(&address.cluster(), &app.stores);
     let watched =
         watched.ok_or_else(|| refusal(app, StatusCode::NOT_FOUND, pages::NO_SUCH_CLUSTER))?;
-    wait_until(FIRST_DATA_TIMEOUT, || {
-        watched.observer.overview().is_complete
-    })
-    .await;
+    wait_until(limit, || watched.observer.overview().is_complete).await;
     Ok(watched)
 }
 
-/// Every step toward a change begins here.
+/// Every step toward a change begins here. Polling may have ended while the operator read the question.
 async fn watch_for_change(app: &App, address: &Address) -> Reply<Arc<Watched>> {
     let text = "This console is read-only. Start it with --allow-changes.";
     match app.allows_changes {
-        true => watch(app, address).await,
+        true => watch(app, address, RESPONSES_TIMEOUT).await,
         false => Err(refusal(app, StatusCode::FORBIDDEN, text)),
     }
 }
@@ -186,7 +183,7 @@ async fn ask(State(app): Shared, Query(address): Query<Address>) -> Reply<Markup
                     .await,
             )
         }
-        _ => wait_until(VERDICT_TIMEOUT, || watched.picture().verdict.is_some()).await,
+        _ => wait_until(RESPONSES_TIMEOUT, || watched.picture().verdict.is_some()).await,
     }
     // The page names the roles of this moment.
     let (_, title, consequence) = describe(&app, &watched, &address)?;

@@ -87,7 +87,7 @@ fn row(app: &App, picture: &Picture, it: &MemberOverview) -> Markup {
             td.number data-label="WAL position" { (it.position) }
             td.number data-label="Receive lag" { (it.receive_lag) }
             td.number data-label="Replay lag" { (it.replay_lag) }
-            td data-label="Versions" {
+            td {
                 @if let Some(version) = postgresql(it) { "PostgreSQL " (version) }
                 @if let Some(agent) = agent(data) { small { (agent) } }
             }

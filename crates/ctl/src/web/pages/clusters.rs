@@ -4,7 +4,7 @@ use maud::{Markup, html};
 use primacy_model::readable_size;
 
 use super::cluster_name;
-use super::parts::{age, badge, banner, clock, symbol};
+use super::parts::{age, badge, banner, clock, prose, symbol};
 use crate::web::App;
 use crate::web::address::{Address, ClusterId};
 use crate::web::fleet::{Listed, Listing};
@@ -30,7 +30,7 @@ pub(super) fn heading(address: &Address) -> Markup {
             h1 { "Clusters" }
             form role="search" action="./" {
                 input id="filter" type="search" name="filter" value=(address.filter) autocomplete="off" aria-label="Filter"
-                    placeholder="Filter by name, member, or problem  ( / )";
+                    placeholder="Filter by name, member, or problem" aria-keyshortcuts="/";
             }
         }
     }
@@ -155,7 +155,7 @@ impl Row<'_> {
                 td { @if let Some(at) = summary.last_change { (age(at)) } }
                 td.problem {
                     @if let [first, others @ ..] = &summary.findings[..] {
-                        span { @if !others.is_empty() { span.count { (summary.findings.len()) } " " } (first.text) }
+                        span { @if !others.is_empty() { span.count { (summary.findings.len()) } " " } (prose(&first.text)) }
                     }
                 }
             }

@@ -11,10 +11,12 @@ use crate::top::overview::{MemberOverview, Overview};
 const WIDTH: i32 = 220;
 const HEIGHT: i32 = 74;
 /// Distances between the corners of neighbors, in the wide and in the narrow layout.
-const COLUMN: i32 = WIDTH + 130;
+const COLUMN: i32 = WIDTH + 150;
 const ROW: i32 = HEIGHT + 22;
 const INDENT: i32 = 36;
 const NARROW_ROW: i32 = HEIGHT + 34;
+/// Where routers and an upstream cluster begin. Their labels are short.
+const OUTSIDE_LEFT: i32 = -WIDTH - 90;
 /// Number of characters that fit into the first line of a box, and into the others.
 const TITLE_LENGTH: usize = 21;
 const LINE_LENGTH: usize = 31;
@@ -183,7 +185,7 @@ fn wide_corners(items: &[Item]) -> Vec<(i32, i32)> {
     items
         .iter()
         .zip(tops)
-        .map(|(it, top)| (it.depth * COLUMN, top))
+        .map(|(it, top)| ((it.depth * COLUMN).max(OUTSIDE_LEFT), top))
         .collect()
 }
 
@@ -243,7 +245,12 @@ fn edge(item: &Item, (x, y): (i32, i32), partner: (i32, i32), is_wide: bool) -> 
         };
         let (start, bend, end) = (partner.1 + HEIGHT / 2, other + 20 * way, other + 40 * way);
         let path = format!("M{other},{start}C{bend},{start} {bend},{middle} {end},{middle}H{own}");
-        (path, ((end + own) / 2 - 4 * way, middle - 9))
+        let from = if start == middle {
+            other
+        } else {
+            bend + 8 * way
+        };
+        (path, ((from + own) / 2, middle - 9))
     } else {
         let (start, way) = if is_outside {
             (partner.1, -1)

@@ -111,7 +111,7 @@ fn phases(change: &LeaderChange) -> Markup {
                 @let width = (100.0 * seconds(phase.end) / total - start).clamp(1.0, 100.0 - start);
                 p { (phase.name) small { (phase.meaning) } }
                 svg aria-hidden="true" {
-                    rect class=(phase.name.to_lowercase()) x=(format!("{start:.1}%")) width=(format!("{width:.1}%")) height="100%" rx="3" {}
+                    rect class={ (phase.name.to_lowercase()) @if seconds(phase.end) > total { " cut" } } x=(format!("{start:.1}%")) width=(format!("{width:.1}%")) height="100%" rx="3" {}
                 }
                 b { (span(phase.end.duration_since(phase.start))) }
             }
