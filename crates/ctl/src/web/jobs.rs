@@ -7,6 +7,7 @@ use std::ffi::OsString;
 use std::io::{self, Cursor, Write};
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Instant;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -32,8 +33,9 @@ pub(super) struct Command {
     input: String,
 }
 
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct Outcome {
+    pub(super) at: Instant,
     pub(super) has_succeeded: bool,
     pub(super) output: String,
     /// Warnings and errors.
@@ -151,6 +153,7 @@ impl Command {
             // As in patronictl, a refusal by a member leaves the exit code at 0.
             let refusals = ["Failed: ", "Switchover failed", "Switchover result unknown"];
             Outcome {
+                at: Instant::now(),
                 has_succeeded: code.is_ok_and(|it| it == ExitCode::SUCCESS)
                     && (is_edit || !refusals.iter().any(|it| output.contains(it))),
                 // The difference of an edit, and the tags in the table of members, may contain passwords.

@@ -24,9 +24,6 @@ pub(super) fn content(app: &App, picture: &Picture, _: &Address) -> Markup {
     let listed = listing.clusters.get(&id.name);
     html! {
         (verdict(picture))
-        (findings(&overview.findings))
-        (jobs(app, picture))
-        @if let Some(cluster) = overview.current_cluster() { (progress::draw(cluster)) }
         div.columns data-key="replication" {
             section.card.replication {
                 h2 { "Replication " @if let Some(it) = listed.filter(|it| !it.summary.mode.is_empty()) { span.tag { (it.summary.mode) } } }
@@ -48,6 +45,10 @@ pub(super) fn content(app: &App, picture: &Picture, _: &Address) -> Markup {
                 }
             }
         }
+        // What comes and goes is below the diagram, which must stay in its place during a failover.
+        (jobs(app, picture))
+        (findings(&overview.findings))
+        @if let Some(cluster) = overview.current_cluster() { (progress::draw(cluster)) }
         section.card data-key="members" {
             h2 { "Members " span.count { (overview.members.len()) } }
             table.members {

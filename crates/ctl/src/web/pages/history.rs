@@ -131,7 +131,7 @@ fn entries(records: &[JournalRecord], total: usize) -> Markup {
                         time title=(formatted(record.at, "%F")) { (formatted(record.at, "%T.%3f")) }
                         strong { (members) }
                         div {
-                            p { (sentence(record)) }
+                            p { (sentence(record).replacen(" -> ", " → ", 1)) }
                             @for reason in &record.reasons { (explained(reason)) }
                             @if let Some(answers) = answers(record) { p.muted { (answers) } }
                         }

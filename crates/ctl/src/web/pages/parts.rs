@@ -1,5 +1,7 @@
 //! Pieces that several pages have.
 
+use std::time::Duration;
+
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use maud::{Markup, html};
@@ -11,6 +13,8 @@ use crate::web::watched::Picture;
 
 /// Number of the console's own changes that a page shows.
 const MAX_JOBS: usize = 3;
+/// Maximum time for which a page shows the result of one. The log keeps it.
+const RESULT_MAX_AGE: Duration = Duration::from_secs(900);
 
 /// Each state has a symbol of its own, so that none is shown by color alone.
 pub(super) fn symbol(health: Health) -> Markup {
@@ -89,7 +93,7 @@ pub(super) fn verdict(picture: &Picture) -> Markup {
 pub(super) fn findings(findings: &[Finding]) -> Markup {
     html! {
         @if !findings.is_empty() {
-            section.card data-key="problems" {
+            section.card id="problems" data-key="problems" {
                 h2 { "Problems " span.count { (findings.len()) } }
                 ul.rows.findings {
                     @for finding in findings {
@@ -97,7 +101,9 @@ pub(super) fn findings(findings: &[Finding]) -> Markup {
                         li.old[health == Health::Healthy] {
                             span class={ "badge " (health.name()) } { (symbol(health)) (finding.severity) }
                             div {
-                                p { strong { (finding.subject) } ": " (prose(&finding.text)) }
+                                @let text = finding.text.strip_prefix(&format!("{} ", finding.subject));
+                                @let separator = if text.is_some() || finding.kind.is_none() { " " } else { ": " };
+                                p { strong { (finding.subject) } (separator) (prose(text.unwrap_or(&finding.text))) }
                                 @if let Some(kind) = finding.kind { p.muted { "What to do: " (prose(kind.remedy())) } }
                             }
                             p.aside {
@@ -114,7 +120,11 @@ pub(super) fn findings(findings: &[Finding]) -> Markup {
 
 /// Shows the last changes that were made in this console.
 pub(super) fn jobs(app: &App, picture: &Picture) -> Markup {
-    let jobs = app.jobs.of(&picture.id);
+    let mut jobs = app.jobs.of(&picture.id);
+    jobs.retain(|job| match &*job.outcome.lock() {
+        Some(outcome) => outcome.at.elapsed() < RESULT_MAX_AGE,
+        None => true,
+    });
     html! {
         @if !jobs.is_empty() {
             section.card data-key="jobs" {

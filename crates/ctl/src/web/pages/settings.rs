@@ -103,7 +103,7 @@ fn pending_restarts(cluster: &Cluster) -> Markup {
                         }
                     }
                 }
-                p.muted { code { "primacy restart --rolling --pending" } " applies them, one member at a time." }
+                p.muted { code { "primacy restart CLUSTER --rolling --pending" } " applies them, one member at a time." }
             }
         }
     }
