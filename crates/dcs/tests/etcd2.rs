@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use primacy_config::Secret;
-use primacy_dcs::conformance;
+use primacy_dcs::conformance::{self, Fixture};
 use primacy_dcs::{
     Change, ClusterStore, Condition, Credentials, Etcd2, EtcdConfig, Outcome, Renewal, Store,
     StoreError, WatchEvent, Write,

@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use primacy_dcs::conformance;
+use primacy_dcs::conformance::{self, Fixture};
 use primacy_dcs::{
     Change, ClusterStore, Condition, Discovery, Etcd3, EtcdConfig, Outcome, Store, StoreError,
     WatchEvent, Write,
