@@ -156,13 +156,12 @@ async fn check(
         plan::require_healthy(&snapshot).map(|()| snapshot)
     };
     let mut snapshot = wait_for(progress, CHECK_TIMEOUT, healthy).await?;
-    while matches!(selection, Selection::Pending) {
+    let mut may_grow = matches!(selection, Selection::Pending);
+    while may_grow {
         let before = with_pending_restart(&snapshot).count();
         tokio::time::sleep(SETTLE_DELAY).await;
         snapshot = wait_for(progress, CHECK_TIMEOUT, healthy).await?;
-        if with_pending_restart(&snapshot).count() <= before {
-            break;
-        }
+        may_grow = with_pending_restart(&snapshot).count() > before;
     }
     let cluster = snapshot.cluster;
     // By themselves, the members look for a new release only every ten minutes.
