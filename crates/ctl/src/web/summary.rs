@@ -35,6 +35,15 @@ impl Health {
             .fold(best, Health::min)
     }
 
+    /// Reads the first sentence of `check` or of a dry run, so that no symbol contradicts the text beside it.
+    pub(super) fn of_verdict(sentence: &str) -> Self {
+        match sentence.split(':').next().unwrap_or_default() {
+            claim if claim.ends_with(" would work now") => Health::Healthy,
+            claim if claim.ends_with(" would fail now") => Health::Critical,
+            _ => Health::Unknown,
+        }
+    }
+
     pub(super) fn name(self) -> &'static str {
         match self {
             Health::Critical => "critical",

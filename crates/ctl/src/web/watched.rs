@@ -17,7 +17,6 @@ use tokio::time::{Instant, sleep};
 use super::address::{ClusterId, target_of};
 use super::fleet::{Source, Store};
 use super::summary::{Health, add_conditions};
-use crate::check::Failover;
 use crate::commands::check::examine;
 use crate::commands::why::journal_of;
 use crate::context::global_config;
@@ -35,6 +34,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// The same after a check that has found something. Its cause may have passed without a visible change.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The same after a check without a verdict. Most changes of a cluster are over by then.
+const UNDECIDED_INTERVAL: Duration = Duration::from_secs(15);
 /// Minimum time between two checks, however often the cluster changes.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The period whose journal entries are requested. It covers a weekend.
@@ -59,7 +60,6 @@ pub(super) struct Watched {
 
 /// The result of `check`.
 pub(super) struct Verdict {
-    pub(super) works: bool,
     pub(super) sentence: String,
     /// The rest of the report, without its problems.
     pub(super) notes: String,
@@ -156,7 +156,13 @@ impl Watched {
         let health = match Health::of(&findings, cluster.is_some_and(|it| global_config(it).pause))
         {
             Health::Healthy if !overview.is_complete => Health::Unknown,
-            Health::Healthy if verdict.as_ref().is_some_and(|it| !it.works) => Health::Warning,
+            Health::Healthy
+                if verdict
+                    .as_ref()
+                    .is_some_and(|it| Health::of_verdict(&it.sentence) == Health::Critical) =>
+            {
+                Health::Warning
+            }
             health => health,
         };
         overview.findings = findings;
@@ -202,10 +208,10 @@ impl Watched {
             let mut report = examine(&self.source.remote, &target, cluster, None).await;
             let sentence = report.text().lines().next().unwrap_or_default().to_owned();
             due = Instant::now()
-                + if report.status() == 0 {
-                    CHECK_INTERVAL
-                } else {
-                    RECHECK_INTERVAL
+                + match (report.status(), Health::of_verdict(&sentence)) {
+                    (0, _) => CHECK_INTERVAL,
+                    (_, Health::Unknown) => UNDECIDED_INTERVAL,
+                    _ => RECHECK_INTERVAL,
                 };
             let problems = std::mem::take(&mut report.problems)
                 .into_iter()
@@ -223,7 +229,6 @@ impl Watched {
             };
             report.routers.clear();
             let verdict = Verdict {
-                works: matches!(report.failover, Failover::Works { .. }),
                 sentence,
                 notes: report.text().lines().skip(1).join("\n").trim().to_owned(),
                 at: Timestamp::now(),

@@ -30,7 +30,7 @@ pub(in crate::web) fn operation(
             @if let Some(outcome) = dry_run {
                 @let text = outcome.text();
                 @let (sentence, rest) = text.split_once('\n').unwrap_or((&text, ""));
-                (banner(if sentence.contains(" would work") { Health::Healthy } else { Health::Warning }, html! { strong { (prose(sentence)) } }))
+                (banner(Health::of_verdict(sentence), html! { strong { (prose(sentence)) } }))
                 @if !rest.trim().is_empty() { pre { (rest.trim()) } }
             } @else {
                 (verdict(picture))

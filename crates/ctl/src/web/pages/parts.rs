@@ -60,11 +60,7 @@ pub(super) fn age(at: Timestamp) -> String {
 /// Answers whether a failover would work now.
 pub(super) fn verdict(picture: &Picture) -> Markup {
     let verdict = picture.verdict.as_ref();
-    let health = match verdict {
-        Some(verdict) if verdict.works => Health::Healthy,
-        Some(_) => Health::Critical,
-        None => Health::Unknown,
-    };
+    let health = verdict.map_or(Health::Unknown, |it| Health::of_verdict(&it.sentence));
     html! {
         section class={ "card verdict " (health.name()) } data-key="verdict" {
             (symbol(health))
