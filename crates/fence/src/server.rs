@@ -12,8 +12,8 @@ use rustix::net::{
     bind, listen, recv, send, socket_with, sockopt,
 };
 use rustix::process::{
-    Pid, PidfdFlags, Resource, Rlimit, Signal, geteuid, getrlimit, pidfd_open, pidfd_send_signal,
-    setrlimit,
+    Pid, PidfdFlags, Resource, Rlimit, Signal, geteuid, getrlimit, kill_process, pidfd_open,
+    pidfd_send_signal, setrlimit,
 };
 use rustix::time::{
     ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, clock_gettime,
@@ -24,6 +24,9 @@ use crate::protocol::{MESSAGE_LEN, Message, Status, Target};
 
 /// Buffer size for the PIDs of a few thousand backends. Backends that do not fit exit when they notice the postmaster's death.
 const CHILDREN_BUFFER_LEN: usize = 64 * 1024;
+
+/// Time between checks that the postmaster still runs, if there is no pidfd to wait for. No deadline depends on it.
+const LIVENESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs the fence until it is no longer needed. Standard input is the connection to the first agent; later agents connect to `address`.
 ///
@@ -86,7 +89,8 @@ struct Fence {
 struct Armed {
     deadline: Duration,
     target: Target,
-    process: OwnedFd,
+    /// `None` without `pidfd_open`: Linux has it from 5.3, and a container's filter may refuse it.
+    process: Option<OwnedFd>,
 }
 
 /// Which descriptor woke the loop.
@@ -124,17 +128,16 @@ impl Fence {
     fn wait(&self) -> Result<Woken, Errno> {
         let timer = self.timer.as_fd();
         let connection = self.connection.as_ref().map_or(timer, AsFd::as_fd);
-        let process = self
-            .armed
-            .as_ref()
-            .map_or(timer, |armed| armed.process.as_fd());
+        let armed = self.armed.as_ref();
+        let process = armed.and_then(|armed| armed.process.as_ref());
+        let timeout = (armed.is_some() && process.is_none()).then(|| timespec(LIVENESS_INTERVAL));
         let mut polled = [
             PollFd::from_borrowed_fd(timer, PollFlags::IN),
             PollFd::from_borrowed_fd(self.listener.as_fd(), PollFlags::IN),
             PollFd::from_borrowed_fd(connection, PollFlags::IN),
-            PollFd::from_borrowed_fd(process, PollFlags::IN),
+            PollFd::from_borrowed_fd(process.map_or(timer, AsFd::as_fd), PollFlags::IN),
         ];
-        match poll(&mut polled, None) {
+        match poll(&mut polled, timeout.as_ref()) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(error),
         }
@@ -143,7 +146,10 @@ impl Fence {
             timer: ready(0),
             listener: ready(1),
             connection: self.connection.is_some() && ready(2),
-            process: self.armed.is_some() && ready(3),
+            process: match process {
+                Some(_) => ready(3),
+                None => armed.is_some_and(|armed| !is_alive(armed.target)),
+            },
         })
     }
 
@@ -183,10 +189,12 @@ impl Fence {
         match &mut self.armed {
             Some(armed) if armed.target == target => armed.deadline = deadline,
             _ => {
-                let Some(process) = open(target) else {
+                // Open before comparing the start time: PID reuse cannot affect an open pidfd.
+                let process = open(target.pid);
+                if !is_alive(target) {
                     self.armed = None;
                     return Status::Refused;
-                };
+                }
                 self.armed = Some(Armed {
                     deadline,
                     target,
@@ -263,31 +271,44 @@ impl Fence {
     }
 }
 
-/// Returns a pidfd for the target, or `None` if the target has exited.
-fn open(target: Target) -> Option<OwnedFd> {
-    let process = pidfd_open(Pid::from_raw(target.pid)?, PidfdFlags::empty()).ok()?;
-    // Open before comparing the start time: PID reuse cannot affect an open pidfd.
-    (stat(target.pid)?.start_ticks == target.start_ticks).then_some(process)
+fn open(pid: i32) -> Option<OwnedFd> {
+    pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()
+}
+
+fn is_alive(target: Target) -> bool {
+    stat(target.pid).is_some_and(|stat| stat.start_ticks == target.start_ticks)
+}
+
+/// Sends a signal through the pidfd if there is one, and otherwise to the PID.
+fn signal(pid: i32, process: Option<&OwnedFd>, signal: Signal) {
+    let _ = match (process, Pid::from_raw(pid)) {
+        (Some(process), _) => pidfd_send_signal(process, signal),
+        (None, Some(pid)) => kill_process(pid, signal),
+        (None, None) => Ok(()),
+    };
 }
 
 /// Kills the postmaster and its children. Sends SIGSTOP first, so that no backend starts after the children were listed.
 fn kill_all(armed: &Armed, text: &mut [u8]) {
-    let _ = pidfd_send_signal(&armed.process, Signal::STOP);
+    // Without a pidfd, the PID may belong to another process by now. A stopped postmaster keeps its own PID and those of its children.
+    if armed.process.is_none() && !is_alive(armed.target) {
+        return;
+    }
+    signal(armed.target.pid, armed.process.as_ref(), Signal::STOP);
     let length = children(armed.target.pid, text);
     for word in text[..length].split(|byte| *byte == b' ') {
         let pid = std::str::from_utf8(word)
             .ok()
             .and_then(|word| word.trim().parse::<i32>().ok());
-        let Some(pid) = pid.and_then(Pid::from_raw) else {
+        let Some(pid) = pid else {
             continue;
         };
-        if let Ok(child) = pidfd_open(pid, PidfdFlags::empty())
-            && stat(pid.as_raw_nonzero().get()).is_some_and(|stat| stat.parent == armed.target.pid)
-        {
-            let _ = pidfd_send_signal(&child, Signal::KILL);
+        let child = open(pid);
+        if stat(pid).is_some_and(|stat| stat.parent == armed.target.pid) {
+            signal(pid, child.as_ref(), Signal::KILL);
         }
     }
-    let _ = pidfd_send_signal(&armed.process, Signal::KILL);
+    signal(armed.target.pid, armed.process.as_ref(), Signal::KILL);
 }
 
 /// Reads the space-separated PIDs of the children into `text`, and returns the length.
@@ -362,6 +383,7 @@ fn timespec(at: Duration) -> Timespec {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::process::ExitStatusExt;
     use std::process::{Child, Command};
 
     use super::*;
@@ -396,6 +418,22 @@ mod tests {
         assert_eq!(locked() > 0, allowed);
         rustix::mm::munlockall().unwrap();
         setrlimit(Resource::Memlock, before).unwrap();
+    }
+
+    #[test]
+    fn without_a_pidfd_only_the_target_is_killed() {
+        for (later, ended_by) in [(0, Signal::KILL), (1, Signal::TERM)] {
+            let (mut child, mut target) = sleeper();
+            target.start_ticks += later;
+            let armed = Armed {
+                deadline: now(),
+                target,
+                process: None,
+            };
+            kill_all(&armed, &mut []);
+            signal(target.pid, None, Signal::TERM);
+            assert_eq!(child.wait().unwrap().signal(), Some(ended_by.as_raw()));
+        }
     }
 
     #[test]
