@@ -355,7 +355,8 @@ fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
         .collect()
 }
 
-/// Returns the directory of PostgreSQL's programs: the requested one, else one in `PATH`, else Debian's newest version.
+/// Returns the directory of PostgreSQL's programs: the requested one, else one in `PATH`, else the newest version from Debian's packages or
+/// PGDG's RPMs.
 pub(crate) fn find_bin_dir(asked: Option<&Path>) -> anyhow::Result<PathBuf> {
     if let Some(dir) = asked {
         let Some(missing) = PROGRAMS.iter().find(|program| !dir.join(program).is_file()) else {
@@ -367,29 +368,36 @@ pub(crate) fn find_bin_dir(asked: Option<&Path>) -> anyhow::Result<PathBuf> {
         );
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
-    choose_bin_dir(std::env::split_paths(&path), Path::new("/usr/lib/postgresql")).context(
+    choose_bin_dir(std::env::split_paths(&path), Path::new("/usr")).context(
         "PostgreSQL's server programs (postgres, initdb, pg_basebackup, pg_rewind ...) are neither in PATH nor in \
-         /usr/lib/postgresql/*/bin; install PostgreSQL (Debian: apt-get install postgresql), or say where \
-         they are with --bin-dir",
+         /usr/lib/postgresql/*/bin or /usr/pgsql-*/bin; install PostgreSQL (Debian: apt-get install \
+         postgresql), or say where they are with --bin-dir",
     )
 }
 
-fn choose_bin_dir(path: impl Iterator<Item = PathBuf>, debian: &Path) -> Option<PathBuf> {
+fn choose_bin_dir(path: impl Iterator<Item = PathBuf>, usr: &Path) -> Option<PathBuf> {
     let is_complete = |dir: &PathBuf| PROGRAMS.iter().all(|program| dir.join(program).is_file());
     path.filter(|dir| dir.is_absolute())
         .find(is_complete)
         .or_else(|| {
-            fs::read_dir(debian)
-                .ok()?
-                .flatten()
-                .filter_map(|entry| {
-                    let version: u32 = entry.file_name().to_str()?.parse().ok()?;
-                    Some((version, entry.path().join("bin")))
-                })
+            versions_in(&usr.join("lib/postgresql"), "")
+                .into_iter()
+                .chain(versions_in(usr, "pgsql-"))
                 .filter(|(_, dir)| is_complete(dir))
                 .max()
                 .map(|(_, dir)| dir)
         })
+}
+
+/// Returns the version and the `bin` directory of each entry whose name is the prefix and a number.
+fn versions_in(parent: &Path, prefix: &str) -> Vec<(u32, PathBuf)> {
+    let entries = fs::read_dir(parent).into_iter().flatten().flatten();
+    let version = |entry: fs::DirEntry| {
+        let name = entry.file_name();
+        let version = name.to_str()?.strip_prefix(prefix)?.parse().ok()?;
+        Some((version, entry.path().join("bin")))
+    };
+    entries.filter_map(version).collect()
 }
 
 #[cfg(test)]
@@ -407,9 +415,10 @@ mod tests {
     #[test]
     fn path_comes_first_then_the_newest_version() {
         let root = tempfile::tempdir().unwrap();
-        let debian = root.path().join("postgresql");
+        let usr = root.path();
+        let debian = usr.join("lib/postgresql");
         let none = || std::iter::empty();
-        assert_eq!(choose_bin_dir(none(), &debian), None);
+        assert_eq!(choose_bin_dir(none(), usr), None);
         for version in ["9.6", "9", "15", "17"] {
             install(&debian.join(version).join("bin"));
         }
@@ -417,7 +426,11 @@ mod tests {
         fs::create_dir_all(debian.join("18/bin")).unwrap();
         fs::write(debian.join("18/bin/pg_basebackup"), "").unwrap();
         let newest = debian.join("17/bin");
-        assert_eq!(choose_bin_dir(none(), &debian), Some(newest));
+        install(&usr.join("pgsql-16/bin"));
+        assert_eq!(choose_bin_dir(none(), usr), Some(newest));
+        let newest = usr.join("pgsql-18/bin");
+        install(&newest);
+        assert_eq!(choose_bin_dir(none(), usr), Some(newest));
         let local = root.path().join("local/bin");
         install(&local);
         let path = [
@@ -425,7 +438,7 @@ mod tests {
             debian.join("18/bin"),
             local.clone(),
         ];
-        assert_eq!(choose_bin_dir(path.into_iter(), &debian), Some(local));
+        assert_eq!(choose_bin_dir(path.into_iter(), usr), Some(local));
     }
 
     #[test]

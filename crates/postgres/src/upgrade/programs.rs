@@ -49,7 +49,9 @@ impl Server {
                 let configured = self.configured_bin_dir();
                 let known = configured.clone().or_else(|| directory_in_path(&own));
                 let derived = known.and_then(|known| with_major(&known, major));
-                derived.map(Some).into_iter().chain([configured]).collect()
+                let packaged = packaged_directory(&own, major).filter(|_| configured.is_none());
+                let usual = derived.map(Some).into_iter().chain([configured]);
+                usual.chain(packaged.map(Some)).collect()
             }
         };
         let mut problems = Vec::new();
@@ -124,7 +126,8 @@ impl Server {
         Ok(release)
     }
 
-    /// Uses the programs that match the data, and returns the release of the programs in use.
+    /// Uses the programs that match the data, and returns the release of the programs in use. If there is no data, no `bin_dir`, and no
+    /// `postgres` in `PATH`, uses the newest installed package.
     pub(crate) async fn select_programs_of_data(&self, deadline: Instant) -> Result<u32, Error> {
         let mut major = self.data_version(deadline).await?;
         if major.is_none() {
@@ -132,7 +135,7 @@ impl Server {
             let marker = marker.filter(|marker| marker.step == UpgradeStep::Exchanging);
             major = marker.map(|marker| marker.to);
         }
-        match major {
+        match major.or_else(|| default_major(&self.settings())) {
             Some(major) => self.select_programs(major, deadline).await,
             None => self.binaries_release(deadline).await,
         }
@@ -162,6 +165,24 @@ pub(super) fn directory_in_path(settings: &Settings) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     let found = std::env::split_paths(&path).find_map(|it| it.join(&name).canonicalize().ok());
     Some(found?.parent()?.to_owned())
+}
+
+/// Returns the directory in which Debian's package or PGDG's RPM has installed the server of a major version. Neither is in `PATH`.
+fn packaged_directory(settings: &Settings, major: u32) -> Option<PathBuf> {
+    let name = settings.binary("postgres").file_name()?.to_owned();
+    let directories = [
+        PathBuf::from(format!("/usr/lib/postgresql/{major}/bin")),
+        PathBuf::from(format!("/usr/pgsql-{major}/bin")),
+    ];
+    directories.into_iter().find(|it| it.join(&name).is_file())
+}
+
+/// Returns the newest packaged version, if neither the settings nor `PATH` provide a server.
+fn default_major(settings: &Settings) -> Option<u32> {
+    if settings.bin_dir.is_some() || directory_in_path(settings).is_some() {
+        return None;
+    }
+    (MIN_MAJOR..=MAX_MAJOR).rfind(|major| packaged_directory(settings, *major).is_some())
 }
 
 /// Replaces the major version in a path. It is read from the text, because the old programs may have been removed.
