@@ -1,3 +1,8 @@
+//! Writes YAML with the same text as PyYAML.
+//!
+//! The choice of quotes and the folding of lines are adapted from PyYAML's emitter, under the MIT license. `packaging/licenses/PyYAML`
+//! contains its notice, which the packages include.
+
 use serde_json::Value;
 
 use super::resolver::{self, Meaning};
