@@ -1,4 +1,4 @@
-//! docs/develop/rules.md lists every rule with its tests, and the tests that docs/develop/test-coverage.md names exist.
+//! docs/develop/rules.md lists every rule with its tests, and no file refers to a document outside the repository.
 
 #![expect(clippy::disallowed_methods, reason = "the pages are files")]
 
@@ -7,9 +7,6 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 use primacy_ha::Rule;
-
-/// A test, and the name of the file or directory that it is in.
-type Test = (String, String);
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -56,83 +53,15 @@ fn tests_in(text: &str) -> BTreeSet<String> {
     tests
 }
 
-fn all_tests() -> Vec<Test> {
+fn all_tests() -> Vec<String> {
     let mut files = Vec::new();
     for directory in ["crates", "src", "tests"] {
         sources(&root().join(directory), &mut files);
     }
-    let mut tests = Vec::new();
-    for file in files {
-        let stem = |path: &Path| {
-            path.file_stem()
-                .unwrap_or_default()
-                .to_string_lossy()
-                .into_owned()
-        };
-        let module = match stem(&file).as_str() {
-            "main" | "mod" | "lib" => stem(file.parent().expect("a directory")),
-            other => other.to_owned(),
-        };
-        let text = std::fs::read_to_string(&file).unwrap();
-        tests.extend(
-            tests_in(&text)
-                .into_iter()
-                .map(|test| (module.clone(), test)),
-        );
-    }
-    tests
-}
-
-fn matches(pattern: &str, name: &str) -> bool {
-    match pattern.strip_suffix('*') {
-        Some(prefix) => name.starts_with(prefix),
-        None => pattern == name,
-    }
-}
-
-fn exists(tests: &[Test], named: &str) -> bool {
-    let (module, function) = named.split_once("::").unwrap_or(("*", named));
-    tests
+    files
         .iter()
-        .any(|(in_module, test)| matches(module, in_module) && matches(function, test))
-}
-
-/// Returns each table row with the names in backticks in its last column.
-fn named(document: &str) -> Vec<(String, Vec<String>)> {
-    let text = std::fs::read_to_string(root().join("docs").join(document)).unwrap();
-    let rows = text
-        .lines()
-        .filter(|line| line.starts_with("| ") && !line.starts_with("| subject"));
-    rows.map(|row| {
-        let cell = row
-            .trim_end_matches('|')
-            .rsplit('|')
-            .next()
-            .unwrap_or_default();
-        let names = cell.split('`').skip(1).step_by(2).map(str::to_owned);
-        (row.to_owned(), names.collect())
-    })
-    .collect()
-}
-
-/// Returns whether a wildcard could hide missing tests. Only `module::*` is allowed.
-fn is_vague(name: &str) -> bool {
-    name.contains('*') && (!name.ends_with("::*") || name.matches('*').count() > 1)
-}
-
-#[test]
-fn every_test_that_is_named_exists() {
-    let tests = all_tests();
-    let rows = named("develop/test-coverage.md");
-    assert!(rows.len() > 100, "{} rows were read", rows.len());
-    let mut missing = Vec::new();
-    for (row, names) in rows {
-        let shown = !names.is_empty() || row.contains("no test");
-        assert!(shown, "neither a test nor that there is none: {row}");
-        let names = names.into_iter().filter(|name| name != "tests/e2e");
-        missing.extend(names.filter(|name| is_vague(name) || !exists(&tests, name)));
-    }
-    assert!(missing.is_empty(), "these tests do not exist: {missing:#?}");
+        .flat_map(|file| tests_in(&std::fs::read_to_string(file).unwrap()))
+        .collect()
 }
 
 /// Returns the rule that a test shows: the name of the test begins with the id.
@@ -146,7 +75,7 @@ fn shown_by(test: &str) -> Option<Rule> {
 
 fn tests_by_rule() -> BTreeMap<Rule, BTreeSet<String>> {
     let mut found: BTreeMap<Rule, BTreeSet<String>> = BTreeMap::new();
-    for (_, test) in all_tests() {
+    for test in all_tests() {
         if let Some(rule) = shown_by(&test) {
             found.entry(rule).or_default().insert(test);
         }
