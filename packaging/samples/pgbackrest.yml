@@ -1,9 +1,8 @@
 # Archives WAL and creates replicas with pgBackRest. Add these sections to every member's configuration, and install pgbackrest.conf.
-# Create the stanza and take backups on the current primary:
-#
-#     pgbackrest --stanza=main stanza-create && pgbackrest --stanza=main check && pgbackrest --stanza=main backup
-#
 # pgBackRest needs this line in pg_hba: local all postgres peer
+#
+# `bootstrap` applies only to a new cluster. In a running one, set these three values with `primacy edit-config`.
+# docs/operate/runbook.md, "Take backups", has that command, the creation of the stanza, and a schedule.
 bootstrap:
   dcs:
     postgresql:
