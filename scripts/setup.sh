@@ -59,6 +59,13 @@ if [[ ${1:-} == --with-containers ]]; then
         "command runc runc"
     )
 fi
+if [[ ${1:-} == --with-rpm ]]; then
+    needed+=(
+        "command rpmbuild rpm"
+        "command debootstrap debootstrap"
+        "command strace strace"
+    )
+fi
 
 present() {
     case "$1" in

@@ -88,7 +88,7 @@ if [[ $(pod image inspect --format '{{index .Config.Labels "rust"}}' "$rust" 2> 
     pod build -q --isolation chroot --pull=never -t "$rust" -f - "$toolchain" > /dev/null << END
 FROM $debian
 RUN apt-get update -q \
-    && DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends build-essential ca-certificates git
+    && DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends build-essential ca-certificates git python3
 COPY bin /usr/local/bin
 COPY lib /usr/local/lib
 ENV CARGO_HOME=/usr/local/cargo CARGO_NET_OFFLINE=true
