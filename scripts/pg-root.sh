@@ -5,12 +5,16 @@
 #
 # Downloads the packages and their dependencies, including the C library, into DIRECTORY, and patches the programs to use those libraries.
 # Prints the directory for PRIMACY_TEST_PG_BIN. Later runs reuse DIRECTORY.
+# No current Debian release has 12, 14, or 16, so they come from conda-forge.
 set -euo pipefail
 
 major=${1:?which major version?}
 root=${2:-/var/tmp/primacy-test-pg-$major}
 case $major in
+    12 | 14 | 16) exec "$(dirname "$0")/conda.sh" "postgresql=$major" "$root" ;;
     13) suite=bullseye ;;
+    # The version of Debian 12, which scripts/setup.sh installs.
+    15) ls -d /usr/lib/postgresql/15/bin; exit ;;
     17) suite=trixie ;;
     18) suite=forky ;;
     *) echo "no Debian suite is known to have PostgreSQL $major" >&2; exit 1 ;;
