@@ -59,6 +59,12 @@ pub(crate) fn of_demo(directory: &Path) -> Vec<Pid> {
             .split(|byte| *byte == 0)
             .any(|variable| variable == marker.as_bytes())
     };
+    // The router keeps its passwords out of core dumps, so only root can read its environment.
+    let config = directory.join("router.yml");
+    let arguments = [b"\0router\0", config.as_os_str().as_bytes(), b"\0"].concat();
+    let is_router = |pid: Pid| {
+        fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|it| it.ends_with(&arguments))
+    };
     let Ok(entries) = fs::read_dir("/proc") else {
         return Vec::new();
     };
@@ -67,7 +73,7 @@ pub(crate) fn of_demo(directory: &Path) -> Vec<Pid> {
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
         .map(Pid::from_raw)
         .filter(|pid| state(*pid) != ProcessState::Dead)
-        .filter(|pid| marked(*pid) || is_server_in(*pid, directory))
+        .filter(|pid| marked(*pid) || is_router(*pid) || is_server_in(*pid, directory))
         .collect()
 }
 

@@ -267,6 +267,11 @@ async fn a_failover_of_the_demo_is_watched() -> Result<()> {
     tmux(&["send-keys", "q"])?;
     wait_until("the end of the demo", TIMEOUT, async || {
         ensure!(tmux(&["list-sessions"])?.is_empty());
+        let directory = format!("{}/primacy-demo-", scratch.path().display());
+        for process in std::fs::read_dir("/proc")?.flatten() {
+            let line = std::fs::read_to_string(process.path().join("cmdline")).unwrap_or_default();
+            ensure!(!line.contains(&directory), "{line} still runs");
+        }
         Ok(())
     })
     .await
