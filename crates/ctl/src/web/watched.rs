@@ -34,7 +34,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// The same after a check that has found something. Its cause may have passed without a visible change.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The same after a check without a verdict. Most changes of a cluster are over by then.
+/// The same after a check without a verdict, and after the first one that has found something. Most changes of a cluster are over by then.
 const UNDECIDED_INTERVAL: Duration = Duration::from_secs(15);
 /// Minimum time between two checks, however often the cluster changes.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -211,6 +211,7 @@ impl Watched {
                 + match (report.status(), Health::of_verdict(&sentence)) {
                     (0, _) => CHECK_INTERVAL,
                     (_, Health::Unknown) => UNDECIDED_INTERVAL,
+                    _ if !is_known => UNDECIDED_INTERVAL,
                     _ => RECHECK_INTERVAL,
                 };
             let problems = std::mem::take(&mut report.problems)
