@@ -16,7 +16,7 @@ pub(super) fn without_consequences(mut problems: Vec<Problem>) -> Vec<Problem> {
 }
 
 /// Merges the problems whose texts differ only in the member's name, in addresses, or in an added remedy. The result lists the members.
-pub(super) fn merged(problems: &[Problem]) -> Vec<Problem> {
+pub(crate) fn merged(problems: &[Problem]) -> Vec<Problem> {
     let mut lines: Vec<(Problem, Vec<&str>)> = Vec::new();
     for problem in problems {
         let words = cause(problem);

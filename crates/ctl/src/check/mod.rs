@@ -1,6 +1,6 @@
 //! Judges whether a failover would work now. There is no I/O here: the command collects the facts.
 
-mod causes;
+pub(crate) mod causes;
 mod change;
 mod differences;
 pub(crate) mod haproxy;

@@ -10,13 +10,14 @@ use futures_util::stream::poll_fn;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
-use primacy_model::{JournalRecord, MemberName};
+use primacy_model::{JournalRecord, MemberName, ProblemKind};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use super::address::{ClusterId, target_of};
 use super::fleet::{Source, Store};
 use super::summary::{Health, add_conditions};
+use crate::check::causes::merged;
 use crate::commands::check::examine;
 use crate::commands::why::journal_of;
 use crate::context::global_config;
@@ -214,26 +215,25 @@ impl Watched {
                     _ if !is_known => UNDECIDED_INTERVAL,
                     _ => RECHECK_INTERVAL,
                 };
-            let problems = std::mem::take(&mut report.problems)
-                .into_iter()
-                .map(Finding::from);
+            let mut problems = std::mem::take(&mut report.problems);
             let is_silent = |name: &str| {
                 overview
                     .members
                     .iter()
                     .any(|it| it.is_silent && it.member.name == name)
             };
-            let is_new = |new: &Finding| {
+            problems.retain(|new| {
+                let kind = ProblemKind::find(&new.id);
                 let mut known = overview.findings.iter();
-                !is_silent(&new.subject)
-                    && !known.any(|it| (it.kind, &it.subject) == (new.kind, &new.subject))
-            };
+                !is_silent(&new.member)
+                    && !known.any(|it| it.kind == kind && it.subject == new.member)
+            });
             report.routers.clear();
             let verdict = Verdict {
                 sentence,
                 notes: report.text().lines().skip(1).join("\n").trim().to_owned(),
                 at: Timestamp::now(),
-                findings: problems.filter(is_new).collect(),
+                findings: merged(&problems).into_iter().map_into().collect(),
             };
             *self.verdict.lock() = Some((shape, Arc::new(verdict)));
             sleep(MIN_CHECK_INTERVAL).await;
