@@ -1,7 +1,10 @@
 //! Recovery from the permanent loss of a majority.
 
+use tokio::time::Instant;
+
 use super::group::{restore, save, wipe};
 use super::{TestGroup, eventually, get, is_unavailable, set, short, soon};
+use crate::join::ask;
 use crate::members::MemberChange;
 use crate::{Backup, RaftClient};
 
@@ -117,6 +120,12 @@ async fn the_newest_data_survives() {
         group.stop(number).await;
     }
     group.start(0).await;
+    // The survivor remembers a failed connection for a moment, and would refuse to give up one more member.
+    let (core, deadline) = (group.node(newest).core(), soon());
+    while ask(core, vec![group.addrs[0].clone()]).await[0].1.is_none() {
+        assert!(Instant::now() < deadline, "the survivor has no contact");
+        tokio::task::yield_now().await;
+    }
     let client = group.client();
     let remains = client.remains(short()).await.unwrap();
     assert_eq!(remains.survivor, group.addrs[newest]);
