@@ -60,16 +60,14 @@ const MOVE_CONFIGURATION: &str = "mkdir -p {dir}/etc/conf.d && cd {dir}/data && 
 configurations! {
     /// Debian's package: the configuration is outside of the data directory and names it.
     debian: |cluster| {
-        let create = format!(
-            "sh -c '{{bin}}/initdb --pgdata={{dir}}/data --username=postgres --auth=trust --encoding=UTF8 --locale=C.UTF-8 && {}'",
-            MOVE_CONFIGURATION.replace('\'', "'\\''")
-        );
+        let initdb = "{bin}/initdb --pgdata={dir}/data --username=postgres --auth=trust --encoding=UTF8 --locale=C.UTF-8";
+        let pg_createcluster = format!("{initdb} && {}", MOVE_CONFIGURATION.replace('\'', "'\\''"));
+        let create = format!("sh -c '{pg_createcluster}'");
+        // As in Debian's script, a new cluster supplies the configuration, and a copy replaces its data.
         let copy = format!(
             "sh -c 'for option; do case $option in --connstring=*) source=${{option#*=}};; esac; done; \
-             {{bin}}/pg_basebackup --pgdata={{dir}}/data --wal-method=stream --dbname=\"$source\" && \
-             cp {{bin}}/../share/postgresql.conf.sample {{dir}}/data/postgresql.conf 2>/dev/null || : > {{dir}}/data/postgresql.conf; \
-             : > {{dir}}/data/pg_hba.conf; : > {{dir}}/data/pg_ident.conf; {}' clone",
-            MOVE_CONFIGURATION.replace('\'', "'\\''")
+             {pg_createcluster} && cd / && rm -r {{dir}}/data && \
+             {{bin}}/pg_basebackup --pgdata={{dir}}/data --wal-method=stream --dbname=\"$source\"' clone"
         );
         cluster
             .bootstrap("method", json!("pg_createcluster"))
@@ -85,6 +83,7 @@ configurations! {
         .dynamic("failsafe_mode", json!(true))
         .dynamic("primary_start_timeout", json!(10))
         .dynamic("pg_cluster", json!("pg-test"))
+        .dynamic("acknowledged_problems", json!(["config.no-effect"]))
         .merge_dynamic("postgresql", &json!({
             "remove_data_directory_on_rewind_failure": true,
             "parameters": {

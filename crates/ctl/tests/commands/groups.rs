@@ -20,7 +20,7 @@ async fn two_groups() -> World {
         world
             .put(
                 &format!("{group}/config"),
-                &json!({"loop_wait": 10 + group}).to_string(),
+                &json!({"loop_wait": 5 + group}).to_string(),
             )
             .await;
         world
@@ -225,7 +225,7 @@ async fn commands_for_one_group_use_the_configured_group() {
     for (option, group) in [("", 1), ("--group 0", 0), ("--group 1", 1)] {
         let (key, other) = (format!("{group}/config"), format!("{}/config", 1 - group));
         let history = format!("TL\tLSN\tReason\tTimestamp\tNew Leader\n1\t{group}\tr\tt\tx\n");
-        let config = format!("loop_wait: 1{group}\n\n");
+        let config = format!("loop_wait: {}\n\n", 5 + group);
         let untouched = world.get(&other).await;
         for (command, code, output, errors) in [
             ("history -f tsv", 0, history.as_str(), ""),
@@ -248,7 +248,7 @@ async fn commands_for_one_group_use_the_configured_group() {
             let line = format!("{command} {option}");
             world.run(&line, "").await.is(code, output, errors);
         }
-        let config = json!({"loop_wait": 10 + group}).to_string();
+        let config = json!({"loop_wait": 5 + group}).to_string();
         assert_eq!(world.get(&key).await.unwrap(), config);
         assert_eq!(world.get(&other).await, untouched);
     }
