@@ -26,6 +26,7 @@ async fn clients_wait_for_workers_that_switch_over() -> Result<()> {
 
 /// In each group one member runs Python's Patroni.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
 async fn with_patroni_on_either_side() -> Result<()> {
     of_two_groups(StoreKind::Etcd3, &[1, 3]).await
 }

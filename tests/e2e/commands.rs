@@ -121,6 +121,7 @@ const CHANGES: &[(&str, &str)] = &[
 
 /// Runs as `patronictl` against a mixed cluster that requires client certificates.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "three minutes, `make test-all` runs it"]
 async fn both_command_lines_say_the_same() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Etcd3)
         .members(2)

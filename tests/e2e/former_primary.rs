@@ -25,6 +25,7 @@ async fn race_replaced_primary_keeps_the_commits_of_its_successor() -> Result<()
 
 /// An operator can choose the former primary, because it may be the only member left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
 async fn race_replaced_primary_can_lead_if_chosen() -> Result<()> {
     let (mut cluster, former, writer) = without_its_successor().await?;
     let name = cluster.agents[former].name.clone();

@@ -25,6 +25,7 @@ async fn primary_killed(store: StoreKind) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
 async fn primary_killed_on_etcd2() -> Result<()> {
     primary_killed(StoreKind::Etcd).await
 }

@@ -23,6 +23,7 @@ const SSH: &str = "shift\nexec sh -c \"$*\"\n";
 const TEST_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "two minutes, `make test-all` runs it"]
 async fn backs_up_and_restores() -> Result<()> {
     let barman = Barman::start().await?;
     lost_cluster(&barman).await?;

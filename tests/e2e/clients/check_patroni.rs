@@ -110,6 +110,7 @@ pub(crate) async fn of_standby_cluster(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "two minutes, `make test-all` runs it"]
 async fn every_check_says_what_it_says_of_patroni() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Etcd3)
         .members(2)

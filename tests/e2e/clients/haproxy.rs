@@ -40,6 +40,7 @@ async fn demoted_member_gets_no_connection(cluster: &TestCluster) -> Result<()> 
 
 /// The agents use HTTPS and require certificates from HAProxy, other agents, and operators.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "half a minute, `make test-all` runs it"]
 async fn by_https_with_client_certificates() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Etcd3).with_certificates();
     let cluster = cluster.start().await?;

@@ -15,6 +15,7 @@ use primacy_testkit::{Client, Sample, Signal, StoreKind, TestCluster, account, w
 const VIP_MANAGER: &str = "/var/tmp/primacy-test-vip-manager2/usr/bin/vip-manager";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
 async fn vip_manager_by_etcd() -> Result<()> {
     follows_the_primary(StoreKind::Etcd3, Lost::Agent, |cluster, member| {
         let Store::Etcd3(etcd) = &cluster.store else {
@@ -51,6 +52,7 @@ fn vip_manager(cluster: &TestCluster, member: usize, sample: Sample) -> Result<C
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
 async fn keepalived() -> Result<()> {
     follows_the_primary(StoreKind::Embedded, Lost::Agent, |cluster, member| {
         let sample = Sample::read("keepalived.conf")?
