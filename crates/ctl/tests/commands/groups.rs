@@ -117,7 +117,7 @@ async fn members_of_every_group_are_chosen() {
     assert!(
         printed
             .output
-            .ends_with("n1a and will be processed within 10 seconds\n"),
+            .ends_with("n1a and will be processed within 5 seconds\n"),
         "{printed:?}"
     );
 }
