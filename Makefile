@@ -1,6 +1,8 @@
 # `make demo` and `make test` install their own prerequisites on a fresh Debian 12 machine with Rust.
 
 CARGO := scripts/cargo.sh
+# With single packages, cargo would select other features, and build everything again.
+NEXTEST := $(CARGO) nextest run --workspace --locked
 
 # The parts of .ci/nightly. Each must take less than an hour on two cores, so the longer targets consist of several.
 VERSION_PARTS := test-pg-17 test-pg-18 test-old-versions
@@ -15,6 +17,7 @@ NIGHTLY := audit $(TEST_PARTS) $(if $(wildcard /sys/fs/cgroup/memory/tasks),test
 # The tests of some targets, as filters of nextest. test-long runs each ignored test that none of them selects.
 ROUTER_TESTS := test(/^router::|through_a_router/)
 PLANNED_TESTS := test(/^(major_upgrade|rolling|sites)::/)
+SERVER_TESTS := package(primacy) | package(primacy-postgres)
 FAILOVER_SLOT_TESTS := test(/^slots::.*failover_slot/)
 FUZZ_TESTS := test(/(^|::)fuzz::/) | binary(fuzz) | test(protocol::tests::packets)
 # scripts/test-stores.py selects these.
@@ -80,7 +83,7 @@ demo: build
 test:
 	@scripts/setup.sh --with-tests
 	$(MAKE) lint
-	$(CARGO) nextest run --workspace --locked
+	$(NEXTEST)
 
 MAJORS ?= 12 13 14 15 16 17 18
 MAJOR_TESTS := test(=bootstrap::three_members_from_empty_directories) | test(=switchover::through_commands) | \
@@ -90,7 +93,7 @@ test-majors:
 	@failed=; for major in $(MAJORS); do \
 	    echo "--- PostgreSQL $$major"; \
 	    bin=$$(scripts/pg-root.sh $$major) && \
-	    PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --workspace --locked --test e2e -E '$(MAJOR_TESTS)' || failed="$$failed $$major"; \
+	    PRIMACY_TEST_PG_BIN=$$bin $(NEXTEST) --test e2e -E '$(MAJOR_TESTS)' || failed="$$failed $$major"; \
 	done; \
 	[ -z "$$failed" ] || { echo "failed on PostgreSQL$$failed" >&2; exit 1; }
 
@@ -100,16 +103,16 @@ test-versions: $(VERSION_PARTS)
 test-pg-17 test-pg-18: test-pg-%:
 	@scripts/setup.sh --with-tests
 	@set -e; bin=$$(scripts/pg-root.sh $*); export PRIMACY_TEST_PG_BIN=$$bin; \
-	    $(CARGO) nextest run --locked -p primacy -p primacy-postgres --run-ignored only -E 'test(/^slots::/)'; \
-	    $(CARGO) nextest run --locked -p primacy -p primacy-postgres -E 'not test(/^(clients::pgbackrest|major_upgrade)::/)'
+	    $(NEXTEST) --run-ignored only -E '($(SERVER_TESTS)) & test(/^slots::/)'; \
+	    $(NEXTEST) -E '($(SERVER_TESTS)) - test(/^(clients::pgbackrest|major_upgrade)::/)'
 
 test-old-versions:
 	@scripts/setup.sh --with-tests
 	@echo '--- PostgreSQL 13: the other tests use parameters of later versions'
-	@set -e; bin=$$(scripts/pg-root.sh 13); PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --locked -p primacy \
+	@set -e; bin=$$(scripts/pg-root.sh 13); PRIMACY_TEST_PG_BIN=$$bin $(NEXTEST) --test e2e \
 	    -E 'test(/^configurations::(container|playbook)|diverged_primary_returns|host_lost/)'
 	@echo '--- etcd 3.3, which lacks the options of one test'
-	@set -e; etcd=$$(scripts/program.sh etcd); PATH=$$(dirname $$etcd):$$PATH $(CARGO) nextest run --locked -p primacy-dcs \
+	@set -e; etcd=$$(scripts/program.sh etcd); PATH=$$(dirname $$etcd):$$PATH $(NEXTEST) \
 	    --test etcd3 --test etcd3_secured --run-ignored all -E 'not test(other_users_change)'
 
 # Runs the store-dependent scenarios on every store. `make test` runs each on one store only.
@@ -135,15 +138,15 @@ test-upgrade:
 	@set -e; for commit in $(RELEASES); do \
 	    echo "--- from $$commit"; \
 	    scripts/release.sh $$commit >/dev/null; \
-	    PRIMACY_TEST_RELEASE=$$commit $(CARGO) nextest run --workspace --locked --test upgrade --run-ignored only; \
+	    PRIMACY_TEST_RELEASE=$$commit $(NEXTEST) --test upgrade --run-ignored only; \
 	done
 
 # PRIMACY_TEST_PG_BIN selects the old version; from 17, the tests upgrade to 18. This system's pgBackRest needs 13 and 15.
 test-planned:
 	@scripts/setup.sh --with-tests
-	$(CARGO) nextest run --workspace --locked --test e2e --run-ignored all -E '$(PLANNED_TESTS)'
+	$(NEXTEST) --test e2e --run-ignored all -E '$(PLANNED_TESTS)'
 	@set -e; bin=$$(scripts/pg-root.sh 13); \
-	    PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --workspace --locked --test e2e --run-ignored all major_upgrade::data::pgbackrest
+	    PRIMACY_TEST_PG_BIN=$$bin $(NEXTEST) --test e2e --run-ignored all major_upgrade::data::pgbackrest
 
 # Builds as the calling user, and tests as root.
 test-deb:
@@ -165,16 +168,16 @@ test-kubernetes: build
 
 test-router:
 	@scripts/setup.sh --with-tests --with-drivers
-	$(CARGO) nextest run --locked -p primacy --test e2e --run-ignored all -E '$(ROUTER_TESTS)'
+	$(NEXTEST) --test e2e --run-ignored all -E '$(ROUTER_TESTS)'
 	@echo '--- PostgreSQL 18'
 	@set -e; bin=$$(scripts/pg-root.sh 18); \
-	    PRIMACY_TEST_PG_BIN=$$bin $(CARGO) nextest run --locked -p primacy --test e2e --run-ignored all -E '$(ROUTER_TESTS)'
+	    PRIMACY_TEST_PG_BIN=$$bin $(NEXTEST) --test e2e --run-ignored all -E '$(ROUTER_TESTS)'
 
 test-long: $(LONG_PARTS)
 
 $(LONG_PARTS): test-long-%:
 	@scripts/setup.sh --with-tests
-	$(CARGO) nextest run --workspace --locked --run-ignored only --partition count:$*/$(words $(LONG_PARTS)) \
+	$(NEXTEST) --run-ignored only --partition count:$*/$(words $(LONG_PARTS)) \
 	    -E 'not ($(COVERED_TESTS))'
 
 test-docs: setup
@@ -229,12 +232,12 @@ bench:
 # With PRIMACY_WRITE_DOCS, the tests that check the generated pages rewrite them.
 docs:
 	@scripts/setup.sh
-	PRIMACY_WRITE_DOCS=1 $(CARGO) nextest run --workspace --locked --test settings --test rules --test problems --bin primacy
+	PRIMACY_WRITE_DOCS=1 $(NEXTEST) --test settings --test rules --test problems --bin primacy
 
 # The screenshots are in target/console-screenshots.
 test-console:
 	@scripts/setup.sh --with-tests --with-browser
-	$(CARGO) nextest run --workspace --locked --test e2e --run-ignored all -E 'test(/^console::/)'
+	$(NEXTEST) --test e2e --run-ignored all -E 'test(/^console::/)'
 
 fmt:
 	$(CARGO) fmt --all
