@@ -321,9 +321,15 @@ async fn each_state_survives_a_switchover_and_a_crash_or_ends_its_session() -> R
     })
     .await?;
     check_states(&mut cluster, &router, async |cluster| {
-        cluster.agents[cluster.leader().await?]
-            .sigkill_postmaster()
-            .map(drop)
+        let agent = &cluster.agents[cluster.leader().await?];
+        let server = agent.node().server;
+        agent.sigkill_postmaster()?;
+        // The outcome of a request to a backend that is about to exit would be unknown.
+        wait_until("the end of the backends", SOON, async || {
+            ensure!(!server.iter().any(|pid| processes::alive(*pid)), "one runs");
+            Ok(())
+        })
+        .await
     })
     .await?;
     cluster.pass();
@@ -428,6 +434,10 @@ async fn pipelines_copies_cancels_and_new_routines() -> Result<()> {
     )?;
     expect("a new routine", &late.query("SHOW app.late").await?, "kept")?;
 
+    // This session has no probe ahead, which a frozen server would not answer.
+    let mut leaver = Wire::connect(port).await?;
+    leaver.query("SELECT 1").await?;
+
     // The key from the first server still cancels.
     copier.send(&["QSELECT pg_sleep(600)|"]).await?;
     wait_until("the long request", SOON, async || {
@@ -449,9 +459,9 @@ async fn pipelines_copies_cancels_and_new_routines() -> Result<()> {
     let held = async {
         wait_metric(&router, "servers{port=\"primary\"", 0.0).await?;
         copier.send(&["QINSERT INTO copied VALUES (3)|"]).await?;
-        late.send(&["QINSERT INTO copied VALUES (3)|"]).await?;
+        leaver.send(&["QINSERT INTO copied VALUES (3)|"]).await?;
         wait_metric(&router, "sessions{port=\"primary\",state=\"held\"", 2.0).await?;
-        drop(late);
+        drop(leaver);
         copier.cancel(port).await?;
         copier.read(b'Z').await
     }
