@@ -1,4 +1,4 @@
-//! Finds the keys of the dynamic configuration that no agent reads, and the values that its parsers would skip without a warning.
+//! Finds the keys that no agent reads, and the values that its parsers would skip without a warning.
 
 use primacy_model::ProblemKind;
 use serde_json::Value;
@@ -64,6 +64,29 @@ pub(crate) fn of_cluster(tree: &Map, misplaced: &[&str], warnings: &mut Vec<Warn
             "'{}' in acknowledged_problems has no effect: it is not the id of a warning",
             id.escape_debug()
         )));
+    }
+}
+
+/// Warns about the keys in a section of a member's file that resemble a setting. Other unknown keys may belong to templates and tools.
+pub(crate) fn of_member(section: &str, map: &Map, warnings: &mut Vec<Warning>) {
+    let known = settings::keys_of(section).into_iter().map(|(key, _)| key);
+    let known: Vec<&str> = known.collect();
+    for (key, value) in map {
+        let name = path(section, key);
+        if known.contains(&key.as_str()) {
+            // The table has only a few of PostgreSQL's parameters.
+            if let Some(below) = value.as_object().filter(|_| name != PARAMETERS) {
+                of_member(&name, below, warnings);
+            }
+            continue;
+        }
+        // A method that creates a cluster or a replica may have any name.
+        let is_method = value.get("command").is_some();
+        if let Some(meant) = settings::resembling(key, known.iter().copied()).filter(|_| !is_method)
+        {
+            let hint = format!(". Did you mean {}?", path(section, meant));
+            warnings.push(no_such_setting(&name, &hint));
+        }
     }
 }
 

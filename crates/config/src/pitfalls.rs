@@ -37,6 +37,7 @@ const ALIASES: [&[&str]; 3] = [
 
 /// Checks the member's local configuration.
 pub(crate) fn of_member(tree: &Map, warnings: &mut Vec<Warning>) {
+    mistyped::of_member("", tree, warnings);
     let mut warn = Warnings(warnings);
     for key in only_in(Layer::Cluster, "").filter(|key| given(tree, key)) {
         warn.no_effect(

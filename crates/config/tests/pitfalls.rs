@@ -210,6 +210,46 @@ fn settings_of_a_member_that_do_nothing() {
 }
 
 #[test]
+fn a_mistyped_key_of_a_member_gets_a_suggestion() {
+    for (local, key, meant) in [
+        (
+            json!({"tags": {"no_failover": true}}),
+            "tags.no_failover",
+            "tags.nofailover",
+        ),
+        (
+            json!({"watchdgo": {"mode": "required"}}),
+            "watchdgo",
+            "watchdog",
+        ),
+        (
+            json!({"restapi": {"authentification": {}}}),
+            "restapi.authentification",
+            "restapi.authentication",
+        ),
+        (
+            json!({"postgresql": {"callbacks": {"on_role_changed": "/bin/true"}}}),
+            "postgresql.callbacks.on_role_changed",
+            "postgresql.callbacks.on_role_change",
+        ),
+    ] {
+        let expected =
+            format!("{key} has no effect: there is no such setting. Did you mean {meant}?");
+        assert_eq!(reported(local, json!({})), [expected]);
+    }
+    let own_keys = json!({
+        "defaults": {"scop": 1},
+        "tags": {"zone": "a"},
+        "postgresql": {
+            "create_replica_methods": ["basebackup2"],
+            "basebackup2": {"command": "/bin/true"},
+            "parameters": {"min_wal_size": "1GB", "max_wal_size": "2GB"},
+        },
+    });
+    assert_eq!(reported(own_keys, json!({})), [""; 0]);
+}
+
+#[test]
 fn settings_of_the_cluster_that_do_nothing() {
     for (dynamic, expected) in [
         (
