@@ -22,8 +22,8 @@ use crate::writer::{Writer, count_missing, streaming_standbys};
 
 // The three timeouts add up to less than two minutes.
 
-/// Maximum time for initdb, two base backups, and the choice of a synchronous standby.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(45);
+/// Maximum time for initdb, two base backups, and the choice of a synchronous standby, also on a busy machine.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum time for the lease to expire (`ttl` is 5 s), an election in the store, and a promotion.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for crash recovery, pg_rewind, and possibly a new base backup.

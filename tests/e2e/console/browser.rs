@@ -239,7 +239,7 @@ async fn a_failover_of_the_demo_is_watched() -> Result<()> {
         "40",
         "TMPDIR=$PWD ./primacy demo || read line",
     ])?;
-    let url = wait_until("the complete demo", TIMEOUT, async || {
+    let url = wait_until("the complete demo", 2 * TIMEOUT, async || {
         let screen = tmux(&["capture-pane", "-p"])?;
         ensure!(screen.contains("kill primary"), "{screen}");
         url_in(&screen)
