@@ -1,15 +1,55 @@
 //! `synchronous_mode` is switched on a live cluster, and the primary is lost at each switch.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{StoreKind, TestCluster, Writer, sql, wait_until};
 use serde_json::{Value, json};
 
-use crate::synchrony::{Records, configure};
+use crate::synchrony::{Records, configure, in_quorum_mode};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn switched_and_lost() -> Result<()> {
     switches(StoreKind::Embedded).await
+}
+
+/// Each reload writes PostgreSQL's files. With the previous names, commits would not wait for a standby that `/sync` is about to name.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "half a minute, `make test-all` runs it"]
+async fn a_reload_does_not_undo_a_change_of_the_standbys() -> Result<()> {
+    let cluster = in_quorum_mode(crate::cluster(StoreKind::Embedded));
+    let cluster = cluster.start().await?;
+    let records = Records::of(&cluster)?;
+    let leader = records.wait_settled(&cluster, 1).await?;
+    let agent = &cluster.agents[leader];
+    let changes = || -> Result<usize> {
+        let log = std::fs::read_to_string(agent.dir.join("log/postgresql.log"))?;
+        Ok(log.matches("\"synchronous_standby_names\" changed").count())
+    };
+    let (before, counts) = (changes()?, [2, 1, 2, 1]);
+    let change = async {
+        for count in counts {
+            configure(&cluster, leader, json!({"synchronous_node_count": count})).await?;
+            records.wait_voters(&cluster, leader, 2, count).await?;
+        }
+        anyhow::Ok(())
+    };
+    let reload = async {
+        let mut ticks = tokio::time::interval(Duration::from_millis(150));
+        loop {
+            ticks.tick().await;
+            agent.sighup()?;
+        }
+    };
+    tokio::select! {
+        result = change => result?,
+        result = reload => return result,
+    }
+    let made = changes()? - before;
+    ensure!(made == counts.len(), "the names have changed {made} times");
+    cluster.pass();
+    Ok(())
 }
 
 mod long {

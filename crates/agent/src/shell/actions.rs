@@ -219,6 +219,7 @@ impl Shell {
             );
             *value = unmanaged.parameters.get(SYNCHRONOUS_STANDBY_NAMES).cloned();
         }
+        self.postgres.is_changing_names = matches!(step, LocalStep::SetSynchronousStandbyNames(_));
         let context = self.step_context();
         self.report(async move { Event::StepDone(steps::perform(step, &context, deadline).await) });
     }

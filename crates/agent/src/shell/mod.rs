@@ -92,6 +92,8 @@ struct LocalServer {
     watched: Option<PostmasterIdentity>,
     address: ServerAddress,
     pending: PendingSettings,
+    /// Whether a step is changing `synchronous_standby_names`. Until it ends, the machine remembers the previous value.
+    is_changing_names: bool,
     cancel_job: CancellationToken,
     upgrader: Arc<Upgrader>,
     /// The channel for the programs of another major version.
@@ -275,6 +277,7 @@ impl Shell {
                     reload: false,
                     machine: false,
                 },
+                is_changing_names: false,
                 cancel_job: CancellationToken::new(),
                 upgrader: parts.upgrader,
                 programs,
@@ -418,6 +421,7 @@ impl Shell {
                 self.record_observation(observation);
                 self.follow_address();
             }
+            Event::StepDone(_) => self.postgres.is_changing_names = false,
             Event::JobProgress(JobProgress::Spawned(identity)) => self.watch(*identity),
             Event::ClusterRead(Ok(_)) | Event::ClusterFollowed(_) | Event::ClusterUnchanged => {
                 self.store.last_seen = Timestamp::now().as_second();

@@ -23,12 +23,15 @@ impl Shell {
     }
 
     /// Replaces the server's settings, including the last value of `synchronous_standby_names`.
+    ///
+    /// A step that is changing that value keeps its own. Otherwise, a reload could undo it just before `/sync` names the new standby.
     pub(super) fn take_settings(&self, settings: primacy_postgres::Settings) {
         let names = settings.parameters.get(SYNCHRONOUS_STANDBY_NAMES).cloned();
         self.postgres.server.replace_settings(settings);
-        self.postgres
-            .server
-            .remember_synchronous_standby_names(names.as_deref());
+        if !self.postgres.is_changing_names {
+            let server = &self.postgres.server;
+            server.remember_synchronous_standby_names(names.as_deref());
+        }
     }
 
     pub(super) fn settings(&self, role: Option<Role>) -> primacy_postgres::Settings {
