@@ -25,6 +25,9 @@ pub(super) async fn problems(
         true => overview(section, store).await,
         false => None,
     };
+    // If no member of a working store responds in time, this host is too busy to tell.
+    let overview =
+        overview.filter(|it| status.failures.store.is_some() || it.majority.responding() > 0);
     match &status.failures.store {
         None => found.extend(overview.iter().flat_map(Overview::problems)),
         Some((since, error)) => {
