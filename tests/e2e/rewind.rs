@@ -62,7 +62,20 @@ async fn diverged_primary_returns() -> Result<()> {
     sql::execute(port, "create table replicated as select 1").await?;
     let log_before = cluster.agents[new].log().len();
     cluster.agents[new].kill_node().await?;
-    cluster.wait_new_leader(new).await?;
+    let successor = cluster.wait_new_leader(new).await?;
+    // Without a primary to compare with, the agent begins the crash recovery at once.
+    wait_until(
+        "the successor's key",
+        cluster.timing.recovery(),
+        async || {
+            let document = cluster.agents[successor].get("/cluster").await?;
+            let mut members = document["members"].as_array().into_iter().flatten();
+            let is_primary = members.any(|it| it["role"] == "leader" && it["timeline"] == 3);
+            ensure!(is_primary, "{document}");
+            Ok(())
+        },
+    )
+    .await?;
     cluster.start_agent(new)?;
     cluster.wait_healthy().await?;
     let log = cluster.agents[new].log().split_off(log_before);
