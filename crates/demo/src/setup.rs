@@ -248,6 +248,7 @@ bootstrap:
   - encoding: UTF8
   - locale: C
   - data-checksums
+  - auth-host: scram-sha-256
 postgresql:
   listen: {postgres}
   connect_address: {postgres}
