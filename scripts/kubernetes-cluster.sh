@@ -8,7 +8,7 @@
 # host's PostgreSQL 15. No image is pulled. SIGTERM ends the cluster. A new run starts with an empty cluster and reuses the downloads.
 #
 # FOLDER/state has the log and the process id of each component. A component that ends starts again, unless FOLDER/state/NAME.hold exists.
-# The cluster has no DNS, and six volumes that are not reused.
+# The cluster has six volumes that are not reused.
 #
 # Needs root, Debian 12 with postgresql-15, etcd-server, nftables and openssl, micromamba, and cgroup v1. The cluster has its own network,
 # mount, process, host name, and cgroup namespaces. It has no route to the outside, and changes no setting of the host.
@@ -37,6 +37,7 @@ download() {
         micromamba create --quiet --yes --prefix "$folder/kubernetes" --override-channels --channel conda-forge \
             kubernetes-{server,node,client}="$version" >&2
     fi
+    "$(dirname "$script")/conda.sh" coredns=1.8.4 "$folder/coredns" > /dev/null
     if [[ ! -x $folder/debian/usr/bin/containerd ]]; then
         # The packages are unpacked and not installed, so that no service starts on the host.
         mkdir -p "$folder/debian"
@@ -139,6 +140,8 @@ authentication: {x509: {clientCAFile: $state/ca.crt}}
 containerRuntimeEndpoint: unix:///run/containerd/containerd.sock
 volumePluginDir: $state/plugins
 resolvConf: ""
+clusterDNS: [$node]
+clusterDomain: cluster.local
 oomScoreAdj: 0
 maxOpenFiles: 0
 failSwapOn: false
@@ -155,6 +158,13 @@ clusterCIDR: 10.244.0.0/24
 oomScoreAdj: 0
 # The size of the connection table is a setting of the host.
 conntrack: {maxPerCore: 0, min: 0}
+END
+    cat > Corefile << END
+. {
+    kubernetes cluster.local {
+        kubeconfig $state/kubeconfig test
+    }
+}
 END
 }
 
@@ -217,6 +227,7 @@ run_node() {
     start kube-scheduler --kubeconfig kubeconfig --leader-elect=false
     start kubelet --kubeconfig kubeconfig --config kubelet.yaml --node-ip $node
     start kube-proxy --config kube-proxy.yaml
+    start coredns -conf Corefile
     for number in 1 2 3 4 5 6; do
         mkdir -p "volumes/$number"
         cat << END
@@ -263,7 +274,7 @@ finish() {
 mkdir -p "$1"
 folder=$(realpath "$1")
 state=$folder/state
-export PATH=$folder/kubernetes/bin:$folder/debian/usr/bin:$folder/debian/usr/sbin:$PATH
+export PATH=$folder/kubernetes/bin:$folder/coredns/bin:$folder/debian/usr/bin:$folder/debian/usr/sbin:$PATH
 export KUBECONFIG=$state/kubeconfig KUBECACHEDIR=$state/cache
 if [[ $$ == 1 && ${PRIMACY_ON_NODE:-} ]]; then
     run_node

@@ -41,7 +41,7 @@ fi
 
 show_logs() {
     kubectl --request-timeout 10s get pods,endpoints -L role || return
-    kubectl get events --field-selector type=Warning,reason!=MissingClusterDNS
+    kubectl get events --field-selector type=Warning
     kubectl logs --prefix --tail 40 -l cluster-name=demo
 }
 trap '[[ $? == 0 ]] || show_logs >&2' EXIT
@@ -87,9 +87,13 @@ has_more_commits_than() {
 wait_for_commits() {
     wait_for "$1" "new commits" has_more_commits_than "$(($(wc -l < "$state/acknowledged") + 1))"
 }
+routes_to_primary() {
+    [[ $(PGHOST=$(address demo-router) query 'SELECT pg_is_in_recovery()') == f ]]
+}
 recovers() {
     wait_for 300 "a healthy cluster" is_healthy
     wait_for_commits 60
+    wait_for 120 "a session through the routers" routes_to_primary
 }
 # stop PROGRAM: kills a component of Kubernetes. It starts again unless a file holds it back.
 stop() {
@@ -106,9 +110,6 @@ create
 [[ $(PGHOST=$(address demo-replicas) query 'SELECT pg_is_in_recovery()') == t ]] || fail "demo-replicas leads to the primary"
 
 say "the routers lead to the primary"
-routes_to_primary() {
-    [[ $(PGHOST=$(address demo-router) query 'SELECT pg_is_in_recovery()') == f ]]
-}
 wait_for 120 "a session through the routers" routes_to_primary
 
 say "the REST API refuses changes without the password"
@@ -157,8 +158,8 @@ rm "$state/kube-apiserver.hold"
 recovers
 [[ $(query 'SELECT pg_postmaster_start_time()') == "$started" ]] || fail "the primary was restarted or replaced"
 
-say "all pods are deleted, and return with other addresses"
-kubectl delete pods -l cluster-name=demo > /dev/null
+say "all members are deleted, and return with addresses that the routers do not know"
+kubectl delete pods -l application=patroni > /dev/null
 recovers
 
 touch "$state/stop"
