@@ -177,7 +177,12 @@ async fn a_stray_request_for_a_promise() -> Result<()> {
 /// `failover` says why a candidate may wait. The pause keeps the standby from taking over by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_announces_the_wait_for_a_bridge() -> Result<()> {
-    let mut cluster = crate::cluster(StoreKind::Etcd3).members(2).start().await?;
+    let builder = crate::cluster(StoreKind::Etcd3).members(2);
+    let builder = match builder.store() {
+        StoreKind::Embedded => builder.witness(),
+        _ => builder,
+    };
+    let mut cluster = builder.start().await?;
     let primary = cluster.leader().await?;
     cluster.control_ok(&["pause", "--wait"]).await?;
     wait_passes(&cluster).await?;
@@ -201,7 +206,7 @@ async fn failover_announces_the_wait_for_a_bridge() -> Result<()> {
 }
 
 /// Waits until the leader has written `/failsafe` for the present members, and all have read it. No route shows the key of a bridge.
-async fn wait_passes(cluster: &TestCluster) -> Result<()> {
+pub(crate) async fn wait_passes(cluster: &TestCluster) -> Result<()> {
     let due = (Timestamp::now() + 3 * cluster.timing.loop_wait).as_second();
     wait_until("three passes", cluster.timing.recovery(), async || {
         for agent in &cluster.agents {

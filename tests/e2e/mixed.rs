@@ -312,6 +312,8 @@ async fn each_accepts_the_other_in_failsafe_mode() -> Result<()> {
 
     for handover in [false, true] {
         if handover {
+            // The command reads keys that may have expired during the outage.
+            crate::failsafe::wait_passes(&cluster).await?;
             cluster
                 .control_ok(&["switchover", SCOPE, "--force"])
                 .await?;
