@@ -205,7 +205,12 @@ impl Answers {
     }
 
     fn add_metrics(&mut self, text: &str, role: &str) {
-        for line in text.lines() {
+        // The first exists only while a problem does. A new primary keeps the second until its next periodic check.
+        let is_momentary = |line: &str| {
+            line.contains("primacy_problem")
+                || role == "primary" && line.contains("primacy_clock_offset_seconds")
+        };
+        for line in text.lines().filter(|line| !is_momentary(line)) {
             if line.starts_with("# TYPE ") {
                 self.add(format!("metric {line} on the {role}"));
             }
@@ -217,10 +222,7 @@ impl Answers {
             let labels = labels.split("\",").filter_map(|it| it.split_once('='));
             let labels: BTreeSet<&str> = labels.map(|(label, _)| label).collect();
             let labels = Vec::from_iter(labels).join(",");
-            // A series of this metric exists only while its problem does.
-            if !name.starts_with("primacy_problem") {
-                self.add(format!("metric {name}{{{labels}}} on the {role}"));
-            }
+            self.add(format!("metric {name}{{{labels}}} on the {role}"));
             if name.starts_with("patroni_") && !CHANGING_METRICS.iter().any(|it| name.contains(it))
             {
                 self.add(format!("metric {name}{{{labels}}} = {value} on the {role}"));
