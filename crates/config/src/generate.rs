@@ -382,7 +382,10 @@ fn block(key: &str, value: &Value, path: &str, indent: &str) -> String {
         value => {
             let text = yaml::to_file(&json!({ key: value }));
             let newline = format!("\n{indent}");
-            format!("{comment}{indent}{}", text.trim().replace('\n', &newline))
+            format!(
+                "{comment}{indent}{}",
+                text.trim_ascii().replace('\n', &newline)
+            )
         }
     }
 }
