@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 /// After a failover, Consul's DNS returns the new primary. A stopped member disappears from the service, and a lost service returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-stores` runs it"]
 async fn clients_find_the_primary_by_dns() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Consul).start().await?;
     let writer = cluster.writer().await?;

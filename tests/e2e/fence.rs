@@ -172,6 +172,7 @@ async fn the_fence_itself_is_killed() -> Result<()> {
 /// An excessive safety margin and a failure to lock memory are logged but harmless. An agent that restarts with fencing off stops the
 /// previous agent's fence, which would otherwise kill the server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
 async fn fence_settings_are_read() -> Result<()> {
     // The margin is reduced to leave `retry_timeout` plus `loop_wait`, which must also suffice for an agent restart.
     let mut cluster = crate::cluster(StoreKind::Embedded)

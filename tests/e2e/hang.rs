@@ -190,6 +190,7 @@ async fn a_disk_that_hangs_is_handed_over() -> Result<()> {
 
 /// The log disk hangs, and a reload opens a new log on it. The agent must keep running its loop and renewing its lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
 async fn a_log_disk_that_hangs_stops_nothing() -> Result<()> {
     if !account::may_act_as_root()? {
         return Ok(());

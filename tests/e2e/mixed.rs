@@ -61,6 +61,7 @@ async fn replace(cluster: &mut TestCluster, member: usize, by: Implementation) -
 
 /// Each implementation takes over from the other with the slots intact, and the failed member rejoins.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-stores` runs it"]
 async fn each_takes_over_from_the_other() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Etcd3)
         .members(2)

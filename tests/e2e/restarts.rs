@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 const SCHEDULE_DELAY: Duration = Duration::from_secs(12);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
 async fn restarts_and_switchovers_happen_when_they_are_due() -> Result<()> {
     // A standby waits up to two passes for its removal from `/sync`.
     let mut cluster = crate::cluster(StoreKind::Embedded)
@@ -76,6 +77,7 @@ async fn restarts_and_switchovers_happen_when_they_are_due() -> Result<()> {
 
 /// PostgreSQL accepts some values on reload but cannot start with them. Such a value must not take any server down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
 async fn a_value_that_postgresql_cannot_start_with_stops_no_member() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded).start().await?;
     let writer = cluster.writer().await?;

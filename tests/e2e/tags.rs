@@ -98,6 +98,7 @@ async fn leader_and_synchronous_standbys() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
 async fn tags_choose_the_upstream() -> Result<()> {
     let logged = json!({"parameters": {"log_replication_commands": "on"}});
     let mut cluster = crate::cluster(StoreKind::Embedded)

@@ -26,6 +26,7 @@ with psycopg.connect(sys.argv[1]) as connection:
 const WHERE: &str = "select inet_server_port(), pg_is_in_recovery()::text";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
 async fn follows_the_primary() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded).start().await?;
     let ports: Vec<String> = cluster

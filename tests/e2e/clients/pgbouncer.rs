@@ -6,6 +6,7 @@ use primacy_testkit::sql::{SUPERUSER, SUPERUSER_PASSWORD};
 use primacy_testkit::{Client, HaProxy, Sample, StoreKind, Target, TestCluster, Writer, ports};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
 async fn behind_haproxy() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded).start().await?;
     let (mut poolers, mut pooler_ports) = (Vec::new(), Vec::new());

@@ -34,6 +34,7 @@ async fn vip_manager_by_etcd() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
 async fn vip_manager_by_rest() -> Result<()> {
     // vip-manager 3.0.0 keeps the address while the agent does not respond.
     follows_the_primary(StoreKind::Embedded, Lost::Machine, |cluster, member| {
