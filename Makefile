@@ -9,10 +9,11 @@ VERSION_PARTS := test-pg-17 test-pg-18 test-old-versions
 STORE_PARTS := $(addprefix test-stores-,contract faults scenarios mixed)
 LONG_PARTS := $(addprefix test-long-,1 2 3 4)
 MUTANT_PARTS := $(addprefix sim-mutants-,1 2)
+FUZZ_PARTS := $(addprefix fuzz-,1 2)
 TEST_PARTS := test-router test-console test-planned test-patroni test-upgrade test-majors $(VERSION_PARTS) $(STORE_PARTS) $(LONG_PARTS) \
     test-docs seal-model test-deb test-dist test-container
 # test-kubernetes needs cgroup v1.
-NIGHTLY := audit $(TEST_PARTS) $(if $(wildcard /sys/fs/cgroup/memory/tasks),test-kubernetes) sim $(MUTANT_PARTS) chaos fuzz
+NIGHTLY := audit $(TEST_PARTS) $(if $(wildcard /sys/fs/cgroup/memory/tasks),test-kubernetes) sim $(MUTANT_PARTS) chaos $(FUZZ_PARTS)
 
 # The tests of some targets, as filters of nextest. test-long runs each ignored test that none of them selects.
 ROUTER_TESTS := test(/^router::|through_a_router/)
@@ -26,7 +27,7 @@ STORE_TESTS := package(primacy-dcs) & kind(test) | package(primacy-raft) | \
 COVERED_TESTS := $(ROUTER_TESTS) | $(PLANNED_TESTS) | $(FAILOVER_SLOT_TESTS) | $(FUZZ_TESTS) | $(STORE_TESTS) | \
     test(/^console::/) | binary(upgrade) | package(primacy-seal-model)
 
-.PHONY: help setup build deb dist demo test test-versions test-stores test-long test-kubernetes test-all sim-mutants list-nightly bench docs \
+.PHONY: help setup build deb dist demo test test-versions test-stores test-long test-kubernetes test-all sim-mutants fuzz list-nightly bench docs \
     fmt lint lint-scripts $(NIGHTLY)
 
 help:
@@ -99,12 +100,12 @@ test-majors:
 
 test-versions: $(VERSION_PARTS)
 
-# Tests PostgreSQL versions from other Debian releases (see scripts/pg-root.sh). This system's pgBackRest is too old for 17 and 18.
+# Tests PostgreSQL versions from other Debian releases (see scripts/pg-root.sh).
 test-pg-17 test-pg-18: test-pg-%:
 	@scripts/setup.sh --with-tests
 	@set -e; bin=$$(scripts/pg-root.sh $*); export PRIMACY_TEST_PG_BIN=$$bin; \
 	    $(NEXTEST) --run-ignored only -E '($(SERVER_TESTS)) & test(/^slots::/)'; \
-	    $(NEXTEST) -E '($(SERVER_TESTS)) - test(/^(clients::pgbackrest|major_upgrade)::/)'
+	    $(NEXTEST) -E '($(SERVER_TESTS)) - test(/^major_upgrade::/)'
 
 test-old-versions:
 	@scripts/setup.sh --with-tests
@@ -218,10 +219,11 @@ chaos:
 
 # Fuzzes every parser of external input, with EXECUTIONS inputs per target (docs/develop/testing.md).
 EXECUTIONS ?= 1000000
-fuzz:
+$(FUZZ_PARTS): PARTITION = --partition count:$(@:fuzz-%=%)/$(words $(FUZZ_PARTS))
+fuzz $(FUZZ_PARTS):
 	@scripts/setup.sh --with-tests
 	PRIMACY_FUZZ_EXECUTIONS=$(EXECUTIONS) $(CARGO) nextest run --profile fuzz --cargo-profile fuzz --workspace --locked --lib --test fuzz \
-	    --run-ignored only --no-fail-fast -E '$(FUZZ_TESTS)'
+	    --run-ignored only --no-fail-fast $(PARTITION) -E '$(FUZZ_TESTS)'
 
 # The benchmark client is optimized too, so that it does not distort the results.
 bench:
