@@ -25,11 +25,15 @@ where
         match tokio::time::timeout_at(deadline, probe()).await {
             Ok(Ok(value)) => return Ok(value),
             Ok(Err(error)) => seen = error,
-            Err(_) => return Err(anyhow!("waited {within:?} for {what}; last seen: {seen:#}")),
+            Err(_) => break,
         }
         if Instant::now() + POLL_INTERVAL >= deadline {
-            return Err(anyhow!("waited {within:?} for {what}; last seen: {seen:#}"));
+            break;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    let error = anyhow!("waited {within:?} for {what}; last seen: {seen:#}");
+    // A test prints its error only after the logs of its cluster, where a shortened report loses it.
+    eprintln!("{error}");
+    Err(error)
 }
