@@ -3,7 +3,7 @@
 
 use primacy_config::yaml::{self, KeyOrder};
 use proptest::prelude::*;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 fn golden(text: &str) -> Vec<Value> {
     serde_json::from_str(text).expect("the golden file is JSON")
@@ -23,6 +23,33 @@ fn reads_as_pyyaml_does() {
             None => assert!(read.is_err(), "{text:?} was read as {read:?}"),
         }
     }
+}
+
+/// PyYAML 6 reads these values, which a strict parser refuses or reads differently.
+#[test]
+fn lax_syntax_is_read() {
+    for (text, expected) in [
+        ("p:\n  k: [\n    'a',\n    'b'\n  ]\n", json!(["a", "b"])),
+        ("p:\n  k: [a,\n  b]\n", json!(["a", "b"])),
+        ("p:\n  k: {\n  \"a\": \"b\"\n}\n", json!({"a": "b"})),
+        ("p:\n  k: [\n  ]\n", json!([])),
+        ("p:\n  k: 'a\n  b'\n", json!("a b")),
+        ("p:\n  k: |\n    secret", json!("secret")),
+        ("p:\n  k: '\u{e9}'#c\n  l: [a]#c\n", json!("\u{e9}")),
+        (
+            "p:\n  k: [\u{e9}, -, b -, -]\n",
+            json!(["\u{e9}", "-", "b -", "-"]),
+        ),
+    ] {
+        let read = yaml::parse("x", text).map(|it| it["p"]["k"].clone());
+        assert_eq!(read, Ok(expected), "{text:?}");
+    }
+}
+
+#[test]
+fn invalid_syntax_that_a_release_accepted_is_read() {
+    let read = yaml::parse("x", "{a: >b, c: |d}");
+    assert_eq!(read, Ok(json!({"a": ">b", "c": "|d"})));
 }
 
 #[test]
@@ -48,7 +75,7 @@ fn errors_name_the_place() {
     for (text, line, column, part) in [
         ("a: 1\n  b: 2\n", 2, 4, "mapping"),
         ("restapi: {listen: x\nname: y\n", 2, 5, ""),
-        ("a: [1, 2\n", 2, 1, ""),
+        ("a: [1, 2\n", 1, 4, "unclosed bracket"),
         ("a: 2024-02-30\n", 1, 4, "is no date"),
         ("a: &x [*x]\n", 1, 8, "alias"),
         ("a: !secret x\n", 1, 4, "tag !secret"),
@@ -94,7 +121,7 @@ fn a_file_in_utf_16_is_read() {
         .flat_map(u16::to_le_bytes)
         .collect();
     let read = yaml::parse_bytes("x.yml", &bytes).unwrap();
-    assert_eq!(read, serde_json::json!({"name": "caf\u{e9}"}));
+    assert_eq!(read, json!({"name": "caf\u{e9}"}));
 }
 
 #[test]

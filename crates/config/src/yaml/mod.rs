@@ -7,6 +7,7 @@ mod emitter;
 mod encoding;
 mod reader;
 mod resolver;
+mod syntax;
 
 use std::fmt;
 

@@ -1,10 +1,10 @@
 use std::collections::HashMap;
 
-use saphyr_parser::{Event, Marker, Parser, ScalarStyle, ScanError, Tag};
+use granit_parser::{Event, Marker, Parser, ScalarStyle, ScanError, StrInput, Tag};
 use serde_json::Value;
 
 use super::resolver::{self, Meaning};
-use super::{YamlError, encoding};
+use super::{YamlError, encoding, syntax};
 use crate::{Map, invisible};
 
 /// The largest document that is read. Configuration files have kilobytes.
@@ -45,7 +45,7 @@ pub fn parse(source_name: &str, text: &str) -> Result<Value, YamlError> {
         ));
     }
     reader
-        .document(&mut Parser::new_from_str(text))
+        .document(&mut syntax::parser(&syntax::repair(text)))
         .map_err(|error| name_invisible_character(text, error))
 }
 
@@ -130,39 +130,32 @@ enum Key {
 }
 
 impl Reader<'_> {
-    fn document<'t>(
-        &mut self,
-        parser: &mut Parser<'t, saphyr_parser::StrInput<'t>>,
-    ) -> Result<Value, YamlError> {
+    fn document<'t>(&mut self, parser: &mut Parser<'t, StrInput<'t>>) -> Result<Value, YamlError> {
         let mut open: Vec<Open> = Vec::new();
         let mut root: Option<Value> = None;
         while let Some(next) = parser.next_event() {
             let (event, span) = next.map_err(|error| self.scan_error(&error))?;
-            let at = span.start;
+            let at = span.tag_start.unwrap_or(span.start);
             let (value, anchor, plain_key) = match event {
-                Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentEnd => {
-                    continue;
-                }
-                Event::DocumentStart(_) if root.is_some() => {
+                Event::DocumentStart { .. } if root.is_some() => {
                     return Err(self.error(at, "a second document begins; only one is expected"));
                 }
-                Event::DocumentStart(_) => continue,
-                Event::SequenceStart(anchor, tag) => {
+                Event::SequenceStart { anchor_id, tag, .. } => {
                     self.collection_tag(at, tag.as_deref(), "seq")?;
-                    self.open(at, &mut open, anchor, Items::List(Vec::new()))?;
+                    self.open(at, &mut open, anchor_id, Items::List(Vec::new()))?;
                     continue;
                 }
-                Event::MappingStart(anchor, tag) => {
+                Event::MappingStart { anchor_id, tag, .. } => {
                     self.collection_tag(at, tag.as_deref(), "map")?;
                     let items = Items::Mapping {
                         merged: Vec::new(),
                         own: Vec::new(),
                         key: None,
                     };
-                    self.open(at, &mut open, anchor, items)?;
+                    self.open(at, &mut open, anchor_id, items)?;
                     continue;
                 }
-                Event::SequenceEnd | Event::MappingEnd => {
+                Event::SequenceEnd { .. } | Event::MappingEnd { .. } => {
                     let Some(closed) = open.pop() else { continue };
                     let value = closed.items.into_value();
                     if closed.anchor > 0 {
@@ -171,23 +164,35 @@ impl Reader<'_> {
                     }
                     (value, 0, None)
                 }
-                Event::Alias(anchor) => {
-                    let Some((value, size)) = self.anchors.get(&anchor) else {
+                Event::Alias { anchor_id, .. } => {
+                    let Some((value, size)) = self.anchors.get(&anchor_id) else {
                         return Err(self.error(at, "an alias stands inside the node it names"));
                     };
                     let (value, size) = (value.clone(), *size);
                     self.count(at, size)?;
                     (value, 0, None)
                 }
-                Event::Scalar(text, style, anchor, tag) => {
+                Event::Scalar {
+                    value: text,
+                    style,
+                    anchor_id,
+                    tag,
+                    ..
+                } => {
                     self.count(at, NODE_BYTES + text.len())?;
+                    let unquoted = matches!(style, ScalarStyle::Plain { .. });
+                    let text = match unquoted {
+                        true => syntax::original(&text),
+                        false => &text,
+                    };
                     // The tag `!` is treated like no tag.
                     let tag = tag.as_deref().filter(|tag| core_tag(tag) != Some("!"));
-                    let plain = style == ScalarStyle::Plain && tag.is_none();
-                    let value = self.scalar(at, &text, plain, tag)?;
-                    let is_merge = plain && resolver::meaning(&text) == Meaning::Merge;
-                    (value, anchor, is_merge.then_some(Key::Merge))
+                    let plain = unquoted && tag.is_none();
+                    let value = self.scalar(at, text, plain, tag)?;
+                    let is_merge = plain && resolver::meaning(text) == Meaning::Merge;
+                    (value, anchor_id, is_merge.then_some(Key::Merge))
                 }
+                _ => continue,
             };
             if anchor > 0 {
                 let size = NODE_BYTES + value.as_str().map_or(0, str::len);
@@ -285,7 +290,11 @@ impl Reader<'_> {
     fn unknown_tag(&self, at: Marker, tag: &Tag) -> YamlError {
         self.error(
             at,
-            format!("the tag {}{} cannot be used here", tag.handle, tag.suffix),
+            format!(
+                "the tag {}{} cannot be used here",
+                tag.handle(),
+                tag.suffix()
+            ),
         )
     }
 
@@ -378,7 +387,7 @@ impl Items {
 
 /// The name of a standard tag; `!` for the one without a name.
 fn core_tag(tag: &Tag) -> Option<&str> {
-    match (tag.handle.as_str(), tag.suffix.as_str()) {
+    match tag.parts() {
         ("tag:yaml.org,2002:", name) => Some(name),
         ("", "!") | ("!", "") => Some("!"),
         ("", full) => full.strip_prefix("tag:yaml.org,2002:"),
