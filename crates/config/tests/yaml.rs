@@ -78,7 +78,7 @@ fn errors_name_the_place() {
         ("a: [1, 2\n", 1, 4, "unclosed bracket"),
         ("a: 2024-02-30\n", 1, 4, "is no date"),
         ("a: &x [*x]\n", 1, 8, "alias"),
-        ("a: !secret x\n", 1, 4, "tag !secret"),
+        ("a: !secret x\n", 1, 4, "begins a tag"),
         ("a: 1\n---\nb: 2\n", 2, 1, "second document"),
         ("a: b\u{7}\n", 1, 5, "U+0007"),
     ] {
@@ -91,7 +91,7 @@ fn errors_name_the_place() {
         let printed = error.to_string();
         assert!(printed.starts_with(&format!("/etc/patroni.yml, line {line}, column {column}: ")));
         assert!(printed.contains(part), "{printed}");
-        assert!(!printed.contains('\n'));
+        assert!(!printed.contains('\n') && !printed.contains("secret"));
     }
     let error = yaml::parse_bytes("x.yml", b"a: 1\nb: \xff\n").unwrap_err();
     assert_eq!((error.line, error.column), (2, 4));

@@ -269,7 +269,7 @@ impl Reader<'_> {
             },
             Some("timestamp") if resolver::meaning(text) == Meaning::Timestamp => resolved(),
             Some("timestamp") => Err(unusable("a date")),
-            _ => Err(self.unknown_tag(at, tag)),
+            _ => Err(self.unknown_tag(at)),
         }
     }
 
@@ -281,20 +281,17 @@ impl Reader<'_> {
     ) -> Result<(), YamlError> {
         match tag {
             Some(tag) if !matches!(core_tag(tag), Some(name) if name == expected || name == "!") => {
-                Err(self.unknown_tag(at, tag))
+                Err(self.unknown_tag(at))
             }
             _ => Ok(()),
         }
     }
 
-    fn unknown_tag(&self, at: Marker, tag: &Tag) -> YamlError {
+    /// Does not name the tag, which may be a password without quotes.
+    fn unknown_tag(&self, at: Marker) -> YamlError {
         self.error(
             at,
-            format!(
-                "the tag {}{} cannot be used here",
-                tag.handle(),
-                tag.suffix()
-            ),
+            "`!` begins a tag that cannot be used here. If it is part of the value, put the value in quotes",
         )
     }
 
