@@ -114,4 +114,6 @@ fn cluster(usual: StoreKind) -> ClusterBuilder {
     // On a busy machine, the source of a rewind may lose its lease midway. The rewinding member then needs a new copy.
     TestCluster::builder(store(usual), EXECUTABLE)
         .postgresql("remove_data_directory_on_rewind_failure", true.into())
+        // The disk of this machine may be nearly full, which must not change the result of `check`.
+        .dynamic("acknowledged_problems", ["postgres.disk-space"].into())
 }

@@ -104,6 +104,7 @@ async fn update_and_full_disk() -> Result<()> {
     }
     let mut cluster = alone()
         .disks(200)
+        .dynamic("acknowledged_problems", json!([]))
         .postgresql("bin_name", json!({"postgres": "{dir}/postgres"}))
         .prepare()
         .await?;
