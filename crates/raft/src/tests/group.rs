@@ -335,15 +335,7 @@ async fn a_majority_that_lost_its_files_does_not_pretend() {
 async fn a_member_of_a_former_group_is_kept_out() {
     let mut group = TestGroup::started(3).await;
     set(&*group.store(0), "/k", "former").await;
-    let applied = |group: &TestGroup| {
-        group
-            .node(2)
-            .core()
-            .incarnation()
-            .replica
-            .read(|state| state.keys.contains_key("/k"))
-    };
-    eventually("the write", || applied(&group).then_some(())).await;
+    wait_until_applied(&group, 2, "former").await;
     for number in 0..3 {
         group.stop(number).await;
     }
@@ -357,6 +349,19 @@ async fn a_member_of_a_former_group_is_kept_out() {
     assert!(is_unavailable(&refused), "{refused:?}");
     set(&*group.store(1), "/n", "still").await;
     assert_eq!(get(&*group.store(0), "/k").await, None);
+}
+
+/// Waits until `number` has applied the write that gave `/k` this value. A write returns earlier, when any majority has it.
+async fn wait_until_applied(group: &TestGroup, number: usize, value: &str) {
+    let holds = |state: &State| {
+        let item = state.keys.get("/k");
+        item.is_some_and(|item| item.value.0 == value.as_bytes())
+    };
+    let core = group.node(number).core();
+    eventually("the write", || {
+        core.incarnation().replica.read(holds).then_some(())
+    })
+    .await;
 }
 
 /// Waits until `other` remembers every change that the file of `number` has had.
@@ -401,6 +406,7 @@ async fn a_member_with_an_old_file_causes_no_loss_of_writes() {
     group.start(old).await;
     group.wait_until_whole().await;
     set(&*group.store(old), "/k", "second").await;
+    wait_until_applied(&group, old, "second").await;
     wait_until_remembered(&group, old, third).await;
     // Only the leader and the member whose file is restored acknowledge this one.
     assert_eq!(group.wait_for_leader().await, leader);
@@ -435,15 +441,9 @@ async fn a_group_whose_files_are_all_old_continues_with_the_newest() {
     for number in 0..3 {
         let value = number.to_string();
         set(&*group.store(0), "/k", &value).await;
-        let holds = |other: usize| {
-            let incarnation = group.node(other).core().incarnation();
-            let read = |state: &State| {
-                let item = state.keys.get("/k");
-                item.is_some_and(|item| item.value.0 == value.as_bytes())
-            };
-            incarnation.replica.read(read)
-        };
-        eventually("the write", || (0..3).all(holds).then_some(())).await;
+        for other in 0..3 {
+            wait_until_applied(&group, other, &value).await;
+        }
         // The saved files differ in their change counts, too.
         for other in 0..3 {
             wait_until_remembered(&group, other, (other + 1) % 3).await;
