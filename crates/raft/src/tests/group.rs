@@ -311,6 +311,7 @@ async fn the_leader_may_lose_its_file() {
 async fn a_majority_that_lost_its_files_does_not_pretend() {
     let mut group = TestGroup::started(3).await;
     set(&*group.store(0), "/k", "kept").await;
+    wait_until_applied(&group, 2, "kept").await;
     for number in 0..3 {
         group.stop(number).await;
     }

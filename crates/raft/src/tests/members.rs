@@ -372,22 +372,20 @@ impl RandomChanges {
     }
 }
 
-/// Some steps of a random sequence, which `PRIMACY_TEST_SEED` repeats.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_changes_lose_nothing() {
-    RandomChanges::run(seed(), 4).await;
+    RandomChanges::run(seed().unwrap_or(1), 4).await;
 }
 
 mod long {
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "takes minutes: part of `make test-stores`"]
     async fn random_changes_lose_nothing() {
-        super::RandomChanges::run(super::seed(), 60).await;
+        super::RandomChanges::run(super::seed().unwrap_or_else(rand::random), 60).await;
     }
 }
 
-fn seed() -> u64 {
-    let seed = std::env::var("PRIMACY_TEST_SEED").ok();
-    seed.and_then(|seed| seed.parse().ok())
-        .unwrap_or_else(rand::random)
+/// Returns the seed in `PRIMACY_TEST_SEED`, which repeats a sequence.
+fn seed() -> Option<u64> {
+    std::env::var("PRIMACY_TEST_SEED").ok()?.parse().ok()
 }
