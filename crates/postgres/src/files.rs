@@ -369,6 +369,10 @@ fn strip_auto_conf(data_dir: &Path, parameters: &BTreeSet<String>) -> Result<boo
             kept.extend_from_slice(line);
         }
     }
+    // `ALTER SYSTEM` may have replaced the file meanwhile, and a needless write would undo that.
+    if removed.is_empty() {
+        return Ok(false);
+    }
     let changed = write_if_changed(&path, &kept, data_file_mode(data_dir))?;
     if changed {
         let removed = removed.into_iter().join(", ");
@@ -504,6 +508,24 @@ mod tests {
             .permissions()
             .mode();
         assert_eq!(mode & 0o777, 0o600);
+    }
+
+    #[test]
+    fn a_concurrent_alter_system_is_not_undone() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        std::thread::scope(|scope| {
+            let server = scope.spawn(|| {
+                for size in 0..500 {
+                    let content = format!("work_mem = {size}\n").repeat(200);
+                    std::fs::write(path("new"), content).unwrap();
+                    std::fs::rename(path("new"), path("postgresql.auto.conf")).unwrap();
+                }
+            });
+            while !server.is_finished() {
+                assert!(!strip_auto_conf(directory.path(), &BTreeSet::new()).unwrap());
+            }
+        });
     }
 
     #[tokio::test]
