@@ -110,12 +110,12 @@ impl Source {
 }
 
 impl Listing {
-    pub(super) fn is_current(&self) -> bool {
-        self.error.is_none() && self.current_until.is_some_and(|it| Instant::now() < it)
+    pub(super) fn is_current(&self, now: Instant) -> bool {
+        self.error.is_none() && self.current_until.is_some_and(|it| now < it)
     }
 
-    pub(super) fn health(&self, summary: &Summary) -> Health {
-        match self.is_current() {
+    pub(super) fn health(&self, summary: &Summary, now: Instant) -> Health {
+        match self.is_current(now) {
             true => Health::of(&summary.findings, summary.is_paused),
             false => Health::Unknown,
         }
@@ -258,7 +258,8 @@ impl Follower<'_> {
             self.update(listing);
             listing.current_until = Some(Instant::now() + pause + RESPONSE_MARGIN);
         }
-        let (now, is_current) = (Instant::now(), listing.is_current());
+        let now = Instant::now();
+        let is_current = listing.is_current(now);
         for listed in listing.clusters.values_mut() {
             listed
                 .lag

@@ -2,6 +2,7 @@
 
 use maud::{Markup, html};
 use primacy_model::readable_size;
+use tokio::time::Instant;
 
 use super::cluster_name;
 use super::parts::{age, badge, banner, clock, prose, symbol};
@@ -39,10 +40,12 @@ pub(super) fn heading(address: &Address) -> Markup {
 pub(super) fn content(app: &App, address: &Address) -> Markup {
     let listings: Vec<_> = app.stores.iter().map(|it| it.listing.lock()).collect();
     let labels: Vec<String> = app.stores.iter().map(|it| it.label()).collect();
+    // One moment for the whole page: otherwise, rows could be healthy below a banner that calls them old.
+    let now = Instant::now();
     let mut rows = Vec::new();
     for (store, listing) in listings.iter().enumerate() {
         rows.extend(listing.clusters.iter().map(|(name, listed)| Row {
-            health: listing.health(&listed.summary),
+            health: listing.health(&listed.summary, now),
             id: ClusterId {
                 store,
                 name: name.clone(),
@@ -55,7 +58,7 @@ pub(super) fn content(app: &App, address: &Address) -> Markup {
     rows.retain(|row| filter.trim().is_empty() || row.matches(&filter));
     rows.sort_by(|a, b| (a.health, &a.id.name).cmp(&(b.health, &b.id.name)));
     html! {
-        @for (listing, label) in listings.iter().zip(&labels) { (state_of_store(listing, label)) }
+        @for (listing, label) in listings.iter().zip(&labels) { (state_of_store(listing, label, now)) }
         nav.tiles aria-label="Clusters by state" data-key="tiles" {
             a href="./" aria-current=[filter.is_empty().then_some("true")] { b { (total) } span { "all" } }
             @for (state, count) in counts {
@@ -86,14 +89,14 @@ pub(super) fn content(app: &App, address: &Address) -> Markup {
     }
 }
 
-fn state_of_store(listing: &Listing, label: &str) -> Markup {
+fn state_of_store(listing: &Listing, label: &str, now: Instant) -> Markup {
     let error = listing.error.as_deref().unwrap_or_default();
     match (listing.confirmed_at, &listing.refusal) {
         (None, _) if error.is_empty() => banner(
             Health::Unknown,
             html! { "Waiting for the store " (label) "…" },
         ),
-        (confirmed_at, _) if !listing.is_current() => banner(
+        (confirmed_at, _) if !listing.is_current(now) => banner(
             Health::Critical,
             html! {
                 strong {
