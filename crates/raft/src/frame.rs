@@ -7,10 +7,9 @@
 //! The proof covers the frame's number on its connection, so that nothing on the way can inject, change,
 //! drop, repeat or reorder a frame unnoticed. The frames of the handshake carry none.
 
-use hmac::{Hmac, Mac};
+use aws_lc_rs::hmac;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use sha2::Sha256;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Incremented when older members could not understand the messages.
@@ -26,7 +25,7 @@ const PROOF_BYTES: usize = 32;
 
 /// A secret known to both ends.
 #[derive(Clone)]
-pub(crate) struct Key(Hmac<Sha256>);
+pub(crate) struct Key(hmac::Key);
 
 /// Why a connection ends.
 #[derive(Debug, thiserror::Error)]
@@ -46,29 +45,30 @@ pub(crate) enum FrameError {
 impl Key {
     /// HMAC-SHA256 with this secret.
     pub(crate) fn new(secret: &[u8]) -> Key {
-        // The only error is a key of the wrong length, and HMAC takes every length.
-        Key(Hmac::new_from_slice(secret)
-            .unwrap_or_else(|_| unreachable!("HMAC takes keys of every length")))
+        Key(hmac::Key::new(hmac::HMAC_SHA256, secret))
     }
 
-    /// Returns the MAC of the parts. It covers their lengths, so that different lists never yield the same input.
+    /// Returns the MAC of the parts.
     pub(crate) fn sign(&self, parts: &[&[u8]]) -> [u8; PROOF_BYTES] {
-        self.mac(parts).finalize().into_bytes().into()
+        let mut code = [0; PROOF_BYTES];
+        code.copy_from_slice(hmac::sign(&self.0, &joined(parts)).as_ref());
+        code
     }
 
     /// Compares in constant time.
     pub(crate) fn verify(&self, parts: &[&[u8]], code: &[u8]) -> bool {
-        self.mac(parts).verify_slice(code).is_ok()
+        hmac::verify(&self.0, &joined(parts), code).is_ok()
     }
+}
 
-    fn mac(&self, parts: &[&[u8]]) -> Hmac<Sha256> {
-        let mut mac = self.0.clone();
-        for part in parts {
-            mac.update(&(part.len() as u64).to_be_bytes());
-            mac.update(part);
-        }
-        mac
+/// Returns each part after its length, so that different lists never yield the same bytes.
+fn joined(parts: &[&[u8]]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for part in parts {
+        bytes.extend_from_slice(&(part.len() as u64).to_be_bytes());
+        bytes.extend_from_slice(part);
     }
+    bytes
 }
 
 /// The receiving half of a connection.
@@ -160,5 +160,30 @@ impl Sender {
         self.half.write_all(&frame).await?;
         // Without a flush, TLS would buffer the end of the frame.
         Ok(self.half.flush().await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base64::prelude::{BASE64_STANDARD, Engine};
+
+    use super::Key;
+
+    /// Members of other releases compute the same. The values are from Python's `hmac`.
+    #[test]
+    fn macs_are_those_of_the_protocol() {
+        let parts: [&[u8]; 3] = [b"one", b"", b"three"];
+        for (length, expected) in [
+            (0, "E9XuYu7yEyq1McQ+ZF+EtgoYuXNXM3e7ZFkMXoPyiNM="),
+            (6, "btMV23anoGhigB0PWYap8Wcq8+M/ShqCx7z54n8K9D8="),
+            (100, "eniTSGFZIaWhwl+0CHwZn/LnK3XOakpxBbZo6eyn2z8="),
+        ] {
+            let key = Key::new(&vec![b'k'; length]);
+            let code = key.sign(&parts);
+            assert_eq!(BASE64_STANDARD.encode(code), expected);
+            assert!(key.verify(&parts, &code));
+            assert!(!key.verify(&parts, &code[..31]));
+            assert!(!key.verify(&[b"onethree"], &code));
+        }
     }
 }
