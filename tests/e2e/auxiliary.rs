@@ -366,6 +366,7 @@ main()
 
 /// Both implementations set the same tags, with or without metadata tokens. Credentials come from the instance or the environment.
 #[tokio::test]
+#[ignore = "minutes"]
 async fn aws() -> Result<()> {
     let scratch = Scratch::new()?;
     let python = AWS.bin()?.join("python");

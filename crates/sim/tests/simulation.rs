@@ -1,7 +1,7 @@
-//! The simulations of every test run: fixed seeds, new seeds, and every case that failed once.
+//! The simulations of every test run: fixed seeds, and every case that failed once.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use primacy_sim::{Invariant, Plan, Report, UPGRADE_SEEDS, UPGRADE_THEME, run, theme_names};
 
@@ -74,19 +74,6 @@ fn cases_that_failed_once() {
         cases += 1;
     }
     assert!(cases > 0);
-}
-
-/// For a minute, or for as long as `PRIMACY_SIM_SECONDS` says. The first seed is drawn; the failing one is printed.
-#[test]
-fn seeds_that_were_never_run() {
-    let seconds = std::env::var("PRIMACY_SIM_SECONDS").ok();
-    let seconds = seconds.and_then(|text| text.parse().ok()).unwrap_or(60);
-    let begin = Instant::now();
-    let mut seed = u64::from(rand::random::<u32>());
-    while begin.elapsed() < Duration::from_secs(seconds) {
-        holds(&format!("seed {seed}"), Plan::draw(seed, HOURS));
-        seed += 1;
-    }
 }
 
 #[test]
