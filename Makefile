@@ -217,12 +217,14 @@ chaos:
 	@as_root=; [ "$$(id -u)" = 0 ] || as_root="sudo --preserve-env=PRIMACY_AGENT_COMMAND,PRIMACY_TEST_PG_BIN"; \
 	    exec $$as_root "$${CARGO_TARGET_DIR:-target}/debug/primacy-chaos" $(ARGS)
 
-# Fuzzes every parser of external input, with EXECUTIONS inputs per target (docs/develop/testing.md).
+# Fuzzes every parser of external input, with EXECUTIONS inputs per target, for at most FUZZ_SECONDS (docs/develop/testing.md).
 EXECUTIONS ?= 1000000
+FUZZ_SECONDS ?= 300
 $(FUZZ_PARTS): PARTITION = --partition count:$(@:fuzz-%=%)/$(words $(FUZZ_PARTS))
 fuzz $(FUZZ_PARTS):
 	@scripts/setup.sh --with-tests
-	PRIMACY_FUZZ_EXECUTIONS=$(EXECUTIONS) $(CARGO) nextest run --profile fuzz --cargo-profile fuzz --workspace --locked --lib --test fuzz \
+	PRIMACY_FUZZ_EXECUTIONS=$(EXECUTIONS) PRIMACY_FUZZ_SECONDS=$(FUZZ_SECONDS) \
+	    $(CARGO) nextest run --profile fuzz --cargo-profile fuzz --workspace --locked --lib --test fuzz \
 	    --run-ignored only --no-fail-fast $(PARTITION) -E '$(FUZZ_TESTS)'
 
 # The benchmark client is optimized too, so that it does not distort the results.

@@ -14,6 +14,8 @@ use rand_chacha::ChaCha8Rng;
 const DEFAULT_EXECUTIONS: u64 = 20_000;
 /// Environment variable with the number of inputs per target.
 pub const EXECUTIONS: &str = "PRIMACY_FUZZ_EXECUTIONS";
+/// Environment variable with the seconds after which a target gets no further input. The default is no limit.
+pub const SECONDS: &str = "PRIMACY_FUZZ_SECONDS";
 /// Environment variable with the seed. The default is random.
 pub const SEED: &str = "PRIMACY_FUZZ_SEED";
 
@@ -74,7 +76,9 @@ pub fn bytes(samples: &[&[u8]], target: impl Fn(&[u8]) -> bool) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut pool: Vec<Vec<u8>> = samples.iter().map(|sample| sample.to_vec()).collect();
     let accepted = Cell::new(0_u64);
-    for execution in 0..executions {
+    let limit = number(SECONDS).map_or(Duration::MAX, Duration::from_secs);
+    let (start, mut execution) = (Instant::now(), 0);
+    while execution < executions && start.elapsed() < limit {
         // Start with the unchanged samples.
         let input = match samples.get(usize::try_from(execution).unwrap_or(usize::MAX)) {
             Some(sample) => sample.to_vec(),
@@ -107,9 +111,10 @@ pub fn bytes(samples: &[&[u8]], target: impl Fn(&[u8]) -> bool) {
             "{SEED}={seed}, input {execution} took {took:?}: b\"{}\"",
             input.escape_ascii()
         );
+        execution += 1;
     }
     println!(
-        "{executions} inputs, {} of them accepted; {SEED}={seed}",
+        "{execution} inputs, {} of them accepted; {SEED}={seed}",
         accepted.get()
     );
 }
