@@ -113,11 +113,14 @@ impl Machine {
         self.read.sent_at = now;
         self.read.leader_changed = false;
         let time_limit = match self.lease {
-            // Leave half of the remaining lease for reacting if the store does not respond.
+            // Leave half of the remaining lease for reacting if the store does not respond. A watchdog fires earlier, so it needs more.
             Lease::Held {
                 until,
                 failing_since: Some(_),
-            } => self.global.retry_timeout.min(until.since(now) / 2),
+            } => {
+                let parts = if self.memory.watchdog.active { 4 } else { 2 };
+                self.global.retry_timeout.min(until.since(now) / parts)
+            }
             _ => self.global.retry_timeout,
         };
         actions.push(Action::ReadCluster {
