@@ -13,7 +13,16 @@ async fn every_entry_names_the_leader() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Etcd3).members(2).start().await?;
     let (leader, within) = (cluster.leader().await?, cluster.timing.recovery());
     let since = jiff::Timestamp::now();
-    // Without its only standby, the leader has the problem `cluster.no-candidate`.
+    // Without its only standby, the leader has the problem `cluster.no-candidate`. The journal records only its start, and a slow
+    // first start of the standby causes it too.
+    wait_until("a candidate", within, async || {
+        let agent = &cluster.agents[leader];
+        let findings = agent.send("POST", "/check", &json!({})).await?.json()?;
+        let findings = findings.to_string();
+        ensure!(!findings.contains("cluster.no-candidate"), "{findings}");
+        Ok(())
+    })
+    .await?;
     cluster.agents[1 - leader].sigterm(within).await?;
     let path = format!("/journal?since={since}");
     wait_until("a problem", within, async || {
