@@ -10,7 +10,7 @@ STORE_PARTS := $(addprefix test-stores-,contract faults scenarios mixed)
 LONG_PARTS := $(addprefix test-long-,1 2 3 4)
 MUTANT_PARTS := $(addprefix sim-mutants-,1 2)
 FUZZ_PARTS := $(addprefix fuzz-,1 2)
-TEST_PARTS := test-router test-console test-planned test-patroni test-upgrade test-majors $(VERSION_PARTS) $(STORE_PARTS) $(LONG_PARTS) \
+TEST_PARTS := test-slow test-router test-console test-planned test-patroni test-upgrade test-majors $(VERSION_PARTS) $(STORE_PARTS) $(LONG_PARTS) \
     test-docs seal-model test-deb test-dist test-container
 # test-kubernetes needs cgroup v1.
 NIGHTLY := audit $(TEST_PARTS) $(if $(wildcard /sys/fs/cgroup/memory/tasks),test-kubernetes) sim $(MUTANT_PARTS) chaos $(FUZZ_PARTS)
@@ -27,16 +27,28 @@ STORE_TESTS := package(primacy-dcs) & kind(test) | package(primacy-raft) | \
 COVERED_TESTS := $(ROUTER_TESTS) | $(PLANNED_TESTS) | $(FAILOVER_SLOT_TESTS) | $(FUZZ_TESTS) | $(STORE_TESTS) | \
     test(/^console::/) | binary(upgrade) | package(primacy-seal-model)
 
+# Long scenarios that `make test` has no time for. Unlike ignored tests, they also run on the other PostgreSQL versions.
+SLOW_SCENARIOS := bootstrap::data_of_a_standby citus::clients_wait configurations::container configurations::monitored \
+    configurations::playbook failsafe::failover_announces false_alarms::wal_is_contact hang::a_disk_that_hangs \
+    kill_postmaster::a_failover_replaces lag::a_lagging_member major_upgrade::whole::fails_once parameters::primary_first \
+    partition::cut_between_two partition::cut_in_one_direction pause::maintenance_by_hand problems::check::only_what_was_tested \
+    procedures::a_major_upgrade promotion::a_restore_command quorum_change::standby_lost quorum_loss::store_loses_quorum::etcd3 \
+    rewind::a_primary_that_is_cut_off rewind::recycled_wal rolling::raised_and_lowered router::drivers::libpq \
+    router::login::a_move_checks sites::there_and_back slots::copies::a_new_standby standby_cluster::a_member_splits_off \
+    tags::leader_and_synchronous unusual::a_failover
+SLOW_TESTS := binary(e2e) & ($(foreach name,$(SLOW_SCENARIOS),test(/^$(name)/) |) none())
+
 .PHONY: help setup build deb dist demo test test-versions test-stores test-long test-kubernetes test-all sim-mutants fuzz list-nightly bench docs \
     fmt lint lint-scripts $(NIGHTLY)
 
 help:
 	@echo 'make demo      a three-node cluster that survives losing its primary'
-	@echo 'make test      formatting, lints, and all tests on real PostgreSQL and real stores'
+	@echo 'make test      formatting, lints, and the quick tests on real PostgreSQL and real stores'
 	@echo 'make build     the executable, target/debug/primacy'
 	@echo 'make deb       a Debian package, below target/deb'
 	@echo 'make dist      the files of a release, below target/dist: a Debian package, an RPM package, and an archive'
 	@echo 'make setup     what the others need and is missing (they call it themselves)'
+	@echo 'make test-slow  the long scenarios that make test leaves out'
 	@echo 'make test-majors  bootstrap, switchover, killed primary, and rewind on PostgreSQL 12 to 18: MAJORS="12 14"'
 	@echo 'make test-versions  the tests with PostgreSQL, on versions 17 and 18, some on 13, and those of etcd on 3.3'
 	@echo 'make test-deb  install that package in a Debian of its own, and run a cluster from it (as root)'
@@ -84,7 +96,11 @@ demo: build
 test:
 	@scripts/setup.sh --with-tests
 	$(MAKE) lint
-	$(NEXTEST)
+	@$(NEXTEST) -E 'not ($(SLOW_TESTS))'
+
+test-slow:
+	@scripts/setup.sh --with-tests
+	@$(NEXTEST) --test e2e -E '$(SLOW_TESTS)'
 
 MAJORS ?= 12 13 14 15 16 17 18
 MAJOR_TESTS := test(=bootstrap::three_members_from_empty_directories) | test(=switchover::through_commands) | \
