@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::settings::SCOPE;
@@ -158,11 +159,61 @@ async fn only_a_member_with_its_required_watchdog_leads() -> Result<()> {
     Ok(())
 }
 
-/// Sets the `watchdog` section, which must be the last one in the file.
+/// With the default timings, the device expires 25 s after the last renewal. Requests to a store that hangs must not outlast that.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute, `make test-all` runs it"]
+async fn a_store_that_hangs_causes_no_reset() -> Result<()> {
+    let mut cluster = crate::cluster(StoreKind::Etcd3)
+        .members(1)
+        .dynamic("synchronous_mode", json!(false))
+        .dynamic("failsafe_mode", json!(false))
+        .dynamic("ttl", json!(30))
+        .dynamic("loop_wait", json!(10))
+        .dynamic("retry_timeout", json!(10))
+        .prepare()
+        .await?;
+    let device = cluster.plug_watchdog_into(0)?;
+    require_with_margin(&cluster, &cluster.agents[0], device.path(), 5)?;
+    cluster.start_all()?;
+    cluster.wait_healthy().await?;
+
+    // A read that begins just before a renewal ends just before that fails, and the next one would take as long.
+    let within = Duration::from_secs(60);
+    wait_until("the end of a renewal interval", within, async || {
+        let ping = device.log().last(DeviceEvent::Ping).context("no ping")?;
+        ensure!(ping.elapsed().as_secs() == 8, "{:?}", ping.elapsed());
+        Ok(())
+    })
+    .await?;
+    let servers = cluster.store.servers()?;
+    (0..servers.data_dirs().len()).for_each(|server| servers.freeze(server));
+    cluster.agents[0].sighup()?;
+    wait_until("the device to be closed", within, async || {
+        let log = device.log();
+        ensure!(log.last(DeviceEvent::Closed).is_some(), "{log}");
+        Ok(())
+    })
+    .await?;
+    let log = device.log();
+    ensure!(!log.events().contains(&DeviceEvent::Reset), "{log}");
+    cluster.pass();
+    Ok(())
+}
+
 fn require(cluster: &TestCluster, agent: &Agent, device: &Path) -> Result<()> {
+    require_with_margin(cluster, agent, device, SAFETY_MARGIN)
+}
+
+/// Sets the `watchdog` section, which must be the last one in the file.
+fn require_with_margin(
+    cluster: &TestCluster,
+    agent: &Agent,
+    device: &Path,
+    margin: u64,
+) -> Result<()> {
     let text = fs::read_to_string(&agent.config)?;
     let text = text.split("watchdog:").next().unwrap_or_default();
-    let section = json!({"mode": "required", "device": device, "safety_margin": SAFETY_MARGIN});
+    let section = json!({"mode": "required", "device": device, "safety_margin": margin});
     cluster
         .scratch()
         .account()

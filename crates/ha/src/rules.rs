@@ -382,13 +382,15 @@ rules! {
     }
     LeaseNotRenewed = "lease.not-renewed" {
         condition: "A primary is demoted if its leader lease could not be renewed for `retry_timeout`, even if the store can be read. \
-                    Without failsafe mode, it continues while more than twice that time is left of the lease.",
+                    Without failsafe mode, it continues while more than twice that time is left of the lease, unless its watchdog device \
+                    would expire first.",
         reason: "PostgreSQL needs the rest of the lease for a clean shutdown.",
         remedy: "Check whether the store accepts writes: it may have lost its majority, or have a full disk.",
     }
     LeaseStoreUnreachable = "lease.store-unreachable" {
         condition: "A primary that cannot reach the store for `retry_timeout` is demoted, unless all members promised in failsafe mode not \
-                    to replace it. Without failsafe mode, it continues while more than twice that time is left of the lease.",
+                    to replace it. Without failsafe mode, it continues while more than twice that time is left of the lease, unless its \
+                    watchdog device would expire first.",
         reason: "Other members may reach the store and elect a new primary.",
         remedy: "Restore the connection to the store. With `failsafe_mode: true`, the primary continues if it reaches all members.",
     }

@@ -16,8 +16,8 @@ use crate::machine::{Action, KILL_MARGIN, Machine, Pass};
 use crate::time::Moment;
 use crate::{failsafe, slots};
 
-/// Maximum time for the responses: two attempts of two seconds. It is cut to half of the remaining lease, so that PostgreSQL has time
-/// for a clean shutdown after a refusal.
+/// Maximum time for the responses: two attempts of two seconds. It is cut to half of what remains of the lease or the watchdog
+/// device's timeout, so that PostgreSQL has time for a clean shutdown after a refusal.
 const PROMISE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum duration of a promise, regardless of the leader's `ttl`.
 const PROMISE_MAX: Duration = Duration::from_secs(3600);
@@ -209,7 +209,8 @@ impl Machine {
         match members {
             Ok(members) => {
                 self.asking.is_pending = true;
-                let left = (until - KILL_MARGIN).since(now);
+                let reset = self.memory.watchdog.expires_at.filter(|at| *at > now);
+                let left = (until - KILL_MARGIN).min(reset.unwrap_or(until)).since(now);
                 let slots = self.slot_positions(now);
                 actions.push(Action::AskFailsafe {
                     sent: now,

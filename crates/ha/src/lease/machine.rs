@@ -62,6 +62,29 @@ impl Machine {
         }
     }
 
+    /// Returns how long a pass may wait for the store. A leader demotes itself only after that wait, and needs time for a clean
+    /// shutdown before its lease or its watchdog device expires.
+    pub(crate) fn store_deadline(&self, now: Moment) -> Moment {
+        let timeout = self.global.retry_timeout;
+        let Lease::Held {
+            until,
+            failing_since,
+        } = self.lease
+        else {
+            return now + timeout;
+        };
+        let left = until.since(now);
+        let limit = match failing_since {
+            Some(_) => left / 2,
+            // A short lease has no time for a clean shutdown anyway.
+            None if self.has_short_lease() => timeout,
+            None => left.saturating_sub(timeout / 2).max(left / 2),
+        };
+        let due = self.memory.watchdog.demotion_due;
+        let watched = due.map_or(timeout, |due| due.since(now).max(RENEWAL_RETRY));
+        now + timeout.min(limit).min(watched)
+    }
+
     /// Returns the end of a lease whose grant or renewal was sent at this time.
     pub(crate) fn lease_end(&self, sent: Moment) -> Moment {
         sent + self.heartbeat.requested_ttl.min(self.global.lease_time())
@@ -158,7 +181,8 @@ impl Machine {
                 self.heartbeat.next_renewal = now + RENEWAL_RETRY;
                 if let Lease::Held { failing_since, .. } = &mut self.lease {
                     let since = *failing_since.get_or_insert(sent);
-                    self.passes.rerun_requested |= now.since(since) >= self.global.retry_timeout;
+                    self.passes.rerun_requested |= now.since(since) >= self.global.retry_timeout
+                        || self.memory.watchdog.is_demotion_due(now);
                 }
             }
         }

@@ -91,7 +91,8 @@ pub(crate) fn unreachable_store(s: &Situation<'_>, why: &mut Reasons) -> Step {
 }
 
 /// Returns whether the leader can wait no longer for a renewal. It waits for `retry_timeout`, and beyond that while the lease has
-/// time for another attempt and a clean shutdown. In failsafe mode, the responses of the members decide instead.
+/// time for another attempt and a clean shutdown. In failsafe mode, the responses of the members decide instead. A watchdog device
+/// may end the wait earlier.
 pub(crate) fn is_out_of_time(s: &Situation<'_>) -> bool {
     let Lease::Held {
         until,
@@ -103,7 +104,8 @@ pub(crate) fn is_out_of_time(s: &Situation<'_>) -> bool {
     let timeout = s.global.retry_timeout;
     let is_failing = failing_since.is_some_and(|since| s.now.since(since) >= timeout);
     let has_time = !s.global.failsafe_mode && until.since(s.now) > 2 * timeout;
-    s.now >= until || is_failing && !has_time
+    let is_due = failing_since.is_some() && s.memory.watchdog.is_demotion_due(s.now);
+    s.now >= until || is_failing && !has_time || is_due
 }
 
 /// Keeps advancing slots in failsafe mode.

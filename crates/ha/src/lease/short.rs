@@ -83,8 +83,12 @@ impl Machine {
         lease.map_or(Duration::MAX, limit)
     }
 
+    pub(super) fn has_short_lease(&self) -> bool {
+        self.heartbeat.short.in_use.is_some()
+    }
+
     /// Returns the time between two renewals.
-    pub(super) fn renewal_interval(&self) -> Duration {
+    pub(crate) fn renewal_interval(&self) -> Duration {
         self.within_short_lease(self.global.loop_wait)
     }
 

@@ -112,19 +112,8 @@ impl Machine {
             && !self.heartbeat.acquisition_unverified;
         self.read.sent_at = now;
         self.read.leader_changed = false;
-        let time_limit = match self.lease {
-            // Leave half of the remaining lease for reacting if the store does not respond. A watchdog fires earlier, so it needs more.
-            Lease::Held {
-                until,
-                failing_since: Some(_),
-            } => {
-                let parts = if self.memory.watchdog.active { 4 } else { 2 };
-                self.global.retry_timeout.min(until.since(now) / parts)
-            }
-            _ => self.global.retry_timeout,
-        };
         actions.push(Action::ReadCluster {
-            deadline: now + time_limit,
+            deadline: self.store_deadline(now),
             followed_within: self
                 .read
                 .is_cached
@@ -412,7 +401,7 @@ impl Machine {
     }
 
     fn begin_write(&mut self, step: StoreStep, now: Moment, actions: &mut Vec<Action>) {
-        let mut deadline = now + self.global.retry_timeout;
+        let mut extra = Duration::ZERO;
         match step {
             StoreStep::ReleaseLeader { .. } => {
                 self.end_bridging(now, actions);
@@ -421,7 +410,7 @@ impl Machine {
             StoreStep::WriteUpgrade { ref record, .. } => self.begin_upgrade_write(record, now),
             StoreStep::CancelBootstrap => {
                 self.memory.bootstrapping = Some(BootstrapPhase::Failed);
-                deadline = deadline + self.global.retry_timeout;
+                extra = self.global.retry_timeout;
             }
             StoreStep::AcquireLeader { .. } | StoreStep::TakeOver(_) => {
                 self.heartbeat.requested_ttl = self.global.ttl;
@@ -432,6 +421,7 @@ impl Machine {
             }
             _ => {}
         }
+        let deadline = self.store_deadline(now) + extra;
         self.await_outcome(Step::Store(step.clone()), now);
         actions.push(Action::Write { step, deadline });
     }

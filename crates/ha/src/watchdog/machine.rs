@@ -1,5 +1,7 @@
 //! Keeps the watchdog device in step with the lease, independently of the passes.
 
+use std::time::Duration;
+
 use primacy_config::WatchdogMode;
 
 use crate::decision::Job;
@@ -20,19 +22,26 @@ impl Machine {
             || self.accepts_no_commits(now)
         {
             self.memory.watchdog.active = false;
-            self.heartbeat.watched_until = None;
+            self.forget_countdown();
             actions.push(Action::DisableWatchdog);
             return;
         }
-        if let Lease::Held { until, .. } = self.lease
-            && self.heartbeat.watched_until != Some(until)
-        {
-            self.heartbeat.watched_until = Some(until);
-            // After a late response, the remaining lease may be shorter than the device's timeout.
-            let left = until.since(now).min(self.watchdog_limit());
-            let timeout = watchdog::timeout(&self.local.watchdog, &self.global)
-                .map_or(left, |timeout| timeout.min(left));
+        let Lease::Held {
+            until,
+            failing_since,
+        } = self.lease
+        else {
+            return;
+        };
+        if self.heartbeat.watched_until != Some(until) {
+            let timeout = self.begin_countdown(until, now);
             actions.push(Action::PingWatchdog { timeout, until });
+        }
+        if let Some(due) = self.memory.watchdog.demotion_due
+            && failing_since.is_some()
+            && self.passes.observing_since < due
+        {
+            self.passes.next = self.passes.next.min(due);
         }
     }
 
@@ -40,10 +49,31 @@ impl Machine {
         let active = *outcome == StepOutcome::Done;
         self.memory.watchdog.active = active;
         self.memory.watchdog.failed_at = (!active).then_some(now);
-        self.heartbeat.watched_until = match self.lease {
-            Lease::Held { until, .. } if active => Some(until),
-            _ => None,
-        };
+        self.forget_countdown();
+        if active && let Lease::Held { until, .. } = self.lease {
+            self.begin_countdown(until, now);
+        }
+    }
+
+    /// Records that the device begins to count for a lease that ends at `until`. Returns its timeout.
+    fn begin_countdown(&mut self, until: Moment, now: Moment) -> Duration {
+        // After a late response, the remaining lease may be shorter than the device's timeout.
+        let left = until.since(now).min(self.watchdog_limit());
+        let timeout = watchdog::timeout(&self.local.watchdog, &self.global)
+            .map_or(left, |timeout| timeout.min(left));
+        // The shutdown gets what remains after one failed renewal, and at most `retry_timeout`.
+        let spare = timeout.saturating_sub(self.renewal_interval() + self.renewal_timeout());
+        let shutdown = spare.min(self.global.retry_timeout);
+        self.memory.watchdog.expires_at = Some(now + timeout);
+        self.memory.watchdog.demotion_due = Some(now + timeout - shutdown);
+        self.heartbeat.watched_until = Some(until);
+        timeout
+    }
+
+    fn forget_countdown(&mut self) {
+        self.memory.watchdog.expires_at = None;
+        self.memory.watchdog.demotion_due = None;
+        self.heartbeat.watched_until = None;
     }
 
     /// The mode is `required`, and the device cannot be used.

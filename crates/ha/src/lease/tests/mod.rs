@@ -1,4 +1,5 @@
 mod fence;
 mod granted;
+mod outage;
 mod rules;
 mod short;
