@@ -138,9 +138,13 @@ async fn a_restore_is_promoted_at_its_target() -> Result<()> {
     cluster.start_agent(0)?;
     wait_for(&cluster, "pg_is_wal_replay_paused()").await?;
     wait_until("the failover", cluster.timing.failover(), async || {
-        cluster
+        // Like patronictl, the command exits with 0 if the agent refuses the failover.
+        let output = cluster
             .control_ok(&["failover", "--candidate", "pg1", "--force"])
-            .await
+            .await;
+        let promoted = sql::text(port, "SELECT (NOT pg_is_in_recovery())::text").await?;
+        ensure!(promoted == "true", "{output:?}");
+        Ok(())
     })
     .await?;
     wait_for(&cluster, "NOT pg_is_in_recovery()").await?;

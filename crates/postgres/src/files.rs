@@ -47,6 +47,9 @@ impl Server {
         let _writing = tokio::time::timeout_at(deadline, self.inner.writing.lock())
             .await
             .map_err(|_| Error::deadline("writing the configuration files"))?;
+        if target.is_none() {
+            self.adopt_unread_restore(deadline).await?;
+        }
         let plan = self.file_plan(target, deadline).await?;
         self.write_plan(plan, deadline).await
     }

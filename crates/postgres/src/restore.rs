@@ -33,7 +33,9 @@ impl Server {
         postmaster: Option<PostmasterIdentity>,
         deadline: Instant,
     ) -> Result<bool, Error> {
-        let Some(settings) = self.restore_settings(deadline).await? else {
+        let settings = self.restore_settings(deadline).await;
+        self.memory(|memory| memory.is_restore_unread = settings.is_err());
+        let Some(settings) = settings? else {
             return Ok(false);
         };
         self.memory(|memory| {
@@ -41,6 +43,15 @@ impl Server {
             memory.restore = Some(postmaster);
         });
         Ok(true)
+    }
+
+    /// Reads the settings of a restore if an observation had no time for it. A write of the configuration would otherwise lose the target.
+    pub(crate) async fn adopt_unread_restore(&self, deadline: Instant) -> Result<(), Error> {
+        let (is_unread, postmaster) = self.memory(|it| (it.is_restore_unread, it.postmaster));
+        if is_unread {
+            self.adopt_restore(postmaster, deadline).await?;
+        }
+        Ok(())
     }
 
     /// Like [`Server::adopt_restore`], but reads the settings only once for each postmaster. `has_signal` is [`is_archive_recovery`].
@@ -59,12 +70,10 @@ impl Server {
             });
             return false;
         }
-        // If the settings cannot be read, the start reads them again.
+        // Each setting needs a run of `postgres`. If half of the time is not enough, the next start or write reads them.
+        let half = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
         self.memory(|memory| memory.restore == Some(postmaster))
-            || self
-                .adopt_restore(postmaster, deadline)
-                .await
-                .unwrap_or(true)
+            || self.adopt_restore(postmaster, half).await.unwrap_or(true)
     }
 
     /// Returns the recovery settings of a restore, or `None` if the data is none.

@@ -48,6 +48,8 @@ pub(crate) struct Memory {
     pub(crate) fixed_timeline: Option<Timeline>,
     /// `recovery` has the settings of a restore. They were read while this postmaster ran, or none.
     pub(crate) restore: Option<Option<PostmasterIdentity>>,
+    /// The last attempt to read the settings of a restore failed.
+    pub(crate) is_restore_unread: bool,
     /// Directories outside of the data directory that the current copy fills, and that were empty before it.
     pub(crate) places: Vec<PathBuf>,
     /// Overrides of the configured parameters; `None` removes a parameter.

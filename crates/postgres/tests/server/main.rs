@@ -9,6 +9,7 @@ mod hanging;
 mod life;
 mod names;
 mod recovering;
+mod restoring;
 mod rewinding;
 mod scratch;
 mod upgrading;
