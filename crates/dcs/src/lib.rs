@@ -5,7 +5,6 @@
 mod budget;
 mod clock;
 mod cluster;
-pub mod conformance;
 mod consul;
 mod etcd;
 mod etcd2;

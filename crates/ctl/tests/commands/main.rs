@@ -6,6 +6,7 @@ mod edit_config;
 mod groups;
 mod members;
 mod query;
+mod render;
 mod restart;
 mod show;
 mod switchover;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use primacy_dcs::Store;
-use primacy_dcs::conformance::{
+use primacy_conformance::{
     Fixture, frozen_member, hanging_leader, leader_loss, leases, lost_answers, quorum_loss, reads,
     transactions, watches, writes,
 };
+use primacy_dcs::Store;
 use primacy_testkit::{Disk, Scratch, account};
 use tokio::sync::Mutex;
 

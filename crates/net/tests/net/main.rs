@@ -1,0 +1,4 @@
+//! Clients and servers on real sockets.
+
+mod http;
+mod tls;
