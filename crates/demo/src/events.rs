@@ -20,6 +20,8 @@ pub(crate) struct Event {
     /// A member's name, [`DEMO`] or [`WRITER`].
     pub(crate) member: String,
     pub(crate) text: String,
+    /// A short text, if the event is one of the few that the report shows by default.
+    pub(crate) milestone: Option<String>,
 }
 
 /// The last events, oldest first. Clones share them.
@@ -28,10 +30,12 @@ pub(crate) struct Events(Arc<Mutex<VecDeque<Event>>>);
 
 impl Events {
     pub(crate) fn add(&self, member: &str, text: impl Into<String>) {
+        let text = text.into();
         let event = Event {
             at: Timestamp::now(),
             member: member.to_owned(),
-            text: text.into(),
+            milestone: [DEMO, WRITER].contains(&member).then(|| text.clone()),
+            text,
         };
         let mut events = self.0.lock();
         // Skip repeats: a retrying client reports the same error many times.

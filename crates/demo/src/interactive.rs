@@ -33,7 +33,7 @@ const KEYS: [(&str, &str); 5] = [
 ];
 
 /// Shows the demo until the user quits, then prints the reports of all faults.
-pub(crate) async fn run(demo: Arc<Demo>) -> anyhow::Result<()> {
+pub(crate) async fn run(demo: Arc<Demo>, verbose: bool) -> anyhow::Result<()> {
     let is_complete = Cell::new(false);
     let mut controls = Controls {
         demo: demo.clone(),
@@ -54,7 +54,7 @@ pub(crate) async fn run(demo: Arc<Demo>) -> anyhow::Result<()> {
         Err(error) = startup => Err(error),
     };
     for report in controls.reports {
-        println!("{report}");
+        print!("\n{}\n{report}", report.events(verbose));
     }
     outcome
 }
@@ -76,7 +76,10 @@ impl Extension for Controls<'_> {
             self.reports.push(report);
         }
         let report = match self.observers.is_empty() {
-            true => self.reports.last().map(Report::to_string),
+            true => self
+                .reports
+                .last()
+                .map(|it| format!("{it}\n{}", it.events(false))),
             false => Some("waiting for the takeover ...".into()),
         };
         let events = self.demo.cluster.events.last(EVENTS).into_iter();

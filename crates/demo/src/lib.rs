@@ -11,6 +11,7 @@ mod report;
 mod scenario;
 mod setup;
 mod status;
+mod timeline;
 mod writer;
 
 use std::fmt;
@@ -59,6 +60,9 @@ pub struct DemoArgs {
     /// Print the report as one JSON object
     #[arg(long, requires = "scenario")]
     pub json: bool,
+    /// Report all events of a fault, not only the main ones
+    #[arg(long)]
+    pub verbose: bool,
     /// Keep the directory with logs and data
     #[arg(long)]
     pub keep: bool,
@@ -94,8 +98,8 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     let demo = async {
         let setup = Setup::new(directory, &bin_dir)?;
         match args.scenario {
-            Some(fault) => run_scenario(setup, fault, args.json).await,
-            None => interactive::run(Arc::new(Demo::start(setup)?))
+            Some(fault) => run_scenario(setup, fault, &args).await,
+            None => interactive::run(Arc::new(Demo::start(setup)?), args.verbose)
                 .await
                 .map(|()| ExitCode::SUCCESS),
         }
@@ -127,9 +131,9 @@ fn interruption() -> anyhow::Result<impl Future<Output = ExitCode>> {
     })
 }
 
-async fn run_scenario(setup: Setup, fault: Fault, json: bool) -> anyhow::Result<ExitCode> {
+async fn run_scenario(setup: Setup, fault: Fault, args: &DemoArgs) -> anyhow::Result<ExitCode> {
     let say = |text: &str| {
-        if !json {
+        if !args.json {
             eprintln!("{text}");
         }
     };
@@ -141,10 +145,10 @@ async fn run_scenario(setup: Setup, fault: Fault, json: bool) -> anyhow::Result<
         "the cluster is complete and written to; {fault} ..."
     ));
     let report = scenario::run(&demo, fault).await?;
-    if json {
+    if args.json {
         println!("{}", serde_json::to_string(&report)?);
     } else {
-        print!("{report}");
+        print!("\n{}\n{report}", report.events(args.verbose));
     }
     Ok(match report.is_success() {
         true => ExitCode::SUCCESS,

@@ -15,9 +15,10 @@ use crate::Fault;
 use crate::cluster::Cluster;
 use crate::events::DEMO;
 use crate::process::ProcessState;
-use crate::report::{Report, timeline};
+use crate::report::Report;
 use crate::setup::Setup;
 use crate::status::{self, MemberStatus};
+use crate::timeline::timeline;
 use crate::writer::{Writer, count_missing, streaming_standbys};
 
 // The three timeouts add up to less than two minutes.
