@@ -6,8 +6,10 @@ set -euo pipefail
 
 package=${1:?which package?}
 root=${2:-/var/tmp/primacy-test-${package/=/-}}
-exec 9> "$root.lock"
-flock 9
+if [[ ! -e $root/complete ]]; then
+    exec 9> "$root.lock"
+    flock 9
+fi
 if [[ ! -e $root/complete ]]; then
     if ! command -v micromamba > /dev/null; then
         echo "$package comes from conda-forge: install micromamba (https://mamba.readthedocs.io), then try again" >&2

@@ -13,7 +13,7 @@ if [[ -z $found && $(id -u) == 0 ]]; then
     found=$(archive)
 fi
 if [[ -z $found ]]; then
-    echo "apt has no Debian archive among its sources: add one, run 'apt-get update', then try again" >&2
+    echo "the download needs Debian's archive, which apt does not know here. On Debian, run 'apt-get update'" >&2
     exit 1
 fi
 echo "$found"

@@ -4,17 +4,20 @@
 #     scripts/pg-root.sh 17 [DIRECTORY]
 #
 # Downloads the packages and their dependencies, including the C library, into DIRECTORY, and patches the programs to use those libraries.
-# Prints the directory for PRIMACY_TEST_PG_BIN. Later runs reuse DIRECTORY.
+# Prints the directory for PRIMACY_TEST_PG_BIN. Later runs reuse DIRECTORY. An installed version needs no download.
 # No current Debian release has 12, 14, or 16, so they come from conda-forge.
 set -euo pipefail
 
 major=${1:?which major version?}
 root=${2:-/var/tmp/primacy-test-pg-$major}
+if [[ $# == 1 && -x /usr/lib/postgresql/$major/bin/initdb ]]; then
+    echo "/usr/lib/postgresql/$major/bin"
+    exit
+fi
 case $major in
     12 | 14 | 16) exec "$(dirname "$0")/conda.sh" "postgresql=$major" "$root" ;;
     13) suite=bullseye ;;
-    # The version of Debian 12, which scripts/setup.sh installs.
-    15) ls -d /usr/lib/postgresql/15/bin; exit ;;
+    15) suite=bookworm ;;
     17) suite=trixie ;;
     18) suite=forky ;;
     *) echo "no Debian suite is known to have PostgreSQL $major" >&2; exit 1 ;;

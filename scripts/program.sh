@@ -16,6 +16,14 @@ case $name in
     # The version in Debian 12 supports neither etcd's v3 API nor the agents' REST API.
     vip-manager) suite=trixie package=vip-manager2 ;;
     kube-apiserver | kube-controller-manager) suite='' package=kubernetes-server version=1.34.3 ;;
+    # A library from npm: the path is for NODE_PATH. npm writes the lock file last.
+    node-postgres)
+        version=8.23.1
+        root=${2:-/var/tmp/primacy-test-node-postgres-$version}
+        [[ -e $root/node_modules/.package-lock.json ]] || npm install --ignore-scripts --prefix "$root" "pg@$version" >&2
+        echo "$root/node_modules"
+        exit
+        ;;
     *) echo "no Debian suite is known to have $name" >&2; exit 1 ;;
 esac
 root=${2:-/var/tmp/primacy-test-$package}

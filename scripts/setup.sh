@@ -1,5 +1,7 @@
 #!/bin/bash
-# Installs the missing prerequisites of the build, the tests, and the demo.
+# Installs the missing prerequisites of the build and the demo, and those of each GROUP below.
+#
+#     scripts/setup.sh [GROUP...]
 #
 # Uses sudo unless it runs as root. It does not install Rust, but reports a missing or outdated toolchain.
 set -euo pipefail
@@ -9,74 +11,34 @@ cd "$(dirname "$0")/.."
 needed=(
     "command gcc build-essential"
     "command make make"
-    "command curl curl"
     "file /etc/ssl/certs/ca-certificates.crt ca-certificates"
-    "postgresql bin/postgres postgresql"
-    "postgresql share pg_stat_statements postgresql-contrib"
-    "command openssl openssl"
-    "command etcd etcd-server"
-    "command haproxy haproxy"
-    "command ip iproute2"
-    "command nft nftables"
-    "command mkfs.ext4 e2fsprogs"
-    "command fsfreeze util-linux"
-    "command script bsdutils"
-    "command dpkg-shlibdeps dpkg-dev"
-    "file /usr/share/doc/python3-venv python3-venv"
+    "file /usr/lib/postgresql/*/bin/postgres postgresql"
 )
-# Programs for the end-to-end tests and the package tests.
-if [[ ${1:-} == --with-tests ]]; then
-    needed+=(
-        "command pgbouncer pgbouncer"
-        "command pgbackrest pgbackrest"
-        "command barman barman"
-        "command keepalived keepalived"
-        "command promtool prometheus"
-        "command systemd-analyze systemd"
-        "command debootstrap debootstrap"
-        "command tmux tmux"
-        "command java default-jre-headless"
-        "file /usr/share/java/zookeeper.jar libzookeeper-java"
-    )
-fi
-if [[ ${2:-} == --with-drivers ]]; then
-    needed+=(
-        "command npm npm"
-        "command javac default-jdk-headless"
-        "file /usr/share/java/postgresql.jar libpostgresql-jdbc-java"
-    )
-fi
-if [[ ${2:-} == --with-browser ]]; then
-    needed+=("command chromium chromium" "command chromedriver chromium-driver")
-fi
-if [[ ${1:-} == --with-linters ]]; then
-    needed+=("command shellcheck shellcheck")
-fi
-if [[ ${1:-} == --with-containers ]]; then
-    needed+=(
-        "command debootstrap debootstrap"
-        "command podman podman"
-        "command runc runc"
-    )
-fi
-if [[ ${1:-} == --with-rpm ]]; then
-    needed+=(
-        "command rpmbuild rpm"
-        "command debootstrap debootstrap"
-        "command strace strace"
-    )
-fi
+groups=" $* "
+for group; do
+    case $group in
+        tests)
+            needed+=("command etcd etcd-server" "command haproxy haproxy" "command curl curl" "command openssl openssl")
+            needed+=("command ss iproute2" "command script bsdutils" "file /usr/lib/python3*/ensurepip/__main__.py python3-venv")
+            ;;
+        root) needed+=("command nft nftables" "command mkfs.ext4 e2fsprogs" "command fsfreeze util-linux") ;;
+        zookeeper) needed+=("command java default-jre-headless" "file /usr/share/java/zookeeper.jar libzookeeper-java") ;;
+        barman | debootstrap | keepalived | pgbackrest | pgbouncer | prometheus | tmux) needed+=("command $group $group") ;;
+        systemd) needed+=("command systemd-analyze systemd") ;;
+        drivers) needed+=("command npm npm" "command javac default-jdk-headless" "file /usr/share/java/postgresql.jar libpostgresql-jdbc-java") ;;
+        browser) needed+=("command chromium chromium" "command chromedriver chromium-driver") ;;
+        linters) needed+=("command shellcheck shellcheck" "file /usr/lib/python3*/ensurepip/__main__.py python3-venv") ;;
+        deb) needed+=("command dpkg-shlibdeps dpkg-dev" "command python3 python3") ;;
+        rpm) needed+=("command rpmbuild rpm" "command strace strace") ;;
+        containers) needed+=("command podman podman" "command runc runc") ;;
+        *) echo "scripts/setup.sh has no group $group" >&2; exit 1 ;;
+    esac
+done
 
 present() {
     case "$1" in
         command) PATH="$PATH:/usr/sbin:/sbin" command -v "$2" >/dev/null ;;
-        file) test -e "$2" ;;
-        postgresql)
-            case "$2" in
-                bin/*) compgen -G "/usr/lib/postgresql/*/$2" >/dev/null ;;
-                share) compgen -G "/usr/share/postgresql/*/extension/$3.control" >/dev/null ;;
-            esac
-            ;;
+        file) compgen -G "$2" >/dev/null ;;
     esac
 }
 
@@ -93,8 +55,8 @@ if ((${#missing[@]})); then
     fi
     as_root=()
     if [[ $(id -u) != 0 ]]; then
-        if ! command -v sudo >/dev/null; then
-            echo "Missing: ${missing[*]}. Run \`make setup\` as root, or install sudo." >&2
+        if ! command -v sudo >/dev/null || ! sudo true; then
+            echo "Packages are missing. As root, run: apt install ${missing[*]}" >&2
             exit 1
         fi
         as_root=(sudo)
@@ -127,18 +89,6 @@ if ((${#missing[@]})); then
     fi
 fi
 
-if [[ ${1:-} == --with-tests ]]; then
-    scripts/program.sh consul >/dev/null
-    scripts/program.sh vip-manager >/dev/null
-    # The target of the major upgrade.
-    scripts/pg-root.sh 17 >/dev/null
-    # Only the Kubernetes tests need this.
-    scripts/program.sh kube-apiserver >/dev/null || true
-fi
-if [[ ${1:-} == --with-linters ]]; then
-    scripts/linters.sh >/dev/null
-fi
-
 wanted=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 if ! found=$(scripts/cargo.sh --version 2>/dev/null | awk '{print $2}') || [[ -z $found ]]; then
     echo "Rust is missing: install version $wanted or newer (https://www.rust-lang.org/tools/install), then try again." >&2
@@ -149,12 +99,13 @@ if [[ $(printf '%s\n' "$wanted" "$found" | sort -V | head -n 1) != "$wanted" ]];
     exit 1
 fi
 for component in fmt clippy; do
-    if ! scripts/cargo.sh "$component" --version >/dev/null 2>&1; then
+    if [[ $groups == *" linters "* ]] && ! scripts/cargo.sh "$component" --version >/dev/null 2>&1; then
         echo "\`cargo $component\` is missing: \`rustup component add rustfmt clippy\`, then try again." >&2
         exit 1
     fi
 done
-if [[ ${1:-} == --with-tests ]] && ! scripts/cargo.sh nextest --version >/dev/null 2>&1; then
+if [[ $groups == *" tests "* ]] && ! scripts/cargo.sh nextest --version >/dev/null 2>&1; then
     echo "Installing: cargo-nextest"
-    scripts/cargo.sh install --locked cargo-nextest
+    # A later version may need a later Rust. Optimization would take longer than the tests.
+    CARGO_PROFILE_DEV_DEBUG=false scripts/cargo.sh install --locked --debug cargo-nextest@0.9.143
 fi

@@ -1,7 +1,7 @@
 //! Neither the files of the archive nor a slow `restore_command` keep a standby from starting, or from being promoted.
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{Signal, StoreKind, TestCluster, processes, sql, wait_until};
+use primacy_testkit::{Failover, Signal, StoreKind, TestCluster, processes, sql, wait_until};
 use serde_json::json;
 
 use crate::procedures::{shell, switch_over};
@@ -13,7 +13,7 @@ async fn with_archive() -> Result<TestCluster> {
     let builder = crate::cluster(StoreKind::Embedded).members(2).witness();
     let cluster = builder
         // A fast failover would read no WAL from the archive.
-        .dynamic("primary_silence_timeout", json!(0))
+        .failover(Failover::Lease)
         .postgresql("recovery_conf", recovery)
         .merge_dynamic("postgresql", &json!({"parameters": parameters}))
         .start()
@@ -103,9 +103,7 @@ async fn fail_over_with(delay: &str, history: Option<&str>) -> Result<(u64, Stri
         .postgresql("recovery_conf", json!({"restore_command": command}))
         .start()
         .await?;
-    // The standbys replace a leader only after it has led for `ttl`.
-    tokio::time::sleep(cluster.timing.ttl + cluster.timing.loop_wait).await;
-    let old = cluster.wait_healthy().await?;
+    let old = cluster.wait_fast_failover().await?;
     let writers = cluster.direct_writers();
     cluster.create_ledger(old).await?;
     let timeout = cluster.timing.failover();
@@ -157,7 +155,6 @@ async fn a_fast_failover_asks_a_slow_archive_only_for_later_timelines() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "half a minute each, `make test-all` runs it"]
 async fn a_fast_failover_waits_for_one_call_of_a_slow_or_lost_archive() -> Result<()> {
     for delay in ["sleep 2", "sleep 600"] {
         let (timeline, calls) = fail_over_with(delay, None).await?;

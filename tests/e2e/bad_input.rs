@@ -10,23 +10,71 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::sql::{SUPERUSER, SUPERUSER_PASSWORD};
-use primacy_testkit::{Scratch, StoreKind, TestCluster, account, client, programs, wait_until};
+use primacy_testkit::{Scratch, StoreKind, TestCluster, client, programs, wait_until};
 use serde_json::json;
 
-on_both_stores!(
-    broken_yaml,
-    missing_configuration,
-    rest_port_in_use,
-    missing_binary,
-    postgresql_11,
-    a_watchdog_that_cannot_be,
-    no_permission_on_the_data_directory,
-    data_directory_of_another_cluster,
-    store_does_not_answer,
-    command_without_a_store,
-    started_as_root,
-    a_namesake_that_runs,
-);
+mod quick {
+    use super::*;
+
+    on_both_stores!(
+        broken_yaml,
+        missing_configuration,
+        rest_port_in_use,
+        missing_binary,
+        postgresql_11,
+        a_watchdog_that_cannot_be,
+        no_permission_on_the_data_directory,
+        data_directory_of_another_cluster,
+        store_does_not_answer,
+        command_without_a_store,
+        started_as_root,
+        a_namesake_that_runs,
+    );
+
+    #[test]
+    fn unknown_command() -> Result<()> {
+        let output = Command::new(crate::EXECUTABLE)
+            .arg("frobnicate")
+            .stdin(Stdio::null())
+            .output()?;
+        let complaint = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            output.status.code() == Some(2),
+            "it ended with {}",
+            output.status
+        );
+        ensure!(
+            complaint.contains("frobnicate") && !complaint.contains("panicked at"),
+            "{complaint}"
+        );
+        Ok(())
+    }
+
+    /// Under Patroni's program names, the executable parses Patroni's command lines.
+    #[test]
+    fn replaced_names() -> Result<()> {
+        let scratch = Scratch::new()?;
+        for name in ["patroni", "patronictl"] {
+            let link = scratch.path().join(name);
+            std::os::unix::fs::symlink(crate::EXECUTABLE, &link)?;
+            let output = Command::new(&link)
+                .arg("--no-such-option")
+                .stdin(Stdio::null())
+                .output()?;
+            let complaint = String::from_utf8_lossy(&output.stderr);
+            ensure!(
+                output.status.code() == Some(2),
+                "{name} ended with {}",
+                output.status
+            );
+            ensure!(
+                complaint.contains("--no-such-option"),
+                "{name}: {complaint}"
+            );
+        }
+        Ok(())
+    }
+}
 
 /// Maximum time for a failing process to exit. It allows for a slow start on a busy machine.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -136,25 +184,6 @@ async fn missing_configuration(store: StoreKind) -> Result<()> {
     let config = cluster.agents[0].config.clone();
     std::fs::remove_file(&config)?;
     refuses(cluster, &[&config.display().to_string()]).await
-}
-
-#[test]
-fn unknown_command() -> Result<()> {
-    let output = Command::new(crate::EXECUTABLE)
-        .arg("frobnicate")
-        .stdin(Stdio::null())
-        .output()?;
-    let complaint = String::from_utf8_lossy(&output.stderr);
-    ensure!(
-        output.status.code() == Some(2),
-        "it ended with {}",
-        output.status
-    );
-    ensure!(
-        complaint.contains("frobnicate") && !complaint.contains("panicked at"),
-        "{complaint}"
-    );
-    Ok(())
 }
 
 async fn rest_port_in_use(store: StoreKind) -> Result<()> {
@@ -319,9 +348,6 @@ async fn command_without_a_store(store: StoreKind) -> Result<()> {
 
 /// Like PostgreSQL, the agent refuses to run as root.
 async fn started_as_root(store: StoreKind) -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
     let cluster = lone_member(store).await?;
     let agent = &cluster.agents[0];
     let before = disk(&agent.dir)?;
@@ -338,31 +364,6 @@ async fn started_as_root(store: StoreKind) -> Result<()> {
     check_sentence(&String::from_utf8_lossy(&output.stderr), &["root"])?;
     ensure!(disk(&agent.dir)? == before, "something changed on disk");
     cluster.pass();
-    Ok(())
-}
-
-/// Under Patroni's program names, the executable parses Patroni's command lines.
-#[test]
-fn replaced_names() -> Result<()> {
-    let scratch = Scratch::new()?;
-    for name in ["patroni", "patronictl"] {
-        let link = scratch.path().join(name);
-        std::os::unix::fs::symlink(crate::EXECUTABLE, &link)?;
-        let output = Command::new(&link)
-            .arg("--no-such-option")
-            .stdin(Stdio::null())
-            .output()?;
-        let complaint = String::from_utf8_lossy(&output.stderr);
-        ensure!(
-            output.status.code() == Some(2),
-            "{name} ended with {}",
-            output.status
-        );
-        ensure!(
-            complaint.contains("--no-such-option"),
-            "{name}: {complaint}"
-        );
-    }
     Ok(())
 }
 

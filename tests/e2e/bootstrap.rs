@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::store::Store;
-use primacy_testkit::{Scratch, StoreKind, TestCluster, sql, wait_until};
+use primacy_testkit::{Failover, Scratch, StoreKind, TestCluster, sql, wait_until};
 use serde_json::json;
 
 use crate::mixed_tags::check;
@@ -13,7 +13,9 @@ use crate::pause::by_hand;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_members_from_empty_directories() -> Result<()> {
-    let cluster = crate::cluster(StoreKind::Embedded).start().await?;
+    // Other tests shorten the base backups. This one keeps their default options.
+    let builder = TestCluster::builder(crate::store(StoreKind::Embedded), crate::EXECUTABLE);
+    let cluster = builder.start().await?;
     let leader = cluster.leader().await?;
 
     // One was initialised, the others are its copies.
@@ -123,7 +125,11 @@ async fn bootstrapper_dies() -> Result<()> {
 /// The store was emptied. First the primary runs without its agent while the standby's agent starts, then the primary is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_of_a_standby_does_not_depose_a_running_primary() -> Result<()> {
-    let mut cluster = crate::cluster(StoreKind::Etcd3).members(2).start().await?;
+    let mut cluster = crate::cluster(StoreKind::Etcd3)
+        .failover(Failover::Lease)
+        .members(2)
+        .start()
+        .await?;
     let ledger = TestCluster::collect([cluster.writer().await?]).await?;
     let primary = cluster.leader().await?;
     let standby = 1 - primary;

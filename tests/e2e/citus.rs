@@ -19,14 +19,17 @@ const GROUPS: [u32; 4] = [0, 0, 1, 1];
 /// Longer than any pause that a switchover imposes on clients.
 const TEST_TIMEOUT: Duration = Duration::from_secs(90);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_wait_for_workers_that_switch_over() -> Result<()> {
-    of_two_groups(StoreKind::Embedded, &[]).await
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn clients_wait_for_workers_that_switch_over() -> Result<()> {
+        of_two_groups(StoreKind::Embedded, &[]).await
+    }
 }
 
 /// In each group one member runs Python's Patroni.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn with_patroni_on_either_side() -> Result<()> {
     of_two_groups(StoreKind::Etcd3, &[1, 3]).await
 }
@@ -38,7 +41,6 @@ async fn of_two_groups(store: StoreKind, patroni: &[usize]) -> Result<()> {
         // The default for Citus clusters.
         .dynamic("synchronous_mode", json!("quorum"))
         // A spread checkpoint takes minutes after a database was created.
-        .postgresql("basebackup", json!({"checkpoint": "fast"}))
         .prepare()
         .await?;
     cluster.start_all()?;

@@ -119,38 +119,41 @@ const CHANGES: &[(&str, &str)] = &[
     ("reload e2e --force", "reload e2e pg1 nosuch -r any --force"),
 ];
 
-/// Runs as `patronictl` against a mixed cluster that requires client certificates.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "three minutes, `make test-all` runs it"]
-async fn both_command_lines_say_the_same() -> Result<()> {
-    let cluster = crate::cluster(StoreKind::Etcd3)
-        .members(2)
-        .patroni(&[1])
-        .with_certificates()
-        .by_replaced_names()
-        .start()
-        .await?;
-    let pair = Pair::new(&cluster)?;
-    if cluster.leader().await? != 0 {
-        cluster
-            .control_ok(&["switchover", "e2e", "--force"])
-            .await?;
-        ensure!(cluster.wait_healthy().await? == 0, "pg1 does not lead");
-    }
-    // Run this before enabling TLS, with which libpq tries twice and reports both errors.
-    pair.agree(&[("query -c x -U nobody", "")]).await?;
-    pair.encrypt_sessions(&cluster).await?;
+mod long {
+    use super::*;
 
-    for harmless in HARMLESS {
-        pair.agree(&[*harmless]).await?;
+    /// Runs as `patronictl` against a mixed cluster that requires client certificates.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn both_command_lines_say_the_same() -> Result<()> {
+        let cluster = crate::cluster(StoreKind::Etcd3)
+            .members(2)
+            .patroni(&[1])
+            .with_certificates()
+            .by_replaced_names()
+            .start()
+            .await?;
+        let pair = Pair::new(&cluster)?;
+        if cluster.leader().await? != 0 {
+            cluster
+                .control_ok(&["switchover", "e2e", "--force"])
+                .await?;
+            ensure!(cluster.wait_healthy().await? == 0, "pg1 does not lead");
+        }
+        // Run this before enabling TLS, with which libpq tries twice and reports both errors.
+        pair.agree(&[("query -c x -U nobody", "")]).await?;
+        pair.encrypt_sessions(&cluster).await?;
+
+        for harmless in HARMLESS {
+            pair.agree(&[*harmless]).await?;
+        }
+        for (change, back) in CHANGES {
+            pair.agree(&[(change, ""), (back, "")]).await?;
+            cluster.wait_healthy().await?;
+        }
+        pair.agree(&[("list", "")]).await?;
+        cluster.pass();
+        Ok(())
     }
-    for (change, back) in CHANGES {
-        pair.agree(&[(change, ""), (back, "")]).await?;
-        cluster.wait_healthy().await?;
-    }
-    pair.agree(&[("list", "")]).await?;
-    cluster.pass();
-    Ok(())
 }
 
 pub(crate) struct Pair<'a> {

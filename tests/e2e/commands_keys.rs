@@ -13,7 +13,6 @@ use crate::commands::Pair;
 
 mod long {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "Python's start, two hundred times"]
     async fn both_command_lines_make_the_same_of_them() -> anyhow::Result<()> {
         super::both().await
     }

@@ -188,28 +188,32 @@ fn complete(config: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Operators define `primacy` as an alias with `-c FILE`.
-#[test]
-fn commands_without_a_configuration_accept_its_options() -> Result<()> {
-    for (line, code, text) in [
-        ("-c /none.yml explain ttl", 0, "Lifetime of the leader key"),
-        ("explain -c /none.yml ttl", 0, "Lifetime of the leader key"),
-        ("-k --config-file=/none.yml completions bash", 0, "_primacy"),
-        ("-c /none.yml man --help", 0, "manual pages"),
-        ("-c /none.yml demo --help", 0, "primacy demo"),
-        ("-c /none.yml agent", 2, "Run `primacy agent FILE`"),
-        ("-c /none.yml list", 1, "/none.yml not existing"),
-        ("explain --help", 0, "id of a problem"),
-        ("why --help", 0, "entries that mention them"),
-    ] {
-        let mut command = std::process::Command::new(crate::EXECUTABLE);
-        let output = command.args(line.split(' ')).output()?;
-        let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
-        let words = Vec::from_iter(printed.split_whitespace()).join(" ");
-        ensure!(
-            output.status.code() == Some(code) && words.contains(text),
-            "{line}: {printed}"
-        );
+mod quick {
+    use super::*;
+
+    /// Operators define `primacy` as an alias with `-c FILE`.
+    #[test]
+    fn commands_without_a_configuration_accept_its_options() -> Result<()> {
+        for (line, code, text) in [
+            ("-c /none.yml explain ttl", 0, "Lifetime of the leader key"),
+            ("explain -c /none.yml ttl", 0, "Lifetime of the leader key"),
+            ("-k --config-file=/none.yml completions bash", 0, "_primacy"),
+            ("-c /none.yml man --help", 0, "manual pages"),
+            ("-c /none.yml demo --help", 0, "primacy demo"),
+            ("-c /none.yml agent", 2, "Run `primacy agent FILE`"),
+            ("-c /none.yml list", 1, "/none.yml not existing"),
+            ("explain --help", 0, "id of a problem"),
+            ("why --help", 0, "entries that mention them"),
+        ] {
+            let mut command = std::process::Command::new(crate::EXECUTABLE);
+            let output = command.args(line.split(' ')).output()?;
+            let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
+            let words = Vec::from_iter(printed.split_whitespace()).join(" ");
+            ensure!(
+                output.status.code() == Some(code) && words.contains(text),
+                "{line}: {printed}"
+            );
+        }
+        Ok(())
     }
-    Ok(())
 }

@@ -7,14 +7,16 @@ use primacy_net::SrvResolver;
 use primacy_testkit::consul::CATALOG_TIMEOUT;
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::store::Store;
-use primacy_testkit::{StoreKind, TestCluster, account, wait_until};
+use primacy_testkit::{Failover, StoreKind, TestCluster, wait_until};
 use tokio::time::Instant;
 
 /// After a failover, Consul's DNS returns the new primary. A stopped member disappears from the service, and a lost service returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-stores` runs it"]
 async fn clients_find_the_primary_by_dns() -> Result<()> {
-    let mut cluster = crate::cluster(StoreKind::Consul).start().await?;
+    let mut cluster = crate::cluster(StoreKind::Consul)
+        .failover(Failover::Lease)
+        .start()
+        .await?;
     let writer = cluster.writer().await?;
     let leader = cluster.leader().await?;
     wait_for(&cluster, "primary", &[leader]).await?;
@@ -63,12 +65,9 @@ async fn clients_find_the_primary_by_dns() -> Result<()> {
 
 /// The primary is cut off, and its session ends at once, as it does if one of `consul.checks` fails. No standby leads while it accepts writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "waits for a lease, `make test-stores` runs it"]
-async fn a_session_ends_early() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn a_session_ends_early_as_root() -> Result<()> {
     let cluster = crate::partition::on_network(StoreKind::Consul)
+        .failover(Failover::Lease)
         .dynamic("synchronous_mode", false.into())
         // Otherwise agents that have just started wait for every silent member.
         .dynamic("failsafe_mode", false.into())

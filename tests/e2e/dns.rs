@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{Scratch, StoreKind, TestCluster, account, wait_until};
+use primacy_testkit::{Scratch, StoreKind, TestCluster, wait_until};
 use tokio::time::Instant;
 
 /// The environment variable that names the hosts file within the namespaces.
@@ -15,9 +15,6 @@ const HOSTS: &str = "PRIMACY_TEST_HOSTS";
 fn is_isolated(test: &str) -> Result<bool> {
     if std::env::var_os(HOSTS).is_some() {
         return Ok(true);
-    }
-    if !account::may_act_as_root()? {
-        return Ok(false);
     }
     let script =
         "set -e; umask 022; cd \"$0\"; : > hosts; echo 'nameserver 127.0.0.1' > resolv.conf
@@ -41,8 +38,8 @@ fn set_hosts(lines: &str) -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_last_address_is_used_until_another_is_known() -> Result<()> {
-    if !is_isolated("dns::the_last_address_is_used_until_another_is_known")? {
+async fn the_last_address_is_used_until_another_is_known_as_root() -> Result<()> {
+    if !is_isolated("dns::the_last_address_is_used_until_another_is_known_as_root")? {
         return Ok(());
     }
     let address = async || {
@@ -76,9 +73,8 @@ async fn the_last_address_is_used_until_another_is_known() -> Result<()> {
 
 /// The leader needs the members' addresses while the store is down, and the store's address afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "waits until the store is given up, and until it is back"]
-async fn the_store_restarts_while_the_resolver_hangs() -> Result<()> {
-    if !is_isolated("dns::the_store_restarts_while_the_resolver_hangs")? {
+async fn the_store_restarts_while_the_resolver_hangs_as_root() -> Result<()> {
+    if !is_isolated("dns::the_store_restarts_while_the_resolver_hangs_as_root")? {
         return Ok(());
     }
     set_hosts("127.0.0.1 store rest0 rest1")?;
@@ -134,9 +130,8 @@ async fn the_store_restarts_while_the_resolver_hangs() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "half a minute, `make test-all` runs it"]
-async fn a_resolver_that_hangs_deposes_no_idle_leader() -> Result<()> {
-    if !is_isolated("dns::a_resolver_that_hangs_deposes_no_idle_leader")? {
+async fn a_resolver_that_hangs_deposes_no_idle_leader_as_root() -> Result<()> {
+    if !is_isolated("dns::a_resolver_that_hangs_deposes_no_idle_leader_as_root")? {
         return Ok(());
     }
     set_hosts("127.0.0.1 db")?;
@@ -151,8 +146,7 @@ async fn a_resolver_that_hangs_deposes_no_idle_leader() -> Result<()> {
         cluster.scratch().account().write(&agent.config, &text)?;
     }
     cluster.start_all()?;
-    let leader = cluster.wait_healthy().await?;
-    tokio::time::sleep(cluster.timing.ttl + cluster.timing.loop_wait).await;
+    let leader = cluster.wait_fast_failover().await?;
 
     let _silent = UdpSocket::bind("127.0.0.1:53")?;
     set_hosts("")?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use primacy_testkit::{
-    Agent, ClusterBuilder, Signal, StoreKind, TestCluster, account, processes, sql, wait_until,
+    Agent, ClusterBuilder, Signal, StoreKind, TestCluster, processes, sql, wait_until,
 };
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -85,10 +85,7 @@ async fn wait_roles(leader: &Agent, expected: &str, status: u16) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_without_members_and_store_fails_its_checks() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn a_leader_without_members_and_store_fails_its_checks_as_root() -> Result<()> {
     // Promises from the first outage of the store would prevent the takeover.
     let builder = on_network(StoreKind::Embedded).dynamic("failsafe_mode", json!(false));
     let (cluster, old) = start(builder).await?;
@@ -115,11 +112,7 @@ async fn a_leader_without_members_and_store_fails_its_checks() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
-async fn a_deposed_host_that_wakes_passes_no_check() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn a_deposed_host_that_wakes_passes_no_check_as_root() -> Result<()> {
     let (cluster, old) = start(on_network(StoreKind::Embedded)).await?;
     let wake = freeze(&cluster, &[old]);
     let new = cluster.wait_new_leader(old).await;
@@ -134,11 +127,7 @@ async fn a_deposed_host_that_wakes_passes_no_check() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
-async fn the_loss_of_either_standby_or_store_fails_no_check() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn the_loss_of_either_standby_or_store_fails_no_check_as_root() -> Result<()> {
     let builder = on_network(StoreKind::Etcd3).members(2).store_apart();
     let builder = builder.dynamic("synchronous_mode_strict", json!(true));
     let (mut cluster, old) = start(builder).await?;

@@ -10,32 +10,35 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
-/// With three members in synchronous mode, the drill needs both temporary settings.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_primary_leads_again() -> Result<()> {
-    let cluster = crate::cluster(StoreKind::Embedded).start().await?;
-    let writer = cluster.writer().await?;
-    let directory = cluster.agents[0].dir.join("reports");
-    let report = round_trip(
-        &cluster,
-        &["--kill", "--report", &directory.to_string_lossy()],
-    )
-    .await?;
-    ensure!(report["steps"][0]["kind"] == "kill", "{report:#}");
+mod quick {
+    use super::*;
 
-    let file = std::fs::read_dir(directory)?
-        .next()
-        .context("no report")??
-        .path();
-    let read = |extension| std::fs::read_to_string(file.with_extension(extension));
-    ensure!(serde_json::from_str::<Value>(&read("json")?)? == report);
-    ensure!(read("md")?.starts_with("# Failover drill of e2e: passed"));
-    let ledger = TestCluster::collect([writer]).await?;
-    cluster.finish(ledger).await
+    /// With three members in synchronous mode, the drill needs both temporary settings.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn killed_primary_leads_again() -> Result<()> {
+        let cluster = crate::cluster(StoreKind::Embedded).start().await?;
+        let writer = cluster.writer().await?;
+        let directory = cluster.agents[0].dir.join("reports");
+        let report = round_trip(
+            &cluster,
+            &["--kill", "--report", &directory.to_string_lossy()],
+        )
+        .await?;
+        ensure!(report["steps"][0]["kind"] == "kill", "{report:#}");
+
+        let file = std::fs::read_dir(directory)?
+            .next()
+            .context("no report")??
+            .path();
+        let read = |extension| std::fs::read_to_string(file.with_extension(extension));
+        ensure!(serde_json::from_str::<Value>(&read("json")?)? == report);
+        ensure!(read("md")?.starts_with("# Failover drill of e2e: passed"));
+        let ledger = TestCluster::collect([writer]).await?;
+        cluster.finish(ledger).await
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "make test-router"]
 async fn through_a_router() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded).start().await?;
     let application = crate::router::Application::start(&cluster).await?;
@@ -110,7 +113,6 @@ async fn unsafe_drills_are_refused_and_an_interrupted_one_reports() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "`make test-all` runs it"]
 async fn missing_commit_and_long_outage_fail_the_drill() -> Result<()> {
     let cluster = asynchronous_pair().await?;
     let drill = start_until(&cluster, &["--max-outage", "0.001"], "is the primary").await?;
@@ -133,7 +135,6 @@ async fn missing_commit_and_long_outage_fail_the_drill() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "`make test-all` runs it"]
 async fn patroni_switches_over_but_cannot_be_killed() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Etcd3)
         .patroni(&[0, 1, 2])

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
-use primacy_testkit::{StoreKind, TestCluster, Writer, account, http, wait_until};
+use primacy_testkit::{StoreKind, TestCluster, Writer, http, wait_until};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
@@ -13,10 +13,7 @@ use tokio::time::Instant;
 /// First only the primary loses the store: its leader key expires, but no member takes over. Then all members lose the store. Finally a
 /// replica becomes unreachable too, and the primary must assume that it was promoted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn store_gone_in_failsafe_mode() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn store_gone_in_failsafe_mode_as_root() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded)
         .on_network()
         .dynamic("failsafe_mode", json!(true))
@@ -65,54 +62,58 @@ async fn store_gone_in_failsafe_mode() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn short_outage_is_bridged_by_default() -> Result<()> {
-    let mut builder = crate::cluster(StoreKind::Etcd3);
-    // The embedded store has no servers of its own that could be killed, so its ports are blocked instead.
-    let is_embedded = crate::store(StoreKind::Etcd3) == StoreKind::Embedded;
-    if is_embedded {
-        builder = builder.on_network();
-    }
-    let mut cluster = builder.prepare().await?;
-    // The members must accept each other's addresses without the store.
-    for agent in cluster.agents.iter_mut().filter(|_| !is_embedded) {
-        agent.set_variable("PATRONI_RESTAPI_ALLOWLIST_INCLUDE_MEMBERS", "true");
-    }
-    cluster.start_all()?;
-    cluster.create_ledger(cluster.wait_healthy().await?).await?;
-    let writer = cluster.writer().await?;
-    let primary = cluster.leader().await?;
-    let postmaster = cluster.agents[primary].postmaster_pid();
-    wait_passes(&cluster).await?;
-    for agent in &cluster.agents {
-        let get = |path| http::request(agent.rest_port, "GET", path, None, cluster.timing.ttl);
-        ensure!(get("/failsafe").await?.status == 502);
-        let name = &agent.name;
-        let member = format!("patroni_failsafe_member{{scope=\"e2e\",name=\"{name}\"}} 0");
-        ensure!(get("/metrics").await?.body.contains(&member), "no {member}");
-    }
-    if is_embedded {
-        for member in 0..cluster.agents.len() {
-            cluster
-                .network()?
-                .cut_off(member, Some(&cluster.store.ports()))?;
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn short_outage_is_bridged_by_default() -> Result<()> {
+        let mut builder = crate::cluster(StoreKind::Etcd3);
+        // The embedded store has no servers of its own that could be killed, so its ports are blocked instead.
+        let is_embedded = crate::store(StoreKind::Etcd3) == StoreKind::Embedded;
+        if is_embedded {
+            builder = builder.on_network();
         }
-        stays(&cluster, &writer, primary).await?;
-        cluster.network()?.heal()?;
-    } else {
-        cluster.store.kill()?;
-        stays(&cluster, &writer, primary).await?;
-        cluster.store.start_again().await?;
+        let mut cluster = builder.prepare().await?;
+        // The members must accept each other's addresses without the store.
+        for agent in cluster.agents.iter_mut().filter(|_| !is_embedded) {
+            agent.set_variable("PATRONI_RESTAPI_ALLOWLIST_INCLUDE_MEMBERS", "true");
+        }
+        cluster.start_all()?;
+        cluster.create_ledger(cluster.wait_healthy().await?).await?;
+        let writer = cluster.writer().await?;
+        let primary = cluster.leader().await?;
+        let postmaster = cluster.agents[primary].postmaster_pid();
+        wait_passes(&cluster).await?;
+        for agent in &cluster.agents {
+            let get = |path| http::request(agent.rest_port, "GET", path, None, cluster.timing.ttl);
+            ensure!(get("/failsafe").await?.status == 502);
+            let name = &agent.name;
+            let member = format!("patroni_failsafe_member{{scope=\"e2e\",name=\"{name}\"}} 0");
+            ensure!(get("/metrics").await?.body.contains(&member), "no {member}");
+        }
+        if is_embedded {
+            for member in 0..cluster.agents.len() {
+                cluster
+                    .network()?
+                    .cut_off(member, Some(&cluster.store.ports()))?;
+            }
+            stays(&cluster, &writer, primary).await?;
+            cluster.network()?.heal()?;
+        } else {
+            cluster.store.kill()?;
+            stays(&cluster, &writer, primary).await?;
+            cluster.store.start_again().await?;
+        }
+        returns(&cluster, primary).await?;
+        let log = cluster.agents[primary].log();
+        ensure!(log.contains("/failsafe: Accepted at 0/"), "{log}");
+        ensure!(
+            cluster.agents[primary].postmaster_pid() == postmaster,
+            "the server was restarted"
+        );
+        let ledger = TestCluster::collect(vec![writer]).await?;
+        cluster.finish(ledger).await
     }
-    returns(&cluster, primary).await?;
-    let log = cluster.agents[primary].log();
-    ensure!(log.contains("/failsafe: Accepted at 0/"), "{log}");
-    ensure!(
-        cluster.agents[primary].postmaster_pid() == postmaster,
-        "the server was restarted"
-    );
-    let ledger = TestCluster::collect(vec![writer]).await?;
-    cluster.finish(ledger).await
 }
 
 /// A host that is no member gets no promise. A promise lasts no longer than a bridge, and the commands show it.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use primacy_testkit::{Signal, StoreKind, account, processes, sql, wait_until};
+use primacy_testkit::{Signal, StoreKind, processes, sql, wait_until};
 use serde_json::json;
 
 use crate::partition::on_network;
@@ -73,14 +73,9 @@ async fn wal_is_contact_and_a_needless_failover_is_not_repeated() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "half a minute, `make test-all` runs it"]
-async fn a_slow_link_deposes_no_idle_leader() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn a_slow_link_deposes_no_idle_leader_as_root() -> Result<()> {
     let cluster = on_network(StoreKind::Etcd3).store_apart().start().await?;
-    tokio::time::sleep(cluster.timing.ttl + cluster.timing.loop_wait).await;
-    let leader = cluster.wait_healthy().await?;
+    let leader = cluster.wait_fast_failover().await?;
     cluster
         .network()?
         .delay(leader, Duration::from_millis(150), &cluster.member_ports())?;
@@ -94,7 +89,6 @@ async fn a_slow_link_deposes_no_idle_leader() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "half a minute, `make test-all` runs it"]
 async fn without_pg_rewind_a_pause_causes_no_failover() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded)
         .merge_dynamic("postgresql", &json!({"use_pg_rewind": false}));
@@ -110,10 +104,7 @@ async fn without_pg_rewind_a_pause_causes_no_failover() -> Result<()> {
 
 /// The asynchronous standby is ahead when the leader falls silent, and the leader offers it more WAL before the promotion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_other_standby_follows_without_a_repair() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn the_other_standby_follows_without_a_repair_as_root() -> Result<()> {
     let builder = on_network(StoreKind::Embedded)
         .merge_dynamic("postgresql", &json!({"use_pg_rewind": false}))
         .dynamic("synchronous_mode_strict", json!(true))

@@ -16,22 +16,26 @@ use crate::freeze_agent::freeze;
 /// Maximum time with two writable servers in asynchronous mode. Synchronous mode allows no overlap: see `freeze_agent`.
 const OVERLAP_MAX: Duration = Duration::from_secs(2);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn agent_frozen_in_asynchronous_mode() -> Result<()> {
-    let cluster = asynchronous().await?;
-    let writer = cluster.writer().await?;
-    let mut writers = cluster.direct_writers();
+mod quick {
+    use super::*;
 
-    freeze(&cluster, &writer).await?;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn agent_frozen_in_asynchronous_mode() -> Result<()> {
+        let cluster = asynchronous().await?;
+        let writer = cluster.writer().await?;
+        let mut writers = cluster.direct_writers();
 
-    writers.push(writer);
-    let ledger = TestCluster::collect(writers).await?;
-    let overlap = ledger.overlap();
-    println!("two servers acknowledged commits for {overlap:?}");
-    ensure!(overlap <= OVERLAP_MAX, "two primaries for {overlap:?}");
-    ledger.verify_single_writer()?;
-    cluster.pass();
-    Ok(())
+        freeze(&cluster, &writer).await?;
+
+        writers.push(writer);
+        let ledger = TestCluster::collect(writers).await?;
+        let overlap = ledger.overlap();
+        println!("two servers acknowledged commits for {overlap:?}");
+        ensure!(overlap <= OVERLAP_MAX, "two primaries for {overlap:?}");
+        ledger.verify_single_writer()?;
+        cluster.pass();
+        Ok(())
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -172,7 +176,6 @@ async fn the_fence_itself_is_killed() -> Result<()> {
 /// An excessive safety margin and a failure to lock memory are logged but harmless. An agent that restarts with fencing off stops the
 /// previous agent's fence, which would otherwise kill the server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn fence_settings_are_read() -> Result<()> {
     // The margin is reduced to leave `retry_timeout` plus `loop_wait`, which must also suffice for an agent restart.
     let mut cluster = crate::cluster(StoreKind::Embedded)

@@ -5,7 +5,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::store::Store;
-use primacy_testkit::{StoreKind, TestCluster, Writer, sql, wait_until};
+use primacy_testkit::{Failover, StoreKind, TestCluster, Writer, sql, wait_until};
 use serde_json::json;
 
 use crate::rewind::diverge;
@@ -25,7 +25,6 @@ async fn race_replaced_primary_keeps_the_commits_of_its_successor() -> Result<()
 
 /// An operator can choose the former primary, because it may be the only member left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn race_replaced_primary_can_lead_if_chosen() -> Result<()> {
     let (mut cluster, former, writer) = without_its_successor().await?;
     let name = cluster.agents[former].name.clone();
@@ -52,6 +51,7 @@ async fn race_replaced_primary_can_lead_if_chosen() -> Result<()> {
 /// Returns a cluster in which only a diverged former primary runs, under an agent that started after it lost leadership.
 async fn without_its_successor() -> Result<(TestCluster, usize, Writer)> {
     let mut cluster = crate::cluster(StoreKind::Etcd3)
+        .failover(Failover::Lease)
         // With fewer members, quorum votes would not decide the race.
         .members(4)
         .dynamic("synchronous_mode", json!("quorum"))

@@ -1,12 +1,15 @@
 //! The primary's host is suspended for longer than its lease, like a migrating virtual machine, then resumes.
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{Signal, StoreKind, TestCluster, processes, sql, wait_until};
+use primacy_testkit::{Failover, Signal, StoreKind, TestCluster, processes, sql, wait_until};
 
 /// PostgreSQL resumes before its agent and fence, with clients connected. Its commits block because the standbys follow the new primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn suspended_beyond_ttl() -> Result<()> {
-    let cluster = crate::cluster(StoreKind::Embedded).start().await?;
+    let cluster = crate::cluster(StoreKind::Embedded)
+        .failover(Failover::Lease)
+        .start()
+        .await?;
     let writer = cluster.writer().await?;
     let mut writers = cluster.direct_writers();
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{Scratch, StoreKind, TestCluster, account, programs, sql, wait_until};
+use primacy_testkit::{Scratch, StoreKind, TestCluster, programs, sql, wait_until};
 use serde_json::json;
 
 use crate::synchrony::configure;
@@ -26,10 +26,7 @@ const SWITCH: &str = "select pg_switch_wal() from pg_create_restore_point('full'
 /// PostgreSQL crashes when it needs a new WAL segment, and cannot restart. Another member takes over, and the old primary rejoins once it
 /// has space. A synchronous standby with a full disk is replaced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_space() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn without_space_as_root() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded)
         .disks(DISK_MEGABYTES)
         .start()
@@ -75,11 +72,7 @@ async fn without_space() -> Result<()> {
 /// The release waits neither for a regular pass nor for a comparison of the settings with those of the last start. Both would take
 /// longer here than the test waits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "another cluster with disks"]
-async fn a_failed_crash_recovery_releases_the_lock_at_once() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn a_failed_crash_recovery_releases_the_lock_at_once_as_root() -> Result<()> {
     let shared = Scratch::new()?;
     let slow_postgres = shared.path().join("postgres");
     let script = format!(

@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::settings::SCOPE;
-use primacy_testkit::{
-    Agent, Disk, Signal, StoreKind, TestCluster, account, processes, sql, wait_until,
-};
+use primacy_testkit::{Agent, Disk, Signal, StoreKind, TestCluster, processes, sql, wait_until};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -153,10 +151,7 @@ async fn a_primary_that_must_stay_stays() -> Result<()> {
 /// The primary's disk hangs. Another member takes over although the killed processes cannot exit. The agent keeps responding, and the
 /// member rejoins when the disk recovers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_hangs_is_handed_over() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn a_disk_that_hangs_is_handed_over_as_root() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded)
         .dynamic("primary_hang_timeout", json!(HANG_TIMEOUT_S))
         .prepare()
@@ -190,11 +185,7 @@ async fn a_disk_that_hangs_is_handed_over() -> Result<()> {
 
 /// The log disk hangs, and a reload opens a new log on it. The agent must keep running its loop and renewing its lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
-async fn a_log_disk_that_hangs_stops_nothing() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn a_log_disk_that_hangs_stops_nothing_as_root() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded).prepare().await?;
     let mut disks = Vec::new();
     for agent in &cluster.agents {

@@ -1,12 +1,32 @@
 //! A machine is lost: agent and server are killed at once.
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{StoreKind, TestCluster};
+use primacy_testkit::{Failover, StoreKind, TestCluster};
 
-on_both_stores!(primary_killed);
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn primary_killed_on_etcd3() -> Result<()> {
+        primary_killed(StoreKind::Etcd3).await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn primary_killed_on_consul() -> Result<()> {
+        primary_killed(StoreKind::Consul).await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn primary_killed_on_embedded() -> Result<()> {
+    primary_killed(StoreKind::Embedded).await
+}
 
 async fn primary_killed(store: StoreKind) -> Result<()> {
-    let mut cluster = crate::cluster(store).start().await?;
+    let mut cluster = crate::cluster(store)
+        .failover(Failover::Lease)
+        .start()
+        .await?;
     let writer = cluster.writer().await?;
     let mut writers = cluster.direct_writers();
 
@@ -25,7 +45,6 @@ async fn primary_killed(store: StoreKind) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn primary_killed_on_etcd2() -> Result<()> {
     primary_killed(StoreKind::Etcd).await
 }

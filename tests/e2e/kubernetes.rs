@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use primacy_testkit::kubernetes::KubernetesCluster;
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::store::Store;
-use primacy_testkit::{Implementation, StoreKind, TestCluster, client, wait_until};
+use primacy_testkit::{Failover, Implementation, StoreKind, TestCluster, client, wait_until};
 use serde_json::json;
 
 const MANIFEST: &str = include_str!("../../packaging/kubernetes/cluster.yaml");
@@ -57,19 +57,25 @@ async fn failover(mut cluster: TestCluster) -> Result<TestCluster> {
     Ok(cluster)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn primary_killed() -> Result<()> {
-    let cluster = crate::cluster(StoreKind::ConfigMaps).start().await?;
-    let mut writers = vec![cluster.writer().await?];
-    writers.extend(cluster.direct_writers());
-    let cluster = failover(cluster).await?;
-    let ledger = TestCluster::collect(writers).await?;
-    cluster.finish(ledger).await
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn primary_killed() -> Result<()> {
+        let cluster = crate::cluster(StoreKind::ConfigMaps)
+            .failover(Failover::Lease)
+            .start()
+            .await?;
+        let mut writers = vec![cluster.writer().await?];
+        writers.extend(cluster.direct_writers());
+        let cluster = failover(cluster).await?;
+        let ledger = TestCluster::collect(writers).await?;
+        cluster.finish(ledger).await
+    }
 }
 
 /// Failovers and switchovers work in both directions between Primacy and Patroni.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "`make test-stores` runs it"]
 async fn with_patroni() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Endpoints)
         .members(2)
@@ -99,7 +105,6 @@ async fn with_patroni() -> Result<()> {
 
 /// The leader logs a watch that is refused, once, and a scheduled switchover that is deleted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "`make test-stores` runs it"]
 async fn faults_are_logged() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Endpoints)
         .members(2)

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use primacy_model::Lsn;
 use primacy_testkit::settings::SCOPE;
-use primacy_testkit::{Pid, Signal, StoreKind, TestCluster, processes, sql, wait_until};
+use primacy_testkit::{Failover, Pid, Signal, StoreKind, TestCluster, processes, sql, wait_until};
 use serde_json::json;
 
 use crate::mixed_tags::{set_tags, wait_synchronous, wait_upstream};
@@ -20,6 +20,7 @@ const BACKOFF: u64 = 4;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lagging_member_is_skipped() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded)
+        .failover(Failover::Lease)
         .dynamic("maximum_lag_on_syncnode", json!(65536))
         .dynamic("check_timeline", json!(true))
         .dynamic("max_timelines_history", json!(1))

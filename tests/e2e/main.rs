@@ -34,6 +34,7 @@ mod configurations;
 mod console;
 mod consul;
 mod control;
+mod demo;
 mod dns;
 mod doubt;
 mod drill;
@@ -70,6 +71,7 @@ mod procedures;
 mod promotion;
 mod quorum_change;
 mod quorum_loss;
+mod releases;
 mod reload;
 mod rest;
 mod restarted_voter;
@@ -101,7 +103,7 @@ mod zookeeper;
 
 const EXECUTABLE: &str = env!("CARGO_BIN_EXE_primacy");
 
-/// Returns the store to test on. `make test-stores` overrides `usual` by setting `PRIMACY_TEST_STORES` to a section name, such as `consul`.
+/// Returns the store to test on. `make test-full STORE=consul` overrides `usual` through `PRIMACY_TEST_STORES`.
 fn store(usual: StoreKind) -> StoreKind {
     match std::env::var("PRIMACY_TEST_STORES") {
         Ok(name) => StoreKind::of_section(&name).expect("PRIMACY_TEST_STORES names a store"),
@@ -113,6 +115,7 @@ fn store(usual: StoreKind) -> StoreKind {
 fn cluster(usual: StoreKind) -> ClusterBuilder {
     // On a busy machine, the source of a rewind may lose its lease midway. The rewinding member then needs a new copy.
     TestCluster::builder(store(usual), EXECUTABLE)
+        .with_short_waits()
         .postgresql("remove_data_directory_on_rewind_failure", true.into())
         // The disk of this machine may be nearly full, which must not change the result of `check`.
         .dynamic("acknowledged_problems", ["postgres.disk-space"].into())

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use primacy_testkit::{account, patroni};
+use primacy_testkit::patroni;
 use tokio::process::Command;
 
 fn root() -> &'static Path {
@@ -29,25 +29,22 @@ async fn follow(pages: &[&str], with_patroni: bool) -> Result<()> {
 }
 
 #[tokio::test]
-async fn quickstart() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn quickstart_as_root() -> Result<()> {
     follow(&["docs/operate/quickstart.md"], false).await
 }
 
-#[tokio::test]
-#[ignore = "two minutes, `make test-all` runs it"]
-async fn patroni_is_replaced_and_returns() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn patroni_is_replaced_and_returns_as_root() -> Result<()> {
+        let pages = [
+            "tests/manual/patroni.md",
+            "docs/operate/migrate.md",
+            "tests/manual/healthy.md",
+        ];
+        follow(&pages, true).await
     }
-    let pages = [
-        "tests/manual/patroni.md",
-        "docs/operate/migrate.md",
-        "tests/manual/healthy.md",
-    ];
-    follow(&pages, true).await
 }
 
 fn files(directory: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
@@ -95,59 +92,63 @@ fn links(text: &str) -> impl Iterator<Item = &str> {
     parts.filter_map(|rest| rest.split_once(')').map(|(target, _)| target))
 }
 
-#[test]
-fn links_lead_somewhere() -> Result<()> {
-    let mut all = Vec::new();
-    files(root(), &mut all)?;
-    let mut broken = Vec::new();
-    let mut checked = 0;
-    for page in all
-        .iter()
-        .filter(|path| path.extension().is_some_and(|it| it == "md"))
-    {
-        let text = prose(&std::fs::read_to_string(page)?);
-        for link in links(&text).filter(|link| !link.contains("://")) {
-            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let target = match file {
-                "" => page.clone(),
-                _ => page.with_file_name("").join(file),
-            };
-            let there = target.exists()
-                && (anchor.is_empty()
-                    || anchors(&prose(&std::fs::read_to_string(&target)?)).contains(anchor));
-            checked += 1;
-            if !there {
-                broken.push(format!("{}: {link}", page.display()));
-            }
-        }
-    }
-    ensure!(checked > 100, "only {checked} links were found");
-    ensure!(broken.is_empty(), "broken links: {broken:#?}");
-    Ok(())
-}
+mod quick {
+    use super::*;
 
-/// Comments, messages, and scripts name pages by their paths.
-#[test]
-fn pages_that_sources_name_exist() -> Result<()> {
-    let mut all = Vec::new();
-    files(root(), &mut all)?;
-    let mut missing = Vec::new();
-    for path in all {
-        let Ok(text) = std::fs::read_to_string(&path) else {
-            continue;
-        };
-        for (at, _) in text.match_indices("docs/") {
-            let is_part = |c: &char| c.is_ascii_alphanumeric() || "/-_.".contains(*c);
-            let name: String = text[at..].chars().take_while(is_part).collect();
-            let outside = text[..at].ends_with(['/', '.']);
-            if let Some((page, _)) = name.split_once(".md")
-                && !outside
-                && !root().join(format!("{page}.md")).exists()
-            {
-                missing.push(format!("{}: {name}", path.display()));
+    #[test]
+    fn links_lead_somewhere() -> Result<()> {
+        let mut all = Vec::new();
+        files(root(), &mut all)?;
+        let mut broken = Vec::new();
+        let mut checked = 0;
+        for page in all
+            .iter()
+            .filter(|path| path.extension().is_some_and(|it| it == "md"))
+        {
+            let text = prose(&std::fs::read_to_string(page)?);
+            for link in links(&text).filter(|link| !link.contains("://")) {
+                let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+                let target = match file {
+                    "" => page.clone(),
+                    _ => page.with_file_name("").join(file),
+                };
+                let there = target.exists()
+                    && (anchor.is_empty()
+                        || anchors(&prose(&std::fs::read_to_string(&target)?)).contains(anchor));
+                checked += 1;
+                if !there {
+                    broken.push(format!("{}: {link}", page.display()));
+                }
             }
         }
+        ensure!(checked > 100, "only {checked} links were found");
+        ensure!(broken.is_empty(), "broken links: {broken:#?}");
+        Ok(())
     }
-    ensure!(missing.is_empty(), "these pages do not exist: {missing:#?}");
-    Ok(())
+
+    /// Comments, messages, and scripts name pages by their paths.
+    #[test]
+    fn pages_that_sources_name_exist() -> Result<()> {
+        let mut all = Vec::new();
+        files(root(), &mut all)?;
+        let mut missing = Vec::new();
+        for path in all {
+            let Ok(text) = std::fs::read_to_string(&path) else {
+                continue;
+            };
+            for (at, _) in text.match_indices("docs/") {
+                let is_part = |c: &char| c.is_ascii_alphanumeric() || "/-_.".contains(*c);
+                let name: String = text[at..].chars().take_while(is_part).collect();
+                let outside = text[..at].ends_with(['/', '.']);
+                if let Some((page, _)) = name.split_once(".md")
+                    && !outside
+                    && !root().join(format!("{page}.md")).exists()
+                {
+                    missing.push(format!("{}: {name}", path.display()));
+                }
+            }
+        }
+        ensure!(missing.is_empty(), "these pages do not exist: {missing:#?}");
+        Ok(())
+    }
 }

@@ -10,7 +10,6 @@ use primacy_testkit::{Agent, ClusterBuilder, StoreKind, TestCluster, client, wai
 
 /// One member runs Patroni.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-stores` runs it"]
 async fn etcd2_to_etcd3() -> Result<()> {
     let mut cluster = builder(StoreKind::Etcd).patroni(&[1]).start().await?;
     let mut writers = cluster.direct_writers();
@@ -39,27 +38,32 @@ async fn etcd2_to_etcd3() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// The embedded store exists before the agents use it, because witnesses run in their place.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-stores` runs it"]
-async fn etcd3_to_embedded() -> Result<()> {
-    let mut cluster = builder(StoreKind::Etcd3).start().await?;
-    let mut writers = cluster.direct_writers();
-    writers.push(cluster.writer().await?);
-    let store = Store::start(StoreKind::Embedded, 3, None).await?;
-    move_to(&mut cluster, &store).await?;
-    let ledger = TestCluster::collect(writers).await?;
-    cluster.finish(ledger).await
+mod quick {
+    use super::*;
+
+    /// The embedded store exists before the agents use it, because witnesses run in their place.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn etcd3_to_embedded() -> Result<()> {
+        let mut cluster = builder(StoreKind::Etcd3).start().await?;
+        let mut writers = cluster.direct_writers();
+        writers.push(cluster.writer().await?);
+        let store = Store::start(StoreKind::Embedded, 3, None).await?;
+        move_to(&mut cluster, &store).await?;
+        let ledger = TestCluster::collect(writers).await?;
+        cluster.finish(ledger).await
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn consul_and_zookeeper() -> Result<()> {
+        there_and_back(StoreKind::Consul, StoreKind::Zookeeper).await
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "two minutes, `make test-stores` runs it"]
-async fn consul_and_zookeeper() -> Result<()> {
-    there_and_back(StoreKind::Consul, StoreKind::Zookeeper).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-stores` runs it"]
 async fn kubernetes_to_etcd3() -> Result<()> {
     let mut cluster = builder(StoreKind::ConfigMaps).start().await?;
     let mut writers = cluster.direct_writers();
@@ -85,7 +89,7 @@ async fn there_and_back(first: StoreKind, second: StoreKind) -> Result<()> {
 }
 
 fn builder(store: StoreKind) -> ClusterBuilder {
-    TestCluster::builder(store, crate::EXECUTABLE)
+    TestCluster::builder(store, crate::EXECUTABLE).with_short_waits()
 }
 
 fn configurations(cluster: &TestCluster) -> Vec<PathBuf> {

@@ -10,45 +10,49 @@ use serde_json::{Value, json};
 
 use crate::slots;
 
-/// Replaces Patroni with Primacy member by member, and back, while a client writes.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rolling_replacement_and_back() -> Result<()> {
-    let mut cluster = crate::cluster(StoreKind::Etcd3)
-        .patroni(&[0, 1, 2])
-        .start()
-        .await?;
-    let writer = cluster.writer().await?;
-    let mut writers = cluster.direct_writers();
+mod quick {
+    use super::*;
 
-    for (old, new) in [(Patroni, Primacy), (Primacy, Patroni)] {
-        let leader = cluster.leader().await?;
-        for member in cluster.others(leader) {
-            replace(&mut cluster, member, new).await?;
-            ensure!(
-                cluster.wait_healthy().await? == leader,
-                "replacing a replica moved the lead"
-            );
-        }
-        // The last old member switches over with its own `patronictl`.
-        let printed = cluster
-            .control_by(old, &["switchover", SCOPE, "--force"])
+    /// Replaces Patroni with Primacy member by member, and back, while a client writes.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn rolling_replacement_and_back() -> Result<()> {
+        let mut cluster = crate::cluster(StoreKind::Etcd3)
+            .patroni(&[0, 1, 2])
+            .start()
             .await?;
-        ensure!(
-            printed.contains("Successfully switched over to"),
-            "{printed}"
-        );
-        ensure!(
-            cluster.wait_healthy().await? != leader,
-            "the lead did not move"
-        );
-        replace(&mut cluster, leader, new).await?;
-        cluster.wait_healthy().await?;
-        writer.wait_progress(cluster.timing.failover()).await?;
-    }
+        let writer = cluster.writer().await?;
+        let mut writers = cluster.direct_writers();
 
-    writers.push(writer);
-    let ledger = TestCluster::collect(writers).await?;
-    cluster.finish(ledger).await
+        for (old, new) in [(Patroni, Primacy), (Primacy, Patroni)] {
+            let leader = cluster.leader().await?;
+            for member in cluster.others(leader) {
+                replace(&mut cluster, member, new).await?;
+                ensure!(
+                    cluster.wait_healthy().await? == leader,
+                    "replacing a replica moved the lead"
+                );
+            }
+            // The last old member switches over with its own `patronictl`.
+            let printed = cluster
+                .control_by(old, &["switchover", SCOPE, "--force"])
+                .await?;
+            ensure!(
+                printed.contains("Successfully switched over to"),
+                "{printed}"
+            );
+            ensure!(
+                cluster.wait_healthy().await? != leader,
+                "the lead did not move"
+            );
+            replace(&mut cluster, leader, new).await?;
+            cluster.wait_healthy().await?;
+            writer.wait_progress(cluster.timing.failover()).await?;
+        }
+
+        writers.push(writer);
+        let ledger = TestCluster::collect(writers).await?;
+        cluster.finish(ledger).await
+    }
 }
 
 async fn replace(cluster: &mut TestCluster, member: usize, by: Implementation) -> Result<()> {
@@ -61,7 +65,6 @@ async fn replace(cluster: &mut TestCluster, member: usize, by: Implementation) -
 
 /// Each implementation takes over from the other with the slots intact, and the failed member rejoins.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-stores` runs it"]
 async fn each_takes_over_from_the_other() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Etcd3)
         .members(2)
@@ -111,7 +114,6 @@ async fn each_takes_over_from_the_other() -> Result<()> {
 
 /// Each implementation's commands work with the other's agents.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-stores` runs it"]
 async fn each_obeys_the_others_commands() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Etcd3)
         .patroni(&[1])
@@ -235,7 +237,6 @@ pub(crate) async fn same_answer(cluster: &TestCluster, command: &[&str]) -> Resu
 
 /// Quorum commit, with a Python leader and with one of ours.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-stores` runs it"]
 async fn quorum_commit_with_either_leader() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Etcd3)
         .members(4)
@@ -300,7 +301,6 @@ async fn wait_full_quorum(cluster: &TestCluster) -> Result<()> {
 
 /// Failsafe mode: each stays primary without the store as long as the other accepts it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-stores` runs it"]
 async fn each_accepts_the_other_in_failsafe_mode() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Etcd3)
         .members(2)

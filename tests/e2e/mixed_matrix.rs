@@ -30,31 +30,26 @@ mod long {
     use serde_json::json;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "minutes"]
     async fn asynchronous() -> anyhow::Result<()> {
         super::every_fault(json!(false), false).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "minutes"]
     async fn synchronous() -> anyhow::Result<()> {
         super::every_fault(json!(true), false).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "minutes"]
     async fn strictly_synchronous() -> anyhow::Result<()> {
         super::every_fault(json!(true), true).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "minutes"]
     async fn quorum() -> anyhow::Result<()> {
         super::every_fault(json!("quorum"), false).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "minutes"]
     async fn two_mixed_sites() -> anyhow::Result<()> {
         super::sites().await
     }

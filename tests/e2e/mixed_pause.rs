@@ -11,7 +11,6 @@ use tokio::time::Instant;
 /// While paused, no member takes over if the leader's agent stops, and the restarted agent adopts its server. The other implementation's
 /// command can still switch over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-stores` runs it"]
 async fn each_waits_for_the_other_in_pause() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Etcd3)
         .members(2)

@@ -9,7 +9,6 @@ use primacy_testkit::{Implementation, StoreKind, TestCluster, wait_until};
 
 mod long {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "a minute"]
     async fn each_keeps_the_others_schedule() -> anyhow::Result<()> {
         super::both_ways().await
     }

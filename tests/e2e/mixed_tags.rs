@@ -13,7 +13,6 @@ use crate::standby_cluster::upstream;
 
 mod long {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "minutes"]
     async fn each_honours_the_others_tags() -> anyhow::Result<()> {
         super::both_ways().await
     }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 /// systemd finds nothing wrong with the unit files.
 #[test]
-fn units_are_sound() -> Result<()> {
+fn systemd_units_are_sound() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     // systemd-analyze checks that the units' programs exist.
@@ -29,7 +29,7 @@ fn units_are_sound() -> Result<()> {
         .args(["verify", "--man=no"])
         .args(units)
         .output()
-        .context("systemd-analyze is missing: run `make setup`")?;
+        .context("systemd-analyze is missing: `make test-full` installs it")?;
     let said = String::from_utf8_lossy(&verified.stderr);
     ensure!(verified.status.success() && said.is_empty(), "{said}");
     Ok(())

@@ -115,74 +115,80 @@ async fn primary_first_down_standbys_first_up() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// The rules for parameters accept every value that the server accepts, so that none is left out or changed.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rules_accept_what_the_server_accepts() -> Result<()> {
-    let cluster = crate::cluster(StoreKind::Embedded)
-        .members(1)
-        .dynamic("synchronous_mode", false.into())
-        .start()
-        .await?;
-    let port = cluster.agents[0].postgres_port;
-    let version: u32 = sql::text(port, "show server_version_num").await?.parse()?;
-    let rows = sql::rows(
-        port,
-        "select name, coalesce(enumvals, array[min_val, max_val]) from pg_settings
+mod quick {
+    use super::*;
+
+    /// The rules for parameters accept every value that the server accepts, so that none is left out or changed.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn rules_accept_what_the_server_accepts() -> Result<()> {
+        let cluster = crate::cluster(StoreKind::Embedded)
+            .members(1)
+            .dynamic("synchronous_mode", false.into())
+            .start()
+            .await?;
+        let port = cluster.agents[0].postgres_port;
+        let version: u32 = sql::text(port, "show server_version_num").await?.parse()?;
+        let rows = sql::rows(
+            port,
+            "select name, coalesce(enumvals, array[min_val, max_val]) from pg_settings
          where context <> 'internal' and vartype in ('enum', 'integer', 'real') and name not like '%.%'",
-    )
-    .await?;
-    let settings: Vec<(String, Vec<String>)> = rows
-        .iter()
-        .map(|row| Ok((row.try_get(0)?, row.try_get(1)?)))
-        .collect::<Result<_>>()?;
-    let settings = settings
-        .iter()
-        .filter(|(name, _)| !is_enforced(name) && !is_recovery_parameter(name));
+        )
+        .await?;
+        let settings: Vec<(String, Vec<String>)> = rows
+            .iter()
+            .map(|row| Ok((row.try_get(0)?, row.try_get(1)?)))
+            .collect::<Result<_>>()?;
+        let settings = settings
+            .iter()
+            .filter(|(name, _)| !is_enforced(name) && !is_recovery_parameter(name));
 
-    // Minor releases add parameters that have no rule yet. The agent keeps those that the server lists.
-    let described = std::process::Command::new(programs::postgresql_bin_dir()?.join("postgres"))
-        .arg("--describe-config")
-        .output()?;
-    let known: Vec<String> = String::from_utf8(described.stdout)?
-        .lines()
-        .filter_map(|line| Some(line.split_once('\t')?.0.to_owned()))
-        .collect();
-    let managed = Managed {
-        known_to_server: Some(&known),
-        ..Managed::default()
-    };
-
-    let longest = settings.clone().map(|(_, values)| values.len()).max();
-    for round in 0..longest.unwrap_or_default() {
-        let given: serde_json::Map<String, Value> = settings
-            .clone()
-            .map(|(name, values)| (name.clone(), values[round % values.len()].clone().into()))
+        // Minor releases add parameters that have no rule yet. The agent keeps those that the server lists.
+        let described =
+            std::process::Command::new(programs::postgresql_bin_dir()?.join("postgres"))
+                .arg("--describe-config")
+                .output()?;
+        let known: Vec<String> = String::from_utf8(described.stdout)?
+            .lines()
+            .filter_map(|line| Some(line.split_once('\t')?.0.to_owned()))
             .collect();
-        let member = json!({
-            "scope": "demo",
-            "name": "pg1",
-            "restapi": {"listen": "127.0.0.1:8008"},
-            "etcd3": {"host": "127.0.0.1:2379"},
-            "postgresql": {
-                "listen": "127.0.0.1:5432",
-                "data_dir": "/data",
-                "authentication": {"superuser": {"username": "postgres"}},
-                "parameters": given,
-            },
-        });
-        let effective = Effective::build(&member, &serde_json::Map::new(), TimingLimits::PATRONI)?;
-        let written = server_parameters(&effective, version, None, &managed);
-        for (name, value) in &given {
-            ensure!(
-                written.conf.get(name).map(String::as_str) == value.as_str(),
-                "{name}={value} became {:?}: {:?}",
-                written.conf.get(name),
-                written.warnings
-            );
+        let managed = Managed {
+            known_to_server: Some(&known),
+            ..Managed::default()
+        };
+
+        let longest = settings.clone().map(|(_, values)| values.len()).max();
+        for round in 0..longest.unwrap_or_default() {
+            let given: serde_json::Map<String, Value> = settings
+                .clone()
+                .map(|(name, values)| (name.clone(), values[round % values.len()].clone().into()))
+                .collect();
+            let member = json!({
+                "scope": "demo",
+                "name": "pg1",
+                "restapi": {"listen": "127.0.0.1:8008"},
+                "etcd3": {"host": "127.0.0.1:2379"},
+                "postgresql": {
+                    "listen": "127.0.0.1:5432",
+                    "data_dir": "/data",
+                    "authentication": {"superuser": {"username": "postgres"}},
+                    "parameters": given,
+                },
+            });
+            let effective =
+                Effective::build(&member, &serde_json::Map::new(), TimingLimits::PATRONI)?;
+            let written = server_parameters(&effective, version, None, &managed);
+            for (name, value) in &given {
+                ensure!(
+                    written.conf.get(name).map(String::as_str) == value.as_str(),
+                    "{name}={value} became {:?}: {:?}",
+                    written.conf.get(name),
+                    written.warnings
+                );
+            }
         }
+        cluster.pass();
+        Ok(())
     }
-    cluster.pass();
-    Ok(())
 }
 
 /// A security release added this parameter to versions 13 to 16, and `postgres --describe-config` does not list it.

@@ -4,56 +4,58 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use primacy_testkit::{
-    ClusterBuilder, Network, StoreKind, TestCluster, Writer, account, sql, wait_until,
+    ClusterBuilder, Failover, Network, StoreKind, TestCluster, Writer, sql, wait_until,
 };
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-/// Cuts the primary off from everything, then from only the store, then from only the other members.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cut_off() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
-    // The members would otherwise bridge the loss of the store.
-    let cluster = on_network(StoreKind::Embedded)
-        .dynamic("failsafe_mode", false.into())
-        .start()
+mod quick {
+    use super::*;
+
+    /// Cuts the primary off from everything, then from only the store, then from only the other members.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn cut_off_as_root() -> Result<()> {
+        // The members would otherwise bridge the loss of the store.
+        let cluster = on_network(StoreKind::Embedded)
+            .failover(Failover::Lease)
+            .dynamic("failsafe_mode", false.into())
+            .start()
+            .await?;
+        let writer = cluster.writer().await?;
+        let mut writers = cluster.direct_writers();
+
+        fails_over(&cluster, &writer, &|network, primary| {
+            network.cut_off(primary, None)
+        })
         .await?;
-    let writer = cluster.writer().await?;
-    let mut writers = cluster.direct_writers();
+        let store_ports = cluster.store.ports();
+        fails_over(&cluster, &writer, &|network, primary| {
+            network.cut_off(primary, Some(&store_ports))
+        })
+        .await?;
 
-    fails_over(&cluster, &writer, &|network, primary| {
-        network.cut_off(primary, None)
-    })
-    .await?;
-    let store_ports = cluster.store.ports();
-    fails_over(&cluster, &writer, &|network, primary| {
-        network.cut_off(primary, Some(&store_ports))
-    })
-    .await?;
+        // Either the primary drops its standbys or they depose it, depending on which side changes `/sync` first.
+        let primary = cluster.leader().await?;
+        cluster
+            .network()?
+            .cut_off(primary, Some(&cluster.member_ports()))?;
+        writer.wait_progress(cluster.timing.recovery()).await?;
+        cluster.network()?.heal()?;
+        cluster.wait_healthy().await?;
 
-    // Either the primary drops its standbys or they depose it, depending on which side changes `/sync` first.
-    let primary = cluster.leader().await?;
-    cluster
-        .network()?
-        .cut_off(primary, Some(&cluster.member_ports()))?;
-    writer.wait_progress(cluster.timing.recovery()).await?;
-    cluster.network()?.heal()?;
-    cluster.wait_healthy().await?;
-
-    writers.push(writer);
-    let ledger = TestCluster::collect(writers).await?;
-    cluster.finish(ledger).await
+        writers.push(writer);
+        let ledger = TestCluster::collect(writers).await?;
+        cluster.finish(ledger).await
+    }
 }
 
 /// Drops only the primary's incoming packets, so its requests have unknown outcomes. Then drops only its outgoing packets.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cut_in_one_direction() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
-    let cluster = on_network(StoreKind::Embedded).start().await?;
+async fn cut_in_one_direction_as_root() -> Result<()> {
+    let cluster = on_network(StoreKind::Embedded)
+        .failover(Failover::Lease)
+        .start()
+        .await?;
     let writer = cluster.writer().await?;
     let mut writers = cluster.direct_writers();
 
@@ -73,10 +75,7 @@ async fn cut_in_one_direction() -> Result<()> {
 
 /// The primary and one replica cannot reach each other, but the third member reaches both. Writes must continue without repeated failovers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cut_between_two() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn cut_between_two_as_root() -> Result<()> {
     let cluster = on_network(StoreKind::Embedded).start().await?;
     let writer = cluster.writer().await?;
     let mut writers = cluster.direct_writers();
@@ -102,10 +101,7 @@ async fn cut_between_two() -> Result<()> {
 /// The synchronous standby's host becomes unreachable. Commits resume within seconds, before its member key or connection times out, also if
 /// unsent WAL has filled the socket.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_standby_is_replaced() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn a_silent_standby_is_replaced_as_root() -> Result<()> {
     let cluster = on_network(StoreKind::Embedded)
         .merge_dynamic(
             "postgresql",

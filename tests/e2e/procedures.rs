@@ -56,7 +56,9 @@ pub(crate) async fn switch_over(cluster: &TestCluster) -> Result<usize> {
 /// The new data has another system identifier and begins at timeline 1, whatever the version. The manual deletes only `/initialize`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_major_upgrade_follows_patronis_manual() -> Result<()> {
-    let builder = TestCluster::builder(StoreKind::Etcd3, crate::EXECUTABLE).members(2);
+    let builder = TestCluster::builder(StoreKind::Etcd3, crate::EXECUTABLE)
+        .with_short_waits()
+        .members(2);
     let mut cluster = builder.start().await?;
     switch_over(&cluster).await?;
     let leader = switch_over(&cluster).await?;
@@ -93,68 +95,74 @@ async fn a_major_upgrade_follows_patronis_manual() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_is_promoted_at_its_target() -> Result<()> {
-    let builder = TestCluster::builder(StoreKind::Embedded, crate::EXECUTABLE).members(1);
-    let mut cluster = builder
-        .dynamic("synchronous_mode", false.into())
-        .start()
-        .await?;
-    let port = cluster.agents[0].postgres_port;
-    shell(&cluster, 0, &base_backup(&cluster, 0, "backup"))?;
-    sql::execute(port, "CREATE TABLE t AS SELECT 1").await?;
-    sql::execute(port, "SELECT pg_create_restore_point('good')").await?;
-    sql::execute(port, "DELETE FROM t").await?;
-    sql::execute(port, "SELECT pg_switch_wal()").await?;
-    cluster.agents[0].sigterm(STOP_TIMEOUT).await?;
-    shell(&cluster, 0, "mv data old")?;
-    let restore = r#"rm -rf data; cp -a backup data; touch data/recovery.signal
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_restore_is_promoted_at_its_target() -> Result<()> {
+        let builder = TestCluster::builder(StoreKind::Embedded, crate::EXECUTABLE)
+            .with_short_waits()
+            .members(1);
+        let mut cluster = builder
+            .dynamic("synchronous_mode", false.into())
+            .start()
+            .await?;
+        let port = cluster.agents[0].postgres_port;
+        shell(&cluster, 0, &base_backup(&cluster, 0, "backup"))?;
+        sql::execute(port, "CREATE TABLE t AS SELECT 1").await?;
+        sql::execute(port, "SELECT pg_create_restore_point('good')").await?;
+        sql::execute(port, "DELETE FROM t").await?;
+        sql::execute(port, "SELECT pg_switch_wal()").await?;
+        cluster.agents[0].sigterm(STOP_TIMEOUT).await?;
+        shell(&cluster, 0, "mv data old")?;
+        let restore = r#"rm -rf data; cp -a backup data; touch data/recovery.signal
         printf "restore_command = 'cp ../old/pg_wal/%%f %%p'\nrecovery_target_name = 'good'\n" >> data/postgresql.auto.conf"#;
-    let wait_for = async |cluster: &TestCluster, condition: &str| {
-        let query = format!("SELECT ({condition})::text || count(*) FROM t");
-        wait_until(condition, cluster.timing.failover(), async || {
-            let state = sql::text(port, &query).await?;
-            ensure!(state == "true1", "the condition and the rows: {state}");
+        let wait_for = async |cluster: &TestCluster, condition: &str| {
+            let query = format!("SELECT ({condition})::text || count(*) FROM t");
+            wait_until(condition, cluster.timing.failover(), async || {
+                let state = sql::text(port, &query).await?;
+                ensure!(state == "true1", "the condition and the rows: {state}");
+                Ok(())
+            })
+            .await
+        };
+
+        // The restore already waits at its target, and the old keys show that it lags.
+        shell(
+            &cluster,
+            0,
+            &format!("{restore}; pg_ctl -D data -l by-hand.log start"),
+        )?;
+        wait_for(&cluster, "pg_is_wal_replay_paused()").await?;
+        cluster.start_agent(0)?;
+        wait_until("the lost race", cluster.timing.failover(), async || {
+            ensure!(cluster.control_ok(&["why"]).await?.contains("race.lag"));
             Ok(())
         })
-        .await
-    };
+        .await?;
+        // The target also survives a restart by the agent.
+        cluster.agents[0].sigterm(STOP_TIMEOUT).await?;
+        cluster.start_agent(0)?;
+        wait_for(&cluster, "pg_is_wal_replay_paused()").await?;
+        wait_until("the failover", cluster.timing.failover(), async || {
+            // Like patronictl, the command exits with 0 if the agent refuses the failover.
+            let output = cluster
+                .control_ok(&["failover", "--candidate", "pg1", "--force"])
+                .await;
+            let promoted = sql::text(port, "SELECT (NOT pg_is_in_recovery())::text").await?;
+            ensure!(promoted == "true", "{output:?}");
+            Ok(())
+        })
+        .await?;
+        wait_for(&cluster, "NOT pg_is_in_recovery()").await?;
 
-    // The restore already waits at its target, and the old keys show that it lags.
-    shell(
-        &cluster,
-        0,
-        &format!("{restore}; pg_ctl -D data -l by-hand.log start"),
-    )?;
-    wait_for(&cluster, "pg_is_wal_replay_paused()").await?;
-    cluster.start_agent(0)?;
-    wait_until("the lost race", cluster.timing.failover(), async || {
-        ensure!(cluster.control_ok(&["why"]).await?.contains("race.lag"));
+        // The restore has never run, and the store is empty.
+        cluster.agents[0].sigterm(STOP_TIMEOUT).await?;
+        shell(&cluster, 0, &format!("{restore}; rm -r raft"))?;
+        cluster.start_agent(0)?;
+        wait_for(&cluster, "NOT pg_is_in_recovery()").await?;
+        cluster.wait_healthy().await?;
+        cluster.pass();
         Ok(())
-    })
-    .await?;
-    // The target also survives a restart by the agent.
-    cluster.agents[0].sigterm(STOP_TIMEOUT).await?;
-    cluster.start_agent(0)?;
-    wait_for(&cluster, "pg_is_wal_replay_paused()").await?;
-    wait_until("the failover", cluster.timing.failover(), async || {
-        // Like patronictl, the command exits with 0 if the agent refuses the failover.
-        let output = cluster
-            .control_ok(&["failover", "--candidate", "pg1", "--force"])
-            .await;
-        let promoted = sql::text(port, "SELECT (NOT pg_is_in_recovery())::text").await?;
-        ensure!(promoted == "true", "{output:?}");
-        Ok(())
-    })
-    .await?;
-    wait_for(&cluster, "NOT pg_is_in_recovery()").await?;
-
-    // The restore has never run, and the store is empty.
-    cluster.agents[0].sigterm(STOP_TIMEOUT).await?;
-    shell(&cluster, 0, &format!("{restore}; rm -r raft"))?;
-    cluster.start_agent(0)?;
-    wait_for(&cluster, "NOT pg_is_in_recovery()").await?;
-    cluster.wait_healthy().await?;
-    cluster.pass();
-    Ok(())
+    }
 }

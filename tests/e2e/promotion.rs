@@ -1,13 +1,15 @@
 //! A promotion ends although the archive does not respond.
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{StoreKind, TestCluster};
+use primacy_testkit::{Failover, StoreKind, TestCluster};
 use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_command_that_hangs_is_ended() -> Result<()> {
     let recovery = json!({"restore_command": "test -e ../../hangs && sleep 600; false"});
-    let builder = crate::cluster(StoreKind::Etcd3).members(2);
+    let builder = crate::cluster(StoreKind::Etcd3)
+        .failover(Failover::Lease)
+        .members(2);
     let mut cluster = builder
         .postgresql("recovery_conf", recovery)
         .start()

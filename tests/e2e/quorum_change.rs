@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{Signal, StoreKind, TestCluster, Writer, account, sql, wait_until};
+use primacy_testkit::{Failover, Signal, StoreKind, TestCluster, Writer, sql, wait_until};
 use serde_json::json;
 
 use crate::synchrony::{Records, configure, in_quorum_mode};
@@ -58,9 +58,13 @@ fn quiet(cluster: &TestCluster) -> Duration {
     cluster.timing.loop_wait + Duration::from_secs(3)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn primary_lost_after_the_first_write() -> Result<()> {
-    rounds(StoreKind::Embedded, 3, PRIMARY_LOST, 1).await
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn primary_lost_after_the_first_write() -> Result<()> {
+        rounds(StoreKind::Embedded, 3, PRIMARY_LOST, 1).await
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -69,7 +73,7 @@ async fn standby_lost_after_the_first_write() -> Result<()> {
     rounds(StoreKind::Embedded, 3, &some, 1).await
 }
 
-/// `make test-stores` runs each on the other store, so that three members are on both.
+/// `make test-long` runs each on the other store, so that three members are on both.
 mod long {
     use anyhow::Result;
     use primacy_testkit::StoreKind;
@@ -80,31 +84,26 @@ mod long {
     const MOST: usize = 8;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "many minutes"]
     async fn primary_lost_at_each_moment_embedded() -> Result<()> {
         rounds(StoreKind::Embedded, 3, PRIMARY_LOST, MOST).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "many minutes"]
     async fn primary_lost_at_each_moment_etcd3() -> Result<()> {
         rounds(StoreKind::Etcd3, 3, PRIMARY_LOST, MOST).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "many minutes"]
     async fn primary_of_five_lost_at_each_moment() -> Result<()> {
         rounds(StoreKind::Embedded, 5, PRIMARY_LOST, MOST).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "many minutes"]
     async fn standby_lost_at_each_moment_embedded() -> Result<()> {
         rounds(StoreKind::Embedded, 3, STANDBY_LOST, MOST).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "many minutes"]
     async fn standby_lost_at_each_moment_etcd3() -> Result<()> {
         rounds(StoreKind::Etcd3, 3, STANDBY_LOST, MOST).await
     }
@@ -112,7 +111,9 @@ mod long {
 
 /// Repeats each round, killing the member after the first write, the second, and so on up to `most`.
 async fn rounds(store: StoreKind, members: usize, rounds: &[Round], most: usize) -> Result<()> {
-    let builder = crate::cluster(store).members(members);
+    let builder = crate::cluster(store)
+        .failover(Failover::Lease)
+        .members(members);
     let mut cluster = in_quorum_mode(builder).start().await?;
     let records = Records::of(&cluster)?;
     let writer = cluster.writer().await?;
@@ -217,12 +218,10 @@ async fn round(
 
 /// `synchronous_node_count` grows while one standby lacks earlier commits. Until it catches up, `/sync` must not let it take over alone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_higher_count_waits_for_lagging_standbys() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn a_higher_count_waits_for_lagging_standbys_as_root() -> Result<()> {
     // Otherwise the lagging standby would be removed from the quorum within seconds.
     let builder = crate::cluster(StoreKind::Embedded)
+        .failover(Failover::Lease)
         .on_network()
         .dynamic("standby_silence_timeout", 0.into());
     let mut cluster = in_quorum_mode(builder).start().await?;

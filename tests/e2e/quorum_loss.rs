@@ -73,7 +73,6 @@ async fn store_loses_quorum(store: StoreKind) -> Result<()> {
 
 /// The former primary and the third member have every acknowledged commit, and only the former primary may have the last one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn two_of_three_members_elect_a_leader_after_a_lost_promotion() -> Result<()> {
     let block = "sh -c 'mkdir {dir}/../first && touch {dir}/blocked && exec sleep 600; true'";
     let mut cluster = crate::cluster(StoreKind::Embedded)
@@ -90,8 +89,7 @@ async fn two_of_three_members_elect_a_leader_after_a_lost_promotion() -> Result<
             .control_ok(&["edit-config", "--force", "--set", &silence])
             .await?;
         if is_takeover {
-            // The standbys replace a leader only after it has led for `ttl`.
-            tokio::time::sleep(cluster.timing.ttl + cluster.timing.loop_wait).await;
+            cluster.wait_fast_failover().await?;
         }
         wait_all_synchronous(&cluster).await?;
         let third = cluster.others(old)[0];

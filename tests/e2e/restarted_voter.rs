@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use primacy_testkit::settings::SCOPE;
-use primacy_testkit::{StoreKind, TestCluster, sql, wait_until};
+use primacy_testkit::{Failover, StoreKind, TestCluster, sql, wait_until};
 use serde_json::json;
 
 async fn delay_replay(cluster: &TestCluster, standbys: [usize; 2]) -> Result<()> {
@@ -22,7 +22,9 @@ async fn delay_replay(cluster: &TestCluster, standbys: [usize; 2]) -> Result<()>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn race_votes_wait_for_the_replay_after_a_power_loss() -> Result<()> {
-    let builder = crate::cluster(StoreKind::Etcd3).dynamic("synchronous_mode", json!("quorum"));
+    let builder = crate::cluster(StoreKind::Etcd3)
+        .failover(Failover::Lease)
+        .dynamic("synchronous_mode", json!("quorum"));
     let mut cluster = builder.start().await?;
     let (old, timeout) = (cluster.leader().await?, cluster.timing.recovery());
     let standbys @ [complete, behind] = [(old + 1) % 3, (old + 2) % 3];

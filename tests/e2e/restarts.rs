@@ -5,14 +5,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
 use primacy_testkit::settings::SCOPE;
-use primacy_testkit::{StoreKind, TestCluster, sql, wait_until};
+use primacy_testkit::{Failover, StoreKind, TestCluster, sql, wait_until};
 use serde_json::{Value, json};
 
 /// Lead time of scheduled operations: enough for the command to finish and the HA loops to become idle.
 const SCHEDULE_DELAY: Duration = Duration::from_secs(12);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn restarts_and_switchovers_happen_when_they_are_due() -> Result<()> {
     // A standby waits up to two passes for its removal from `/sync`.
     let mut cluster = crate::cluster(StoreKind::Embedded)
@@ -77,9 +76,11 @@ async fn restarts_and_switchovers_happen_when_they_are_due() -> Result<()> {
 
 /// PostgreSQL accepts some values on reload but cannot start with them. Such a value must not take any server down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn a_value_that_postgresql_cannot_start_with_stops_no_member() -> Result<()> {
-    let mut cluster = crate::cluster(StoreKind::Embedded).start().await?;
+    let mut cluster = crate::cluster(StoreKind::Embedded)
+        .failover(Failover::Lease)
+        .start()
+        .await?;
     let writer = cluster.writer().await?;
     let leader = cluster.leader().await?;
     // One server was started by another program, such as Patroni.

@@ -2,95 +2,97 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use primacy_testkit::{
-    Pid, Scratch, Signal, StoreKind, TestCluster, account, processes, sql, wait_until,
+    Failover, Pid, Scratch, Signal, StoreKind, TestCluster, processes, sql, wait_until,
 };
 use serde_json::json;
 
 use crate::partition::on_network;
 use crate::synchrony::configure;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn diverged_primary_returns() -> Result<()> {
-    let mut cluster = crate::cluster(StoreKind::Embedded)
-        .postgresql("remove_data_directory_on_rewind_failure", false.into())
-        .merge_dynamic("postgresql", &json!({"use_pg_rewind": false}))
-        .start()
-        .await?;
-    let writer = cluster.writer().await?;
+mod quick {
+    use super::*;
 
-    let old = cluster.leader().await?;
-    let port = cluster.agents[old].postgres_port;
-    sql::execute(port, "create table only_here (id int)").await?;
-    diverge(&cluster, old).await?;
-    let log_before = cluster.agents[old].log().len();
-    cluster.agents[old].kill_node().await?;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn diverged_primary_returns() -> Result<()> {
+        let mut cluster = crate::cluster(StoreKind::Embedded)
+            .failover(Failover::Lease)
+            .postgresql("remove_data_directory_on_rewind_failure", false.into())
+            .merge_dynamic("postgresql", &json!({"use_pg_rewind": false}))
+            .start()
+            .await?;
+        let writer = cluster.writer().await?;
 
-    let new = cluster.wait_new_leader(old).await?;
-    writer.wait_progress(cluster.timing.failover()).await?;
-    cluster.start_agent(old)?;
-    // Each change of the settings reaches the running agent: pg_rewind is off, fails, and succeeds.
-    for (text, change) in [
-        (
-            "cannot be repaired automatically",
-            json!({"use_pg_rewind": true, "rewind": ["no-such-option"]}),
-        ),
-        ("pg_rewind failed", json!({"rewind": null})),
-    ] {
-        wait_until(text, cluster.timing.recovery(), async || {
-            ensure!(cluster.agents[old].log()[log_before..].contains(text));
-            Ok(())
-        })
+        let old = cluster.leader().await?;
+        let port = cluster.agents[old].postgres_port;
+        sql::execute(port, "create table only_here (id int)").await?;
+        diverge(&cluster, old).await?;
+        let log_before = cluster.agents[old].log().len();
+        cluster.agents[old].kill_node().await?;
+
+        let new = cluster.wait_new_leader(old).await?;
+        writer.wait_progress(cluster.timing.failover()).await?;
+        cluster.start_agent(old)?;
+        // Each change of the settings reaches the running agent: pg_rewind is off, fails, and succeeds.
+        for (text, change) in [
+            (
+                "cannot be repaired automatically",
+                json!({"use_pg_rewind": true, "rewind": ["no-such-option"]}),
+            ),
+            ("pg_rewind failed", json!({"rewind": null})),
+        ] {
+            wait_until(text, cluster.timing.recovery(), async || {
+                ensure!(cluster.agents[old].log()[log_before..].contains(text));
+                Ok(())
+            })
+            .await?;
+            configure(&cluster, new, json!({"postgresql": change})).await?;
+        }
+        ensure!(
+            cluster.wait_healthy().await? == new,
+            "the returned primary took the lead again"
+        );
+
+        let log = cluster.agents[old].log().split_off(log_before);
+        ensure!(
+            log.contains("running pg_rewind") && !log.contains("replica has been created"),
+            "the diverged primary came back without pg_rewind"
+        );
+        ensure_nowhere(&cluster).await?;
+
+        // A crashed primary needs no rewind if its successor has all its WAL.
+        let ledger = TestCluster::collect([writer]).await?;
+        let port = cluster.agents[new].postgres_port;
+        cluster.synchronous_standby().await?;
+        sql::execute(port, "create table replicated as select 1").await?;
+        let log_before = cluster.agents[new].log().len();
+        cluster.agents[new].kill_node().await?;
+        let successor = cluster.wait_new_leader(new).await?;
+        // Without a primary to compare with, the agent begins the crash recovery at once.
+        wait_until(
+            "the successor's key",
+            cluster.timing.recovery(),
+            async || {
+                let document = cluster.agents[successor].get("/cluster").await?;
+                let mut members = document["members"].as_array().into_iter().flatten();
+                let is_primary = members.any(|it| it["role"] == "leader" && it["timeline"] == 3);
+                ensure!(is_primary, "{document}");
+                Ok(())
+            },
+        )
         .await?;
-        configure(&cluster, new, json!({"postgresql": change})).await?;
+        cluster.start_agent(new)?;
+        cluster.wait_healthy().await?;
+        let log = cluster.agents[new].log().split_off(log_before);
+        ensure!(!log.contains("running pg_rewind"), "rewound: {log}");
+        sql::execute(port, "select from replicated").await?;
+
+        cluster.finish(ledger).await
     }
-    ensure!(
-        cluster.wait_healthy().await? == new,
-        "the returned primary took the lead again"
-    );
-
-    let log = cluster.agents[old].log().split_off(log_before);
-    ensure!(
-        log.contains("running pg_rewind") && !log.contains("replica has been created"),
-        "the diverged primary came back without pg_rewind"
-    );
-    ensure_nowhere(&cluster).await?;
-
-    // A crashed primary needs no rewind if its successor has all its WAL.
-    let ledger = TestCluster::collect([writer]).await?;
-    let port = cluster.agents[new].postgres_port;
-    cluster.synchronous_standby().await?;
-    sql::execute(port, "create table replicated as select 1").await?;
-    let log_before = cluster.agents[new].log().len();
-    cluster.agents[new].kill_node().await?;
-    let successor = cluster.wait_new_leader(new).await?;
-    // Without a primary to compare with, the agent begins the crash recovery at once.
-    wait_until(
-        "the successor's key",
-        cluster.timing.recovery(),
-        async || {
-            let document = cluster.agents[successor].get("/cluster").await?;
-            let mut members = document["members"].as_array().into_iter().flatten();
-            let is_primary = members.any(|it| it["role"] == "leader" && it["timeline"] == 3);
-            ensure!(is_primary, "{document}");
-            Ok(())
-        },
-    )
-    .await?;
-    cluster.start_agent(new)?;
-    cluster.wait_healthy().await?;
-    let log = cluster.agents[new].log().split_off(log_before);
-    ensure!(!log.contains("running pg_rewind"), "rewound: {log}");
-    sql::execute(port, "select from replicated").await?;
-
-    cluster.finish(ledger).await
 }
 
 /// The last common checkpoint lies further back than `wal_keep_size` and the slots reach, so a shutdown checkpoint would remove it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_primary_that_is_cut_off_keeps_its_wal_when_it_stops() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn a_primary_that_is_cut_off_keeps_its_wal_when_it_stops_as_root() -> Result<()> {
     let parameters = json!({"parameters": {"wal_keep_size": "16MB"}});
     let cluster = on_network(StoreKind::Embedded)
         .postgresql("remove_data_directory_on_rewind_failure", false.into())
@@ -158,6 +160,7 @@ async fn recycled_wal_comes_from_the_archive() -> Result<()> {
         },
     });
     let mut cluster = crate::cluster(StoreKind::Embedded)
+        .failover(Failover::Lease)
         .postgresql("recovery_conf", json!({"restore_command": restore}))
         .postgresql("remove_data_directory_on_rewind_failure", false.into())
         .merge_dynamic("postgresql", &dynamic)
@@ -230,6 +233,7 @@ async fn recycled_wal_comes_from_the_archive() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_standby_is_ahead_of_the_next_leader() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Etcd3)
+        .failover(Failover::Lease)
         .dynamic("synchronous_mode", json!(false))
         .start()
         .await?;

@@ -123,40 +123,43 @@ async fn change_max_connections(
     Ok(text)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn raised_and_lowered_settings_take_effect() -> Result<()> {
-    let cluster = crate::cluster(StoreKind::Embedded).start().await?;
-    let first = cluster.leader().await?;
-    let writer = cluster.writer().await?;
+mod quick {
+    use super::*;
 
-    let postmasters = || Vec::from_iter(cluster.agents.iter().map(|it| it.postmaster_pid()));
-    let before = postmasters();
-    let plan = printed(rolling(&cluster, &["--dry-run"]).output().await?, 0)?;
-    let synchronous = &cluster.agents[cluster.synchronous_standby().await?].name;
-    ensure!(plan.contains(&format!("2. restart {synchronous}\n  3. switch over")));
-    printed(
-        cluster
-            .control(&["restart", SCOPE, "--force", "--dry-run"])
-            .await?,
-        2,
-    )?;
-    printed(rolling(&cluster, &["pg2"]).output().await?, 2)?;
-    let text = printed(rolling(&cluster, &["--pending"]).output().await?, 0)?;
-    ensure!(text.contains("No member") && postmasters() == before);
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn raised_and_lowered_settings_take_effect() -> Result<()> {
+        let cluster = crate::cluster(StoreKind::Embedded).start().await?;
+        let first = cluster.leader().await?;
+        let writer = cluster.writer().await?;
 
-    let application = Application::start(&cluster).await?;
-    let text = change_max_connections(&cluster, 50, &[]).await?;
-    let second = cluster.leader().await?;
-    ensure!(second != first && text.matches("switched over").count() == 1);
-    change_max_connections(&cluster, 30, &[]).await?;
-    ensure!(cluster.leader().await? == second);
-    application.finish().await?;
-    writer.wait_progress(cluster.timing.failover()).await?;
-    cluster.finish(TestCluster::collect([writer]).await?).await
+        let postmasters = || Vec::from_iter(cluster.agents.iter().map(|it| it.postmaster_pid()));
+        let before = postmasters();
+        let plan = printed(rolling(&cluster, &["--dry-run"]).output().await?, 0)?;
+        let synchronous = &cluster.agents[cluster.synchronous_standby().await?].name;
+        ensure!(plan.contains(&format!("2. restart {synchronous}\n  3. switch over")));
+        printed(
+            cluster
+                .control(&["restart", SCOPE, "--force", "--dry-run"])
+                .await?,
+            2,
+        )?;
+        printed(rolling(&cluster, &["pg2"]).output().await?, 2)?;
+        let text = printed(rolling(&cluster, &["--pending"]).output().await?, 0)?;
+        ensure!(text.contains("No member") && postmasters() == before);
+
+        let application = Application::start(&cluster).await?;
+        let text = change_max_connections(&cluster, 50, &[]).await?;
+        let second = cluster.leader().await?;
+        ensure!(second != first && text.matches("switched over").count() == 1);
+        change_max_connections(&cluster, 30, &[]).await?;
+        ensure!(cluster.leader().await? == second);
+        application.finish().await?;
+        writer.wait_progress(cluster.timing.failover()).await?;
+        cluster.finish(TestCluster::collect([writer]).await?).await
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn it_continues_after_an_interruption_and_stops_at_a_failure() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Etcd3).start().await?;
     let writer = cluster.writer().await?;
@@ -201,7 +204,6 @@ async fn it_continues_after_an_interruption_and_stops_at_a_failure() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn each_replication_mode() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded)
         .dynamic("synchronous_mode_strict", json!(true))

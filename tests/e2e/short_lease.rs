@@ -8,7 +8,6 @@ use serde_json::json;
 
 /// Asynchronous mode. The lease becomes short when Patroni has left, and the primary survives a restart of its agent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "waits for the first ttl of the leader"]
 async fn a_lost_host_is_replaced_after_leader_ttl() -> Result<()> {
     let builder = TestCluster::builder(StoreKind::Etcd3, crate::EXECUTABLE).members(2);
     let builder = builder.dynamic("synchronous_mode", json!(false));

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::{
-    ClusterBuilder, Implementation, Network, Signal, StoreKind, TestCluster, Writer, account,
-    processes, sql, wait_until,
+    ClusterBuilder, Implementation, Network, Signal, StoreKind, TestCluster, Writer, processes,
+    sql, wait_until,
 };
 use serde_json::json;
 
@@ -22,9 +22,7 @@ pub(crate) struct Scenario {
 impl Scenario {
     pub(crate) async fn start(builder: ClusterBuilder) -> Result<Self> {
         let cluster = builder.start().await?;
-        // The standbys replace a leader only after it has led for `ttl`.
-        tokio::time::sleep(cluster.timing.ttl + cluster.timing.loop_wait).await;
-        let old = cluster.wait_healthy().await?;
+        let old = cluster.wait_fast_failover().await?;
         let mut writers = vec![cluster.writer().await?];
         writers.extend(cluster.direct_writers());
         Ok(Scenario {
@@ -75,10 +73,7 @@ impl Scenario {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn host_lost() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn host_lost_as_root() -> Result<()> {
     let scenario = Scenario::start(on_network(StoreKind::Embedded)).await?;
     let cluster = &scenario.cluster;
     cluster.network()?.cut_off(scenario.old, None)?;
@@ -97,19 +92,22 @@ async fn host_lost() -> Result<()> {
     scenario.finish(new).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
-async fn a_frozen_host_wakes_after_one_of_two_candidates_has_taken_over() -> Result<()> {
-    let cluster = crate::cluster(StoreKind::Embedded).dynamic("synchronous_mode", json!("quorum"));
-    let scenario = Scenario::start(cluster).await?;
-    let wake = scenario.freeze();
-    let new = scenario.wait_takeover().await;
-    wake();
-    scenario.finish(new?).await
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_frozen_host_wakes_after_one_of_two_candidates_has_taken_over() -> Result<()> {
+        let cluster =
+            crate::cluster(StoreKind::Embedded).dynamic("synchronous_mode", json!("quorum"));
+        let scenario = Scenario::start(cluster).await?;
+        let wake = scenario.freeze();
+        let new = scenario.wait_takeover().await;
+        wake();
+        scenario.finish(new?).await
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn a_short_freeze_and_a_restart_of_the_agent_depose_no_leader() -> Result<()> {
     let mut scenario = Scenario::start(crate::cluster(StoreKind::Etcd3)).await?;
     let (old, timeout) = (scenario.old, scenario.cluster.timing.failover());
@@ -131,7 +129,6 @@ async fn a_short_freeze_and_a_restart_of_the_agent_depose_no_leader() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn a_query_blocks_replay_on_the_candidate() -> Result<()> {
     let parameters = json!({"parameters": {"max_standby_streaming_delay": -1}});
     let scenario = Scenario::start(
@@ -158,7 +155,6 @@ async fn a_query_blocks_replay_on_the_candidate() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn the_candidate_is_lost_before_its_promotion() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Etcd3).postgresql(
         "pre_promote",
@@ -184,7 +180,6 @@ async fn the_candidate_is_lost_before_its_promotion() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn with_a_member_of_patroni_the_failover_waits_for_the_lease() -> Result<()> {
     let bystander = json!({"nofailover": true, "nosync": true});
     let mut scenario = Scenario::start(
@@ -209,8 +204,7 @@ async fn with_a_member_of_patroni_the_failover_waits_for_the_lease() -> Result<(
     cluster.agents[2].sigterm(cluster.timing.failover()).await?;
     cluster.run_by(2, Implementation::Primacy)?;
     cluster.start_agent(2)?;
-    scenario.old = cluster.wait_healthy().await?;
-    tokio::time::sleep(cluster.timing.ttl + cluster.timing.loop_wait).await;
+    scenario.old = cluster.wait_fast_failover().await?;
     let wake = scenario.freeze();
     let new = scenario.wait_takeover().await;
     wake();
@@ -219,7 +213,6 @@ async fn with_a_member_of_patroni_the_failover_waits_for_the_lease() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn on_kubernetes_the_takeover_takes_two_writes() -> Result<()> {
     let scenario = Scenario::start(crate::cluster(StoreKind::Endpoints)).await?;
     let wake = scenario.freeze();
@@ -228,81 +221,73 @@ async fn on_kubernetes_the_takeover_takes_two_writes() -> Result<()> {
     scenario.finish(new?).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
-async fn one_way_partitions_replace_a_standby_and_depose_the_leader() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
-    for cut in [Network::mute, Network::deafen] {
-        let scenario = Scenario::start(on_network(StoreKind::Embedded)).await?;
-        let (cluster, old) = (&scenario.cluster, scenario.old);
-        let network = cluster.network()?;
-        cut(network, old, None)?;
-        let new = scenario.wait_takeover().await?;
-        network.heal()?;
-        cluster.wait_healthy().await?;
+mod long {
+    use super::*;
 
-        // From then on, the standby could depose the new leader.
-        tokio::time::sleep(cluster.timing.ttl).await;
-        cut(
-            network,
-            cluster.synchronous_standby().await?,
-            Some(&cluster.member_ports()),
-        )?;
-        scenario.writers[1 + new]
-            .wait_progress(cluster.timing.failover())
-            .await?;
-        network.heal()?;
-        scenario.finish(new).await?;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn one_way_partitions_replace_a_standby_and_depose_the_leader_as_root() -> Result<()> {
+        for cut in [Network::mute, Network::deafen] {
+            let scenario = Scenario::start(on_network(StoreKind::Embedded)).await?;
+            let (cluster, old) = (&scenario.cluster, scenario.old);
+            let network = cluster.network()?;
+            cut(network, old, None)?;
+            let new = scenario.wait_takeover().await?;
+            network.heal()?;
+            cluster.wait_healthy().await?;
+
+            // From then on, the standby could depose the new leader.
+            tokio::time::sleep(cluster.timing.ttl).await;
+            cut(
+                network,
+                cluster.synchronous_standby().await?,
+                Some(&cluster.member_ports()),
+            )?;
+            scenario.writers[1 + new]
+                .wait_progress(cluster.timing.failover())
+                .await?;
+            network.heal()?;
+            scenario.finish(new).await?;
+        }
+        Ok(())
     }
-    Ok(())
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_candidate_is_lost_while_a_slow_store_handles_its_takeover_as_root() -> Result<()> {
+        // The candidate requests a lease first, which takes a second. Then its transaction is on the way for half a second.
+        for (line, millis) in [("refusing WAL from", 200), ("taking over from", 1200)] {
+            let mut scenario = Scenario::start(on_network(StoreKind::Etcd3).store_apart()).await?;
+            let (cluster, old) = (&mut scenario.cluster, scenario.old);
+            let candidate = cluster.synchronous_standby().await?;
+            cluster.delay_store(Duration::from_millis(500))?;
+            tokio::time::sleep(2 * cluster.timing.loop_wait).await;
+            ensure!(
+                !cluster.agents[candidate].log().contains("refusing WAL"),
+                "a slow store caused a seal"
+            );
+
+            cluster.agents[old].kill_node().await?;
+            wait_until(line, cluster.timing.failover(), async || {
+                ensure!(cluster.agents[candidate].log().contains(line));
+                Ok(())
+            })
+            .await?;
+            tokio::time::sleep(Duration::from_millis(millis)).await;
+            cluster.agents[candidate].kill_node().await?;
+            cluster.start_agent(old)?;
+            let new = cluster
+                .wait_leader_other_than(candidate, cluster.timing.recovery())
+                .await?;
+            ensure!(new == old, "the asynchronous standby leads");
+            cluster.network()?.end_delays()?;
+            cluster.start_agent(candidate)?;
+            scenario.finish(new).await?;
+        }
+        Ok(())
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "two minutes, `make test-all` runs it"]
-async fn the_candidate_is_lost_while_a_slow_store_handles_its_takeover() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
-    // The candidate requests a lease first, which takes a second. Then its transaction is on the way for half a second.
-    for (line, millis) in [("refusing WAL from", 200), ("taking over from", 1200)] {
-        let mut scenario = Scenario::start(on_network(StoreKind::Etcd3).store_apart()).await?;
-        let (cluster, old) = (&mut scenario.cluster, scenario.old);
-        let candidate = cluster.synchronous_standby().await?;
-        cluster.delay_store(Duration::from_millis(500))?;
-        tokio::time::sleep(2 * cluster.timing.loop_wait).await;
-        ensure!(
-            !cluster.agents[candidate].log().contains("refusing WAL"),
-            "a slow store caused a seal"
-        );
-
-        cluster.agents[old].kill_node().await?;
-        wait_until(line, cluster.timing.failover(), async || {
-            ensure!(cluster.agents[candidate].log().contains(line));
-            Ok(())
-        })
-        .await?;
-        tokio::time::sleep(Duration::from_millis(millis)).await;
-        cluster.agents[candidate].kill_node().await?;
-        cluster.start_agent(old)?;
-        let new = cluster
-            .wait_leader_other_than(candidate, cluster.timing.recovery())
-            .await?;
-        ensure!(new == old, "the asynchronous standby leads");
-        cluster.network()?.end_delays()?;
-        cluster.start_agent(candidate)?;
-        scenario.finish(new).await?;
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "two minutes, `make test-all` runs it"]
-async fn a_second_candidate_continues_if_the_first_is_lost_after_its_seal() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn a_second_candidate_continues_if_the_first_is_lost_after_its_seal_as_root() -> Result<()> {
     let cluster = on_network(StoreKind::Etcd3)
         .store_apart()
         .dynamic("synchronous_node_count", json!(2));
@@ -328,7 +313,6 @@ async fn a_second_candidate_continues_if_the_first_is_lost_after_its_seal() -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn a_standby_whose_agent_has_just_restarted_takes_over() -> Result<()> {
     let mut scenario = Scenario::start(crate::cluster(StoreKind::Etcd3)).await?;
     let cluster = &mut scenario.cluster;

@@ -63,30 +63,33 @@ async fn promotion_warning(cluster: &TestCluster) -> Result<String> {
     printed(cluster.control(&["promote-cluster", SCOPE]).await?, 1)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn there_and_back() -> Result<()> {
-    let sites = start(StoreKind::Embedded, 3).await?;
-    let writers = sites.writers(0).await?;
-    ensure!(
-        promotion_warning(&sites.0[1])
-            .await?
-            .contains("still accepts writes")
-    );
-    let plan = printed(sites.switch_from(0).arg("--dry-run").output().await?, 0)?;
-    ensure!(plan.contains("add the slot site_e1") && !plan.contains("Warning"));
-    for source in [0, 1] {
-        let text = printed(sites.switch_from(source).output().await?, 0)?;
-        ensure!(text.contains("Still to do: move the clients"));
-        wait_settled(&sites, 1 - source).await?;
-        sites.wait_progress(&writers).await?;
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn there_and_back() -> Result<()> {
+        let sites = start(StoreKind::Embedded, 3).await?;
+        let writers = sites.writers(0).await?;
+        ensure!(
+            promotion_warning(&sites.0[1])
+                .await?
+                .contains("still accepts writes")
+        );
+        let plan = printed(sites.switch_from(0).arg("--dry-run").output().await?, 0)?;
+        ensure!(plan.contains("add the slot site_e1") && !plan.contains("Warning"));
+        for source in [0, 1] {
+            let text = printed(sites.switch_from(source).output().await?, 0)?;
+            ensure!(text.contains("Still to do: move the clients"));
+            wait_settled(&sites, 1 - source).await?;
+            sites.wait_progress(&writers).await?;
+        }
+        let text = printed(sites.switch_from(1).output().await?, 0)?;
+        ensure!(text.contains("is already the primary site"));
+        finish(sites, 0, writers).await
     }
-    let text = printed(sites.switch_from(1).output().await?, 0)?;
-    ensure!(text.contains("is already the primary site"));
-    finish(sites, 0, writers).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn a_cut_link_loses_nothing() -> Result<()> {
     let sites = start(StoreKind::Embedded, 2).await?;
     let writers = sites.writers(0).await?;
@@ -134,103 +137,103 @@ async fn a_cut_link_loses_nothing() -> Result<()> {
     finish(sites, 0, writers).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "two minutes, `make test-all` runs it"]
-async fn a_second_run_completes_a_killed_one() -> Result<()> {
-    let sites = start(StoreKind::Etcd3, 1).await?;
-    let writers = sites.writers(0).await?;
-    let mut site = 0;
-    for step in [
-        "adding the slot",
-        "checkpoint on",
-        "demoting",
-        "promoting",
-        "accepts writes",
-    ] {
-        signal_at(&mut sites.switch_from(site), step, Signal::SIGKILL).await?;
-        printed(sites.switch_from(site).output().await?, 0)?;
-        site = 1 - site;
-        wait_settled(&sites, site).await?;
-        sites.wait_progress(&writers).await?;
-    }
-    finish(sites, site, writers).await
-}
+mod long {
+    use super::*;
 
-/// The link is cut meanwhile, so that the command cannot end before the store fails.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "two minutes, `make test-planned` runs it"]
-async fn a_store_fails_during_the_outage() -> Result<()> {
-    let mut sites = start(StoreKind::Etcd3, 1).await?;
-    let writers = sites.writers(0).await?;
-    for (failing, state) in [
-        (1, "accepts writes again"),
-        (0, "Both sites may be read-only"),
-    ] {
-        let link = sites.cut_link_to(1).await?;
-        sites.wait_progress(&writers).await?;
-        let command = sites.switch_from(0).args(["--timeout", "12"]).spawn()?;
-        wait_until("the demotion", sites.0[0].timing.recovery(), async || {
-            ensure!(sites.0[0].agents[0].check("/standby-leader").await? == 200);
-            Ok(())
-        })
-        .await?;
-        sites.0[failing].take_quorum_away(0).await?;
-        let text = printed(command.wait_with_output().await?, 1)?;
-        ensure!(text.contains(state));
-        sites.0[failing].give_quorum_back().await?;
-        let way_back = (failing == 0).then(|| sites.switch_from(1).spawn());
-        sites.wait_progress(&writers).await?;
-        drop(link);
-        if let Some(command) = way_back {
-            printed(command?.wait_with_output().await?, 0)?;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_second_run_completes_a_killed_one() -> Result<()> {
+        let sites = start(StoreKind::Etcd3, 1).await?;
+        let writers = sites.writers(0).await?;
+        let mut site = 0;
+        for step in [
+            "adding the slot",
+            "checkpoint on",
+            "demoting",
+            "promoting",
+            "accepts writes",
+        ] {
+            signal_at(&mut sites.switch_from(site), step, Signal::SIGKILL).await?;
+            printed(sites.switch_from(site).output().await?, 0)?;
+            site = 1 - site;
+            wait_settled(&sites, site).await?;
+            sites.wait_progress(&writers).await?;
         }
-        sites.wait_primary_site(0).await?;
+        finish(sites, site, writers).await
     }
-    printed(sites.switch_from(0).output().await?, 0)?;
-    wait_settled(&sites, 1).await?;
-    finish(sites, 1, writers).await
-}
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "two minutes, `make test-all` runs it"]
-async fn opposite_runs_leave_one_primary() -> Result<()> {
-    let sites = start(StoreKind::Embedded, 1).await?;
-    let writers = sites.writers(0).await?;
-    let mut site = 0;
-    for _ in 0..5 {
-        // The first run stays frozen in the outage, while two new ones compete.
-        let mut first = sites.switch_from(site).spawn()?;
-        let pid = Pid::from_raw(first.id().context("no process")?.try_into()?);
-        let agent = &sites.0[site].agents[0];
-        while !agent.get("/config").await?["standby_cluster"].is_object() {
-            ensure!(first.try_wait()?.is_none(), "the command has ended");
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
-        processes::signal(pid, Signal::SIGSTOP);
-        wait_until(
-            "a standby leader",
-            sites.0[0].timing.recovery(),
-            async || {
-                ensure!(agent.check("/standby-leader").await? == 200);
+    /// The link is cut meanwhile, so that the command cannot end before the store fails.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_store_fails_during_the_outage() -> Result<()> {
+        let mut sites = start(StoreKind::Etcd3, 1).await?;
+        let writers = sites.writers(0).await?;
+        for (failing, state) in [
+            (1, "accepts writes again"),
+            (0, "Both sites may be read-only"),
+        ] {
+            let link = sites.cut_link_to(1).await?;
+            sites.wait_progress(&writers).await?;
+            let command = sites.switch_from(0).args(["--timeout", "12"]).spawn()?;
+            wait_until("the demotion", sites.0[0].timing.recovery(), async || {
+                ensure!(sites.0[0].agents[0].check("/standby-leader").await? == 200);
                 Ok(())
-            },
-        )
-        .await?;
-        let [same, opposite] = [site, 1 - site].map(|from| sites.switch_from(from).spawn());
-        for (child, frozen) in [(same?, None), (opposite?, None), (first, Some(pid))] {
-            frozen.inspect(|it| processes::signal(*it, Signal::SIGCONT));
-            let output = child.wait_with_output().await?;
-            println!("{}", String::from_utf8_lossy(&output.stderr));
+            })
+            .await?;
+            sites.0[failing].take_quorum_away(0).await?;
+            let text = printed(command.wait_with_output().await?, 1)?;
+            ensure!(text.contains(state));
+            sites.0[failing].give_quorum_back().await?;
+            let way_back = (failing == 0).then(|| sites.switch_from(1).spawn());
+            sites.wait_progress(&writers).await?;
+            drop(link);
+            if let Some(command) = way_back {
+                printed(command?.wait_with_output().await?, 0)?;
+            }
+            sites.wait_primary_site(0).await?;
         }
-        sites.wait_progress(&writers).await?;
-        site = usize::from(sites.0[0].leader().await.is_err());
-        wait_settled(&sites, site).await?;
+        printed(sites.switch_from(0).output().await?, 0)?;
+        wait_settled(&sites, 1).await?;
+        finish(sites, 1, writers).await
     }
-    finish(sites, site, writers).await
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn opposite_runs_leave_one_primary() -> Result<()> {
+        let sites = start(StoreKind::Embedded, 1).await?;
+        let writers = sites.writers(0).await?;
+        let mut site = 0;
+        for _ in 0..5 {
+            // The first run stays frozen in the outage, while two new ones compete.
+            let mut first = sites.switch_from(site).spawn()?;
+            let pid = Pid::from_raw(first.id().context("no process")?.try_into()?);
+            let agent = &sites.0[site].agents[0];
+            while !agent.get("/config").await?["standby_cluster"].is_object() {
+                ensure!(first.try_wait()?.is_none(), "the command has ended");
+                tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+            }
+            processes::signal(pid, Signal::SIGSTOP);
+            wait_until(
+                "a standby leader",
+                sites.0[0].timing.recovery(),
+                async || {
+                    ensure!(agent.check("/standby-leader").await? == 200);
+                    Ok(())
+                },
+            )
+            .await?;
+            let [same, opposite] = [site, 1 - site].map(|from| sites.switch_from(from).spawn());
+            for (child, frozen) in [(same?, None), (opposite?, None), (first, Some(pid))] {
+                frozen.inspect(|it| processes::signal(*it, Signal::SIGCONT));
+                let output = child.wait_with_output().await?;
+                println!("{}", String::from_utf8_lossy(&output.stderr));
+            }
+            sites.wait_progress(&writers).await?;
+            site = usize::from(sites.0[0].leader().await.is_err());
+            wait_settled(&sites, site).await?;
+        }
+        finish(sites, site, writers).await
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn obstacles_are_named_with_their_remedy() -> Result<()> {
     let sites = start(StoreKind::Embedded, 1).await?;
     let west = &sites.0[1];

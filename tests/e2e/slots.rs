@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{StoreKind, TestCluster, settings, sql, wait_until};
+use primacy_testkit::{Failover, StoreKind, TestCluster, settings, sql, wait_until};
 use serde_json::{Value, json};
 
 use crate::tags::wait_journal_entry;
@@ -120,177 +120,182 @@ async fn wait_log(cluster: &TestCluster, member: usize, line: &str) -> Result<()
     .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn consumers_go_on_after_a_failover() -> Result<()> {
-    let mut cluster = crate::cluster(StoreKind::Embedded)
-        .dynamic("postgresql", decoding())
-        .dynamic(
-            "ignore_slots",
-            json!([{ "name": "mine", "type": "physical" }]),
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn consumers_go_on_after_a_failover() -> Result<()> {
+        let mut cluster = crate::cluster(StoreKind::Embedded)
+            .failover(Failover::Fast)
+            .dynamic("postgresql", decoding())
+            .dynamic(
+                "ignore_slots",
+                json!([{ "name": "mine", "type": "physical" }]),
+            )
+            .start()
+            .await?;
+        let writer = cluster.writer().await?;
+
+        // Every member gets both slots. The replicas copy the logical slot from the primary, and log when it is safe to use.
+        make_permanent_slots(&cluster).await?;
+        let old = cluster.wait_healthy().await?;
+        for replica in cluster.others(old) {
+            let feedback = "show hot_standby_feedback";
+            let feedback = sql::text(cluster.agents[replica].postgres_port, feedback).await?;
+            ensure!(feedback == "on", "hot_standby_feedback is {feedback}");
+            wait_log(
+                &cluster,
+                replica,
+                "Logical slot cdc is safe to be used after a failover",
+            )
+            .await?;
+        }
+
+        // An agent restart must not interrupt `hot_standby_feedback`, because even a short gap could invalidate the slot.
+        let restarted = cluster.others(old)[0];
+        cluster.agents[restarted].sigkill().await?;
+        cluster.start_agent(restarted)?;
+        cluster.wait_healthy().await?;
+        wait_until(
+            "the agent to be at work",
+            cluster.timing.recovery(),
+            async || {
+                let log = cluster.agents[restarted].log();
+                let (_, since) = log.rsplit_once("manages e2e as").unwrap_or_default();
+                ensure!(since.matches("no action").count() > 1, "{since}");
+                Ok(())
+            },
         )
-        .start()
         .await?;
-    let writer = cluster.writer().await?;
+        let server_log =
+            std::fs::read_to_string(cluster.agents[restarted].dir.join("log/postgresql.log"))?;
+        ensure!(
+            !server_log.contains("\"hot_standby_feedback\" removed")
+                && !server_log.contains("\"hot_standby_feedback\" changed to \"off\""),
+            "hot_standby_feedback was turned off"
+        );
 
-    // Every member gets both slots. The replicas copy the logical slot from the primary, and log when it is safe to use.
-    make_permanent_slots(&cluster).await?;
-    let old = cluster.wait_healthy().await?;
-    for replica in cluster.others(old) {
-        let feedback = "show hot_standby_feedback";
-        let feedback = sql::text(cluster.agents[replica].postgres_port, feedback).await?;
-        ensure!(feedback == "on", "hot_standby_feedback is {feedback}");
-        wait_log(
-            &cluster,
-            replica,
-            "Logical slot cdc is safe to be used after a failover",
+        // A replica drops a manually created slot unless it matches `ignore_slots`.
+        let port = cluster.agents[old].postgres_port;
+        create_feed(port).await?;
+        let replica_port = cluster.agents[restarted].postgres_port;
+        sql::execute(
+            replica_port,
+            "select pg_create_physical_replication_slot('mine'); \
+             select pg_create_physical_replication_slot('stranger', true)",
         )
         .await?;
+        wait_slot(&cluster, restarted, "stranger", false).await?;
+        ensure!(
+            slots(replica_port).await?.contains("mine"),
+            "an ignored slot was dropped"
+        );
+
+        // The copies follow the consumers of the primary.
+        feed(port, 1..=100).await?;
+        let mut consumed = consume(port, "cdc").await?;
+        ensure!(consumed == (1..=100).collect::<Vec<_>>(), "{consumed:?}");
+        sql::execute(
+            port,
+            "select pg_replication_slot_advance('backup', pg_current_wal_lsn())",
+        )
+        .await?;
+        for replica in cluster.others(old) {
+            wait_position(&cluster, old, replica, "confirmed_flush_lsn", "cdc").await?;
+            wait_position(&cluster, old, replica, "restart_lsn", "backup").await?;
+        }
+
+        // An open transaction blocks the creation of a slot for longer than `ttl`. The HA loop must keep running.
+        let open = sql::connect(port, "stays open").await?;
+        open.batch_execute("begin; select txid_current()").await?;
+        let late = json!({ "slots": { "late": { "type": "logical", "database": "postgres", "plugin": "pgoutput" } } });
+        let answer = cluster.agents[old].send("PATCH", "/config", &late).await?;
+        ensure!(answer.status == 200, "{answer:?}");
+        wait_slot(&cluster, old, "late", true).await?;
+        let begun = cluster.agents[old].get("/patroni").await?["dcs_last_seen"].clone();
+        let within = cluster.timing.failover() + cluster.timing.ttl;
+        wait_until(
+            "the loop to turn for longer than a lease",
+            within,
+            async || {
+                let status = cluster.agents[old].get("/patroni").await?;
+                let passed = status["dcs_last_seen"].as_i64().zip(begun.as_i64());
+                let passed = passed.map(|(now, begun)| now - begun).unwrap_or_default();
+                ensure!(
+                    passed > cluster.timing.ttl.as_secs() as i64,
+                    "{passed} s, {status}"
+                );
+                Ok(())
+            },
+        )
+        .await?;
+        let pending = "select (confirmed_flush_lsn is null)::text from pg_replication_slots where slot_name = 'late'";
+        ensure!(
+            sql::text(port, pending).await? == "true",
+            "the slot did not wait"
+        );
+        ensure!(cluster.leader().await? == old, "the lead moved");
+        open.batch_execute("commit").await?;
+        for member in 0..cluster.agents.len() {
+            wait_slot(&cluster, member, "late", true).await?;
+        }
+        cluster.wait_healthy().await?;
+
+        // The new primary delivers the changes that were not consumed before the failover.
+        feed(port, 101..=200).await?;
+        cluster.agents[old].kill_node().await?;
+        let new = cluster.wait_new_leader(old).await?;
+        let port = cluster.agents[new].postgres_port;
+        feed(port, 201..=300).await?;
+        let after = consume(port, "cdc").await?;
+        let fresh: BTreeSet<i64> = after.iter().copied().collect();
+        ensure!(
+            (101..=300).all(|id| fresh.contains(&id)),
+            "the consumer misses changes: {after:?}"
+        );
+        consumed.extend(after);
+        ensure!(
+            slots(port).await?.contains("backup"),
+            "the physical slot is lost"
+        );
+
+        // An absent member's slot outlives its member key.
+        let away = cluster.agents[old].name.clone();
+        wait_until(
+            "the lost member's key to lapse",
+            cluster.timing.failover(),
+            async || {
+                let document = cluster.agents[new].get("/cluster").await?;
+                ensure!(
+                    !document["members"]
+                        .to_string()
+                        .contains(&format!("\"{away}\"")),
+                    "{document}"
+                );
+                Ok(())
+            },
+        )
+        .await?;
+        sql::execute(port, "select pg_switch_wal(); checkpoint").await?;
+        ensure!(
+            slots(port).await?.contains(&away),
+            "the absent member's slot is gone"
+        );
+
+        // The slot is dropped after `member_slots_ttl`, and recreated when the member returns.
+        let body = json!({ "member_slots_ttl": 1 });
+        let answer = cluster.agents[new].send("PATCH", "/config", &body).await?;
+        ensure!(answer.status == 200, "{answer:?}");
+        wait_slot(&cluster, new, &away, false).await?;
+        cluster.start_agent(old)?;
+        let leader = cluster.wait_healthy().await?;
+        wait_slot(&cluster, leader, &away, true).await?;
+        wait_slot(&cluster, old, "cdc", true).await?;
+
+        writer.wait_progress(Duration::from_secs(30)).await?;
+        let ledger = TestCluster::collect([writer]).await?;
+        cluster.finish(ledger).await
     }
-
-    // An agent restart must not interrupt `hot_standby_feedback`, because even a short gap could invalidate the slot.
-    let restarted = cluster.others(old)[0];
-    cluster.agents[restarted].sigkill().await?;
-    cluster.start_agent(restarted)?;
-    cluster.wait_healthy().await?;
-    wait_until(
-        "the agent to be at work",
-        cluster.timing.recovery(),
-        async || {
-            let log = cluster.agents[restarted].log();
-            let (_, since) = log.rsplit_once("manages e2e as").unwrap_or_default();
-            ensure!(since.matches("no action").count() > 1, "{since}");
-            Ok(())
-        },
-    )
-    .await?;
-    let server_log =
-        std::fs::read_to_string(cluster.agents[restarted].dir.join("log/postgresql.log"))?;
-    ensure!(
-        !server_log.contains("\"hot_standby_feedback\" removed")
-            && !server_log.contains("\"hot_standby_feedback\" changed to \"off\""),
-        "hot_standby_feedback was turned off"
-    );
-
-    // A replica drops a manually created slot unless it matches `ignore_slots`.
-    let port = cluster.agents[old].postgres_port;
-    create_feed(port).await?;
-    let replica_port = cluster.agents[restarted].postgres_port;
-    sql::execute(
-        replica_port,
-        "select pg_create_physical_replication_slot('mine'); \
-         select pg_create_physical_replication_slot('stranger', true)",
-    )
-    .await?;
-    wait_slot(&cluster, restarted, "stranger", false).await?;
-    ensure!(
-        slots(replica_port).await?.contains("mine"),
-        "an ignored slot was dropped"
-    );
-
-    // The copies follow the consumers of the primary.
-    feed(port, 1..=100).await?;
-    let mut consumed = consume(port, "cdc").await?;
-    ensure!(consumed == (1..=100).collect::<Vec<_>>(), "{consumed:?}");
-    sql::execute(
-        port,
-        "select pg_replication_slot_advance('backup', pg_current_wal_lsn())",
-    )
-    .await?;
-    for replica in cluster.others(old) {
-        wait_position(&cluster, old, replica, "confirmed_flush_lsn", "cdc").await?;
-        wait_position(&cluster, old, replica, "restart_lsn", "backup").await?;
-    }
-
-    // An open transaction blocks the creation of a slot for longer than `ttl`. The HA loop must keep running.
-    let open = sql::connect(port, "stays open").await?;
-    open.batch_execute("begin; select txid_current()").await?;
-    let late = json!({ "slots": { "late": { "type": "logical", "database": "postgres", "plugin": "pgoutput" } } });
-    let answer = cluster.agents[old].send("PATCH", "/config", &late).await?;
-    ensure!(answer.status == 200, "{answer:?}");
-    wait_slot(&cluster, old, "late", true).await?;
-    let begun = cluster.agents[old].get("/patroni").await?["dcs_last_seen"].clone();
-    let within = cluster.timing.failover() + cluster.timing.ttl;
-    wait_until(
-        "the loop to turn for longer than a lease",
-        within,
-        async || {
-            let status = cluster.agents[old].get("/patroni").await?;
-            let passed = status["dcs_last_seen"].as_i64().zip(begun.as_i64());
-            let passed = passed.map(|(now, begun)| now - begun).unwrap_or_default();
-            ensure!(
-                passed > cluster.timing.ttl.as_secs() as i64,
-                "{passed} s, {status}"
-            );
-            Ok(())
-        },
-    )
-    .await?;
-    let pending = "select (confirmed_flush_lsn is null)::text from pg_replication_slots where slot_name = 'late'";
-    ensure!(
-        sql::text(port, pending).await? == "true",
-        "the slot did not wait"
-    );
-    ensure!(cluster.leader().await? == old, "the lead moved");
-    open.batch_execute("commit").await?;
-    for member in 0..cluster.agents.len() {
-        wait_slot(&cluster, member, "late", true).await?;
-    }
-    cluster.wait_healthy().await?;
-
-    // The new primary delivers the changes that were not consumed before the failover.
-    feed(port, 101..=200).await?;
-    cluster.agents[old].kill_node().await?;
-    let new = cluster.wait_new_leader(old).await?;
-    let port = cluster.agents[new].postgres_port;
-    feed(port, 201..=300).await?;
-    let after = consume(port, "cdc").await?;
-    let fresh: BTreeSet<i64> = after.iter().copied().collect();
-    ensure!(
-        (101..=300).all(|id| fresh.contains(&id)),
-        "the consumer misses changes: {after:?}"
-    );
-    consumed.extend(after);
-    ensure!(
-        slots(port).await?.contains("backup"),
-        "the physical slot is lost"
-    );
-
-    // An absent member's slot outlives its member key.
-    let away = cluster.agents[old].name.clone();
-    wait_until(
-        "the lost member's key to lapse",
-        cluster.timing.failover(),
-        async || {
-            let document = cluster.agents[new].get("/cluster").await?;
-            ensure!(
-                !document["members"]
-                    .to_string()
-                    .contains(&format!("\"{away}\"")),
-                "{document}"
-            );
-            Ok(())
-        },
-    )
-    .await?;
-    sql::execute(port, "select pg_switch_wal(); checkpoint").await?;
-    ensure!(
-        slots(port).await?.contains(&away),
-        "the absent member's slot is gone"
-    );
-
-    // The slot is dropped after `member_slots_ttl`, and recreated when the member returns.
-    let body = json!({ "member_slots_ttl": 1 });
-    let answer = cluster.agents[new].send("PATCH", "/config", &body).await?;
-    ensure!(answer.status == 200, "{answer:?}");
-    wait_slot(&cluster, new, &away, false).await?;
-    cluster.start_agent(old)?;
-    let leader = cluster.wait_healthy().await?;
-    wait_slot(&cluster, leader, &away, true).await?;
-    wait_slot(&cluster, old, "cdc", true).await?;
-
-    writer.wait_progress(Duration::from_secs(30)).await?;
-    let ledger = TestCluster::collect([writer]).await?;
-    cluster.finish(ledger).await
 }
 
 /// A permanent slot that has lost its WAL is reported and recreated.
@@ -327,12 +332,12 @@ async fn a_lost_slot_is_created_again() -> Result<()> {
 
 /// PostgreSQL 17 synchronizes failover slots itself. The agent drops one only on a demoted primary, where it would block synchronization.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs PostgreSQL 17 or later, run by `make test-versions`"]
 async fn failover_slots_are_left_to_the_server() -> Result<()> {
     let mut postgresql = decoding();
     postgresql["parameters"]["sync_replication_slots"] = json!("on");
     postgresql["parameters"]["hot_standby_feedback"] = json!("on");
     let mut cluster = crate::cluster(StoreKind::Embedded)
+        .failover(Failover::Lease)
         .dynamic("postgresql", postgresql)
         .start()
         .await?;

@@ -81,7 +81,6 @@ fn listed<'a>(rows: &'a Value, name: &str) -> Result<&'a Value> {
 
 /// The second site must have every commit that the first acknowledged before its demotion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn two_sites_change_roles() -> Result<()> {
     let first = crate::cluster(StoreKind::Embedded)
         .members(2)

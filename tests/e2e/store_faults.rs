@@ -5,17 +5,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::store::Store;
-use primacy_testkit::{Agent, Disk, StoreKind, TestCluster, Writer, account, clock, wait_until};
+use primacy_testkit::{Agent, Disk, StoreKind, TestCluster, Writer, clock, wait_until};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-/// Makes a test of a scenario for each of these stores. `make test-stores` runs them.
+/// Makes a test of a scenario for each of these stores.
 macro_rules! on_stores {
     ($scenario:ident: $($name:ident $kind:ident),+) => {
         mod $scenario {
             $(
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-                #[ignore = "minutes"]
                 async fn $name() -> anyhow::Result<()> {
                     super::$scenario(primacy_testkit::StoreKind::$kind).await
                 }
@@ -24,13 +23,17 @@ macro_rules! on_stores {
     };
 }
 
-on_stores!(one_server_lost: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps);
-on_stores!(one_agent_lost: raft Embedded);
-on_stores!(all_servers_lost: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps);
-on_stores!(all_agents_lost: raft Embedded);
-on_stores!(clocks_changed: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps, raft Embedded);
-on_stores!(disk_fails: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps, raft Embedded);
-on_stores!(packets_delayed: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps, raft Embedded);
+mod long {
+    use super::*;
+
+    on_stores!(one_server_lost_as_root: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps);
+    on_stores!(one_agent_lost_as_root: raft Embedded);
+    on_stores!(all_servers_lost: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps);
+    on_stores!(all_agents_lost: raft Embedded);
+    on_stores!(clocks_changed_as_root: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps, raft Embedded);
+    on_stores!(disk_fails_as_root: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps, raft Embedded);
+    on_stores!(packets_delayed_as_root: etcd Etcd, etcd3 Etcd3, consul Consul, zookeeper Zookeeper, kubernetes ConfigMaps, raft Embedded);
+}
 
 /// Returns enough time for several lease renewals.
 fn some_loops(cluster: &TestCluster) -> Duration {
@@ -38,10 +41,7 @@ fn some_loops(cluster: &TestCluster) -> Duration {
 }
 
 /// The store's leader is killed, frozen, and cut off.
-async fn one_server_lost(store: StoreKind) -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn one_server_lost_as_root(store: StoreKind) -> Result<()> {
     // An API server continues to send requests to an etcd server that is frozen or cut off, so all attempts of a renewal may fail.
     // ZooKeeper may need most of `ttl` to replace a leader that is cut off.
     let may_be_lost = matches!(store, StoreKind::ConfigMaps | StoreKind::Zookeeper);
@@ -77,10 +77,7 @@ async fn one_server_lost(store: StoreKind) -> Result<()> {
 }
 
 /// The agent that leads the embedded store is killed, frozen, and cut off.
-async fn one_agent_lost(store: StoreKind) -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn one_agent_lost_as_root(store: StoreKind) -> Result<()> {
     let mut cluster = crate::cluster(store).on_network().start().await?;
     let writer = cluster.writer().await?;
     let mut writers = cluster.direct_writers();
@@ -191,10 +188,7 @@ async fn all_servers_lost(store: StoreKind) -> Result<()> {
 }
 
 /// The clocks of the servers jump by hours, away from each other and back.
-async fn clocks_changed(store: StoreKind) -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn clocks_changed_as_root(store: StoreKind) -> Result<()> {
     let cluster = crate::cluster(store).start().await?;
     let writer = cluster.writer().await?;
     let mut writers = cluster.direct_writers();
@@ -220,10 +214,7 @@ async fn clocks_changed(store: StoreKind) -> Result<()> {
 }
 
 /// The disk of the store's leader hangs, then fills up. For the embedded store, the test uses the primary's store disk.
-async fn disk_fails(store: StoreKind) -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn disk_fails_as_root(store: StoreKind) -> Result<()> {
     // The servers of Consul keep a leader whose disk hangs, and which answers no requests. An API server continues to send requests to
     // the etcd server whose disk hangs.
     let is_lost = matches!(store, StoreKind::Consul | StoreKind::ConfigMaps);
@@ -266,10 +257,7 @@ async fn leading_disk(cluster: &TestCluster) -> Result<&Disk> {
 
 /// Delays the store leader's packets by 5 s, then those of all servers by 0.5 s. With default timeouts the store may fail to elect a
 /// leader, so the primary needs failsafe mode.
-async fn packets_delayed(store: StoreKind) -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn packets_delayed_as_root(store: StoreKind) -> Result<()> {
     let cluster = crate::cluster(store)
         .on_network()
         .dynamic("failsafe_mode", json!(true))

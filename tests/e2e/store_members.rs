@@ -1,119 +1,122 @@
 //! The members of the embedded store change, and a majority of them is lost for good.
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{StoreKind, TestCluster, wait_until};
+use primacy_testkit::{Failover, StoreKind, TestCluster, wait_until};
 
-/// Three agents that talk by TLS become five, and the store then survives the loss of two of them, its leader and the primary included.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "five servers on one machine: part of `make test-stores`"]
-async fn three_agents_become_five() -> Result<()> {
-    let builder = TestCluster::builder(StoreKind::Embedded, crate::EXECUTABLE);
-    let builder = builder.members(5).founders(3).encrypted_store();
-    // The second member that is lost may be a synchronous standby, and only those can take over.
-    let builder = builder.dynamic("synchronous_node_count", 2.into());
-    let mut cluster = builder.prepare().await?;
-    for member in 0..3 {
-        cluster.start_agent(member)?;
-    }
-    let first = wait_until("a primary", cluster.timing.recovery(), || cluster.leader()).await?;
-    cluster.create_ledger(first).await?;
-    let writer = cluster.writer().await?;
-    let mut writers = cluster.direct_writers();
+mod long {
+    use super::*;
 
-    let addresses = cluster.store.hosts();
-    for member in [3, 4] {
-        let add = ["store", "members", "add", &addresses[member]];
-        let early = cluster.control(&add).await?;
-        let reason = String::from_utf8_lossy(&early.stderr).into_owned();
+    /// Three agents that talk by TLS become five, and the store then survives the loss of two of them, its leader and the primary included.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn three_agents_become_five() -> Result<()> {
+        let builder =
+            TestCluster::builder(StoreKind::Embedded, crate::EXECUTABLE).failover(Failover::Lease);
+        let builder = builder.members(5).founders(3).encrypted_store();
+        // The second member that is lost may be a synchronous standby, and only those can take over.
+        let builder = builder.dynamic("synchronous_node_count", 2.into());
+        let mut cluster = builder.prepare().await?;
+        for member in 0..3 {
+            cluster.start_agent(member)?;
+        }
+        let first = wait_until("a primary", cluster.timing.recovery(), || cluster.leader()).await?;
+        cluster.create_ledger(first).await?;
+        let writer = cluster.writer().await?;
+        let mut writers = cluster.direct_writers();
+
+        let addresses = cluster.store.hosts();
+        for member in [3, 4] {
+            let add = ["store", "members", "add", &addresses[member]];
+            let early = cluster.control(&add).await?;
+            let reason = String::from_utf8_lossy(&early.stderr).into_owned();
+            ensure!(
+                !early.status.success() && reason.contains("does not respond"),
+                "{reason}"
+            );
+            cluster.start_agent(member)?;
+            wait_until(
+                "the new member to be added",
+                cluster.timing.recovery(),
+                || cluster.control_ok(&add),
+            )
+            .await?;
+        }
         ensure!(
-            !early.status.success() && reason.contains("does not respond"),
-            "{reason}"
+            cluster.wait_healthy().await? == first,
+            "the leader has changed"
         );
-        cluster.start_agent(member)?;
         wait_until(
-            "the new member to be added",
+            "two synchronous standbys",
             cluster.timing.recovery(),
-            || cluster.control_ok(&add),
+            async || {
+                let members = cluster.agents[first].get("/cluster").await?.to_string();
+                ensure!(members.matches("sync_standby").count() == 2, "{members}");
+                Ok(())
+            },
         )
         .await?;
-    }
-    ensure!(
-        cluster.wait_healthy().await? == first,
-        "the leader has changed"
-    );
-    wait_until(
-        "two synchronous standbys",
-        cluster.timing.recovery(),
-        async || {
-            let members = cluster.agents[first].get("/cluster").await?.to_string();
-            ensure!(members.matches("sync_standby").count() == 2, "{members}");
-            Ok(())
-        },
-    )
-    .await?;
-    let status = cluster.control_ok(&["store", "status"]).await?;
-    ensure!(
-        status.contains("5 of 5 members can decide, 3 are needed"),
-        "{status}"
-    );
+        let status = cluster.control_ok(&["store", "status"]).await?;
+        ensure!(
+            status.contains("5 of 5 members can decide, 3 are needed"),
+            "{status}"
+        );
 
-    let store_leader = status
-        .lines()
-        .find(|line| line.contains("| leader "))
-        .and_then(|line| addresses.iter().position(|it| line.contains(it.as_str())));
-    let other = match store_leader {
-        Some(leader) if leader != first => leader,
-        _ => (first + 1) % 5,
-    };
-    cluster.agents[other].kill_node().await?;
-    cluster.agents[first].kill_node().await?;
-    cluster.wait_new_leader(first).await?;
-    writer.wait_progress(cluster.timing.failover()).await?;
-    cluster.start_all()?;
-    cluster.wait_healthy().await?;
-
-    writers.push(writer);
-    let ledger = TestCluster::collect(writers).await?;
-    cluster.finish(ledger).await
-}
-
-/// Two of three hosts are lost, and an operator recovers the store without them. They return with their old files and follow the primary.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "minutes on a busy machine: part of `make test-stores`"]
-async fn a_majority_is_given_up() -> Result<()> {
-    let builder = TestCluster::builder(StoreKind::Embedded, crate::EXECUTABLE);
-    let mut cluster = builder.start().await?;
-    let writer = cluster.writer().await?;
-    let mut writers = cluster.direct_writers();
-    let recover = ["store", "recover", "--force"];
-    let needless = cluster.control(&recover).await?;
-    let reason = String::from_utf8_lossy(&needless.stderr).into_owned();
-    ensure!(
-        !needless.status.success() && reason.contains("nothing to recover"),
-        "{reason}"
-    );
-
-    let leader = cluster.leader().await?;
-    for other in cluster.others(leader) {
+        let store_leader = status
+            .lines()
+            .find(|line| line.contains("| leader "))
+            .and_then(|line| addresses.iter().position(|it| line.contains(it.as_str())));
+        let other = match store_leader {
+            Some(leader) if leader != first => leader,
+            _ => (first + 1) % 5,
+        };
         cluster.agents[other].kill_node().await?;
+        cluster.agents[first].kill_node().await?;
+        cluster.wait_new_leader(first).await?;
+        writer.wait_progress(cluster.timing.failover()).await?;
+        cluster.start_all()?;
+        cluster.wait_healthy().await?;
+
+        writers.push(writer);
+        let ledger = TestCluster::collect(writers).await?;
+        cluster.finish(ledger).await
     }
-    let report = cluster.control_ok(&recover).await?;
-    ensure!(
-        report.contains("1 of 1 members can decide, 1 are needed"),
-        "{report}"
-    );
-    writer.wait_progress(cluster.timing.recovery()).await?;
-    ensure!(cluster.leader().await? == leader, "the leader has changed");
 
-    cluster.start_all()?;
-    ensure!(
-        cluster.wait_healthy().await? == leader,
-        "the leader has changed"
-    );
-    let status = cluster.control_ok(&["store", "status"]).await?;
-    ensure!(status.contains("1 of 1 members can decide"), "{status}");
+    /// Two of three hosts are lost, and an operator recovers the store without them. They return with their old files and follow the primary.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_majority_is_given_up() -> Result<()> {
+        let builder = TestCluster::builder(StoreKind::Embedded, crate::EXECUTABLE);
+        let mut cluster = builder.start().await?;
+        let writer = cluster.writer().await?;
+        let mut writers = cluster.direct_writers();
+        let recover = ["store", "recover", "--force"];
+        let needless = cluster.control(&recover).await?;
+        let reason = String::from_utf8_lossy(&needless.stderr).into_owned();
+        ensure!(
+            !needless.status.success() && reason.contains("nothing to recover"),
+            "{reason}"
+        );
 
-    writers.push(writer);
-    let ledger = TestCluster::collect(writers).await?;
-    cluster.finish(ledger).await
+        let leader = cluster.leader().await?;
+        for other in cluster.others(leader) {
+            cluster.agents[other].kill_node().await?;
+        }
+        let report = cluster.control_ok(&recover).await?;
+        ensure!(
+            report.contains("1 of 1 members can decide, 1 are needed"),
+            "{report}"
+        );
+        writer.wait_progress(cluster.timing.recovery()).await?;
+        ensure!(cluster.leader().await? == leader, "the leader has changed");
+
+        cluster.start_all()?;
+        ensure!(
+            cluster.wait_healthy().await? == leader,
+            "the leader has changed"
+        );
+        let status = cluster.control_ok(&["store", "status"]).await?;
+        ensure!(status.contains("1 of 1 members can decide"), "{status}");
+
+        writers.push(writer);
+        let ledger = TestCluster::collect(writers).await?;
+        cluster.finish(ledger).await
+    }
 }

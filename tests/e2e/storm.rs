@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
-use primacy_testkit::{Pid, Signal, StoreKind, TestCluster, Writer, account, processes};
+use primacy_testkit::{Pid, Signal, StoreKind, TestCluster, Writer, processes};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{Rng, SeedableRng};
@@ -20,22 +20,17 @@ mod long {
     use primacy_testkit::StoreKind;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "many minutes"]
-    async fn embedded_with_five_members() -> anyhow::Result<()> {
+    async fn embedded_with_five_members_as_root() -> anyhow::Result<()> {
         super::storm(StoreKind::Embedded, 5, 2, 30).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "many minutes"]
-    async fn etcd3_with_three_members() -> anyhow::Result<()> {
+    async fn etcd3_with_three_members_as_root() -> anyhow::Result<()> {
         super::storm(StoreKind::Etcd3, 3, 3, 12).await
     }
 }
 
 async fn storm(store: StoreKind, members: usize, most_lost: usize, rounds: usize) -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
     let seed = std::env::var(SEED).ok().and_then(|seed| seed.parse().ok());
     let seed = seed.unwrap_or_else(rand::random);
     println!("{SEED}={seed}");

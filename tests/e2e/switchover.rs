@@ -124,64 +124,68 @@ async fn through_the_rest_api() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn through_commands() -> Result<()> {
-    let cluster = crate::cluster(StoreKind::Embedded).start().await?;
-    let writer = cluster.writer().await?;
-    let mut writers = cluster.direct_writers();
+mod quick {
+    use super::*;
 
-    let first = cluster.leader().await?;
-    let printed = cluster
-        .control_ok(&["switchover", SCOPE, "--force"])
-        .await?;
-    ensure!(
-        printed.contains("Successfully switched over to \"pg"),
-        "{printed}"
-    );
-    let second = cluster.wait_healthy().await?;
-    ensure!(second != first, "the lead did not move");
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn through_commands() -> Result<()> {
+        let cluster = crate::cluster(StoreKind::Embedded).start().await?;
+        let writer = cluster.writer().await?;
+        let mut writers = cluster.direct_writers();
 
-    let candidate = cluster.synchronous_standby().await?;
-    let name = &cluster.agents[candidate].name;
-    let leader = &cluster.agents[second].name;
-    let arguments = [
-        "switchover",
-        SCOPE,
-        "--leader",
-        leader,
-        "--candidate",
-        name,
-        "--force",
-    ];
-    let printed = cluster.control_ok(&arguments).await?;
-    ensure!(
-        printed.contains(&format!("Successfully switched over to \"{name}\"")),
-        "{printed}"
-    );
-    ensure!(
-        cluster.wait_healthy().await? == candidate,
-        "not the candidate leads"
-    );
+        let first = cluster.leader().await?;
+        let printed = cluster
+            .control_ok(&["switchover", SCOPE, "--force"])
+            .await?;
+        ensure!(
+            printed.contains("Successfully switched over to \"pg"),
+            "{printed}"
+        );
+        let second = cluster.wait_healthy().await?;
+        ensure!(second != first, "the lead did not move");
 
-    let candidate = cluster.synchronous_standby().await?;
-    let name = &cluster.agents[candidate].name;
-    let printed = cluster
-        .control_ok(&["failover", SCOPE, "--candidate", name, "--force"])
-        .await?;
-    ensure!(
-        printed.contains(&format!("Successfully failed over to \"{name}\"")),
-        "{printed}"
-    );
-    ensure!(
-        cluster.wait_healthy().await? == candidate,
-        "not the candidate leads"
-    );
-    to_the_asynchronous_standby(&cluster).await?;
-    writer.wait_progress(cluster.timing.failover()).await?;
+        let candidate = cluster.synchronous_standby().await?;
+        let name = &cluster.agents[candidate].name;
+        let leader = &cluster.agents[second].name;
+        let arguments = [
+            "switchover",
+            SCOPE,
+            "--leader",
+            leader,
+            "--candidate",
+            name,
+            "--force",
+        ];
+        let printed = cluster.control_ok(&arguments).await?;
+        ensure!(
+            printed.contains(&format!("Successfully switched over to \"{name}\"")),
+            "{printed}"
+        );
+        ensure!(
+            cluster.wait_healthy().await? == candidate,
+            "not the candidate leads"
+        );
 
-    writers.push(writer);
-    let ledger = TestCluster::collect(writers).await?;
-    cluster.finish(ledger).await
+        let candidate = cluster.synchronous_standby().await?;
+        let name = &cluster.agents[candidate].name;
+        let printed = cluster
+            .control_ok(&["failover", SCOPE, "--candidate", name, "--force"])
+            .await?;
+        ensure!(
+            printed.contains(&format!("Successfully failed over to \"{name}\"")),
+            "{printed}"
+        );
+        ensure!(
+            cluster.wait_healthy().await? == candidate,
+            "not the candidate leads"
+        );
+        to_the_asynchronous_standby(&cluster).await?;
+        writer.wait_progress(cluster.timing.failover()).await?;
+
+        writers.push(writer);
+        let ledger = TestCluster::collect(writers).await?;
+        cluster.finish(ledger).await
+    }
 }
 
 async fn to_the_asynchronous_standby(cluster: &TestCluster) -> Result<()> {

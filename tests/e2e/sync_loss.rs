@@ -1,7 +1,7 @@
 //! All synchronous standbys are lost, and then the primary.
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{StoreKind, TestCluster, Writer, wait_until};
+use primacy_testkit::{Failover, StoreKind, TestCluster, Writer, wait_until};
 use serde_json::json;
 
 use crate::synchrony::{Records, configure};
@@ -12,7 +12,7 @@ use crate::synchrony::{Records, configure};
 /// The embedded store would lose its quorum with two standbys down, so it uses one standby and a witness.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn standbys_then_primary() -> Result<()> {
-    let builder = crate::cluster(StoreKind::Etcd3);
+    let builder = crate::cluster(StoreKind::Etcd3).failover(Failover::Lease);
     let builder = match builder.store() {
         StoreKind::Embedded => builder.members(2).witness(),
         _ => builder,

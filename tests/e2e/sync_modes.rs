@@ -16,7 +16,6 @@ async fn switched_and_lost() -> Result<()> {
 
 /// Each reload writes PostgreSQL's files. With the previous names, commits would not wait for a standby that `/sync` is about to name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "half a minute, `make test-all` runs it"]
 async fn a_reload_does_not_undo_a_change_of_the_standbys() -> Result<()> {
     let cluster = in_quorum_mode(crate::cluster(StoreKind::Embedded));
     let cluster = cluster.start().await?;
@@ -54,7 +53,6 @@ async fn a_reload_does_not_undo_a_change_of_the_standbys() -> Result<()> {
 
 mod long {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "minutes"]
     async fn switched_and_lost_etcd3() -> anyhow::Result<()> {
         super::switches(primacy_testkit::StoreKind::Etcd3).await
     }

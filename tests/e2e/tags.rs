@@ -1,7 +1,7 @@
 //! The effects of member tags on failover and replication.
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{StoreKind, TestCluster, sql, wait_until};
+use primacy_testkit::{Failover, StoreKind, TestCluster, sql, wait_until};
 use serde_json::{Value, json};
 
 use crate::mixed_matrix::wait_all_synchronous;
@@ -14,6 +14,7 @@ use crate::synchrony::configure;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_and_synchronous_standbys() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded)
+        .failover(Failover::Lease)
         .members(4)
         .start()
         .await?;
@@ -98,7 +99,6 @@ async fn leader_and_synchronous_standbys() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn tags_choose_the_upstream() -> Result<()> {
     let logged = json!({"parameters": {"log_replication_commands": "on"}});
     let mut cluster = crate::cluster(StoreKind::Embedded)
@@ -167,7 +167,6 @@ async fn tags_choose_the_upstream() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "half a minute, `make test-all` runs it"]
 async fn a_cascading_standby_avoids_a_deposed_primary() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded)
         .merge_dynamic("postgresql", &json!({"use_pg_rewind": false}))

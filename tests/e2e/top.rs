@@ -36,7 +36,6 @@ async fn keys_act_and_silence_is_shown() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "`make test-all` runs it"]
 async fn patroni_is_shown_and_operated() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Etcd3)
         .members(2)
@@ -146,7 +145,7 @@ async fn tmux(cluster: &TestCluster, arguments: &[&str]) -> Result<String> {
         .envs(cluster.store.environment())
         .output()
         .await
-        .context("tmux is missing: `make test` installs it")?;
+        .context("tmux is missing: `make test-full` installs it")?;
     ensure!(output.status.success(), "{output:?}");
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

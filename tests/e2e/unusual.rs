@@ -126,7 +126,6 @@ async fn a_failover_works_with_unusual_settings() -> Result<()> {
 
 mod long {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "many minutes"]
     async fn many_draws() -> anyhow::Result<()> {
         let seed = std::env::var(super::SEED)
             .ok()

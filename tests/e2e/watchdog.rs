@@ -20,148 +20,151 @@ fn ttl(store: StoreKind) -> u64 {
     }
 }
 
-/// The watchdog is armed before promotion, pinged only on renewals, and stopped on pause or shutdown. If the agent is killed, it fires
-/// before the lease expires. A member without a usable device does not lead.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_member_with_its_required_watchdog_leads() -> Result<()> {
-    let builder = crate::cluster(StoreKind::Embedded);
-    let ttl = ttl(builder.store());
-    let mut cluster = builder
-        .dynamic("synchronous_mode", json!(false))
-        .dynamic("ttl", json!(ttl))
-        .prepare()
+mod quick {
+    use super::*;
+
+    /// The watchdog is armed before promotion, pinged only on renewals, and stopped on pause or shutdown. If the agent is killed, it fires
+    /// before the lease expires. A member without a usable device does not lead.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn only_a_member_with_its_required_watchdog_leads() -> Result<()> {
+        let builder = crate::cluster(StoreKind::Embedded);
+        let ttl = ttl(builder.store());
+        let mut cluster = builder
+            .dynamic("synchronous_mode", json!(false))
+            .dynamic("ttl", json!(ttl))
+            .prepare()
+            .await?;
+        let mut devices = Vec::new();
+        for member in 0..cluster.agents.len() {
+            let device = cluster.plug_watchdog_into(member)?;
+            require(&cluster, &cluster.agents[member], device.path())?;
+            devices.push(device);
+        }
+        cluster.start_all()?;
+        let first = cluster.wait_healthy().await?;
+        let within = cluster.timing.failover();
+        let timeout = u32::try_from(ttl - SAFETY_MARGIN)?;
+        // After a late response from the store, the agent first sets the timeout to the rest of the lease.
+        let activates = |events: &[DeviceEvent], standby| {
+            events.starts_with(&[DeviceEvent::Open { standby }, DeviceEvent::GetSupport])
+                && events.windows(3).any(|events| {
+                    events
+                        == [
+                            DeviceEvent::SetTimeout(timeout),
+                            DeviceEvent::GetTimeout,
+                            DeviceEvent::Ping,
+                        ]
+                })
+        };
+        wait_until("pings", within, async || {
+            let events = devices[first].log().events();
+            let pings = events.ends_with(&[DeviceEvent::Ping; 2]);
+            ensure!(pings && activates(&events, false), "{events:?}");
+            Ok(())
+        })
         .await?;
-    let mut devices = Vec::new();
-    for member in 0..cluster.agents.len() {
-        let device = cluster.plug_watchdog_into(member)?;
-        require(&cluster, &cluster.agents[member], device.path())?;
-        devices.push(device);
+        for other in cluster.others(first) {
+            let events = devices[other].log().events();
+            ensure!(events.is_empty(), "a replica's device received {events:?}");
+        }
+
+        cluster.control_ok(&["pause", SCOPE, "--wait"]).await?;
+        wait_stopped(&cluster, &devices[first]).await?;
+        cluster.control_ok(&["resume", SCOPE, "--wait"]).await?;
+        wait_until("the device to be set again", within, async || {
+            let events = devices[first].log().events();
+            let closed = events
+                .iter()
+                .rposition(|events| *events == DeviceEvent::Closed);
+            let since = &events[closed.context("never closed")? + 1..];
+            ensure!(activates(since, false), "{events:?}");
+            Ok(())
+        })
+        .await?;
+
+        // The timer keeps running without the agent. It must fire before the next leader opens its own device.
+        cluster.agents[first].sigkill().await?;
+        let second = cluster.wait_new_leader(first).await?;
+        let (left, taken) = (devices[first].log(), devices[second].log());
+        ensure!(
+            left.events()
+                .ends_with(&[DeviceEvent::LeftCounting, DeviceEvent::Reset]),
+            "{left}"
+        );
+        let events = taken.events();
+        ensure!(
+            events.starts_with(&[DeviceEvent::Open { standby: true }, DeviceEvent::GetSupport]),
+            "{taken}"
+        );
+        let (reset, opened) = (
+            left.last(DeviceEvent::Reset),
+            taken.last(DeviceEvent::Open { standby: true }),
+        );
+        ensure!(reset < opened, "the lease ended first:\n{left}{taken}");
+        cluster.start_agent(first)?;
+        ensure!(cluster.wait_healthy().await? == second);
+
+        // One member loses its device. Another gets one whose timeout is too long and cannot be changed.
+        let third = 3 - first - second;
+        let missing = &cluster.agents[first];
+        require(
+            &cluster,
+            missing,
+            &devices[first].path().with_extension("gone"),
+        )?;
+        missing.sighup()?;
+        devices[third].replace(Hardware {
+            settable: false,
+            ..Hardware::default()
+        });
+        wait_failed(&cluster, missing).await?;
+        cluster.agents[second].sigterm(within).await?;
+        let events = devices[second].log().events();
+        ensure!(
+            events.ends_with(&[DeviceEvent::MagicClose, DeviceEvent::Closed]),
+            "{events:?}"
+        );
+        wait_until("the refusal to lead", within, async || {
+            let journal = cluster.agents[third].get("/journal").await?.to_string();
+            let refusal = "Not promoting self because watchdog could not be activated";
+            ensure!(journal.contains(refusal), "{journal}");
+            Ok(())
+        })
+        .await?;
+        wait_failed(&cluster, &cluster.agents[third]).await?;
+        let events = devices[third].log().events();
+        let refused = [
+            DeviceEvent::Open { standby: true },
+            DeviceEvent::GetSupport,
+            DeviceEvent::GetTimeout,
+            DeviceEvent::MagicClose,
+            DeviceEvent::Closed,
+        ];
+        let tries = events.chunks(refused.len());
+        ensure!(
+            tries.len() > 0 && tries.into_iter().all(|events| events == refused),
+            "{events:?}"
+        );
+        cluster.start_agent(second)?;
+        ensure!(cluster.wait_healthy().await? == second);
+
+        // Without a quorum, only a renewal that is already in flight can cause another ping.
+        cluster.take_quorum_away(second).await?;
+        let before = pings(&devices[second]);
+        wait_stopped(&cluster, &devices[second]).await?;
+        let log = devices[second].log();
+        ensure!(
+            pings(&devices[second]) <= before + 1,
+            "{before} pings:\n{log}"
+        );
+        ensure!(!log.events().contains(&DeviceEvent::Reset), "{log}");
+        cluster.pass();
+        Ok(())
     }
-    cluster.start_all()?;
-    let first = cluster.wait_healthy().await?;
-    let within = cluster.timing.failover();
-    let timeout = u32::try_from(ttl - SAFETY_MARGIN)?;
-    // After a late response from the store, the agent first sets the timeout to the rest of the lease.
-    let activates = |events: &[DeviceEvent], standby| {
-        events.starts_with(&[DeviceEvent::Open { standby }, DeviceEvent::GetSupport])
-            && events.windows(3).any(|events| {
-                events
-                    == [
-                        DeviceEvent::SetTimeout(timeout),
-                        DeviceEvent::GetTimeout,
-                        DeviceEvent::Ping,
-                    ]
-            })
-    };
-    wait_until("pings", within, async || {
-        let events = devices[first].log().events();
-        let pings = events.ends_with(&[DeviceEvent::Ping; 2]);
-        ensure!(pings && activates(&events, false), "{events:?}");
-        Ok(())
-    })
-    .await?;
-    for other in cluster.others(first) {
-        let events = devices[other].log().events();
-        ensure!(events.is_empty(), "a replica's device received {events:?}");
-    }
-
-    cluster.control_ok(&["pause", SCOPE, "--wait"]).await?;
-    wait_stopped(&cluster, &devices[first]).await?;
-    cluster.control_ok(&["resume", SCOPE, "--wait"]).await?;
-    wait_until("the device to be set again", within, async || {
-        let events = devices[first].log().events();
-        let closed = events
-            .iter()
-            .rposition(|events| *events == DeviceEvent::Closed);
-        let since = &events[closed.context("never closed")? + 1..];
-        ensure!(activates(since, false), "{events:?}");
-        Ok(())
-    })
-    .await?;
-
-    // The timer keeps running without the agent. It must fire before the next leader opens its own device.
-    cluster.agents[first].sigkill().await?;
-    let second = cluster.wait_new_leader(first).await?;
-    let (left, taken) = (devices[first].log(), devices[second].log());
-    ensure!(
-        left.events()
-            .ends_with(&[DeviceEvent::LeftCounting, DeviceEvent::Reset]),
-        "{left}"
-    );
-    let events = taken.events();
-    ensure!(
-        events.starts_with(&[DeviceEvent::Open { standby: true }, DeviceEvent::GetSupport]),
-        "{taken}"
-    );
-    let (reset, opened) = (
-        left.last(DeviceEvent::Reset),
-        taken.last(DeviceEvent::Open { standby: true }),
-    );
-    ensure!(reset < opened, "the lease ended first:\n{left}{taken}");
-    cluster.start_agent(first)?;
-    ensure!(cluster.wait_healthy().await? == second);
-
-    // One member loses its device. Another gets one whose timeout is too long and cannot be changed.
-    let third = 3 - first - second;
-    let missing = &cluster.agents[first];
-    require(
-        &cluster,
-        missing,
-        &devices[first].path().with_extension("gone"),
-    )?;
-    missing.sighup()?;
-    devices[third].replace(Hardware {
-        settable: false,
-        ..Hardware::default()
-    });
-    wait_failed(&cluster, missing).await?;
-    cluster.agents[second].sigterm(within).await?;
-    let events = devices[second].log().events();
-    ensure!(
-        events.ends_with(&[DeviceEvent::MagicClose, DeviceEvent::Closed]),
-        "{events:?}"
-    );
-    wait_until("the refusal to lead", within, async || {
-        let journal = cluster.agents[third].get("/journal").await?.to_string();
-        let refusal = "Not promoting self because watchdog could not be activated";
-        ensure!(journal.contains(refusal), "{journal}");
-        Ok(())
-    })
-    .await?;
-    wait_failed(&cluster, &cluster.agents[third]).await?;
-    let events = devices[third].log().events();
-    let refused = [
-        DeviceEvent::Open { standby: true },
-        DeviceEvent::GetSupport,
-        DeviceEvent::GetTimeout,
-        DeviceEvent::MagicClose,
-        DeviceEvent::Closed,
-    ];
-    let tries = events.chunks(refused.len());
-    ensure!(
-        tries.len() > 0 && tries.into_iter().all(|events| events == refused),
-        "{events:?}"
-    );
-    cluster.start_agent(second)?;
-    ensure!(cluster.wait_healthy().await? == second);
-
-    // Without a quorum, only a renewal that is already in flight can cause another ping.
-    cluster.take_quorum_away(second).await?;
-    let before = pings(&devices[second]);
-    wait_stopped(&cluster, &devices[second]).await?;
-    let log = devices[second].log();
-    ensure!(
-        pings(&devices[second]) <= before + 1,
-        "{before} pings:\n{log}"
-    );
-    ensure!(!log.events().contains(&DeviceEvent::Reset), "{log}");
-    cluster.pass();
-    Ok(())
 }
 
 /// With the default timings, the device expires 25 s after the last renewal. Requests to a store that hangs must not outlast that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn a_store_that_hangs_causes_no_reset() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Etcd3)
         .members(1)

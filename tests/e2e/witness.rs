@@ -3,11 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use primacy_testkit::{StoreKind, TestCluster, wait_until};
+use primacy_testkit::{Failover, StoreKind, TestCluster, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_one_of_three_is_lost() -> Result<()> {
-    let builder = crate::cluster(StoreKind::Embedded).members(2).witness();
+    let builder = crate::cluster(StoreKind::Embedded)
+        .failover(Failover::Lease)
+        .members(2)
+        .witness();
     let mut cluster = builder.by_replaced_names().start().await?;
     let writer = cluster.writer().await?;
     let mut writers = cluster.direct_writers();

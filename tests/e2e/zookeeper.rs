@@ -1,34 +1,38 @@
-//! A failover on ZooKeeper, and its limits. `make test-stores` runs the other scenarios on it.
+//! A failover on ZooKeeper, and its limits.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::programs::{CTL_COMMAND, CommandLine};
 use primacy_testkit::store::Store;
-use primacy_testkit::{StoreKind, TestCluster, account, wait_until};
+use primacy_testkit::{Failover, StoreKind, TestCluster, wait_until};
 use serde_json::json;
 
-/// The primary's host is lost. Its session ends, another member takes over, and no acknowledged commit is lost.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_primary_is_lost() -> Result<()> {
-    let mut cluster = crate::cluster(StoreKind::Zookeeper)
-        .members(2)
-        .start()
-        .await?;
-    let writer = cluster.writer().await?;
-    let old = cluster.leader().await?;
-    cluster.agents[old].kill_node().await?;
-    cluster.wait_new_leader(old).await?;
-    writer.wait_progress(cluster.timing.failover()).await?;
-    cluster.start_agent(old)?;
-    cluster.wait_healthy().await?;
-    let ledger = TestCluster::collect([writer]).await?;
-    cluster.finish(ledger).await
+mod quick {
+    use super::*;
+
+    /// The primary's host is lost. Its session ends, another member takes over, and no acknowledged commit is lost.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_primary_is_lost() -> Result<()> {
+        let mut cluster = crate::cluster(StoreKind::Zookeeper)
+            .failover(Failover::Lease)
+            .members(2)
+            .start()
+            .await?;
+        let writer = cluster.writer().await?;
+        let old = cluster.leader().await?;
+        cluster.agents[old].kill_node().await?;
+        cluster.wait_new_leader(old).await?;
+        writer.wait_progress(cluster.timing.failover()).await?;
+        cluster.start_agent(old)?;
+        cluster.wait_healthy().await?;
+        let ledger = TestCluster::collect([writer]).await?;
+        cluster.finish(ledger).await
+    }
 }
 
 /// ZooKeeper grants less than `ttl`: first to a new lease, and then to a renewal.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "half a minute"]
 async fn the_lease_is_what_zookeeper_grants() -> Result<()> {
     let builder = TestCluster::builder(StoreKind::Zookeeper, crate::EXECUTABLE);
     let mut cluster = builder
@@ -100,10 +104,7 @@ async fn a_configuration_can_be_too_large() -> Result<()> {
 
 /// The first address of a name accepts connections and does not respond.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_address_of_a_name_is_tried() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn each_address_of_a_name_is_tried_as_root() -> Result<()> {
     let ensemble = primacy_testkit::zookeeper::Ensemble::start_with(1, "").await?;
     let host = ensemble.host(0);
     let _silent = std::net::TcpListener::bind(host.replace("127.0.0.1", "[::1]"))?;

@@ -1,6 +1,9 @@
-//! The simulations of every test run: fixed seeds, and every case that failed once.
+//! The repeatable simulations: fixed seeds, and every case that failed once.
 
+use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Mutex;
+use std::thread;
 use std::time::Duration;
 
 use primacy_sim::{Invariant, Plan, Report, UPGRADE_SEEDS, UPGRADE_THEME, run, theme_names};
@@ -32,25 +35,51 @@ fn a_seed_is_one_run_to_the_letter() {
     }
 }
 
-/// The first hundred seeds, three with major upgrades, and the first seed of each theme that they lack.
+/// Runs the plans on all cores, and returns the sum of their reports.
+fn all_hold(plans: impl Iterator<Item = (String, Plan)> + Send) -> Report {
+    let (plans, sum) = (Mutex::new(plans), Mutex::new(Report::default()));
+    let next = || plans.lock().unwrap().next();
+    thread::scope(|scope| {
+        for _ in 0..thread::available_parallelism().unwrap().get() {
+            scope.spawn(|| {
+                while let Some((name, plan)) = next() {
+                    let report = holds(&name, plan);
+                    sum.lock().unwrap().add(&report);
+                }
+            });
+        }
+    });
+    sum.into_inner().unwrap()
+}
+
+fn seeds_hold(seeds: BTreeSet<u64>, duration: Duration) -> Report {
+    let plan = |seed| (format!("seed {seed}"), Plan::draw(seed, duration));
+    all_hold(seeds.into_iter().map(plan))
+}
+
+fn first_seed_of_each_theme(duration: Duration) -> BTreeSet<u64> {
+    let first = |theme| match theme {
+        UPGRADE_THEME => Some(UPGRADE_SEEDS + 1),
+        _ => (1..UPGRADE_SEEDS)
+            .find(|seed| Plan::draw(*seed, duration).theme.as_deref() == Some(theme)),
+    };
+    theme_names().filter_map(first).collect()
+}
+
 #[test]
-fn seeds_that_are_always_run() {
-    let mut missing: Vec<&str> = theme_names().filter(|it| *it != UPGRADE_THEME).collect();
-    let mut sum = Report::default();
-    for seed in UPGRADE_SEEDS + 1..=UPGRADE_SEEDS + 3 {
-        sum.add(&holds(&format!("seed {seed}"), Plan::draw(seed, HOURS)));
-    }
+fn a_seed_of_each_theme() {
+    seeds_hold(first_seed_of_each_theme(HOURS / 4), HOURS / 4);
+}
+
+/// The first hundred seeds, three with major upgrades, and the first seed of each theme.
+#[test]
+#[ignore = "make sim-seeds"]
+fn fixed_seeds() {
+    let mut seeds = first_seed_of_each_theme(HOURS);
+    seeds.extend((1..=100).chain(UPGRADE_SEEDS + 1..=UPGRADE_SEEDS + 3));
+    let sum = seeds_hold(seeds, HOURS);
     for phase in ["finished", "aborted", "reverted"] {
         assert!(sum.upgrades.contains_key(phase), "no upgrade was {phase}");
-    }
-    for seed in 1.. {
-        let plan = Plan::draw(seed, HOURS);
-        let found = missing.extract_if(.., |name| plan.theme.as_deref() == Some(*name));
-        if found.count() > 0 || seed <= 100 {
-            sum.add(&holds(&format!("seed {seed}"), plan));
-        } else if missing.is_empty() {
-            break;
-        }
     }
     println!("{sum}");
     for invariant in Invariant::ALL {
@@ -65,15 +94,17 @@ fn seeds_that_are_always_run() {
 #[test]
 fn cases_that_failed_once() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("cases");
-    let mut cases = 0;
-    for entry in std::fs::read_dir(&directory).expect("the cases") {
-        let path = entry.expect("a case").path();
-        let text = std::fs::read_to_string(&path).expect("a case");
-        let plan = serde_json::from_str(&text).expect("a case is a plan");
-        holds(&path.display().to_string(), plan);
-        cases += 1;
-    }
-    assert!(cases > 0);
+    let sum = all_hold(
+        std::fs::read_dir(&directory)
+            .expect("the cases")
+            .map(|entry| {
+                let path = entry.expect("a case").path();
+                let text = std::fs::read_to_string(&path).expect("a case");
+                let plan = serde_json::from_str(&text).expect("a case is a plan");
+                (path.display().to_string(), plan)
+            }),
+    );
+    assert!(!sum.judged.is_empty());
 }
 
 #[test]

@@ -5,29 +5,26 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use nix::unistd::{Uid, User, chown};
 
 pub fn is_root() -> bool {
     Uid::effective().is_root()
 }
 
-/// Environment variable that lets other users skip the tests that need root.
-const WITHOUT_ROOT: &str = "PRIMACY_TEST_WITHOUT_ROOT";
-
-/// Returns true if the test may create networks and mount disks, and false if `PRIMACY_TEST_WITHOUT_ROOT=1` skips it.
-///
-/// # Errors
-/// The user is not root and the variable is not set. Tests must not be skipped silently.
-pub fn may_act_as_root() -> Result<bool> {
-    if is_root() {
-        return Ok(true);
+/// Fails unless the test runs as root, and has `as_root` in its name. `scripts/test.py` omits tests for other users by that name.
+pub(crate) fn require_root() -> Result<()> {
+    ensure!(is_root(), "only root can create networks and mount disks");
+    // On another store than its own, a scenario may need a network that it usually does not.
+    if let Ok(test) = std::env::var("NEXTEST_TEST_NAME")
+        && std::env::var_os("PRIMACY_TEST_STORES").is_none()
+    {
+        ensure!(
+            test.contains("as_root"),
+            "{test} needs root: add `_as_root` to its name"
+        );
     }
-    if std::env::var(WITHOUT_ROOT).is_ok_and(|wanted| wanted == "1") {
-        println!("left out: only root can do this");
-        return Ok(false);
-    }
-    bail!("only root can run this test; {WITHOUT_ROOT}=1 leaves it out")
+    Ok(())
 }
 
 /// The user that a test's processes run as: the current user, or `postgres` instead of root, which PostgreSQL refuses.

@@ -29,7 +29,9 @@ impl Client {
             .stdout(file.try_clone()?)
             .stderr(file)
             .spawn()
-            .with_context(|| format!("cannot run {name} (make test installs it): {command:?}"))?;
+            .with_context(|| {
+                format!("cannot run {name} (make test-full installs it): {command:?}")
+            })?;
         Ok(Self { process, log })
     }
 

@@ -86,13 +86,9 @@ mod tests {
     use std::process::Stdio;
 
     use super::*;
-    use crate::account;
 
     #[test]
-    fn only_one_process_sees_another_time() {
-        if !account::may_act_as_root().unwrap() {
-            return;
-        }
+    fn only_one_process_sees_another_time_as_root() {
         let mut child = Command::new("python3")
             .args(["-uc", "import time\nwhile input(): print(time.time())"])
             .stdin(Stdio::piped())

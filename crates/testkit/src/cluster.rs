@@ -1,8 +1,9 @@
 //! A whole cluster: store, agents, servers.
 
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Map, Value, json};
@@ -78,6 +79,15 @@ pub enum Implementation {
     Patroni,
 }
 
+/// The mechanism that replaces a lost leader. Unless a scenario names one, the speed of the machine decides.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Failover {
+    /// The standbys wait until the lease has expired.
+    Lease,
+    /// The standbys depose the leader. [`ClusterBuilder::start`] waits until they may.
+    Fast,
+}
+
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
     pub ttl: Duration,
@@ -114,6 +124,8 @@ impl Timing {
 #[derive(Debug)]
 pub struct ClusterBuilder {
     store: StoreKind,
+    timing: Timing,
+    failover: Option<Failover>,
     executable: PathBuf,
     members: usize,
     names: Vec<String>,
@@ -140,6 +152,20 @@ pub struct ClusterBuilder {
 impl ClusterBuilder {
     pub fn store(&self) -> StoreKind {
         self.store
+    }
+
+    /// Shortens the waits for base backups and for the next pass. Benchmarks must not use it.
+    pub fn with_short_waits(mut self) -> Self {
+        self.timing.loop_wait = Duration::from_secs(2);
+        self.postgresql("basebackup", json!([{"checkpoint": "fast"}, "no-sync"]))
+    }
+
+    pub fn failover(mut self, failover: Failover) -> Self {
+        self.failover = Some(failover);
+        match failover {
+            Failover::Lease => self.dynamic("primary_silence_timeout", json!(0)),
+            Failover::Fast => self,
+        }
     }
 
     /// Builds a Citus cluster that distributes `database`. `groups` has each member's group number.
@@ -269,7 +295,7 @@ impl ClusterBuilder {
     pub async fn prepare(self) -> Result<TestCluster> {
         let scratch = Scratch::new()?;
         let executable = install(&scratch, &self.executable)?;
-        let timing = Timing::shortest(self.store);
+        let timing = self.timing;
         let mut dynamic = settings::dynamic_configuration(
             timing.ttl.as_secs(),
             timing.loop_wait.as_secs(),
@@ -437,9 +463,13 @@ impl ClusterBuilder {
 
     /// Starts everything, waits until all members stream, and creates the ledger's table.
     pub async fn start(self) -> Result<TestCluster> {
+        let failover = self.failover;
         let mut cluster = self.prepare().await?;
         cluster.start_all()?;
-        let leader = cluster.wait_healthy().await?;
+        let leader = match failover {
+            Some(Failover::Fast) => cluster.wait_fast_failover().await?,
+            _ => cluster.wait_healthy().await?,
+        };
         cluster.create_ledger(leader).await?;
         Ok(cluster)
     }
@@ -516,6 +546,8 @@ impl TestCluster {
     pub fn builder(store: StoreKind, executable: impl Into<PathBuf>) -> ClusterBuilder {
         ClusterBuilder {
             store,
+            timing: Timing::shortest(store),
+            failover: None,
             executable: executable.into(),
             members: 3,
             names: Vec::new(),
@@ -668,14 +700,29 @@ impl TestCluster {
         .await
     }
 
-    /// Waits until the REST API and SQL show one primary from which all others stream, and returns it. In synchronous mode, also waits for
-    /// a synchronous standby.
+    /// Waits until the cluster is ready for the next fault, and returns its leader. All standbys stream from the leader, and their agents
+    /// have seen that. In synchronous mode, `/sync` and PostgreSQL name the same standbys.
     pub async fn wait_healthy(&self) -> Result<usize> {
         wait_until(
             "one primary and all others streaming",
             self.timing.recovery(),
             || health::check(self),
         )
+        .await
+    }
+
+    /// Like [`Self::wait_healthy`], until the same member has led for `ttl`. Only then may the standbys depose it.
+    pub async fn wait_fast_failover(&self) -> Result<usize> {
+        let seen = Cell::new((self.wait_healthy().await?, Instant::now()));
+        let within = self.timing.recovery();
+        wait_until("a leader that has led for ttl", within, async || {
+            let (leader, (before, since)) = (self.leader().await?, seen.get());
+            if leader != before {
+                seen.set((leader, Instant::now()));
+            }
+            ensure!(leader == before && since.elapsed() >= self.timing.ttl);
+            health::check(self).await
+        })
         .await
     }
 
@@ -731,7 +778,7 @@ impl TestCluster {
             .iter()
             .map(|agent| (agent.rest_port, agent.postgres_port))
             .collect();
-        let writer = Writer::start(0, Target::Primary(members));
+        let writer = Writer::slow(0, Target::Primary(members));
         writer.wait_progress(self.timing.failover()).await?;
         Ok(writer)
     }

@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::account::Account;
+use crate::account::{Account, require_root};
 
 /// The mounts of this process. A scratch directory unmounts those below it before its removal.
 static LIVE: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
@@ -61,6 +61,7 @@ impl Disk {
     }
 
     fn mount_as(what: &[&str], path: &Path, account: &Account) -> Result<Self> {
+        require_root()?;
         run("mount", what, path)?;
         live().push(path.to_owned());
         account.own(path)?;

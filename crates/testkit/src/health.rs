@@ -45,7 +45,49 @@ pub(crate) async fn check(cluster: &TestCluster) -> Result<usize> {
     check_document(cluster, leader, &document)
         .with_context(|| format!("in /cluster {document}"))?;
     check_truth(cluster, leader).await?;
+    check_agents(cluster, leader).await?;
+    if cluster.synchronous && document["pause"] != true {
+        check_sync(cluster, leader, &document).await?;
+    }
     Ok(leader)
+}
+
+/// Checks that each standby's agent has started its server, and knows of a leader. Its key may still be that of an earlier run.
+async fn check_agents(cluster: &TestCluster, leader: usize) -> Result<()> {
+    for member in cluster.others(leader) {
+        let agent = &cluster.agents[member];
+        let status = agent.get("/patroni").await?;
+        ensure!(
+            status["state"] == "running" && status["cluster_unlocked"] != true,
+            "{} reports {status}",
+            agent.name
+        );
+    }
+    Ok(())
+}
+
+/// Checks that the primary waits for exactly the standbys in `/sync`, so that no change of them is in progress.
+async fn check_sync(cluster: &TestCluster, leader: usize, document: &Value) -> Result<()> {
+    let in_effect = synchronous_standbys(cluster, leader).await?;
+    for member in document["members"].as_array().into_iter().flatten() {
+        let name = MemberName::from(member["name"].as_str().unwrap_or_default());
+        let is_stored = member["role"] == "sync_standby" || member["role"] == "quorum_standby";
+        ensure!(
+            is_stored == in_effect.contains_key(&*name.application_name()),
+            "the primary waits for {in_effect:?}, but /cluster has {member}"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the `sync_state` of each standby that confirms commits, by its application name.
+async fn synchronous_standbys(
+    cluster: &TestCluster,
+    leader: usize,
+) -> Result<BTreeMap<String, String>> {
+    let query = "select application_name, sync_state from pg_stat_replication where sync_state in ('sync', 'quorum')";
+    let rows = sql::rows(cluster.agents[leader].postgres_port, query).await?;
+    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
 }
 
 fn check_document(cluster: &TestCluster, leader: usize, document: &Value) -> Result<()> {
@@ -128,15 +170,7 @@ pub(crate) async fn check_list(cluster: &TestCluster, listed: &Value) -> Result<
         listed.len()
     );
     let leader = cluster.leader().await?;
-    let synchronous = sql::rows(
-        cluster.agents[leader].postgres_port,
-        "select application_name, sync_state from pg_stat_replication where sync_state in ('sync', 'quorum')",
-    )
-    .await?;
-    let synchronous: BTreeMap<String, String> = synchronous
-        .iter()
-        .map(|row| (row.get(0), row.get(1)))
-        .collect();
+    let synchronous = synchronous_standbys(cluster, leader).await?;
     for (index, agent) in cluster.agents.iter().enumerate() {
         let truth = truth(cluster, index).await?;
         let expected = if !truth.in_recovery {

@@ -63,6 +63,7 @@ impl Network {
     /// # Errors
     /// The test does not run as root, or `ip` and `nft` (iproute2, nftables) are not installed.
     pub fn new(machines: usize) -> Result<Self> {
+        crate::account::require_root()?;
         let (number, lease) = lease()?;
         // A killed test may have left a network with this number.
         remove(number);

@@ -1,8 +1,9 @@
 //! Locates the programs that tests run.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 /// Environment variable that overrides the agent's command, to test another implementation. The configuration path is appended.
 pub const AGENT_COMMAND: &str = "PRIMACY_AGENT_COMMAND";
@@ -10,6 +11,8 @@ pub const AGENT_COMMAND: &str = "PRIMACY_AGENT_COMMAND";
 pub const CTL_COMMAND: &str = "PRIMACY_CTL_COMMAND";
 /// Environment variable that overrides the directory of PostgreSQL's programs.
 pub const PG_BIN: &str = "PRIMACY_TEST_PG_BIN";
+/// Environment variable with the programs of a newer PostgreSQL. `scripts/test.py` sets it.
+const NEWER_PG_BIN: &str = "PRIMACY_TEST_NEWER_PG_BIN";
 
 /// A program and its first arguments.
 #[derive(Debug, Clone)]
@@ -61,4 +64,40 @@ fn version_of(bin: &Path) -> u32 {
         .and_then(Path::file_name)
         .and_then(|name| name.to_str()?.parse().ok())
         .unwrap_or(0)
+}
+
+/// Returns the major version of the PostgreSQL in `bin_dir`.
+pub fn major_version(bin_dir: &Path) -> Result<u32> {
+    let text = output(Command::new(bin_dir.join("postgres")).arg("--version"))?;
+    let mut numbers = text.split(|letter: char| !letter.is_ascii_digit());
+    let major = numbers.find_map(|number| number.parse().ok());
+    major.with_context(|| format!("no version in {text:?}"))
+}
+
+/// Returns the major version to which tests upgrade, and the directory of its programs.
+pub fn upgrade_target() -> Result<(u32, PathBuf)> {
+    let bin_dir = std::env::var_os(NEWER_PG_BIN).with_context(|| {
+        format!("this test needs a newer PostgreSQL: run it with make, or set {NEWER_PG_BIN}")
+    })?;
+    Ok((major_version(bin_dir.as_ref())?, bin_dir.into()))
+}
+
+/// Returns a program of a Python environment that `scripts/venv.sh` defines.
+pub fn from_pypi(environment: &str, program: &str) -> Result<PathBuf> {
+    Ok(installed_by("venv.sh", environment)?.join(program))
+}
+
+/// Returns the path that an installer in `scripts` prints. The make targets have run it before, so it returns at once.
+pub fn installed_by(script: &str, argument: &str) -> Result<PathBuf> {
+    let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts");
+    Ok(output(Command::new(scripts.join(script)).arg(argument))?.into())
+}
+
+fn output(command: &mut Command) -> Result<String> {
+    let output = command
+        .output()
+        .with_context(|| format!("cannot run {command:?}"))?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command:?}: {errors}");
+    Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }

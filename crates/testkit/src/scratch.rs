@@ -19,8 +19,8 @@ pub const KEEP: &str = "PRIMACY_TEST_KEEP";
 static LIVE: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 static ON_SIGNAL: Once = Once::new();
 
-/// A directory owned by the unprivileged account. It is under `/tmp` because Unix socket paths are limited to 107 bytes. Dropping it kills
-/// its processes, unmounts its disks, and removes it.
+/// A directory owned by the unprivileged account. It is directly below `TMPDIR`, because Unix socket paths are limited to 107 bytes.
+/// Dropping it kills its processes, unmounts its disks, and removes it.
 ///
 /// # Panics
 /// On drop, if the directory cannot be removed.
@@ -35,8 +35,8 @@ impl Scratch {
         let account = Account::unprivileged()?;
         let path = tempfile::Builder::new()
             .prefix("primacy-")
-            .tempdir_in("/tmp")
-            .context("cannot create a scratch directory in /tmp")?
+            .tempdir()
+            .context("cannot create a scratch directory")?
             .keep();
         account.own(&path)?;
         live().insert(path.clone());

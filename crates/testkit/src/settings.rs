@@ -96,6 +96,7 @@ bootstrap:
   - encoding: UTF8
   - locale: C.UTF-8
   - auth-host: scram-sha-256
+  - no-sync
 
 postgresql:
   listen: '{listen}:{postgres_port}'

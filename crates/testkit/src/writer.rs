@@ -28,6 +28,8 @@ pub enum Target {
 
 /// Time between transactions. It is short enough to reveal interleaved acknowledgements without overloading the machine.
 const WRITE_INTERVAL: Duration = Duration::from_millis(5);
+/// Time between the transactions of a writer that only shows progress and durability.
+const SLOW_WRITE_INTERVAL: Duration = Duration::from_millis(25);
 /// Time before the next attempt after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum time for a commit, after which its outcome is unknown. A synchronous commit sometimes waits this long for its standby.
@@ -49,6 +51,11 @@ impl Writer {
     /// Starts a writer with the id `number`. It retries until the ledger table exists.
     pub fn start(number: i32, target: Target) -> Self {
         Self::with_retry(number, target, RETRY_DELAY)
+    }
+
+    /// Like [`Self::start`], with less load. It may miss a short overlap of two primaries.
+    pub(crate) fn slow(number: i32, target: Target) -> Self {
+        Self::paced(number, target, SLOW_WRITE_INTERVAL, RETRY_DELAY)
     }
 
     /// Starts a writer that waits for `retry` if a standby refuses its write. That limits the precision of a measured outage.

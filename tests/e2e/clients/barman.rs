@@ -22,23 +22,26 @@ const SSH: &str = "shift\nexec sh -c \"$*\"\n";
 /// Maximum time for a command, including retries.
 const TEST_TIMEOUT: Duration = Duration::from_secs(180);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "two minutes, `make test-all` runs it"]
-async fn backs_up_and_restores() -> Result<()> {
-    let barman = Barman::start().await?;
-    lost_cluster(&barman).await?;
+mod long {
+    use super::*;
 
-    let one = crate::cluster(StoreKind::Embedded).members(1);
-    let cluster = barman.cluster(one, &["barman-bootstrap.yml"]).await?;
-    let leader = cluster.leader().await?;
-    restored(&cluster, leader)?;
-    let marks = "select string_agg(mark, ', ' order by mark) from marks";
-    let marks = sql::text(cluster.agents[leader].postgres_port, marks).await?;
-    ensure!(marks == "after, before", "{marks}");
-    // The restored ledger has the old cluster's rows.
-    sql::execute(cluster.agents[leader].postgres_port, "truncate ledger").await?;
-    let ledger = TestCluster::collect([cluster.writer().await?]).await?;
-    cluster.finish(ledger).await
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn backs_up_and_restores() -> Result<()> {
+        let barman = Barman::start().await?;
+        lost_cluster(&barman).await?;
+
+        let one = crate::cluster(StoreKind::Embedded).members(1);
+        let cluster = barman.cluster(one, &["barman-bootstrap.yml"]).await?;
+        let leader = cluster.leader().await?;
+        restored(&cluster, leader)?;
+        let marks = "select string_agg(mark, ', ' order by mark) from marks";
+        let marks = sql::text(cluster.agents[leader].postgres_port, marks).await?;
+        ensure!(marks == "after, before", "{marks}");
+        // The restored ledger has the old cluster's rows.
+        sql::execute(cluster.agents[leader].postgres_port, "truncate ledger").await?;
+        let ledger = TestCluster::collect([cluster.writer().await?]).await?;
+        cluster.finish(ledger).await
+    }
 }
 
 /// Runs a cluster through a reinitialization from Barman and a switchover. Writes one row before the last backup and one after it.

@@ -6,12 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::client::output;
 use primacy_testkit::settings::SCOPE;
-use primacy_testkit::{Sample, StoreKind, TestCluster, Venv, wait_until};
-
-const CHECK_PATRONI: Venv = Venv {
-    directory: "/var/tmp/primacy-test-check-patroni-2.2.0",
-    packages: &["check_patroni==2.2.0"],
-};
+use primacy_testkit::{Sample, StoreKind, TestCluster, programs, wait_until};
 
 /// A plugin's exit codes.
 const OK: i32 = 0;
@@ -109,60 +104,63 @@ pub(crate) async fn of_standby_cluster(
     check.nodes(leader, STANDBY_NODE).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "two minutes, `make test-all` runs it"]
-async fn every_check_says_what_it_says_of_patroni() -> Result<()> {
-    let cluster = crate::cluster(StoreKind::Etcd3)
-        .members(2)
-        .patroni(&[1])
-        .start()
-        .await?;
-    let writer = cluster.writer().await?;
-    let check = Check::prepare(&cluster)?;
+mod long {
+    use super::*;
 
-    check.run(0, "cluster_config_has_changed --save").await?;
-    check.both_say(WHOLE).await?;
-    let first = check.nodes(cluster.leader().await?, NODE).await?;
-    cluster
-        .control_ok(&["switchover", SCOPE, "--force"])
-        .await?;
-    let leader = cluster.wait_healthy().await?;
-    let second = check.nodes(leader, NODE).await?;
-    ensure!(
-        first == second,
-        "with the roles exchanged, the checks say\n{second:#?}\nnot\n{first:#?}"
-    );
-
-    let scheduled = ["--scheduled", "2040-01-01T00:00:00Z", "--force"];
-    let commands = [
-        &["switchover", SCOPE][..],
-        &["restart", SCOPE, &cluster.agents[0].name],
-    ];
-    for command in commands {
-        cluster.control_ok(&[command, &scheduled].concat()).await?;
-    }
-    let setting = "postgresql.parameters.max_connections=45";
-    cluster
-        .control_ok(&["edit-config", SCOPE, "--force", "-s", setting])
-        .await?;
-    check.both_say(BUSY).await?;
-    for member in 0..2 {
-        check
-            .wait(member, "node_is_pending_restart", CRITICAL)
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn every_check_says_what_it_says_of_patroni() -> Result<()> {
+        let cluster = crate::cluster(StoreKind::Etcd3)
+            .members(2)
+            .patroni(&[1])
+            .start()
             .await?;
-    }
+        let writer = cluster.writer().await?;
+        let check = Check::prepare(&cluster)?;
 
-    for command in ["switchover", "restart"] {
+        check.run(0, "cluster_config_has_changed --save").await?;
+        check.both_say(WHOLE).await?;
+        let first = check.nodes(cluster.leader().await?, NODE).await?;
         cluster
-            .control_ok(&["flush", SCOPE, command, "--force"])
+            .control_ok(&["switchover", SCOPE, "--force"])
             .await?;
-    }
-    cluster.control_ok(&["pause", "--wait", SCOPE]).await?;
-    check.both_say(PAUSED).await?;
-    cluster.control_ok(&["resume", "--wait", SCOPE]).await?;
+        let leader = cluster.wait_healthy().await?;
+        let second = check.nodes(leader, NODE).await?;
+        ensure!(
+            first == second,
+            "with the roles exchanged, the checks say\n{second:#?}\nnot\n{first:#?}"
+        );
 
-    let ledger = TestCluster::collect([writer]).await?;
-    cluster.finish(ledger).await
+        let scheduled = ["--scheduled", "2040-01-01T00:00:00Z", "--force"];
+        let commands = [
+            &["switchover", SCOPE][..],
+            &["restart", SCOPE, &cluster.agents[0].name],
+        ];
+        for command in commands {
+            cluster.control_ok(&[command, &scheduled].concat()).await?;
+        }
+        let setting = "postgresql.parameters.max_connections=45";
+        cluster
+            .control_ok(&["edit-config", SCOPE, "--force", "-s", setting])
+            .await?;
+        check.both_say(BUSY).await?;
+        for member in 0..2 {
+            check
+                .wait(member, "node_is_pending_restart", CRITICAL)
+                .await?;
+        }
+
+        for command in ["switchover", "restart"] {
+            cluster
+                .control_ok(&["flush", SCOPE, command, "--force"])
+                .await?;
+        }
+        cluster.control_ok(&["pause", "--wait", SCOPE]).await?;
+        check.both_say(PAUSED).await?;
+        cluster.control_ok(&["resume", "--wait", SCOPE]).await?;
+
+        let ledger = TestCluster::collect([writer]).await?;
+        cluster.finish(ledger).await
+    }
 }
 
 struct Check<'a> {
@@ -186,7 +184,7 @@ impl<'a> Check<'a> {
             .write(cluster.scratch())?;
         Ok(Self {
             cluster,
-            program: CHECK_PATRONI.bin()?.join("check_patroni"),
+            program: programs::from_pypi("check_patroni", "check_patroni")?,
             config,
         })
     }

@@ -4,17 +4,24 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use primacy_testkit::client::output;
-use primacy_testkit::{HaProxy, StoreKind, Target, TestCluster, Writer, sql, wait_until};
+use primacy_testkit::{Failover, HaProxy, StoreKind, Target, TestCluster, Writer, sql, wait_until};
 
 use super::haproxy_check::{Verdict, wait_verdict};
 
-/// The usual configuration.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn by_http() -> Result<()> {
-    let cluster = crate::cluster(StoreKind::Embedded).start().await?;
-    demoted_member_gets_no_connection(&cluster).await?;
-    super::haproxy_check::compare(&cluster, super::haproxy_check::COMMON).await?;
-    client_survives_a_failover(cluster).await
+mod quick {
+    use super::*;
+
+    /// The usual configuration.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn by_http() -> Result<()> {
+        let cluster = crate::cluster(StoreKind::Embedded)
+            .failover(Failover::Fast)
+            .start()
+            .await?;
+        demoted_member_gets_no_connection(&cluster).await?;
+        super::super::haproxy_check::compare(&cluster, super::super::haproxy_check::COMMON).await?;
+        client_survives_a_failover(cluster).await
+    }
 }
 
 async fn demoted_member_gets_no_connection(cluster: &TestCluster) -> Result<()> {
@@ -40,7 +47,6 @@ async fn demoted_member_gets_no_connection(cluster: &TestCluster) -> Result<()> 
 
 /// The agents use HTTPS and require certificates from HAProxy, other agents, and operators.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "half a minute, `make test-all` runs it"]
 async fn by_https_with_client_certificates() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Etcd3).with_certificates();
     let cluster = cluster.start().await?;

@@ -98,7 +98,6 @@ const OTHERS: &[Case] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: starts HAProxy with each file"]
 async fn all_files() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded).start().await?;
     compare(&cluster, OTHERS).await?;

@@ -9,12 +9,7 @@ use anyhow::{Result, ensure};
 use primacy_testkit::client::output;
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::sql::{SUPERUSER, SUPERUSER_PASSWORD};
-use primacy_testkit::{Sample, StoreKind, TestCluster, Venv, wait_until};
-
-const PSYCOPG: Venv = Venv {
-    directory: "/var/tmp/primacy-test-psycopg-3.3.9",
-    packages: &["psycopg[binary]==3.3.9"],
-};
+use primacy_testkit::{Failover, Sample, StoreKind, TestCluster, programs, wait_until};
 
 /// Prints what `psql` prints.
 const CONNECT: &str = "
@@ -26,9 +21,11 @@ with psycopg.connect(sys.argv[1]) as connection:
 const WHERE: &str = "select inet_server_port(), pg_is_in_recovery()::text";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn follows_the_primary() -> Result<()> {
-    let mut cluster = crate::cluster(StoreKind::Embedded).start().await?;
+    let mut cluster = crate::cluster(StoreKind::Embedded)
+        .failover(Failover::Fast)
+        .start()
+        .await?;
     let ports: Vec<String> = cluster
         .agents
         .iter()
@@ -41,7 +38,7 @@ async fn follows_the_primary() -> Result<()> {
         )?
         .with("port=5432", &format!("port={}", ports.join(",")))?
         .write(cluster.scratch())?;
-    let python = PSYCOPG.bin()?.join("python");
+    let python = programs::from_pypi("psycopg", "python")?;
     let writer = cluster.writer().await?;
 
     both_reach(&cluster, &services, &python).await?;

@@ -12,7 +12,6 @@ use primacy_testkit::{ClusterBuilder, Sample, Scratch, StoreKind, TestCluster, s
 use super::with_parts;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn archives_and_restores() -> Result<()> {
     let repository = Scratch::new()?;
     let moment = lost_cluster(&repository).await?;

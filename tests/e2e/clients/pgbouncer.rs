@@ -3,12 +3,16 @@
 use anyhow::{Result, ensure};
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::sql::{SUPERUSER, SUPERUSER_PASSWORD};
-use primacy_testkit::{Client, HaProxy, Sample, StoreKind, Target, TestCluster, Writer, ports};
+use primacy_testkit::{
+    Client, Failover, HaProxy, Sample, StoreKind, Target, TestCluster, Writer, ports,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn behind_haproxy() -> Result<()> {
-    let mut cluster = crate::cluster(StoreKind::Embedded).start().await?;
+    let mut cluster = crate::cluster(StoreKind::Embedded)
+        .failover(Failover::Fast)
+        .start()
+        .await?;
     let (mut poolers, mut pooler_ports) = (Vec::new(), Vec::new());
     for member in 0..cluster.agents.len() {
         let port = ports::free()?;

@@ -9,14 +9,13 @@ use primacy_testkit::client::output;
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::sql::{SUPERUSER, SUPERUSER_PASSWORD};
 use primacy_testkit::store::Store;
-use primacy_testkit::{Client, Sample, Signal, StoreKind, TestCluster, account, wait_until};
+use primacy_testkit::{Client, Failover, Sample, Signal, StoreKind, TestCluster, wait_until};
 
 /// Installed by `scripts/program.sh`.
 const VIP_MANAGER: &str = "/var/tmp/primacy-test-vip-manager2/usr/bin/vip-manager";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
-async fn vip_manager_by_etcd() -> Result<()> {
+async fn vip_manager_by_etcd_as_root() -> Result<()> {
     follows_the_primary(StoreKind::Etcd3, Lost::Agent, |cluster, member| {
         let Store::Etcd3(etcd) = &cluster.store else {
             bail!("not on etcd")
@@ -34,8 +33,7 @@ async fn vip_manager_by_etcd() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
-async fn vip_manager_by_rest() -> Result<()> {
+async fn vip_manager_by_rest_as_root() -> Result<()> {
     // vip-manager 3.0.0 keeps the address while the agent does not respond.
     follows_the_primary(StoreKind::Embedded, Lost::Machine, |cluster, member| {
         let sample = Sample::read("vip-manager.yml")?
@@ -53,8 +51,7 @@ fn vip_manager(cluster: &TestCluster, member: usize, sample: Sample) -> Result<C
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
-async fn keepalived() -> Result<()> {
+async fn keepalived_as_root() -> Result<()> {
     follows_the_primary(StoreKind::Embedded, Lost::Agent, |cluster, member| {
         let sample = Sample::read("keepalived.conf")?
             .with("127.0.0.1:8008", &rest_address(cluster, member))?;
@@ -84,10 +81,10 @@ async fn follows_the_primary(
     lost: Lost,
     client: impl Fn(&TestCluster, usize) -> Result<Client>,
 ) -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
-    let cluster = crate::cluster(store).on_network().listen_everywhere();
+    let cluster = crate::cluster(store)
+        .failover(Failover::Lease)
+        .on_network()
+        .listen_everywhere();
     let mut cluster = cluster.start().await?;
     let writer = cluster.writer().await?;
     let clients: Result<Vec<Client>> = (0..cluster.agents.len())

@@ -12,7 +12,6 @@ use super::{Console, TIMEOUT, install, url_in};
 const ENTER: char = '\u{e007}';
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Chromium: `make test-console` runs it"]
 async fn an_operator_finds_a_problem_makes_changes_and_loses_the_store() -> Result<()> {
     let parameters = json!({"parameters": {"app.link": "host=a password=hunter2"}});
     let mut cluster = crate::cluster(StoreKind::Etcd3)
@@ -217,7 +216,6 @@ async fn other_pages_cannot_change_anything(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Chromium: `make test-console` runs it"]
 async fn a_failover_of_the_demo_is_watched() -> Result<()> {
     let (browser, scratch) = (Browser::start().await?, Scratch::new()?);
     install(&scratch)?;

@@ -1,4 +1,4 @@
-//! `primacy console` on real clusters and stores. `make test-console` also runs the tests that need Chromium.
+//! `primacy console` on real clusters and stores.
 
 mod browser;
 mod fleet;
@@ -123,7 +123,7 @@ impl Drop for Console {
 }
 
 /// Puts the executable where the unprivileged account can run it.
-fn install(scratch: &Scratch) -> Result<PathBuf> {
+pub(crate) fn install(scratch: &Scratch) -> Result<PathBuf> {
     let executable = scratch.path().join("primacy");
     if std::fs::hard_link(crate::EXECUTABLE, &executable).is_err() {
         std::fs::copy(crate::EXECUTABLE, &executable)?;

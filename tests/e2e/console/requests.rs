@@ -20,52 +20,58 @@ const PAUSE: &str = "/confirm?name=e2e&operation=pause";
 const CONFIRMED: (&str, &str) = ("confirmation", "e2e");
 const SECRET: &str = "host=a password=hunter2";
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_is_shown_protected_and_operated() -> Result<()> {
-    let cluster = crate::cluster(StoreKind::Embedded)
-        .names(&["pg1", "<script>"])
-        .witness()
-        .tags(0, json!({"<b>": "<img src=x>", "api_token": "hunter2"}))
-        .merge_dynamic(
-            "postgresql",
-            &json!({"parameters": {"app.link": SECRET, "app.note": "</textarea><img src=x>"}}),
-        )
-        .start()
-        .await?;
-    let console = Console::of(&cluster, &["--allow-changes"]).await?;
-    console
-        .wait_for(PAGES[1], "A failover would work now")
-        .await?;
-    strangers_are_refused(&console).await?;
-    a_read_only_console_refuses_changes(&cluster).await?;
-    a_login_replaces_the_token(&cluster).await?;
-    ensure!(cluster.agents[0].get("/config").await?["pause"].is_null());
+mod quick {
+    use super::*;
 
-    an_edit_keeps_passwords(&cluster, &console).await?;
-    a_switchover_is_explained(&cluster, &console).await?;
-    for path in PAGES {
-        let response = console.get(path).await?;
-        let (page, policy) = (&response.body, response.header("content-security-policy"));
-        ensure!(response.status == 200, "{path}: {page}");
-        ensure!(
-            policy.is_some_and(|it| it.starts_with("default-src 'none'") && !it.contains("unsafe"))
-        );
-        // The test kit's passwords contain this word.
-        for forbidden in [
-            "<script>",
-            "<img src=x",
-            "hunter2",
-            " secret",
-            "style=",
-            "=\"http",
-            "=\"//",
-        ] {
-            ensure!(!page.contains(forbidden), "{forbidden} on {path}: {page}");
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_cluster_is_shown_protected_and_operated() -> Result<()> {
+        let cluster = crate::cluster(StoreKind::Embedded)
+            .names(&["pg1", "<script>"])
+            .witness()
+            .tags(0, json!({"<b>": "<img src=x>", "api_token": "hunter2"}))
+            .merge_dynamic(
+                "postgresql",
+                &json!({"parameters": {"app.link": SECRET, "app.note": "</textarea><img src=x>"}}),
+            )
+            .start()
+            .await?;
+        let console = Console::of(&cluster, &["--allow-changes"]).await?;
+        console
+            .wait_for(PAGES[1], "A failover would work now")
+            .await?;
+        strangers_are_refused(&console).await?;
+        a_read_only_console_refuses_changes(&cluster).await?;
+        a_login_replaces_the_token(&cluster).await?;
+        ensure!(cluster.agents[0].get("/config").await?["pause"].is_null());
+
+        an_edit_keeps_passwords(&cluster, &console).await?;
+        a_switchover_is_explained(&cluster, &console).await?;
+        for path in PAGES {
+            let response = console.get(path).await?;
+            let (page, policy) = (&response.body, response.header("content-security-policy"));
+            ensure!(response.status == 200, "{path}: {page}");
+            ensure!(
+                policy.is_some_and(
+                    |it| it.starts_with("default-src 'none'") && !it.contains("unsafe")
+                )
+            );
+            // The test kit's passwords contain this word.
+            for forbidden in [
+                "<script>",
+                "<img src=x",
+                "hunter2",
+                " secret",
+                "style=",
+                "=\"http",
+                "=\"//",
+            ] {
+                ensure!(!page.contains(forbidden), "{forbidden} on {path}: {page}");
+            }
         }
+        console.wait_for(PAGES[1], "&lt;script&gt;").await?;
+        cluster.pass();
+        Ok(())
     }
-    console.wait_for(PAGES[1], "&lt;script&gt;").await?;
-    cluster.pass();
-    Ok(())
 }
 
 async fn strangers_are_refused(console: &Console) -> Result<()> {
@@ -281,8 +287,7 @@ async fn a_switchover_is_explained(cluster: &TestCluster, console: &Console) -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "`make test-console` runs it"]
-async fn the_other_stores_are_listed() -> Result<()> {
+async fn consul_zookeeper_and_kubernetes_are_listed() -> Result<()> {
     for store in [
         StoreKind::Etcd,
         StoreKind::Consul,
@@ -308,7 +313,6 @@ async fn the_other_stores_are_listed() -> Result<()> {
 
 /// The file of the coordinator serves all groups.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "`make test-console` runs it"]
 async fn a_citus_group_is_operated() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Etcd3)
         .citus("citus", &[0, 1])
@@ -340,7 +344,6 @@ async fn a_citus_group_is_operated() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "`make test-console` runs it"]
 async fn patroni_is_shown_and_operated() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Etcd3)
         .members(2)

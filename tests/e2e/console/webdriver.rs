@@ -44,7 +44,7 @@ impl Browser {
             session: format!("http://127.0.0.1:{port}/session"),
             driver: command
                 .spawn()
-                .context("cannot run chromedriver: `make test-console` installs it")?,
+                .context("cannot run chromedriver: `make test-full` installs it")?,
             _scratch: scratch,
         };
         let status = format!("http://127.0.0.1:{port}/status");

@@ -1,9 +1,7 @@
 //! Faults during an upgrade. The cluster must end on one version: the old one exactly if the upgrade was not committed.
 
 use anyhow::{Context, Result, ensure};
-use primacy_testkit::{
-    ClusterBuilder, Signal, StoreKind, TestCluster, account, processes, sql, wait_until,
-};
+use primacy_testkit::{ClusterBuilder, Signal, StoreKind, TestCluster, processes, sql, wait_until};
 use serde_json::json;
 
 use super::running::{Running, TIMEOUT};
@@ -212,7 +210,6 @@ mod long {
     macro_rules! tests {
         ($($name:ident: $store:ident, $faults:expr;)+) => {$(
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            #[ignore = "long: make test-planned"]
             async fn $name() -> Result<()> {
                 attempt_with(cluster(StoreKind::$store)?, &$faults).await
             }
@@ -227,18 +224,13 @@ mod long {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "long: make test-planned"]
-    async fn of_a_disk() -> Result<()> {
-        if !account::may_act_as_root()? {
-            return Ok(());
-        }
+    async fn of_a_disk_as_root() -> Result<()> {
         let faults = [LeadersDiskWhileConverting, StandbysDiskWhileStaging];
         attempt_with(cluster(StoreKind::Etcd3)?.disks(600), &faults).await
     }
 
     /// The files contain password hashes. A standby that could not download them is found before the outage.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "long: make test-planned"]
     async fn files_need_credentials() -> Result<()> {
         let cluster = cluster(StoreKind::Embedded)?.start().await?;
         let leader = wait_all_on(&cluster, source()?).await?;

@@ -1,4 +1,4 @@
-//! `primacy upgrade`, from the version of the other tests to the next one that `scripts/pg-root.sh` installs.
+//! `primacy upgrade`, from the version of the other tests to a newer one.
 
 mod checks;
 mod data;
@@ -8,35 +8,22 @@ mod running;
 mod whole;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use primacy_testkit::programs::upgrade_target as target;
 use primacy_testkit::{ClusterBuilder, Ledger, StoreKind, TestCluster, Writer, programs, sql};
 use serde_json::json;
 
+pub(crate) use self::kept::Kept;
 use self::running::Running;
 
 /// Returns the major version from which the tests upgrade.
 fn source() -> Result<u32> {
-    let postgres = programs::postgresql_bin_dir()?.join("postgres");
-    let text = String::from_utf8(Command::new(postgres).arg("--version").output()?.stdout)?;
-    let release = text.split_whitespace().nth(2).unwrap_or_default();
-    Ok(release.split('.').next().unwrap_or_default().parse()?)
-}
-
-/// Returns the major version to which the tests upgrade, and its programs, which it installs if they are missing.
-fn target() -> Result<(u32, PathBuf)> {
-    let major = if source()? < 17 { 17 } else { 18 };
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/pg-root.sh");
-    let output = Command::new(script).arg(major.to_string()).output()?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{script}: {errors}");
-    Ok((major, String::from_utf8(output.stdout)?.trim().into()))
+    programs::major_version(&programs::postgresql_bin_dir()?)
 }
 
 /// Returns a builder for three members that know the new programs. A member delays each stop while its directory has a file `hold`.
-fn cluster(store: StoreKind) -> Result<ClusterBuilder> {
+pub(crate) fn cluster(store: StoreKind) -> Result<ClusterBuilder> {
     let (major, bin) = target()?;
     let hold = "sh -c 'while [ -e {dir}/hold ]; do sleep 0.1; done'";
     Ok(crate::cluster(store)

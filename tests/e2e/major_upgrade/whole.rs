@@ -9,53 +9,57 @@ use super::running::{Running, TIMEOUT};
 use super::{cluster, collect, data, source, target, upgrade, wait_all_on, writers};
 use crate::router::Application;
 
-/// The first attempt loses its `pg_upgrade`. The second one loses its command, and succeeds. Sessions of a router survive both.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fails_once_and_then_succeeds() -> Result<()> {
-    let hook = "sh -c 'echo $0 $1 $2 >> {dir}/after_upgrade'";
-    let builder = cluster(StoreKind::Embedded)?.postgresql("after_upgrade", hook.into());
-    let cluster = builder.start().await?;
-    let (old, (new, _)) = (source()?, target()?);
-    let writers = writers(&cluster).await?;
-    let leader = wait_all_on(&cluster, old).await?;
-    let agent = &cluster.agents[leader];
-    let application = Application::start(&cluster).await?;
-    let work_mem = async || sql::text(agent.postgres_port, "show work_mem").await;
+mod quick {
+    use super::*;
 
-    let mut first = Running::upgrade(&cluster, &["-p", "work_mem=5MB"])?;
-    let pg_upgrade = first.freeze_pg_upgrade(&cluster, leader).await?;
-    let list = cluster.control_ok(&["list"]).await?;
-    ensure!(list.contains(": converting"), "{list}");
-    ensure!(agent.check("/primary").await? == 503);
-    for (method, path) in [("POST", "/switchover"), ("PATCH", "/config")] {
-        let body = json!({"leader": agent.name});
-        ensure!(
-            agent.send(method, path, &body).await?.status == 409,
-            "{path}"
-        );
+    /// The first attempt loses its `pg_upgrade`. The second one loses its command, and succeeds. Sessions of a router survive both.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn fails_once_and_then_succeeds() -> Result<()> {
+        let hook = "sh -c 'echo $0 $1 $2 >> {dir}/after_upgrade'";
+        let builder = cluster(StoreKind::Embedded)?.postgresql("after_upgrade", hook.into());
+        let cluster = builder.start().await?;
+        let (old, (new, _)) = (source()?, target()?);
+        let writers = writers(&cluster).await?;
+        let leader = wait_all_on(&cluster, old).await?;
+        let agent = &cluster.agents[leader];
+        let application = Application::start(&cluster).await?;
+        let work_mem = async || sql::text(agent.postgres_port, "show work_mem").await;
+
+        let mut first = Running::upgrade(&cluster, &["-p", "work_mem=5MB"])?;
+        let pg_upgrade = first.freeze_pg_upgrade(&cluster, leader).await?;
+        let list = cluster.control_ok(&["list"]).await?;
+        ensure!(list.contains(": converting"), "{list}");
+        ensure!(agent.check("/primary").await? == 503);
+        for (method, path) in [("POST", "/switchover"), ("PATCH", "/config")] {
+            let body = json!({"leader": agent.name});
+            ensure!(
+                agent.send(method, path, &body).await?.status == 409,
+                "{path}"
+            );
+        }
+        processes::signal(pg_upgrade, Signal::SIGKILL);
+        first.expect(1, "was aborted").await?;
+        ensure!(wait_all_on(&cluster, old).await? == leader);
+        ensure!(work_mem().await? == "4MB");
+
+        let mut second = Running::upgrade(&cluster, &["-p", "work_mem=5MB"])?;
+        second.wait_for("  preparing  ").await?;
+        second.interrupt()?;
+        second.expect(1, "The agents continue").await?;
+        Running::upgrade(&cluster, &[])?
+            .expect(0, "base backup")
+            .await?;
+        ensure!(wait_all_on(&cluster, new).await? == leader);
+        ensure!(work_mem().await? == "5MB");
+        let calls = std::fs::read_to_string(agent.dir.join("after_upgrade"))?;
+        ensure!(calls == format!("{old} {new} {SCOPE}\n"), "{calls}");
+        Running::start(&cluster, &["--abort"])?
+            .expect(3, "point of no return")
+            .await?;
+        application.finish().await?;
+        let ledger = collect(&cluster, writers).await?;
+        cluster.finish(ledger).await
     }
-    processes::signal(pg_upgrade, Signal::SIGKILL);
-    first.expect(1, "was aborted").await?;
-    ensure!(wait_all_on(&cluster, old).await? == leader);
-    ensure!(work_mem().await? == "4MB");
-
-    let mut second = Running::upgrade(&cluster, &["-p", "work_mem=5MB"])?;
-    second.wait_for("  preparing  ").await?;
-    second.interrupt()?;
-    second.expect(1, "The agents continue").await?;
-    Running::upgrade(&cluster, &[])?
-        .expect(0, "base backup")
-        .await?;
-    ensure!(wait_all_on(&cluster, new).await? == leader);
-    ensure!(work_mem().await? == "5MB");
-    let calls = std::fs::read_to_string(agent.dir.join("after_upgrade"))?;
-    ensure!(calls == format!("{old} {new} {SCOPE}\n"), "{calls}");
-    Running::start(&cluster, &["--abort"])?
-        .expect(3, "point of no return")
-        .await?;
-    application.finish().await?;
-    let ledger = collect(&cluster, writers).await?;
-    cluster.finish(ledger).await
 }
 
 async fn upgrade_and_live_on(store: StoreKind, mode: Value) -> Result<()> {
@@ -122,7 +126,6 @@ mod long {
     macro_rules! tests {
         ($($name:ident: $store:ident, $mode:literal;)+) => {$(
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            #[ignore = "long: make test-planned"]
             async fn $name() -> Result<()> {
                 upgrade_and_live_on(StoreKind::$store, json!($mode)).await
             }
@@ -139,7 +142,7 @@ mod long {
         etcd2: Etcd, true;
         consul: Consul, true;
         zookeeper: Zookeeper, true;
-        endpoints: Endpoints, true;
-        config_maps: ConfigMaps, true;
+        kubernetes_endpoints: Endpoints, true;
+        kubernetes_config_maps: ConfigMaps, true;
     }
 }

@@ -4,12 +4,12 @@ mod mistakes;
 mod procedures;
 
 use primacy_dcs::{Change, Condition, Write};
-use primacy_testkit::{account, clock};
+use primacy_testkit::clock;
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn planted_faults() -> Result<()> {
+async fn planted_faults_as_root() -> Result<()> {
     let mut cluster = members(2)
         .witness()
         .dynamic("synchronous_mode_strict", json!(true))
@@ -77,23 +77,21 @@ async fn planted_faults() -> Result<()> {
     wait_printed(&cluster, "check", &format!("could not follow {name}")).await?;
     edit(&cluster, standby, rules.1, rules.0)?;
 
-    if account::may_act_as_root()? {
-        clock::shift(cluster.agents[standby].pid().context("no agent")?, 3605)?;
-        wait_shown(
-            &cluster,
-            standby,
-            ProblemKind::Clock,
-            &format!("the clock of {name} is 360"),
-        )
-        .await?;
-        wait_metric(
-            &cluster,
-            standby,
-            "primacy_clock_offset_seconds",
-            |seconds| seconds >= 3600.0,
-        )
-        .await?;
-    }
+    clock::shift(cluster.agents[standby].pid().context("no agent")?, 3605)?;
+    wait_shown(
+        &cluster,
+        standby,
+        ProblemKind::Clock,
+        &format!("the clock of {name} is 360"),
+    )
+    .await?;
+    wait_metric(
+        &cluster,
+        standby,
+        "primacy_clock_offset_seconds",
+        |seconds| seconds >= 3600.0,
+    )
+    .await?;
 
     let own = &cluster.agents[leader];
     let proxy = own.dir.join("haproxy.cfg");
@@ -225,114 +223,118 @@ fn count_lines(text: &str, start: &str) -> usize {
     text.lines().filter(|it| it.starts_with(start)).count()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_what_was_tested_is_promised() -> Result<()> {
-    let builder = crate::cluster(StoreKind::Etcd3).dynamic("loop_wait", json!(1));
-    let mut cluster = builder.start().await?;
-    let candidate = wait_predicted(&cluster).await?;
-    let leader = cluster.leader().await?;
-    let other = 3 - leader - candidate;
-    let name = cluster.agents[other].name.clone();
+mod quick {
+    use super::*;
 
-    let statements = [
-        "CREATE DATABASE shop",
-        "ALTER DATABASE shop SET synchronous_commit = off",
-    ];
-    execute(&cluster, leader, &statements).await?;
-    let exception = "commits in database shop (synchronous_commit = off)";
-    wait_checked(&cluster, 0, &format!("except {exception}")).await?;
-    let (_, text) = run(&cluster, "drill --kill --force").await?;
-    contains(&text, &format!("--kill can lose {exception}"))?;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn only_what_was_tested_is_promised() -> Result<()> {
+        let builder = crate::cluster(StoreKind::Etcd3).dynamic("loop_wait", json!(1));
+        let mut cluster = builder.start().await?;
+        let candidate = wait_predicted(&cluster).await?;
+        let leader = cluster.leader().await?;
+        let other = 3 - leader - candidate;
+        let name = cluster.agents[other].name.clone();
 
-    // The agent's own session overrides statement_timeout.
-    let statements = [
-        "ALTER SYSTEM SET synchronous_commit = local",
-        "ALTER SYSTEM SET statement_timeout = '9min'",
-        "ALTER SYSTEM SET archive_command = 'KEY=secret true secret'",
-        "SELECT pg_reload_conf()",
-    ];
-    execute(&cluster, leader, &statements).await?;
-    let rule = "host shop app 10.9.0.0/16 ldap ldapserver=127.0.0.1 ldapbasedn=shop";
-    let rules = format!("  pg_hba:\n  - {rule} ldapbindpasswd=secret\n");
-    edit(&cluster, leader, "  pg_hba:\n", &rules)?;
-    let text = wait_checked(
-        &cluster,
-        1,
-        "pg_hba.conf lacks `host shop app 10.9.0.0/16 ldap",
-    )
-    .await?;
-    contains(&text, "the last commits may be lost")?;
-    contains(&text, "statement_timeout is 0 instead of 9min")?;
-    ensure!(count_lines(&text, "warning") == 1, "{text}");
-    let body = json!({"profile": true});
-    let response = cluster.agents[leader]
-        .send("POST", "/check", &body)
-        .await?
-        .body;
-    let has_secret = response.contains("secret");
-    ensure!(response.contains("ldapbasedn") && !has_secret, "{response}");
-    edit(&cluster, leader, &rules, "  pg_hba:\n")?;
-    execute(
-        &cluster,
-        leader,
-        &["ALTER SYSTEM RESET ALL", "SELECT pg_reload_conf()"],
-    )
-    .await?;
+        let statements = [
+            "CREATE DATABASE shop",
+            "ALTER DATABASE shop SET synchronous_commit = off",
+        ];
+        execute(&cluster, leader, &statements).await?;
+        let exception = "commits in database shop (synchronous_commit = off)";
+        wait_checked(&cluster, 0, &format!("except {exception}")).await?;
+        let (_, text) = run(&cluster, "drill --kill --force").await?;
+        contains(&text, &format!("--kill can lose {exception}"))?;
 
-    execute(
-        &cluster,
-        leader,
-        &["ALTER ROLE replicator PASSWORD 'changed'"],
-    )
-    .await?;
-    wait(&cluster, "one line for the password", async || {
-        let text = wait_checked(&cluster, 2, "password authentication failed").await?;
-        ensure!(count_lines(&text, "critical") == 1, "{text}");
+        // The agent's own session overrides statement_timeout.
+        let statements = [
+            "ALTER SYSTEM SET synchronous_commit = local",
+            "ALTER SYSTEM SET statement_timeout = '9min'",
+            "ALTER SYSTEM SET archive_command = 'KEY=secret true secret'",
+            "SELECT pg_reload_conf()",
+        ];
+        execute(&cluster, leader, &statements).await?;
+        let rule = "host shop app 10.9.0.0/16 ldap ldapserver=127.0.0.1 ldapbasedn=shop";
+        let rules = format!("  pg_hba:\n  - {rule} ldapbindpasswd=secret\n");
+        edit(&cluster, leader, "  pg_hba:\n", &rules)?;
+        let text = wait_checked(
+            &cluster,
+            1,
+            "pg_hba.conf lacks `host shop app 10.9.0.0/16 ldap",
+        )
+        .await?;
+        contains(&text, "the last commits may be lost")?;
+        contains(&text, "statement_timeout is 0 instead of 9min")?;
+        ensure!(count_lines(&text, "warning") == 1, "{text}");
+        let body = json!({"profile": true});
+        let response = cluster.agents[leader]
+            .send("POST", "/check", &body)
+            .await?
+            .body;
+        let has_secret = response.contains("secret");
+        ensure!(response.contains("ldapbasedn") && !has_secret, "{response}");
+        edit(&cluster, leader, &rules, "  pg_hba:\n")?;
+        execute(
+            &cluster,
+            leader,
+            &["ALTER SYSTEM RESET ALL", "SELECT pg_reload_conf()"],
+        )
+        .await?;
+
+        execute(
+            &cluster,
+            leader,
+            &["ALTER ROLE replicator PASSWORD 'changed'"],
+        )
+        .await?;
+        wait(&cluster, "one line for the password", async || {
+            let text = wait_checked(&cluster, 2, "password authentication failed").await?;
+            ensure!(count_lines(&text, "critical") == 1, "{text}");
+            Ok(())
+        })
+        .await?;
+        execute(
+            &cluster,
+            leader,
+            &["ALTER ROLE replicator PASSWORD 'replication secret'"],
+        )
+        .await?;
+
+        let addresses = |member: usize| {
+            let agent = &cluster.agents[member];
+            [agent.postgres_port, agent.rest_port]
+                .map(|it| format!("connect_address: 127.0.0.1:{it}\n"))
+        };
+        let ([postgres, api], [wrong_postgres, wrong_api]) =
+            (addresses(other), addresses(candidate));
+        let alias = wrong_postgres.replace("127.0.0.1", "localhost");
+        edit(&cluster, other, &postgres, &alias)?;
+        wait_checked(&cluster, 2, "another server responds at localhost:").await?;
+        edit(&cluster, other, &alias, &wrong_postgres)?;
+        wait_printed(&cluster, "list", "publish the same address").await?;
+        edit(&cluster, other, &api, &wrong_api)?;
+        wait_checked(
+            &cluster,
+            2,
+            &format!("responds at the REST API address of {name}"),
+        )
+        .await?;
+        cluster.agents[other].sigkill().await?;
+        edit(&cluster, other, &wrong_postgres, &postgres)?;
+        edit(&cluster, other, &wrong_api, &api)?;
+        cluster.start_agent(other)?;
+        let candidate = wait_predicted(&cluster).await?;
+
+        let other = 3 - leader - candidate;
+        stop(&mut cluster, other).await?;
+        let (status, text) = run(&cluster, "check").await?;
+        contains(&text, &format!("{} is stopped", cluster.agents[other].name))?;
+        ensure!(status == 1 && count_lines(&text, "warning") == 1, "{text}");
+        cluster.pass();
         Ok(())
-    })
-    .await?;
-    execute(
-        &cluster,
-        leader,
-        &["ALTER ROLE replicator PASSWORD 'replication secret'"],
-    )
-    .await?;
-
-    let addresses = |member: usize| {
-        let agent = &cluster.agents[member];
-        [agent.postgres_port, agent.rest_port]
-            .map(|it| format!("connect_address: 127.0.0.1:{it}\n"))
-    };
-    let ([postgres, api], [wrong_postgres, wrong_api]) = (addresses(other), addresses(candidate));
-    let alias = wrong_postgres.replace("127.0.0.1", "localhost");
-    edit(&cluster, other, &postgres, &alias)?;
-    wait_checked(&cluster, 2, "another server responds at localhost:").await?;
-    edit(&cluster, other, &alias, &wrong_postgres)?;
-    wait_printed(&cluster, "list", "publish the same address").await?;
-    edit(&cluster, other, &api, &wrong_api)?;
-    wait_checked(
-        &cluster,
-        2,
-        &format!("responds at the REST API address of {name}"),
-    )
-    .await?;
-    cluster.agents[other].sigkill().await?;
-    edit(&cluster, other, &wrong_postgres, &postgres)?;
-    edit(&cluster, other, &wrong_api, &api)?;
-    cluster.start_agent(other)?;
-    let candidate = wait_predicted(&cluster).await?;
-
-    let other = 3 - leader - candidate;
-    stop(&mut cluster, other).await?;
-    let (status, text) = run(&cluster, "check").await?;
-    contains(&text, &format!("{} is stopped", cluster.agents[other].name))?;
-    ensure!(status == 1 && count_lines(&text, "warning") == 1, "{text}");
-    cluster.pass();
-    Ok(())
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a unit test covers the decision"]
 async fn a_command_that_distrusts_the_agents_gives_no_verdict() -> Result<()> {
     let cluster = members(2).witness().with_certificates().start().await?;
     let config = std::fs::read_to_string(&cluster.agents[0].config)?;

@@ -13,7 +13,6 @@ fn pair(postgresql: Value) -> ClusterBuilder {
 const DISCONNECT: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-all` runs it"]
 async fn replay_and_streaming() -> Result<()> {
     let parameters =
         json!({"max_standby_streaming_delay": -1, "wal_keep_size": "16MB", "max_wal_senders": 3});

@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use primacy_testkit::{account, programs};
+use primacy_testkit::programs;
 
 use super::*;
 
@@ -98,10 +98,7 @@ async fn settings_slots_and_archive() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn update_and_full_disk() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn update_and_full_disk_as_root() -> Result<()> {
     let mut cluster = alone()
         .disks(200)
         .dynamic("acknowledged_problems", json!([]))

@@ -138,7 +138,6 @@ async fn archive_slots_expiry_and_stops() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a variant: the quick tests cover the certificate of PostgreSQL"]
 async fn certificates_of_the_agent_expire() -> Result<()> {
     let cluster = alone()
         .with_certificates()
@@ -167,7 +166,6 @@ async fn certificates_of_the_agent_expire() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: three members and etcd"]
 async fn etcd_passes_until_local_trust_hides_a_password() -> Result<()> {
     let builder = crate::cluster(StoreKind::Etcd3).postgresql("use_unix_socket", json!(true));
     let mut cluster = builder.prepare().await?;

@@ -55,7 +55,6 @@ async fn agents_serve_routers_and_report_them() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "waits for drain_timeout"]
 async fn long_transactions() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded).start().await?;
     let router = Router::start(&cluster).await?;
@@ -131,7 +130,6 @@ async fn long_transactions() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes more than 20 s"]
 async fn dead_and_frozen_routers_are_forgotten() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Embedded).start().await?;
     let (killed, frozen, router) = (
@@ -180,7 +178,6 @@ async fn dead_and_frozen_routers_are_forgotten() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes more than 20 s"]
 async fn the_agent_is_killed_in_each_phase() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded).start().await?;
     let router = Router::start(&cluster).await?;
@@ -214,7 +211,6 @@ async fn the_agent_is_killed_in_each_phase() -> Result<()> {
 
 /// SIGTERM cancels the restart, and with it the hold. The shutdown then drains again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes more than 20 s"]
 async fn a_shutdown_interrupts_the_drain_of_a_restart() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded).start().await?;
     let router = Router::start(&cluster).await?;

@@ -3,30 +3,14 @@
 //! Each program inserts the rows 1, 2, 3, … and ends at its first error. So every row before its last one was acknowledged.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use primacy_testkit::{
-    Client, Router, StoreKind, TestCluster, Venv, ports, programs, sql, wait_until,
-};
+use primacy_testkit::{Client, Router, StoreKind, TestCluster, ports, programs, sql, wait_until};
 use serde_json::json;
 
 use super::{RowWriter, SOON, Written, switch_over};
 
-const PSYCOPG: Venv = Venv {
-    directory: "/var/tmp/primacy-test-psycopg-3.3.9",
-    packages: &["psycopg[binary]==3.3.9"],
-};
-const MORE_PYTHON: Venv = Venv {
-    directory: "/var/tmp/primacy-test-asyncpg-0.32.0-sqlalchemy-2.1.9",
-    packages: &[
-        "asyncpg==0.32.0",
-        "sqlalchemy==2.1.9",
-        "psycopg[binary]==3.3.9",
-    ],
-};
-const NODE_POSTGRES: &str = "8.23.1";
 const PGJDBC: &str = "/usr/share/java/postgresql.jar";
 
 /// The state that each session sets once.
@@ -48,38 +32,45 @@ const SCHEMA: &str = "
     END $$;
     CREATE TRIGGER check_state BEFORE INSERT ON numbered FOR EACH ROW EXECUTE FUNCTION check_state()";
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn libpq_through_a_switchover() -> Result<()> {
-    let mut bench = Bench::start().await?;
-    bench.start_libpq().await?;
-    bench.wait_progress().await?;
-    switch_over(&bench.cluster).await?;
-    bench.finish().await
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn libpq_and_pgbouncer_through_a_switchover() -> Result<()> {
+        let mut bench = Bench::start().await?;
+        bench.start_libpq().await?;
+        bench.wait_progress().await?;
+        switch_over(&bench.cluster).await?;
+        bench.finish().await
+    }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes minutes, and needs the drivers that `make test-router` installs"]
-async fn all_through_ten_switchovers_a_restart_and_a_shutdown() -> Result<()> {
-    let mut bench = Bench::start().await?;
-    bench.start_libpq().await?;
-    bench.start_others()?;
-    bench.wait_progress().await?;
-    let mut leader = 0;
-    for number in 1..=10 {
-        leader = switch_over(&bench.cluster).await?;
-        let progress = bench.wait_progress().await;
-        progress.with_context(|| format!("after switchover {number}"))?;
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn all_drivers_through_ten_switchovers_a_restart_and_a_shutdown() -> Result<()> {
+        let mut bench = Bench::start().await?;
+        bench.start_libpq().await?;
+        bench.start_others()?;
+        bench.wait_progress().await?;
+        let mut leader = 0;
+        for number in 1..=10 {
+            leader = switch_over(&bench.cluster).await?;
+            let progress = bench.wait_progress().await;
+            progress.with_context(|| format!("after switchover {number}"))?;
+        }
+
+        let agent = &bench.cluster.agents[leader];
+        let response = agent.send("POST", "/restart", &json!({})).await?;
+        ensure!(response.status == 200, "restart: {}", response.body);
+        bench.wait_progress().await.context("after the restart")?;
+
+        let leader = bench.cluster.wait_healthy().await?;
+        bench.cluster.agents[leader].sigterm(SOON).await?;
+        bench.wait_progress().await.context("after SIGTERM")?;
+        bench.finish().await
     }
-
-    let agent = &bench.cluster.agents[leader];
-    let response = agent.send("POST", "/restart", &json!({})).await?;
-    ensure!(response.status == 200, "restart: {}", response.body);
-    bench.wait_progress().await.context("after the restart")?;
-
-    let leader = bench.cluster.wait_healthy().await?;
-    bench.cluster.agents[leader].sigterm(SOON).await?;
-    bench.wait_progress().await.context("after SIGTERM")?;
-    bench.finish().await
 }
 
 struct Bench {
@@ -141,23 +132,14 @@ impl Bench {
         pgbench.env("PGPORT", port.to_string());
         self.run("pgbouncer", pgbench)?;
 
-        self.python(&PSYCOPG, &["psycopg", "psycopg-pipeline", "psycopg-copy"])
+        self.python("psycopg", &["psycopg", "psycopg-pipeline", "psycopg-copy"])
     }
 
     /// Starts asyncpg, SQLAlchemy, node-postgres, and pgjdbc.
     fn start_others(&mut self) -> Result<()> {
-        self.python(&MORE_PYTHON, &["asyncpg", "sqlalchemy"])?;
+        self.python("sqlalchemy", &["asyncpg", "sqlalchemy"])?;
 
-        let prefix = format!("/var/tmp/primacy-test-node-postgres-{NODE_POSTGRES}");
-        let modules = Path::new(&prefix).join("node_modules");
-        // npm writes this file last.
-        if !modules.join(".package-lock.json").exists() {
-            let mut npm = Command::new("npm");
-            npm.args(["install", "--ignore-scripts", "--prefix", &prefix]);
-            let output = npm.arg(format!("pg@{NODE_POSTGRES}")).output();
-            let output = output.context("cannot run npm")?;
-            ensure!(output.status.success(), "{output:?}");
-        }
+        let modules = programs::installed_by("program.sh", "node-postgres")?;
         let mut node = self.command("node");
         node.env("NODE_PATH", modules);
         node.arg(self.file("drivers.js", include_str!("drivers.js"))?);
@@ -171,9 +153,9 @@ impl Bench {
         self.run("pgjdbc", java)
     }
 
-    fn python(&mut self, venv: &Venv, names: &[&str]) -> Result<()> {
+    fn python(&mut self, environment: &str, names: &[&str]) -> Result<()> {
         for name in names {
-            let mut python = self.command(venv.bin()?.join("python"));
+            let mut python = self.command(programs::from_pypi(environment, "python")?);
             python.args(["-c", include_str!("drivers.py"), name, SETUP]);
             self.run(name, python)?;
         }

@@ -230,18 +230,23 @@ async fn psql(cluster: &TestCluster, port: u16, options: &str, statement: &str) 
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-#[tokio::test]
-async fn the_router_admits_no_more_than_the_server() -> Result<()> {
-    let (cluster, certificates) = start(1).await?;
-    let router = Router::start_with(&cluster, json!({"proxy_from": ["127.0.0.200/32"]})).await?;
-    methods(&cluster.agents[0], &router).await?;
-    encryption(&cluster, &certificates, &router).await?;
-    bad_input(&cluster.agents[0], &router).await?;
-    random_files(&cluster.agents[0], &router, 10).await?;
-    ensure!(!router.log().contains(PASSWORD), "the log has a password");
-    unloaded_files(&cluster, &router).await?;
-    cluster.pass();
-    Ok(())
+mod quick {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_router_admits_no_more_than_the_server() -> Result<()> {
+        let (cluster, certificates) = start(1).await?;
+        let router =
+            Router::start_with(&cluster, json!({"proxy_from": ["127.0.0.200/32"]})).await?;
+        methods(&cluster.agents[0], &router).await?;
+        encryption(&cluster, &certificates, &router).await?;
+        bad_input(&cluster.agents[0], &router).await?;
+        random_files(&cluster.agents[0], &router, 10).await?;
+        ensure!(!router.log().contains(PASSWORD), "the log has a password");
+        unloaded_files(&cluster, &router).await?;
+        cluster.pass();
+        Ok(())
+    }
 }
 
 async fn methods(agent: &Agent, router: &Router) -> Result<()> {
@@ -684,7 +689,6 @@ async fn a_move_checks_the_kept_secret_against_the_new_members_rules() -> Result
 }
 
 #[tokio::test]
-#[ignore = "waits for the login timeout of 60 s"]
 async fn slow_clients_and_a_missing_server_end_logins_in_time() -> Result<()> {
     let (mut cluster, _) = start(1).await?;
     let router = Router::start_with(&cluster, json!({"hold_timeout": 5})).await?;

@@ -1,4 +1,4 @@
-//! `primacy router` in front of real clusters. `make test-router` also runs the ignored tests.
+//! `primacy router` in front of real clusters.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -180,7 +180,7 @@ pub(crate) struct Application {
 impl Application {
     pub(crate) async fn start(cluster: &TestCluster) -> Result<Self> {
         let router = Router::start_with(cluster, serde_json::json!({"hold_timeout": 300})).await?;
-        let writer = RowWriter::start(router.port, "application").await?;
+        let writer = RowWriter::start(router.port, &format!("application-{}", router.port)).await?;
         let session = sql::connect(router.read_port, "reader").await?;
         session.batch_execute("SET app.tenant = 'kept'").await?;
         let read = session

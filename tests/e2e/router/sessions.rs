@@ -337,7 +337,6 @@ async fn each_state_survives_a_switchover_and_a_crash_or_ends_its_session() -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "make test-router"]
 async fn each_state_survives_a_lost_host_or_ends_its_session() -> Result<()> {
     let (mut cluster, router) = start(3).await?;
     check_states(&mut cluster, &router, async |cluster| {
@@ -502,7 +501,6 @@ async fn pipelines_copies_cancels_and_new_routines() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "make test-router"]
 async fn large_copies_and_the_tools_of_postgresql() -> Result<()> {
     let (cluster, router) = start(1).await?;
     let mut session = Wire::connect(router.port).await?;

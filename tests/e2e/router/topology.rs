@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{
-    ClusterBuilder, Implementation, Pid, Router, Signal, StoreKind, account, ports, processes, sql,
+    ClusterBuilder, Implementation, Pid, Router, Signal, StoreKind, ports, processes, sql,
     wait_until,
 };
 use serde_json::json;
@@ -167,10 +167,7 @@ async fn the_control_connection_and_the_stop() -> Result<()> {
 
 /// The host closes no connection, as after a power failure.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_host_is_lost() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn a_host_is_lost_as_root() -> Result<()> {
     let mut cluster = on_network().start().await?;
     let old = cluster.leader().await?;
     let router = Router::start(&cluster).await?;
@@ -221,11 +218,7 @@ async fn a_host_is_lost() -> Result<()> {
 
 /// The old primary is cut off from the other members, and the router still reaches it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a network, and a cluster of its own"]
-async fn a_deposed_primary_gets_no_request() -> Result<()> {
-    if !account::may_act_as_root()? {
-        return Ok(());
-    }
+async fn a_deposed_primary_gets_no_request_as_root() -> Result<()> {
     // The long lease keeps the old primary running.
     let builder = on_network();
     let cluster = builder.dynamic("ttl", 30.into()).start().await?;
@@ -267,7 +260,6 @@ async fn a_deposed_primary_gets_no_request() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "the store is down for 30 s"]
 async fn neither_the_store_nor_the_agent_is_needed() -> Result<()> {
     let builder = crate::cluster(StoreKind::Etcd3);
     let mut cluster = builder
@@ -309,7 +301,6 @@ async fn neither_the_store_nor_the_agent_is_needed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Patroni, and a cluster of its own"]
 async fn idle_sessions_survive_a_switchover_of_patroni() -> Result<()> {
     let builder = crate::cluster(StoreKind::Etcd3).members(2);
     let cluster = builder.patroni(&[0, 1]).start().await?;

@@ -67,7 +67,6 @@ async fn wait_for(cluster: &TestCluster, member: usize, query: &str, expected: &
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs PostgreSQL 17 or later, run by `make test-versions`"]
 async fn consumers_of_failover_slots_wait_for_the_standbys_in_sync() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded)
         .dynamic("synchronous_mode", json!("quorum"))

@@ -65,29 +65,31 @@ async fn a_new_standby_gets_the_wal_of_a_slow_consumer() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute"]
-async fn long_a_copy_without_wal_is_reported_until_the_consumer_catches_up() -> Result<()> {
-    let (cluster, leader, standby) = standby_after_consumer(18).await?;
-    wait_report(&cluster, "lacks WAL that the logical slot cdc needs").await?;
-    let safe = || cluster.agents[standby].log().matches("cdc is safe").count();
-    let (port, before) = (cluster.agents[leader].postgres_port, safe());
-    wait_until("a usable copy", 2 * cluster.timing.recovery(), async || {
-        sql::execute(port, "select txid_current(); checkpoint").await?;
-        consume(port, "cdc").await?;
-        ensure!(safe() > before);
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_copy_without_wal_is_reported_until_the_consumer_catches_up() -> Result<()> {
+        let (cluster, leader, standby) = standby_after_consumer(18).await?;
+        wait_report(&cluster, "lacks WAL that the logical slot cdc needs").await?;
+        let safe = || cluster.agents[standby].log().matches("cdc is safe").count();
+        let (port, before) = (cluster.agents[leader].postgres_port, safe());
+        wait_until("a usable copy", 2 * cluster.timing.recovery(), async || {
+            sql::execute(port, "select txid_current(); checkpoint").await?;
+            consume(port, "cdc").await?;
+            ensure!(safe() > before);
+            Ok(())
+        })
+        .await?;
+        feed(port, 100..=100).await?;
+        let port = switch_over(&cluster, leader).await?;
+        ensure!(consume(port, "cdc").await?.contains(&100));
+        cluster.pass();
         Ok(())
-    })
-    .await?;
-    feed(port, 100..=100).await?;
-    let port = switch_over(&cluster, leader).await?;
-    ensure!(consume(port, "cdc").await?.contains(&100));
-    cluster.pass();
-    Ok(())
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs PostgreSQL 17 or later, run by `make test-versions`"]
 async fn a_copy_gives_way_to_a_failover_slot() -> Result<()> {
     let mut postgresql = decoding();
     postgresql["parameters"]["sync_replication_slots"] = json!("on");

@@ -125,15 +125,18 @@ async fn wal_that_waits_for_the_archive_survives_a_switchover() -> Result<()> {
     archive_recovers(cluster, &segments).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "waits a minute for the archiver"]
-async fn long_a_hanging_archive_does_not_block_a_restart() -> Result<()> {
-    let (cluster, leader, segments) = hanging_archive(1).await?;
-    let name = &cluster.agents[leader].name;
-    cluster
-        .control(&["restart", "e2e", name, "--force"])
-        .await?;
-    wait_log(&cluster, leader, "archiver archiving").await?;
-    cluster.wait_healthy().await?;
-    archive_recovers(cluster, &segments).await
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_hanging_archive_does_not_block_a_restart() -> Result<()> {
+        let (cluster, leader, segments) = hanging_archive(1).await?;
+        let name = &cluster.agents[leader].name;
+        cluster
+            .control(&["restart", "e2e", name, "--force"])
+            .await?;
+        wait_log(&cluster, leader, "archiver archiving").await?;
+        cluster.wait_healthy().await?;
+        archive_recovers(cluster, &segments).await
+    }
 }

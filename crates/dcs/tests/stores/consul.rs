@@ -16,7 +16,7 @@ use primacy_testkit::{http, wait_until};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use self::crate::replicated::{Peculiarities, Replicated};
+use crate::replicated::{Peculiarities, Replicated};
 
 type Fixed = Replicated<ConsulCluster, Consul>;
 
@@ -47,14 +47,18 @@ impl Fixed {
 
 impl Peculiarities for Fixed {}
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_faults() {
-    let consul = Fixed::start().await;
-    conformance::writes(&consul).await;
-    conformance::transactions(&consul).await;
-    conformance::reads(&consul).await;
-    conformance::leases(&consul).await;
-    conformance::watches(&consul).await;
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn without_faults() {
+        let consul = Fixed::start().await;
+        conformance::writes(&consul).await;
+        conformance::transactions(&consul).await;
+        conformance::reads(&consul).await;
+        conformance::leases(&consul).await;
+        conformance::watches(&consul).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -78,7 +82,6 @@ async fn leader_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-stores` runs it"]
 async fn quorum_loss() {
     conformance::quorum_loss(&Fixed::start().await).await;
 }

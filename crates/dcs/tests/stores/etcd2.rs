@@ -12,14 +12,13 @@ use primacy_dcs::{
     StoreError, WatchEvent, Write,
 };
 use primacy_model::Status;
-use primacy_testkit::account;
 use primacy_testkit::etcd::EtcdCluster;
 use primacy_testkit::http;
 use primacy_testkit::relay::{self, relay};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
-use self::crate::replicated::{Peculiarities, Replicated};
+use crate::replicated::{Peculiarities, Replicated};
 
 const ENABLED: &[&str] = &["--enable-v2"];
 
@@ -60,15 +59,19 @@ impl Peculiarities for Etcd {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_faults() {
-    let etcd = Etcd::start().await;
-    conformance::writes(&etcd).await;
-    conformance::reads(&etcd).await;
-    conformance::leases(&etcd).await;
-    conformance::watches(&etcd).await;
-    let refused = etcd.clients[0].write_all(&[], &[], soon()).await;
-    assert!(matches!(refused, Err(StoreError::Refused { .. })));
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn without_faults() {
+        let etcd = Etcd::start().await;
+        conformance::writes(&etcd).await;
+        conformance::reads(&etcd).await;
+        conformance::leases(&etcd).await;
+        conformance::watches(&etcd).await;
+        let refused = etcd.clients[0].write_all(&[], &[], soon()).await;
+        assert!(matches!(refused, Err(StoreError::Refused { .. })));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -123,24 +126,18 @@ async fn a_renewal_without_a_response(etcd: &Etcd) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "half a minute, `make test-stores` runs it"]
 async fn frozen_member() {
     conformance::frozen_member(&Etcd::start().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "half a minute, `make test-stores` runs it"]
-async fn hanging_leader() {
-    if !account::may_act_as_root().unwrap() {
-        return;
-    }
+async fn hanging_leader_as_root() {
     let cluster = EtcdCluster::start_on_disks(3, ENABLED).await.unwrap();
     conformance::hanging_leader(&Etcd::of(cluster)).await;
 }
 
 /// Every response takes longer than a second, and the leader's budget is the shortest one that Patroni permits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "`make test-stores` runs it"]
 async fn a_slow_store_is_waited_for() {
     let etcd = Etcd::start().await;
     let relay = relay::slow(etcd.cluster.host(0), Duration::from_millis(500));
@@ -167,7 +164,6 @@ async fn leader_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "half a minute, `make test-stores` runs it"]
 async fn quorum_loss() {
     conformance::quorum_loss(&Etcd::start().await).await;
 }
@@ -201,7 +197,6 @@ async fn the_api_is_switched_off() {
 /// A watch reports each change once, also after it has lost its member, and that it has missed some if etcd has forgotten
 /// them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "half a minute, `make test-stores` runs it"]
 async fn a_watch_that_was_cut_off() {
     let mut etcd = Etcd::start().await;
     let cut = Arc::new(AtomicBool::new(false));

@@ -14,7 +14,6 @@ use primacy_dcs::{
 };
 use primacy_model::{Lsn, MemberData, MemberName, Version};
 use primacy_net::{ClientOptions, HeaderMap, HttpClient, Method};
-use primacy_testkit::account;
 use primacy_testkit::etcd::EtcdCluster;
 use primacy_testkit::relay::{self, relay};
 use simple_dns::rdata::{RData, SRV};
@@ -23,7 +22,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::mpsc::Receiver;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::crate::replicated::{Peculiarities, Replicated};
+use crate::replicated::{Peculiarities, Replicated};
 
 type Etcd = Replicated<EtcdCluster, Etcd3>;
 
@@ -80,14 +79,18 @@ impl Peculiarities for Etcd {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_faults() {
-    let etcd = Etcd::start().await;
-    conformance::writes(&etcd).await;
-    conformance::transactions(&etcd).await;
-    conformance::reads(&etcd).await;
-    conformance::leases(&etcd).await;
-    conformance::watches(&etcd).await;
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn without_faults() {
+        let etcd = Etcd::start().await;
+        conformance::writes(&etcd).await;
+        conformance::transactions(&etcd).await;
+        conformance::reads(&etcd).await;
+        conformance::leases(&etcd).await;
+        conformance::watches(&etcd).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -101,10 +104,7 @@ async fn frozen_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hanging_leader() {
-    if !account::may_act_as_root().unwrap() {
-        return;
-    }
+async fn hanging_leader_as_root() {
     conformance::hanging_leader(&Etcd::start_on_disks().await).await;
 }
 
@@ -114,7 +114,6 @@ async fn leader_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute, `make test-stores` runs it"]
 async fn quorum_loss() {
     conformance::quorum_loss(&Etcd::start().await).await;
 }

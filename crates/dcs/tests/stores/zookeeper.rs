@@ -13,14 +13,14 @@ use primacy_dcs::{
 };
 use primacy_model::Session;
 use primacy_testkit::relay::{self, relay_selected};
+use primacy_testkit::wait_until;
 use primacy_testkit::zookeeper::Ensemble;
-use primacy_testkit::{account, wait_until};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use self::crate::replicated::{Peculiarities, Replicated};
+use crate::replicated::{Peculiarities, Replicated};
 
 type Fixed = Replicated<Ensemble, ZooKeeper>;
 
@@ -57,15 +57,19 @@ impl Peculiarities for Fixed {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_faults() {
-    let zookeeper = Fixed::start().await;
-    conformance::writes(&zookeeper).await;
-    conformance::transactions(&zookeeper).await;
-    conformance::reads(&zookeeper).await;
-    conformance::leases(&zookeeper).await;
-    conformance::watches(&zookeeper).await;
-    members(&zookeeper).await;
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn without_faults() {
+        let zookeeper = Fixed::start().await;
+        conformance::writes(&zookeeper).await;
+        conformance::transactions(&zookeeper).await;
+        conformance::reads(&zookeeper).await;
+        conformance::leases(&zookeeper).await;
+        conformance::watches(&zookeeper).await;
+        members(&zookeeper).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -84,17 +88,12 @@ async fn lost_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute"]
 async fn frozen_member() {
     conformance::frozen_member(&Fixed::start().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "half a minute, `make test-stores` runs it"]
-async fn hanging_leader() {
-    if !account::may_act_as_root().unwrap() {
-        return;
-    }
+async fn hanging_leader_as_root() {
     let ensemble = Ensemble::start_on_disks().await.unwrap();
     conformance::hanging_leader(&Fixed::of(ensemble)).await;
 }
@@ -105,7 +104,6 @@ async fn leader_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute"]
 async fn quorum_loss() {
     conformance::quorum_loss(&Fixed::start().await).await;
 }

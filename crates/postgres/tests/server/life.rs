@@ -340,10 +340,7 @@ server_test!(life, crash_recovery_brings_a_clean_end, {
 });
 
 #[test]
-fn root_is_refused() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+fn nothing_runs_as_root() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -12,5 +12,6 @@ mod recovering;
 mod restoring;
 mod rewinding;
 mod scratch;
+mod truth;
 mod upgrading;
 mod watching;

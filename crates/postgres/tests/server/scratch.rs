@@ -30,6 +30,8 @@ pub(crate) fn done_in_scratch(name: &str) -> bool {
     if std::env::var_os(MARK).is_some() {
         return false;
     }
+    // With a wrong name, the second process would run no test, and pass.
+    assert_eq!(std::thread::current().name(), Some(name));
     let scratch = primacy_testkit::Scratch::new().unwrap();
     // The target directory may be accessible only to root, for example below /root.
     let executable = scratch.path().join("server");
@@ -57,7 +59,7 @@ pub(crate) fn done_in_scratch(name: &str) -> bool {
 /// A test that runs as an ordinary user, on one runtime.
 #[macro_export]
 macro_rules! server_test {
-    ($module:ident, $name:ident, $body:block) => {
+    ($module:path, $name:ident, $body:block) => {
         #[test]
         fn $name() {
             if $crate::scratch::done_in_scratch(concat!(stringify!($module), "::", stringify!($name))) {
@@ -110,6 +112,9 @@ impl Scratch {
         settings.superuser = credentials("boss", "it's:secret");
         settings.replication = credentials("rep", "rep\\pass");
         settings.rewind = Some(credentials("rewinder", "rewind"));
+        settings.initdb_options.arguments = vec!["--no-sync".into()];
+        settings.basebackup_options.arguments =
+            vec!["--checkpoint=fast".into(), "--no-sync".into()];
         settings.pgpass = self.path(&format!("{name}.pgpass"));
         settings.server_log = Some(self.path(&format!("{name}.log")));
         let directory = self.directory.path().display().to_string();

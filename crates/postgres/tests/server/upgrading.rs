@@ -1,4 +1,4 @@
-//! Major upgrades, from the version of the other tests to the next one that `scripts/pg-root.sh` installs.
+//! Major upgrades, from the version of the other tests to a newer one.
 
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use primacy_model::{Process, UpgradeConversion, UpgradeStep, chain};
 use primacy_postgres::{
     CheckScope, Error, FindingLevel, ReplicaRequest, Server, Settings, StopMode, UpgradePlan,
 };
-use primacy_testkit::programs::postgresql_bin_dir;
+use primacy_testkit::programs;
 use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -27,37 +27,16 @@ const CONTENT: &str = "select md5(string_agg(note, '' order by id, note)) || enc
                        from (table near union all table far) rows";
 
 fn source() -> u32 {
-    let postgres = postgresql_bin_dir().unwrap().join("postgres");
-    let text = Command::new(postgres)
-        .arg("--version")
-        .output()
-        .unwrap()
-        .stdout;
-    let text = String::from_utf8(text).unwrap();
-    let release = text.split_whitespace().nth(2).unwrap();
-    release.split('.').next().unwrap().parse().unwrap()
+    programs::major_version(&programs::postgresql_bin_dir().unwrap()).unwrap()
 }
 
 fn target() -> (u32, PathBuf) {
-    let major = if source() < 17 { 17 } else { 18 };
-    let bin = format!("/var/tmp/primacy-test-pg-{major}/usr/lib/postgresql/{major}/bin");
-    (major, bin.into())
+    programs::upgrade_target().unwrap()
 }
 
-/// Like `server_test!`, after the new version has been installed. The newest version has nothing to upgrade to.
+/// Like `server_test!`, for a test with a path of its own.
 fn run(name: &str, test: impl Future<Output = ()>) {
-    let (major, bin) = target();
-    if !bin.exists() {
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/pg-root.sh");
-        assert!(
-            Command::new(script)
-                .arg(major.to_string())
-                .status()
-                .unwrap()
-                .success()
-        );
-    }
-    if source() < major && !done_in_scratch(&format!("upgrading::{name}")) {
+    if !done_in_scratch(&format!("upgrading::{name}")) {
         tokio::runtime::Runtime::new().unwrap().block_on(test);
     }
 }
@@ -318,7 +297,7 @@ fn a_primary_and_its_standby_are_upgraded_without_a_copy() {
 
             // Another agent, whose `bin_dir` is still the old one.
             let restarted = Server::new(Settings {
-                bin_dir: Some(postgresql_bin_dir().unwrap()),
+                bin_dir: Some(programs::postgresql_bin_dir().unwrap()),
                 ..Settings::clone(&two.server.settings())
             });
             assert_eq!(restarted.check(soon()).await.unwrap() / 10_000, target().0);
@@ -435,169 +414,174 @@ fn pg_upgrade(data_dir: &Path) -> Option<rustix::process::Pid> {
     rustix::process::Pid::from_raw(processes.next()?.pid)
 }
 
-#[test]
-#[ignore = "long: runs pg_upgrade four times"]
-fn an_upgrade_is_undone_after_each_step() {
-    run("an_upgrade_is_undone_after_each_step", async {
-        let scratch = Scratch::new();
-        std::fs::create_dir(scratch.path("etc")).unwrap();
-        let (one, two) = pair(&scratch, |_| {}, |_| {}).await;
-        let (before, leader) = (directories(&scratch), plan(&one));
+mod full {
+    use super::*;
 
-        prepare_and_stop(&one, &two).await;
-        undo(&scratch, &one, &two, &before).await;
+    #[test]
+    fn an_upgrade_is_undone_after_each_step() {
+        run("full::an_upgrade_is_undone_after_each_step", async {
+            let scratch = Scratch::new();
+            std::fs::create_dir(scratch.path("etc")).unwrap();
+            let (one, two) = pair(&scratch, |_| {}, |_| {}).await;
+            let (before, leader) = (directories(&scratch), plan(&one));
 
-        // pg_upgrade is killed while its old server runs, which outlives it.
-        prepare_and_stop(&one, &two).await;
-        let kill = async {
-            one.until("the old server", |seen| {
-                matches!(seen.process, Process::SingleUser(_))
-            })
-            .await;
-            let pid = pg_upgrade(&one.data_dir).unwrap();
-            rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
-        };
-        let (result, ()) = tokio::join!(convert(&one, &leader), kill);
-        assert!(result.unwrap_err().to_string().contains("SIGKILL"));
-        assert!(convert(&one, &leader).await.is_err());
-        undo(&scratch, &one, &two, &before).await;
-        assert!(scratch.path("etc/logs/pg_upgrade_internal.log").exists());
+            prepare_and_stop(&one, &two).await;
+            undo(&scratch, &one, &two, &before).await;
 
-        // The job is dropped while the new server runs.
-        prepare_and_stop(&one, &two).await;
-        let is_restoring = || std::fs::read_dir(scratch.path("far-one")).unwrap().count() == 2;
-        tokio::select! {
-            result = convert(&one, &leader) => panic!("it ended first: {:?}", result.err()),
-            () = eventually("the new tablespace", is_restoring) => {}
-        }
-        undo(&scratch, &one, &two, &before).await;
+            // pg_upgrade is killed while its old server runs, which outlives it.
+            prepare_and_stop(&one, &two).await;
+            let kill = async {
+                one.until("the old server", |seen| {
+                    matches!(seen.process, Process::SingleUser(_))
+                })
+                .await;
+                let pid = pg_upgrade(&one.data_dir).unwrap();
+                rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
+            };
+            let (result, ()) = tokio::join!(convert(&one, &leader), kill);
+            assert!(result.unwrap_err().to_string().contains("SIGKILL"));
+            assert!(convert(&one, &leader).await.is_err());
+            undo(&scratch, &one, &two, &before).await;
+            assert!(scratch.path("etc/logs/pg_upgrade_internal.log").exists());
 
-        // The standby lacks one change, which leaves the sizes of its files as they are.
-        two.sql("select pg_wal_replay_pause()");
-        one.sql("update near set note = 'missed' where id = 1");
-        prepare_and_stop(&one, &two).await;
-        let (converted, package) = convert(&one, &leader).await.unwrap();
-        let error = stage(&two, &converted, &package).await.unwrap_err();
-        assert!(error.contains("replay is paused"), "{error}");
-        assert!(two.server.exchange_upgrade(ID, &until()).await.is_err());
-        two.sql("select pg_wal_replay_resume()");
-        stage(&two, &converted, &package).await.unwrap();
-        let marker = two.server.upgrade_marker(soon()).await.unwrap().unwrap();
-        assert_eq!(marker.step, UpgradeStep::Staged);
-        undo(&scratch, &one, &two, &before).await;
-        assert_eq!(two.sql("select count(*) from far"), "5001");
-    });
-}
-
-#[test]
-#[ignore = "long: many scratch clusters"]
-fn the_checks_refuse_with_a_remedy_and_leave_nothing() {
-    run("the_checks_refuse_with_a_remedy_and_leave_nothing", async {
-        let scratch = Scratch::new();
-        let (one, two) = pair(&scratch, |_| {}, |_| {}).await;
-        let refuses = async |node: &Node, plan: UpgradePlan, scope, problems: &[&str]| {
-            let before = directories(&scratch);
-            let report = node.server.check_upgrade(&plan, scope, &until()).await;
-            let refusals = report
-                .findings
-                .iter()
-                .filter(|it| it.level == FindingLevel::Refusal);
-            let refusals: Vec<_> = refusals.collect();
-            println!("{refusals:#?}");
-            assert_eq!(refusals.len(), problems.len());
-            for (refusal, problem) in refusals.iter().zip(problems) {
-                assert!(
-                    refusal.text.contains(problem) && refusal.remedy.is_some(),
-                    "{problem}"
-                );
+            // The job is dropped while the new server runs.
+            prepare_and_stop(&one, &two).await;
+            let is_restoring = || std::fs::read_dir(scratch.path("far-one")).unwrap().count() == 2;
+            tokio::select! {
+                result = convert(&one, &leader) => panic!("it ended first: {:?}", result.err()),
+                () = eventually("the new tablespace", is_restoring) => {}
             }
-            assert_eq!(directories(&scratch), before);
-        };
-        refuses(&two, plan(&two), CheckScope::Member, &[]).await;
-        // An operator's directory with the name of the marker is left alone.
-        std::fs::create_dir(scratch.path("two.upgrade")).unwrap();
-        assert_eq!(two.server.upgrade_marker(soon()).await.unwrap(), None);
-        two.server.undo_upgrade(None, &until()).await.unwrap();
-        refuses(
-            &two,
-            plan(&two),
-            CheckScope::Member,
-            &["two.upgrade exists"],
-        )
-        .await;
-        std::fs::remove_dir(scratch.path("two.upgrade")).unwrap();
-        let same = UpgradePlan {
-            to: source(),
-            ..plan(&one)
-        };
-        refuses(&one, same, CheckScope::Member, &["cannot be upgraded"]).await;
-        for (name, value, problem) in [
-            ("shared_preload_libraries", "missing", "\"missing\""),
-            ("session_preload_libraries", "missing", "\"missing\""),
-            ("no_such_parameter", "1", "no_such_parameter"),
-            ("ssl", "on", "server.crt"),
-        ] {
-            let mut changed = plan(&two);
-            changed.target.parameters.insert(name.into(), value.into());
-            refuses(&two, changed, CheckScope::Member, &[problem]).await;
-        }
+            undo(&scratch, &one, &two, &before).await;
 
-        one.sql("begin; prepare transaction 'open'");
-        one.sql("create database closed allow_connections false");
-        let inside = one.data_dir.join("inside");
-        for directory in [&inside, &scratch.path("one.old")] {
-            std::fs::create_dir(directory).unwrap();
-        }
-        one.sql(&format!(
-            "create tablespace inside location '{}'",
-            inside.display()
-        ));
-        let mut unknown = plan(&one);
-        unknown.recreate_slots.push("typo".into());
-        let problems = [
-            "inside the data directory",
-            "one.old exists",
-            "open",
-            "closed",
-            "typo",
-        ];
-        two.stop(StopMode::Fast).await;
-        refuses(&one, unknown, CheckScope::Leader, &problems).await;
-        assert!(
-            one.server
-                .prepare_upgrade(&plan(&one), true, &until())
-                .await
-                .is_err()
+            // The standby lacks one change, which leaves the sizes of its files as they are.
+            two.sql("select pg_wal_replay_pause()");
+            one.sql("update near set note = 'missed' where id = 1");
+            prepare_and_stop(&one, &two).await;
+            let (converted, package) = convert(&one, &leader).await.unwrap();
+            let error = stage(&two, &converted, &package).await.unwrap_err();
+            assert!(error.contains("replay is paused"), "{error}");
+            assert!(two.server.exchange_upgrade(ID, &until()).await.is_err());
+            two.sql("select pg_wal_replay_resume()");
+            stage(&two, &converted, &package).await.unwrap();
+            let marker = two.server.upgrade_marker(soon()).await.unwrap().unwrap();
+            assert_eq!(marker.step, UpgradeStep::Staged);
+            undo(&scratch, &one, &two, &before).await;
+            assert_eq!(two.sql("select count(*) from far"), "5001");
+        });
+    }
+
+    #[test]
+    fn the_checks_refuse_with_a_remedy_and_leave_nothing() {
+        run(
+            "full::the_checks_refuse_with_a_remedy_and_leave_nothing",
+            async {
+                let scratch = Scratch::new();
+                let (one, two) = pair(&scratch, |_| {}, |_| {}).await;
+                let refuses = async |node: &Node, plan: UpgradePlan, scope, problems: &[&str]| {
+                    let before = directories(&scratch);
+                    let report = node.server.check_upgrade(&plan, scope, &until()).await;
+                    let refusals = report
+                        .findings
+                        .iter()
+                        .filter(|it| it.level == FindingLevel::Refusal);
+                    let refusals: Vec<_> = refusals.collect();
+                    println!("{refusals:#?}");
+                    assert_eq!(refusals.len(), problems.len());
+                    for (refusal, problem) in refusals.iter().zip(problems) {
+                        assert!(
+                            refusal.text.contains(problem) && refusal.remedy.is_some(),
+                            "{problem}"
+                        );
+                    }
+                    assert_eq!(directories(&scratch), before);
+                };
+                refuses(&two, plan(&two), CheckScope::Member, &[]).await;
+                // An operator's directory with the name of the marker is left alone.
+                std::fs::create_dir(scratch.path("two.upgrade")).unwrap();
+                assert_eq!(two.server.upgrade_marker(soon()).await.unwrap(), None);
+                two.server.undo_upgrade(None, &until()).await.unwrap();
+                refuses(
+                    &two,
+                    plan(&two),
+                    CheckScope::Member,
+                    &["two.upgrade exists"],
+                )
+                .await;
+                std::fs::remove_dir(scratch.path("two.upgrade")).unwrap();
+                let same = UpgradePlan {
+                    to: source(),
+                    ..plan(&one)
+                };
+                refuses(&one, same, CheckScope::Member, &["cannot be upgraded"]).await;
+                for (name, value, problem) in [
+                    ("shared_preload_libraries", "missing", "\"missing\""),
+                    ("session_preload_libraries", "missing", "\"missing\""),
+                    ("no_such_parameter", "1", "no_such_parameter"),
+                    ("ssl", "on", "server.crt"),
+                ] {
+                    let mut changed = plan(&two);
+                    changed.target.parameters.insert(name.into(), value.into());
+                    refuses(&two, changed, CheckScope::Member, &[problem]).await;
+                }
+
+                one.sql("begin; prepare transaction 'open'");
+                one.sql("create database closed allow_connections false");
+                let inside = one.data_dir.join("inside");
+                for directory in [&inside, &scratch.path("one.old")] {
+                    std::fs::create_dir(directory).unwrap();
+                }
+                one.sql(&format!(
+                    "create tablespace inside location '{}'",
+                    inside.display()
+                ));
+                let mut unknown = plan(&one);
+                unknown.recreate_slots.push("typo".into());
+                let problems = [
+                    "inside the data directory",
+                    "one.old exists",
+                    "open",
+                    "closed",
+                    "typo",
+                ];
+                two.stop(StopMode::Fast).await;
+                refuses(&one, unknown, CheckScope::Leader, &problems).await;
+                assert!(
+                    one.server
+                        .prepare_upgrade(&plan(&one), true, &until())
+                        .await
+                        .is_err()
+                );
+                one.server.undo_upgrade(None, &until()).await.unwrap();
+                std::fs::remove_dir(scratch.path("one.old")).unwrap();
+                for sql in [
+                    "rollback prepared 'open'",
+                    "drop database closed",
+                    "drop tablespace inside",
+                ] {
+                    one.sql(sql);
+                }
+
+                one.sql("set check_function_bodies = off; create function gone() returns int language c as 'hstore', 'hstore_in'; \
+                     update pg_proc set probin = '$libdir/gone' where proname = 'gone'");
+                refuses(&one, plan(&one), CheckScope::Member, &["$libdir/gone"]).await;
+                one.sql("drop function gone; create table kinds (kind regproc)");
+                refuses(
+                    &one,
+                    plan(&one),
+                    CheckScope::LeaderWithRehearsal,
+                    &["public.kinds.kind"],
+                )
+                .await;
+                // `pg_upgrade --check` accepts a view on a column that the new version lacks.
+                let (view, column) = match source() < 17 {
+                    true => ("pg_stat_bgwriter", "checkpoints_timed"),
+                    false => ("pg_stat_wal", "wal_write"),
+                };
+                one.sql(&format!(
+                    "drop table kinds; create view monitor as select {column} from {view}"
+                ));
+                refuses(&one, plan(&one), CheckScope::LeaderWithRehearsal, &[column]).await;
+            },
         );
-        one.server.undo_upgrade(None, &until()).await.unwrap();
-        std::fs::remove_dir(scratch.path("one.old")).unwrap();
-        for sql in [
-            "rollback prepared 'open'",
-            "drop database closed",
-            "drop tablespace inside",
-        ] {
-            one.sql(sql);
-        }
-
-        one.sql("set check_function_bodies = off; create function gone() returns int language c as 'hstore', 'hstore_in'; \
-                 update pg_proc set probin = '$libdir/gone' where proname = 'gone'");
-        refuses(&one, plan(&one), CheckScope::Member, &["$libdir/gone"]).await;
-        one.sql("drop function gone; create table kinds (kind regproc)");
-        refuses(
-            &one,
-            plan(&one),
-            CheckScope::LeaderWithRehearsal,
-            &["public.kinds.kind"],
-        )
-        .await;
-        // `pg_upgrade --check` accepts a view on a column that the new version lacks.
-        let (view, column) = match source() < 17 {
-            true => ("pg_stat_bgwriter", "checkpoints_timed"),
-            false => ("pg_stat_wal", "wal_write"),
-        };
-        one.sql(&format!(
-            "drop table kinds; create view monitor as select {column} from {view}"
-        ));
-        refuses(&one, plan(&one), CheckScope::LeaderWithRehearsal, &[column]).await;
-    });
+    }
 }

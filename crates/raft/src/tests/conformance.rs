@@ -9,7 +9,7 @@ use primacy_conformance::{
     transactions, watches, writes,
 };
 use primacy_dcs::Store;
-use primacy_testkit::{Disk, Scratch, account};
+use primacy_testkit::{Disk, Scratch};
 use tokio::sync::Mutex;
 
 use super::TestGroup;
@@ -113,26 +113,52 @@ async fn clients_keep_the_contract() {
     transactions(&three).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for many deadlines: part of `make test-stores`"]
-async fn lost_answers_are_unknown() {
-    lost_answers(&Three::outside().await).await;
-}
+mod full {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_frozen_member_blocks_no_client() {
-    frozen_member(&Three::outside().await).await;
-}
+    #[tokio::test(flavor = "multi_thread")]
+    async fn lost_answers_are_unknown() {
+        lost_answers(&Three::outside().await).await;
+    }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_leader_may_die() {
-    leader_loss(&Three::outside().await).await;
-}
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_frozen_member_blocks_no_client() {
+        frozen_member(&Three::outside().await).await;
+    }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for many deadlines: part of `make test-stores`"]
-async fn without_quorum_nothing_is_claimed() {
-    quorum_loss(&Three::outside().await).await;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_leader_may_die() {
+        leader_loss(&Three::outside().await).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn without_quorum_nothing_is_claimed() {
+        quorum_loss(&Three::outside().await).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn leases_survive_a_hanging_leader_as_root() {
+        let scratch = Scratch::new().unwrap();
+        let (mut group, mut disks) = (TestGroup::new(3), Vec::new());
+        for number in 0..3 {
+            let mut config = group.config(number);
+            config.data_dir = scratch.path().join(number.to_string());
+            std::fs::create_dir(&config.data_dir).unwrap();
+            disks.push(Disk::mount_file(&config.data_dir, 64, scratch.account()).unwrap());
+            group.nodes[number] = Some(RaftNode::start(config).await.unwrap());
+        }
+        group.wait_until_whole().await;
+        let mut fixture = OnDisks {
+            stores: (0..3).map(|number| group.store(number)).collect(),
+            group,
+            disks,
+            hanging: Mutex::default(),
+        };
+        hanging_leader(&fixture).await;
+        for number in 0..3 {
+            fixture.group.stop(number).await;
+        }
+    }
 }
 
 /// Three members on disks that can hang. Each client uses its own member, as an agent does.
@@ -157,33 +183,5 @@ impl Fixture for OnDisks {
 
     async fn restore(&self) {
         self.disks[*self.hanging.lock().await].thaw().unwrap();
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "half a minute: part of `make test-stores`"]
-async fn leases_survive_a_hanging_leader() {
-    if !account::may_act_as_root().unwrap() {
-        return;
-    }
-    let scratch = Scratch::new().unwrap();
-    let (mut group, mut disks) = (TestGroup::new(3), Vec::new());
-    for number in 0..3 {
-        let mut config = group.config(number);
-        config.data_dir = scratch.path().join(number.to_string());
-        std::fs::create_dir(&config.data_dir).unwrap();
-        disks.push(Disk::mount_file(&config.data_dir, 64, scratch.account()).unwrap());
-        group.nodes[number] = Some(RaftNode::start(config).await.unwrap());
-    }
-    group.wait_until_whole().await;
-    let mut fixture = OnDisks {
-        stores: (0..3).map(|number| group.store(number)).collect(),
-        group,
-        disks,
-        hanging: Mutex::default(),
-    };
-    hanging_leader(&fixture).await;
-    for number in 0..3 {
-        fixture.group.stop(number).await;
     }
 }

@@ -1,6 +1,6 @@
 //! A disk is full, or a file is damaged: the error says what to do, and nothing acknowledged is lost.
 
-use primacy_testkit::{Disk, Scratch, account};
+use primacy_testkit::{Disk, Scratch};
 
 use super::group::{restore, save, wipe};
 use super::{TestGroup, get, set};
@@ -10,10 +10,7 @@ use crate::{RaftError, RaftNode};
 const DISK_MEGABYTES: u32 = 64;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_waits_for_space_and_returns() {
-    if !account::may_act_as_root().unwrap() {
-        return;
-    }
+async fn a_member_waits_for_space_and_returns_as_root() {
     let scratch = Scratch::new().unwrap();
     let dir = scratch.path().join("disk");
     std::fs::create_dir(&dir).unwrap();

@@ -379,7 +379,6 @@ async fn random_changes_lose_nothing() {
 
 mod long {
     #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "takes minutes: part of `make test-stores`"]
     async fn random_changes_lose_nothing() {
         super::RandomChanges::run(super::seed().unwrap_or_else(rand::random), 60).await;
     }

@@ -7,7 +7,6 @@ const POSTGRESQL: &str = "\npostgresql:\n";
 const RESTAPI: &str = "\nrestapi:\n";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "makes and undoes a dozen mistakes, some with restarts"]
 async fn mistakes_of_other_people() -> Result<()> {
     let archive = json!({"parameters": {"archive_mode": "on", "archive_command": "ls %p"}});
     let builder = members(2).witness().merge_dynamic("postgresql", &archive);

@@ -249,10 +249,14 @@ async fn conforms(cluster: &KubernetesCluster, use_endpoints: bool) {
     assert!(matches!(both, Err(StoreError::Refused { .. })), "{both:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_faults() {
-    let cluster = KubernetesCluster::start().await.unwrap();
-    tokio::join!(conforms(&cluster, true), conforms(&cluster, false));
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn without_faults() {
+        let cluster = KubernetesCluster::start().await.unwrap();
+        tokio::join!(conforms(&cluster, true), conforms(&cluster, false));
+    }
 }
 
 async fn on_three_servers() -> KubernetesCluster {
@@ -263,21 +267,18 @@ async fn on_three_servers() -> KubernetesCluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "`make test-stores` runs it"]
 async fn leader_loss() {
     let cluster = on_three_servers().await;
     conformance::leader_loss(&clients(&cluster, false).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "`make test-stores` runs it"]
 async fn frozen_member() {
     let cluster = on_three_servers().await;
     conformance::frozen_member(&clients(&cluster, false).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "`make test-stores` runs it"]
 async fn quorum_loss() {
     let cluster = on_three_servers().await;
     conformance::quorum_loss(&clients(&cluster, false).await).await;

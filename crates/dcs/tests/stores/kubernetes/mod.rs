@@ -351,7 +351,6 @@ async fn leases_expire() {
 
 /// Every response takes longer than a second, and the leader's budget is the shortest one that Patroni permits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "`make test-stores` runs it"]
 async fn a_slow_store_is_waited_for() {
     let pods = Pods::start().await.unwrap();
     let delay = Duration::from_millis(500);
@@ -385,7 +384,6 @@ async fn a_slow_store_is_waited_for() {
 
 /// A request arrives and its response does not: the agent finds out what became of it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "`make test-stores` runs it"]
 async fn lost_answers() {
     let pods = Pods::start().await.unwrap();
     let cut = Arc::new(AtomicBool::new(false));
@@ -438,7 +436,6 @@ async fn lost_answers() {
 
 /// The API server loses etcd, hangs, and restarts. Calls end in time, no read is answered from memory, and the leader stays.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "`make test-stores` runs it"]
 async fn api_server_fails() {
     let pods = Pods::start().await.unwrap();
     let (store, pg1) = (&pods.stores[0], MEMBERS[0].into());

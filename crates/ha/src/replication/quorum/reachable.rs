@@ -407,7 +407,6 @@ fn any_election_meets_any_commit_in_all_that_five_nodes_can_get_to() {
 
 mod long {
     #[test]
-    #[ignore = "long: minutes"]
     fn any_election_meets_any_commit_in_all_that_six_nodes_can_get_to() {
         assert!(super::walk(6) > 50_000);
     }

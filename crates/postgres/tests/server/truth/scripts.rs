@@ -1,6 +1,6 @@
 //! The scripts. Each starts with the primary `n1` and its standbys `n2` and `n3`.
 
-use crate::trace::Step;
+use super::trace::Step;
 
 /// A script and what real servers showed when it was last recorded.
 pub(crate) struct Script {
@@ -54,7 +54,7 @@ pub(crate) fn waiting() -> Script {
     Script {
         name: "waiting",
         steps,
-        stored: include_str!("../../traces/waiting.jsonl"),
+        stored: include_str!("traces/waiting.jsonl"),
     }
 }
 
@@ -107,7 +107,7 @@ pub(crate) fn crash() -> Script {
     Script {
         name: "crash",
         steps,
-        stored: include_str!("../../traces/crash.jsonl"),
+        stored: include_str!("traces/crash.jsonl"),
     }
 }
 
@@ -144,7 +144,7 @@ pub(crate) fn switchover() -> Script {
     Script {
         name: "switchover",
         steps,
-        stored: include_str!("../../traces/switchover.jsonl"),
+        stored: include_str!("traces/switchover.jsonl"),
     }
 }
 
@@ -169,7 +169,7 @@ pub(crate) fn apart() -> Script {
     Script {
         name: "apart",
         steps,
-        stored: include_str!("../../traces/apart.jsonl"),
+        stored: include_str!("traces/apart.jsonl"),
     }
 }
 

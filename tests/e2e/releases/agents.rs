@@ -1,8 +1,4 @@
 //! Upgrades a cluster of a released commit as `docs/operate/upgrade.md` says, and compares what both releases answer.
-//!
-//! `make test-upgrade` runs these tests once for each released commit.
-
-mod answers;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -10,13 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::cluster::Timing;
-use primacy_testkit::programs::CommandLine;
+use primacy_testkit::programs::{self, CommandLine};
 use primacy_testkit::{Agent, ClusterBuilder, StoreKind, TestCluster, wait_until};
 use serde_json::{Value, json};
 
-use crate::answers::Answers;
+use super::answers::Answers;
+use crate::EXECUTABLE;
 
-const EXECUTABLE: &str = env!("CARGO_BIN_EXE_primacy");
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 const DEFAULT_TIMING: Timing = Timing {
@@ -26,13 +22,16 @@ const DEFAULT_TIMING: Timing = Timing {
 };
 
 /// Maximum time for a command or for an agent's shutdown, on a busy machine.
-const TEST_TIMEOUT: Duration = Duration::from_secs(90);
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The release that cannot rejoin an embedded store after its upgrade.
 const WITHOUT_STORE_FEATURES: &str = "7f16206";
 
+/// The releases whose agents would ignore the record of a major upgrade.
+const WITHOUT_MAJOR_UPGRADES: [&str; 2] = ["7f16206", "9160533d"];
+
 /// Answers of a release that were wrong: its commit, and the beginning of the answer.
-const CORRECTED: &[(&str, &str)] = &[
+pub(super) const CORRECTED: &[(&str, &str)] = &[
     // Kubernetes takes precedence over the embedded store, and was not supported.
     (
         "7f16206",
@@ -46,24 +45,17 @@ const CORRECTED: &[(&str, &str)] = &[
     ("9160533d", "--validate-config with kubernetes"),
 ];
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a build of a released commit: make test-upgrade"]
-async fn etcd3() -> Result<()> {
+pub(super) async fn on_etcd3(commit: &str) -> Result<()> {
     let builder = TestCluster::builder(StoreKind::Etcd3, EXECUTABLE);
-    upgrade(builder.dynamic("synchronous_mode", json!(false))).await
+    upgrade(commit, builder.dynamic("synchronous_mode", json!(false))).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a build of a released commit: make test-upgrade"]
-async fn embedded() -> Result<()> {
+pub(super) async fn on_embedded(commit: &str) -> Result<()> {
     let builder = TestCluster::builder(StoreKind::Embedded, EXECUTABLE);
-    upgrade(builder.members(2).witness()).await
+    upgrade(commit, builder.members(2).witness()).await
 }
 
-async fn upgrade(builder: ClusterBuilder) -> Result<()> {
-    let commit = std::env::var("PRIMACY_TEST_RELEASE")
-        .context("PRIMACY_TEST_RELEASE must name a released commit: run `make test-upgrade`")?;
-    let built = build(&commit)?;
+async fn upgrade(commit: &str, builder: ClusterBuilder) -> Result<()> {
     let mut cluster = builder
         .dynamic("ttl", json!(DEFAULT_TIMING.ttl.as_secs()))
         .dynamic("loop_wait", json!(DEFAULT_TIMING.loop_wait.as_secs()))
@@ -74,23 +66,14 @@ async fn upgrade(builder: ClusterBuilder) -> Result<()> {
         .prepare()
         .await?;
     cluster.timing = DEFAULT_TIMING;
-    let old = cluster.scratch().path().join("primacy");
+    let old = unpack(&cluster, commit)?;
     let new = cluster.executable.clone();
-    std::fs::copy(built, &old)?;
 
     // `--validate-config` refuses ports that are in use, so it runs first.
     let old_validation = Answers::of_validation(&cluster, &old).await?;
-    let mut lost = old_validation.lost_in(&Answers::of_validation(&cluster, &new).await?, &commit);
+    let mut lost = old_validation.lost_in(&Answers::of_validation(&cluster, &new).await?, commit);
 
-    for agent in &mut cluster.agents {
-        agent.run_by(&CommandLine::new(&install(agent, &old)?, &["agent"]));
-    }
-    if let Some(witness) = &mut cluster.witness {
-        witness.run_by(&CommandLine::new(&install(witness, &old)?, &["witness"]));
-    }
-    cluster.start_all()?;
-    let first = cluster.wait_healthy().await?;
-    cluster.create_ledger(first).await?;
+    let first = start(&mut cluster, &old).await?;
     let mut writers = cluster.direct_writers();
     let writer = cluster.writer().await?;
     // Both releases are then compared in a cluster that has a history.
@@ -103,13 +86,14 @@ async fn upgrade(builder: ClusterBuilder) -> Result<()> {
         ensure!(cluster.wait_healthy().await? == primary, "the leader moved");
         writer.wait_progress(cluster.timing.failover()).await?;
     }
-    // The released agent would ignore the record of a major upgrade.
-    let refusal = control(&cluster, &new, "upgrade --to 18 --force").await?;
-    let text = String::from_utf8_lossy(&refusal.stderr);
-    ensure!(
-        refusal.status.code() == Some(3) && text.contains("another release"),
-        "{refusal:?}"
-    );
+    if WITHOUT_MAJOR_UPGRADES.contains(&commit) {
+        let refusal = control(&cluster, &new, "upgrade --to 18 --force").await?;
+        let text = String::from_utf8_lossy(&refusal.stderr);
+        ensure!(
+            refusal.status.code() == Some(3) && text.contains("another release"),
+            "{refusal:?}"
+        );
+    }
     switch_over(&cluster, &old, primary).await?;
     writer.wait_progress(cluster.timing.failover()).await?;
     upgrade_member(&mut cluster, primary, false).await?;
@@ -122,14 +106,14 @@ async fn upgrade(builder: ClusterBuilder) -> Result<()> {
     // Members publish some values a pass later.
     let what = format!("the answers of {commit}");
     let same = wait_until(&what, 3 * cluster.timing.loop_wait, async || {
-        let lost = old_answers.lost_in(&Answers::of_cluster(&cluster).await?, &commit);
+        let lost = old_answers.lost_in(&Answers::of_cluster(&cluster).await?, commit);
         ensure!(lost.is_empty(), "\n{}", lost.join("\n"));
         Ok(())
     });
     lost.extend(same.await.err().map(|error| format!("{error:#}")));
     for (program, label) in [(&new, "new"), (&old, "old")] {
         let commands = Answers::of_commands(&cluster, program).await?;
-        let of_program = old_commands.lost_in(&commands, &commit).into_iter();
+        let of_program = old_commands.lost_in(&commands, commit).into_iter();
         lost.extend(of_program.map(|answer| format!("{label} executable: {answer}")));
     }
 
@@ -148,17 +132,29 @@ async fn upgrade(builder: ClusterBuilder) -> Result<()> {
     Ok(())
 }
 
-/// Returns the executable of a released commit.
-fn build(commit: &str) -> Result<PathBuf> {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/release.sh");
-    let mut command = Command::new(script);
-    let output = command.arg(commit).stderr(Stdio::inherit()).output()?;
-    ensure!(output.status.success(), "cannot build {commit}");
-    Ok(String::from_utf8(output.stdout)?.trim().into())
+/// Copies the executable of a released commit to where the members can run it. Returns its path.
+pub(super) fn unpack(cluster: &TestCluster, commit: &str) -> Result<PathBuf> {
+    let executable = cluster.scratch().path().join("primacy");
+    std::fs::copy(programs::installed_by("release.sh", commit)?, &executable)?;
+    Ok(executable)
+}
+
+/// Starts a prepared cluster with the executable `old`, and returns its leader.
+pub(super) async fn start(cluster: &mut TestCluster, old: &Path) -> Result<usize> {
+    for agent in &mut cluster.agents {
+        agent.run_by(&CommandLine::new(&install(agent, old)?, &["agent"]));
+    }
+    if let Some(witness) = &mut cluster.witness {
+        witness.run_by(&CommandLine::new(&install(witness, old)?, &["witness"]));
+    }
+    cluster.start_all()?;
+    let first = cluster.wait_healthy().await?;
+    cluster.create_ledger(first).await?;
+    Ok(first)
 }
 
 /// Replaces the executable of a host as a package does, while the old one may run. Returns its path.
-fn install(host: &Agent, executable: &Path) -> Result<PathBuf> {
+pub(super) fn install(host: &Agent, executable: &Path) -> Result<PathBuf> {
     let (unpacked, installed) = (host.dir.join("primacy.new"), host.dir.join("primacy"));
     std::fs::hard_link(executable, &unpacked)?;
     std::fs::rename(unpacked, &installed)?;
@@ -166,7 +162,7 @@ fn install(host: &Agent, executable: &Path) -> Result<PathBuf> {
 }
 
 /// Restarts the agent with the new executable. If `keeps_server`, kills the old agent, and the new one takes over the running server.
-async fn upgrade_member(
+pub(super) async fn upgrade_member(
     cluster: &mut TestCluster,
     member: usize,
     keeps_server: bool,
@@ -247,7 +243,11 @@ async fn row(cluster: &TestCluster, arguments: &[&str], member: &str) -> Result<
 }
 
 /// Moves the primary with the command of `program`, and returns the new one.
-async fn switch_over(cluster: &TestCluster, program: &Path, primary: usize) -> Result<usize> {
+pub(super) async fn switch_over(
+    cluster: &TestCluster,
+    program: &Path,
+    primary: usize,
+) -> Result<usize> {
     let output = control(cluster, program, "switchover --force").await?;
     let moved = cluster.wait_new_leader(primary).await;
     moved.with_context(|| format!("{output:?}"))?;
@@ -255,14 +255,14 @@ async fn switch_over(cluster: &TestCluster, program: &Path, primary: usize) -> R
 }
 
 /// Runs an operator's command with the configuration of the first member.
-async fn control(cluster: &TestCluster, program: &Path, line: &str) -> Result<Output> {
+pub(super) async fn control(cluster: &TestCluster, program: &Path, line: &str) -> Result<Output> {
     let mut command = cluster.scratch().command(program);
     command.arg("-c").arg(&cluster.agents[0].config);
     command.args(line.split(' '));
     output(command).await
 }
 
-async fn output(command: Command) -> Result<Output> {
+pub(super) async fn output(command: Command) -> Result<Output> {
     let what = format!("{:?} did not end", command.get_args());
     let mut command = tokio::process::Command::from(command);
     let running = command.stdin(Stdio::null()).kill_on_drop(true).output();

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use primacy_sim::{ClientAnswer, Level, ModelledServers};
 
-use crate::scripts;
-use crate::trace::{Facts, Look, Step, parse};
+use super::scripts;
+use super::trace::{Facts, Look, Step, parse};
 
 const COUNT: usize = 3;
 /// Delays differ by seed; what is seen in the end must not.

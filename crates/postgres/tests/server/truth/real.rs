@@ -11,15 +11,17 @@ use primacy_model::{Lsn, Timeline};
 use primacy_postgres::Divergence;
 use tokio::time::{Instant, sleep};
 
+use super::scripts::{self, Script};
+use super::trace::{Entry, Facts, Look, Step, parse};
 use crate::scratch::{LONG, Node, Scratch, soon, until};
-use crate::scripts::{self, Script};
 use crate::server_test;
-use crate::trace::{Entry, Facts, Look, Step, parse};
 
-server_test!(real, waiting, { check(scripts::waiting()).await });
-server_test!(real, crash, { check(scripts::crash()).await });
-server_test!(real, switchover, { check(scripts::switchover()).await });
-server_test!(real, apart, { check(scripts::apart()).await });
+server_test!(truth::real, waiting, { check(scripts::waiting()).await });
+server_test!(truth::real, crash, { check(scripts::crash()).await });
+server_test!(truth::real, switchover, {
+    check(scripts::switchover()).await
+});
+server_test!(truth::real, apart, { check(scripts::apart()).await });
 
 /// Time between two observations. A state has settled if several of them are equal.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

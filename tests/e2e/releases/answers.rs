@@ -17,7 +17,7 @@ use primacy_testkit::{Agent, StoreKind, TestCluster, http, ports, store, wait_un
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::{CORRECTED, TEST_TIMEOUT, control, output};
+use super::agents::{CORRECTED, TEST_TIMEOUT, control, output};
 
 /// Fields that exist only in some moments.
 const TRANSIENT_FIELDS: [&str; 2] = ["problems", "checkpoint_after_promote"];

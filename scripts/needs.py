@@ -1,0 +1,104 @@
+"""The optional prerequisites of tests. A word in a test's name says that the test needs one."""
+
+import os
+import re
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+
+# Only these executables start servers. A unit test may have "consul" in its name, and needs nothing.
+SERVER_TESTS = "(binary(=e2e) | binary(=stores) | binary(=server))"
+TIERS = ["quick", "full", "long"]
+
+
+class Unavailable(Exception):
+    """The reason why this machine cannot offer something."""
+
+
+@dataclass(frozen=True)
+class Need:
+    name: str
+    # A regular expression for the names of the tests.
+    words: str
+    # A shell command that installs the prerequisite, or fails with the reason as its last line.
+    command: str
+    # The first tier with such a test. Earlier tiers do not install the prerequisite.
+    tier: str = "quick"
+    among: str = SERVER_TESTS
+    # The environment variable in which the tests expect the command's output.
+    variable: str | None = None
+
+    @property
+    def tests(self) -> str:
+        return f"{self.among} & test(/{self.words}/)"
+
+
+def output(command: str) -> str:
+    result = subprocess.run(command, shell=True, capture_output=True, text=True, check=False)
+    if result.returncode != 0:
+        lines = result.stderr.strip().splitlines()
+        raise Unavailable(lines[-1] if lines else f"`{command}` failed")
+    return result.stdout.strip()
+
+
+def installed_majors() -> list[int]:
+    names = (path.parts[-3] for path in Path("/usr/lib/postgresql").glob("*/bin/initdb"))
+    return sorted(int(name) for name in names if name.isdigit())
+
+
+def choose_postgresql(wanted: int | None) -> int:
+    """Sets PRIMACY_TEST_PG_BIN, and returns the major version."""
+    if wanted or "PRIMACY_TEST_PG_BIN" not in os.environ:
+        installed = installed_majors()
+        # With several versions, the newest one is the target of upgrades. Some tests use parameters of version 15.
+        usual = max((major for major in installed[:-1] if major >= 15), default=installed[-1])
+        os.environ["PRIMACY_TEST_PG_BIN"] = output(f"scripts/pg-root.sh {wanted or usual}")
+    return int(re.findall(r"\d+", output('"$PRIMACY_TEST_PG_BIN/postgres" --version'))[0])
+
+
+def only_if(condition: bool, reason: str, command: str = "true") -> str:
+    return command if condition else f"echo '{reason}' >&2; false"
+
+
+def needs(major: int) -> list[Need]:
+    newer = min((other for other in installed_majors() if other > major), default=17 if major < 17 else 18)
+    # Root in a container may lack the capabilities.
+    root = only_if(os.geteuid() == 0, "run make with sudo", "unshare --mount --net true && scripts/setup.sh root")
+    upgrade = only_if(newer > major, f"none is known after {major}", f"scripts/pg-root.sh {newer}")
+    drivers = "scripts/setup.sh pgbouncer drivers && scripts/venv.sh sqlalchemy && scripts/program.sh node-postgres"
+    return [
+        Need("root", "as_root", root, among="all()"),
+        Need("a newer PostgreSQL", "^(major_upgrade|upgrading)::|kept_member", upgrade, variable="PRIMACY_TEST_NEWER_PG_BIN"),
+        Need("Consul", "consul", "scripts/program.sh consul"),
+        Need("ZooKeeper", "zookeeper", "scripts/setup.sh zookeeper"),
+        Need("Kubernetes", "kubernetes", "scripts/program.sh kube-apiserver"),
+        Need("PgBouncer", "pgbouncer", "scripts/setup.sh pgbouncer"),
+        Need("PostgreSQL 17 or later", "^slots::.*failover_slot", only_if(major >= 17, "add PG=17"), "full"),
+        Need("pgBackRest", "pgbackrest", "scripts/setup.sh pgbackrest", "full"),
+        Need("Prometheus", "prometheus", "scripts/setup.sh prometheus", "full"),
+        Need("keepalived", "keepalived", "scripts/setup.sh keepalived", "full"),
+        Need("vip-manager", "vip_manager", "scripts/program.sh vip-manager", "full"),
+        Need("systemd", "systemd_units", "scripts/setup.sh systemd", "full"),
+        Need("tmux", "^top::|browser", "scripts/setup.sh tmux", "full"),
+        Need("Chromium", "browser", "scripts/setup.sh browser", "full"),
+        Need("PostgreSQL 13", "from_13", only_if(major == 13, "add PG=13"), "long"),
+        Need("Barman", "^clients::barman", "scripts/setup.sh barman", "long"),
+        Need("check_patroni", "check_patroni", "scripts/venv.sh check_patroni", "long"),
+        Need("a mock of AWS", "::aws", "scripts/venv.sh aws", "long"),
+        Need("more drivers", "all_drivers", drivers, "long"),
+    ]
+
+
+def install(tier: str, major: int) -> dict[Need, str]:
+    """Installs what the tier needs. Returns each prerequisite that this machine cannot offer, with the reason."""
+    missing = {}
+    for need in needs(major):
+        if TIERS.index(need.tier) > TIERS.index(tier):
+            continue
+        try:
+            printed = output(need.command)
+            if need.variable:
+                os.environ[need.variable] = printed
+        except Unavailable as reason:
+            missing[need] = str(reason)
+    return missing

@@ -1,0 +1,135 @@
+#!/usr/bin/env python3
+"""Builds and runs the tests of a nextest profile. Names the tests that this machine cannot run at the end."""
+
+import argparse
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import needs
+
+CARGO = "scripts/cargo.sh"
+STORES = ["etcd3", "etcd", "consul", "zookeeper", "kubernetes", "raft"]
+# Three clusters with their WAL, stores, and executables fit twice.
+SCRATCH_BYTES = 4 << 30
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("profile", choices=[*needs.TIERS, "releases"])
+    parser.add_argument("--only", help="a regular expression for the names of the tests")
+    parser.add_argument("--store", choices=STORES, help="run the scenarios that depend on the store, or those of --only, on this store")
+    parser.add_argument("--pg", type=int, help="the major version of PostgreSQL")
+    parser.add_argument("--strict", action="store_true", help="fail if a test is omitted")
+    parser.add_argument("--part", metavar="I/N", help="run one of N parts of the tests")
+    return parser.parse_args()
+
+
+def selection(only: str | None, store: str | None) -> str:
+    """Returns nextest's filter."""
+    if only:
+        return "test(/{}/)".format(only.replace("/", r"\/"))
+    if not store:
+        return "all()"
+    modules = "failsafe|freeze_agent|freeze_node|kill_agent|kill_node|partition|pause|quorum_loss|switchover|sync_loss"
+    if store == "kubernetes":
+        # The API server of the tests is outside of all partitions, and `store status` does not show its etcd.
+        modules = "kill_agent"
+    elif store != "raft":
+        modules += "|mixed|mixed_pause"
+    # These endings only choose another store for the same scenario.
+    return f"binary(=e2e) & test(/^({modules})::/) - test(/(::etcd3|_on_(etcd[23]|consul))$/)"
+
+
+def install(tier: str, major: int | None) -> dict[needs.Need, str]:
+    for command in ("scripts/venv.sh patroni", "scripts/venv.sh psycopg"):
+        needs.output(command)
+    return needs.install(tier, needs.choose_postgresql(major))
+
+
+def build(directory: Path) -> list[str]:
+    """Returns the options with which nextest finds the tests without cargo. Under sudo, the caller builds them, and root runs them."""
+    commands = {
+        "binaries-metadata": "nextest list --workspace --locked --list-type binaries-only --message-format json",
+        "cargo-metadata": "metadata --locked --no-deps --format-version 1",
+    }
+    for name, command in commands.items():
+        (directory / name).write_bytes(subprocess.check_output([CARGO, *command.split()]))
+    return [f"--{name}={directory / name}" for name in commands]
+
+
+def names(options: list[str], tests: str) -> list[str]:
+    listed = subprocess.check_output(["cargo-nextest", "nextest", "list", *options, "--message-format=json", "-E", tests])
+    suites = json.loads(listed)["rust-suites"].values()
+    return [name for suite in suites for name, test in suite["testcases"].items() if test["filter-match"]["status"] == "matches"]
+
+
+def scratch_directory() -> str:
+    """Prefers memory, where the copies of one cluster cannot delay the store of another."""
+    memory = "/dev/shm"
+    is_usable = os.access(memory, os.W_OK) and not os.statvfs(memory).f_flag & os.ST_NOEXEC
+    return memory if is_usable and shutil.disk_usage(memory).free >= SCRATCH_BYTES else "/tmp"
+
+
+def run(options: argparse.Namespace, directory: Path) -> int:
+    start = time.monotonic()
+    with ThreadPoolExecutor() as pool:
+        installing = pool.submit(install, options.profile if options.profile in needs.TIERS else "quick", options.pg)
+        nextest = [*build(directory), f"--profile={options.profile}"]
+        if not installing.done():
+            print("Waiting for the installation of the tests' programs ...", flush=True)
+        missing = installing.result()
+
+    wanted = selection(options.only, options.store)
+    if options.profile == "releases":
+        for commit in sorted(set(re.findall(r"from_([0-9a-f]{7,})", " ".join(names(nextest, wanted))))):
+            subprocess.check_output(["scripts/release.sh", commit])
+    if options.store:
+        os.environ["PRIMACY_TEST_STORES"] = options.store
+        for need, reason in missing.items():
+            if need.words == options.store:
+                raise needs.Unavailable(reason)
+    omitted = {need: tests for need in missing if (tests := names(nextest, f"({wanted}) & {need.tests}"))}
+    possible = f"({wanted})" + "".join(f" - ({need.tests})" for need in omitted)
+    part = [f"--partition=count:{options.part}"] if options.part else []
+    os.environ.setdefault("TMPDIR", scratch_directory())
+    built = time.monotonic()
+    status = subprocess.call(["cargo-nextest", "nextest", "run", *nextest, *part, "-E", possible])
+
+    print(f"Installation and build took {(built - start) / 60:.1f} min, and the tests {(time.monotonic() - built) / 60:.1f} min.")
+    for need, tests in omitted.items():
+        print(f"NOT RUN without {need.name} ({missing[need]}):", *tests, sep="\n    ")
+    if omitted and options.strict:
+        print("With STRICT=1, an omitted test is an error.")
+        return status or 1
+    return status
+
+
+def main() -> None:
+    options = parse_options()
+    os.chdir(Path(__file__).resolve().parent.parent)
+    # The user postgres must be able to read what root installs.
+    os.umask(0o022)
+    cargo_home = os.environ.get("CARGO_HOME") or os.path.expanduser(f"~{os.environ.get('SUDO_USER', '')}/.cargo")
+    os.environ["PATH"] += f":{cargo_home}/bin:{Path.home()}/.cargo/bin:/usr/sbin:/sbin"
+    try:
+        with tempfile.TemporaryDirectory() as directory:
+            sys.exit(run(options, Path(directory)))
+    except needs.Unavailable as reason:
+        sys.exit(f"No test has run, because the installation failed: {reason}")
+    except subprocess.CalledProcessError as error:
+        # The command has printed the reason.
+        sys.exit(error.returncode)
+    except KeyboardInterrupt:
+        sys.exit(130)
+
+
+if __name__ == "__main__":
+    main()

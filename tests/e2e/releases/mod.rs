@@ -1,0 +1,35 @@
+//! This build beside each release. `make test-upgrade` first builds the commits that the names of the tests contain.
+
+mod agents;
+mod answers;
+mod kept;
+mod router;
+
+macro_rules! release {
+    ($from:ident: $($name:ident = $scenario:path),*) => {
+        mod $from {
+            use super::*;
+
+            fn commit() -> &'static str {
+                stringify!($from).trim_start_matches("from_")
+            }
+
+            $(
+                #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+                async fn $name() -> anyhow::Result<()> {
+                    $scenario(commit()).await
+                }
+            )*
+        }
+    };
+}
+
+release!(from_7f16206: etcd3 = agents::on_etcd3, embedded = agents::on_embedded);
+release!(from_9160533d: etcd3 = agents::on_etcd3, embedded = agents::on_embedded);
+release!(from_a5f5f371:
+    etcd3 = agents::on_etcd3,
+    embedded = agents::on_embedded,
+    routers = router::both_routers_serve_both_agents,
+    kept_member_is_upgraded = kept::finish,
+    kept_member_leads_again = kept::revert
+);
