@@ -129,7 +129,7 @@ mod tests {
             w.local.tags = Tags::from_json(&json!({"nofailover": true}))
         });
         check(Rule::RaceDiverged, true, |w| {
-            w.memory.divergence.found_earlier = true
+            w.memory.divergence.set_found_earlier()
         });
         check(Rule::SyncNamesFailed, true, |w| {
             w.memory.sync.names_prevent_promotion = true

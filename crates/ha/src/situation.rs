@@ -16,7 +16,7 @@ use crate::lease::state::{FenceState, Lease};
 use crate::operation::state::{PendingOperation, Shutdown};
 use crate::race::state::{Peers, RaceProgress};
 use crate::replication::state::SyncProgress;
-use crate::rewind::state::{Divergence, RewindState};
+use crate::rewind::state::Divergence;
 use crate::rules::Rule;
 use crate::seal::{SealAnswers, SealProgress};
 use crate::server::state::{JobInFlight, StartProgress};
@@ -110,7 +110,6 @@ pub struct Memory {
     pub joined: bool,
     /// Set while this member bootstraps the cluster.
     pub bootstrapping: Option<BootstrapPhase>,
-    pub rewind: RewindState,
     /// The demotion in progress.
     pub demotion: Option<Demotion>,
     pub fence: FenceState,
@@ -135,7 +134,7 @@ pub struct Memory {
     pub seal: SealProgress,
     /// The progress of starting PostgreSQL.
     pub start: StartProgress,
-    /// Evidence that the local WAL may differ from the leader's.
+    /// Whether the local WAL differs from the leader's.
     pub divergence: Divergence,
     /// What a member remembers for the leader race.
     pub race: RaceProgress,
@@ -156,7 +155,6 @@ impl Default for Memory {
             state: State::Stopped,
             joined: false,
             bootstrapping: None,
-            rewind: RewindState::Initial,
             demotion: None,
             fence: FenceState::default(),
             watchdog: WatchdogProgress::default(),
@@ -210,37 +208,7 @@ impl Memory {
             let text = "synchronous_standby_names has no effect here, and strict mode needs it; the log names the cause";
             return Some((Rule::SyncNamesFailed, text.to_owned()));
         }
-        self.may_have_diverged()
-    }
-
-    /// Why the rows of this server may differ from the leader's.
-    pub fn may_have_diverged(&self) -> Option<(Rule, String)> {
-        if let Some((timeline, at)) = self.divergence.left_history {
-            let mut text =
-                format!("the cluster left timeline {timeline} at {at}, but my WAL continues on it");
-            if timeline == Timeline(1) && self.divergence.former_primary {
-                text +=
-                    " (if pg_upgrade has created this data, choose it with `failover --candidate`)";
-            }
-            return Some((Rule::RaceDiverged, text));
-        }
-        if let Some(name) = &self.divergence.superseded_by {
-            // The later primary kept this member in /sync as a standby. But the local WAL may be on a different timeline with the same
-            // number, and be longer.
-            let text = format!(
-                "I was a primary, the leader in /sync is {name}, and my WAL has not been compared with a later primary's"
-            );
-            return Some((Rule::RaceReplacedPrimary, text));
-        }
-        let left = self.has_diverged() || self.divergence.found_earlier;
-        left.then(|| {
-            let text = "my WAL has diverged from the last leader's, so it may lack acknowledged commits whatever its position";
-            (Rule::RaceDiverged, text.to_owned())
-        })
-    }
-
-    pub(crate) fn has_diverged(&self) -> bool {
-        matches!(self.rewind, RewindState::Needed | RewindState::Failed)
+        self.divergence.suspicion()
     }
 }
 
@@ -298,7 +266,7 @@ impl<'a> Situation<'a> {
 
     /// Returns whether the local WAL is known to have diverged from the leader's.
     pub(crate) fn has_diverged(&self) -> bool {
-        self.memory.has_diverged()
+        self.memory.divergence.has_diverged()
     }
 
     /// Returns whether the `synchronous_standby_names` that sessions show is in effect.

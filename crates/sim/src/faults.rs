@@ -833,7 +833,7 @@ pub(crate) fn reinitialize(world: &mut World, node: NodeId, force: bool) {
 /// Reinitializes the members whose rewind failed, as an operator would.
 pub(crate) fn reinitialize_diverged(world: &mut World) {
     for node in 0..world.nodes.len() {
-        let failed = |machine: &Machine| machine.memory().rewind == RewindState::Failed;
+        let failed = |machine: &Machine| machine.memory().divergence.state() == RewindState::Failed;
         let half_rewound = world.servers[node].disk.half_rewound;
         if half_rewound || world.machine(node).is_some_and(failed) {
             reinitialize(world, node, false);

@@ -51,7 +51,7 @@ impl Shell {
                 failsafe_until: machine.failsafe_until().map(clock::instant),
                 tags: machine.effective_tags(),
                 configured_tags: effective.local.tags.published(),
-                may_have_diverged: memory.may_have_diverged().is_some(),
+                may_have_diverged: memory.divergence.suspicion().is_some(),
                 wal_writer: machine.wal_writer(),
                 dcs_last_seen: self.store.last_seen,
                 pending_restart: memory.pending_restart.clone(),

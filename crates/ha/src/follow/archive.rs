@@ -38,7 +38,7 @@ impl Machine {
         let (view, wal) = (self.view.as_ref(), self.server.wal.as_ref());
         // In a leader race, the archive may have WAL that no member has. pg_rewind needs it too.
         if view.is_some_and(Cluster::is_unlocked)
-            || self.memory.has_diverged()
+            || self.memory.divergence.has_diverged()
             || !self.server.process.is_alive()
             || wal.is_some_and(|wal| wal.is_primary())
             || self.global.pause
@@ -158,7 +158,7 @@ mod tests {
             ),
             (
                 "diverged",
-                |m| m.memory.rewind = RewindState::Needed,
+                |m| m.memory.divergence.set(RewindState::Needed),
                 [false; 2],
             ),
         ];

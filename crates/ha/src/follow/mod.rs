@@ -61,7 +61,9 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
 }
 
 fn may_follow_in_pause(s: &Situation<'_>) -> bool {
-    s.global.pause && s.can_repair_divergence() && s.memory.rewind == RewindState::Needed
+    s.global.pause
+        && s.can_repair_divergence()
+        && s.memory.divergence.state() == RewindState::Needed
 }
 
 /// Decides the next step of a standby, with or without a leader.
@@ -72,7 +74,7 @@ pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Rea
     if let Some(step) = set_apart(s, cluster, why) {
         return step;
     }
-    if (s.memory.rewind != RewindState::Initial || !s.global.pause)
+    if (s.memory.divergence.state() != RewindState::Initial || !s.global.pause)
         && let Some(step) = rewind::decide(s, cluster, why)
     {
         return step;

@@ -127,7 +127,7 @@ fn follow_upstream_changes_with_the_leader() {
         World::of("pg2").with(|w| {
             w.cluster.leader = Some(leader("pg3"));
             w.cluster.members[2].data.role = Some(role);
-            w.memory.rewind = RewindState::NotNeeded;
+            w.memory.divergence.set(RewindState::NotNeeded);
         })
     };
     let promoted = led_by_pg3(Role::Primary);
@@ -140,7 +140,7 @@ fn follow_upstream_changes_with_the_leader() {
     let paused = led_by_pg3(Role::Replica).with(|w| w.global.pause = true);
     assert_eq!(paused.because(Rule::DivergenceWaitPromotion), Step::Wait);
     let stopped = led_by_pg3(Role::Replica).stopped(ControlState::ShutDownInRecovery);
-    let stopped = stopped.with(|w| w.memory.rewind = RewindState::NotNeeded);
+    let stopped = stopped.with(|w| w.memory.divergence.set(RewindState::NotNeeded));
     assert_eq!(follows(&stopped.because(Rule::StartReplica)), "nobody");
 }
 
@@ -223,7 +223,7 @@ fn divergence_wait_promotion_before_a_former_primary_follows() {
         unready.because(Rule::DivergenceWaitPromotion),
         Step::WaitUntil(_)
     ));
-    let same = stopped().with(|w| w.memory.rewind = RewindState::NotNeeded);
+    let same = stopped().with(|w| w.memory.divergence.set(RewindState::NotNeeded));
     assert_eq!(follows(&same.because(Rule::StartReplica)), "pg1");
 }
 
@@ -231,9 +231,9 @@ fn divergence_wait_promotion_before_a_former_primary_follows() {
 fn divergence_start_first_after_failed_comparisons() {
     let tried = |tries| {
         World::of("pg2").stopped(ControlState::ShutDown).with(|w| {
-            w.memory.rewind = RewindState::Check {
+            w.memory.divergence.set(RewindState::Check {
                 undecided: Some((NOW, tries)),
-            };
+            });
         })
     };
     assert!(matches!(tried(1).step(), Step::WaitUntil(_)));
@@ -254,7 +254,7 @@ fn divergence_wait_receiver_before_the_comparison() {
         World::of("pg2").with(|w| {
             w.cluster.leader = Some(leader("pg3"));
             w.cluster.members[2].data.role = Some(Role::Primary);
-            w.memory.rewind = rewind;
+            w.memory.divergence.set(rewind);
         })
     };
     // It still gets WAL from pg1, or would if that came back.
@@ -291,7 +291,7 @@ fn divergence_wait_receiver_before_the_comparison() {
     let same = ended(RewindState::NotNeeded);
     assert_eq!(follows(&same.because(Rule::FollowUpstream)), "pg3");
     // WAL from the leader pg1 does not disturb the comparison with pg1.
-    let from_leader = World::of("pg2").with(|w| w.memory.rewind = unknown);
+    let from_leader = World::of("pg2").with(|w| w.memory.divergence.set(unknown));
     assert!(matches!(
         from_leader.step(),
         Step::StartJob(Job::CheckDivergence { .. })
@@ -307,7 +307,7 @@ fn divergence_wait_receiver_before_the_comparison() {
 fn divergence_rewind_or_reinitialize_by_the_configuration() {
     let diverged = |change: fn(&mut World)| {
         World::of("pg2").stopped(ControlState::ShutDown).with(|w| {
-            w.memory.rewind = RewindState::Needed;
+            w.memory.divergence.set(RewindState::Needed);
             change(w);
         })
     };
@@ -349,7 +349,7 @@ fn divergence_rewind_or_reinitialize_by_the_configuration() {
 #[test]
 fn divergence_wait_checkpoint_of_the_leader() {
     let world = World::of("pg2").stopped(ControlState::ShutDown).with(|w| {
-        w.memory.rewind = RewindState::Needed;
+        w.memory.divergence.set(RewindState::Needed);
         w.cluster.members[0].data.checkpoint_pending = true;
     });
     assert!(matches!(
@@ -362,7 +362,7 @@ fn divergence_wait_checkpoint_of_the_leader() {
 fn divergence_rewind_failed_copies_again_only_if_configured() {
     let failed = |remove| {
         World::of("pg2").stopped(ControlState::ShutDown).with(|w| {
-            w.memory.rewind = RewindState::Failed;
+            w.memory.divergence.set(RewindState::Failed);
             w.local.remove_on_rewind_failure = remove;
         })
     };
@@ -397,7 +397,7 @@ fn follow_restart_if_the_upstream_needs_it() {
 fn divergence_crash_recovery_comes_before_the_rewind() {
     let crashed = World::of("pg2")
         .stopped(ControlState::InArchiveRecovery)
-        .with(|w| w.memory.rewind = RewindState::Needed);
+        .with(|w| w.memory.divergence.set(RewindState::Needed));
     assert_eq!(
         crashed.because(Rule::DivergenceCrashRecovery),
         Step::StartJob(Job::CrashRecovery)
@@ -408,7 +408,7 @@ fn divergence_crash_recovery_comes_before_the_rewind() {
 fn divergence_reinitialize_only_if_configured() {
     let diverged = |remove| {
         World::of("pg2").stopped(ControlState::ShutDown).with(|w| {
-            w.memory.rewind = RewindState::Needed;
+            w.memory.divergence.set(RewindState::Needed);
             w.local.use_pg_rewind = false;
             w.local.remove_on_divergence = remove;
         })
@@ -427,7 +427,7 @@ fn follow_reconnect_after_a_lost_connection() {
     let lost = |tried: Option<u64>| {
         World::of("pg2").with(|w| {
             w.wal().receiver = None;
-            w.memory.rewind = RewindState::NotNeeded;
+            w.memory.divergence.set(RewindState::NotNeeded);
             w.memory.follow.reconnected_at = tried.map(|ago| NOW - Duration::from_secs(ago));
         })
     };

@@ -12,7 +12,6 @@ use crate::leader::state::Demotion;
 use crate::machine::{
     Action, FenceOrder, KILL_MARGIN, Machine, Pass, RENEWAL_RETRY, RenewalResult,
 };
-use crate::rewind::state::RewindState;
 use crate::rules::Rule;
 use crate::time::Moment;
 
@@ -311,8 +310,6 @@ impl Machine {
             shutdown_lsn: None,
             released_at: None,
         });
-        if self.memory.rewind != RewindState::Needed {
-            self.memory.rewind = RewindState::Check { undecided: None };
-        }
+        self.memory.divergence.demoted();
     }
 }

@@ -38,7 +38,6 @@ use crate::failsafe::requests::PromiseRequests;
 use crate::lease::state::{FenceState, Lease};
 use crate::member;
 use crate::operation::state::Shutdown;
-use crate::rewind::state::RewindState;
 use crate::seal::SealRequest;
 use crate::server::state::JobInFlight;
 use crate::situation::{Local, Memory};
@@ -96,10 +95,6 @@ pub struct Machine {
     pub(crate) pass: Pass,
     /// Members that wait for this one to seal.
     pub(crate) seal_requests: Vec<(u64, SealRequest)>,
-    /// The leader and timeline with which the local WAL was last compared.
-    pub(crate) compared_with: Option<observation::LeaderKey>,
-    /// When the WAL was last compared with that leader's, or streamed from it.
-    pub(crate) compared_at: Option<Moment>,
     pub(crate) restart_reply: Option<u64>,
     pub(crate) was_paused: bool,
     /// The renewal of the lease, and the timers that follow it.
@@ -138,8 +133,6 @@ impl Machine {
             job: None,
             pass: Pass::Idle,
             seal_requests: Vec::new(),
-            compared_with: None,
-            compared_at: None,
             restart_reply: None,
             was_paused: false,
             heartbeat: Heartbeat {
@@ -392,9 +385,8 @@ impl Machine {
             }
             Event::Configured(local) => {
                 self.local = *local;
-                // The operator may have removed the cause. A rewind that has written leaves a marker, which prevents another one.
-                if self.memory.rewind == RewindState::Failed && !self.global.pause {
-                    self.memory.rewind = RewindState::Needed;
+                if !self.global.pause {
+                    self.memory.divergence.reconfigured();
                 }
                 self.memory.follow.configured = None;
                 self.passes.rerun_requested = true;

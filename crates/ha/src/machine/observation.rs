@@ -1,19 +1,17 @@
-//! Updates the memory from observations, and detects changes that need a new pass or a WAL comparison.
+//! Updates the memory from observations, and detects changes that need a new pass.
 
 use primacy_config::SynchronousMode;
 use primacy_model::{
     Cluster, DataDirectory, Member, MemberName, Observation, Process, Readiness, Role, State,
-    TakeoverMethod, Timeline, WalReceiver, WalStatus,
+    TakeoverMethod, WalReceiver, WalStatus,
 };
 
-use super::{Action, Machine, StoreKey};
+use super::{Machine, StoreKey};
 use crate::decision::Job;
 use crate::lease::state::Lease;
 use crate::operation::state::PendingOperation;
 use crate::replication::confirmation;
-use crate::rewind::state::RewindState;
 use crate::slots::machine as slots;
-use crate::standby_cluster::machine::COMPARISON_INTERVAL;
 use crate::time::Moment;
 use crate::upgrade::state::UpgradeJob;
 
@@ -148,8 +146,7 @@ impl Machine {
                 memory.promotion.checkpoint_done = wal.timeline;
             }
             if wal.is_primary() {
-                memory.divergence.former_primary = true;
-                memory.rewind = RewindState::Initial;
+                memory.divergence.ran_as_primary();
                 memory.follow.configured = None;
                 memory.promotion.pre_promote_failed_at = None;
                 memory.promotion.attempts = 0;
@@ -167,10 +164,9 @@ impl Machine {
                 && failed_at.is_some_and(|at| now.since(at) < self.global.ttl);
             confirmation::observe(&mut memory.sync, wal);
         }
-        memory.divergence.former_primary |= (observation.former_primary
-            || is_a_primarys(&observation))
-            && memory.rewind == RewindState::Initial
-            && !memory.start.copied;
+        if (observation.former_primary || is_a_primarys(&observation)) && !memory.start.copied {
+            memory.divergence.saw_files_of_a_primary();
+        }
         slots::observe(&mut memory.slots, &observation);
         if !observation.process.is_alive()
             && self.job.is_none()
@@ -189,11 +185,10 @@ impl Machine {
         self.observed_at = now;
     }
 
-    /// Detects the end of a pause, and the changes that require a divergence check.
-    pub(crate) fn look_for_triggers(&mut self, now: Moment) {
+    /// Updates the memory for the end of a pause, of a demotion, and of a leadership.
+    pub(crate) fn look_for_triggers(&mut self) {
         if self.was_paused && !self.global.pause {
-            self.memory.rewind = RewindState::Initial;
-            self.compared_with = None;
+            self.memory.divergence.pause_ended();
         }
         self.was_paused = self.global.pause;
         if let Some(demotion) = &self.memory.demotion
@@ -214,158 +209,21 @@ impl Machine {
             self.memory.operation = None;
         }
         let Some(view) = &self.view else { return };
-        let wal = self.server.wal.as_ref();
-        if let Some(wal) = wal {
-            let left_history = match wal.is_primary() {
-                true => None,
-                false => view.left_timeline_before(wal.timeline_in_use(), wal.position()),
-            };
-            if left_history.is_some() && self.memory.divergence.left_history.is_none() {
-                // The next comparison is due at once, because it starts the repair.
-                self.compared_at = None;
-            }
-            self.memory.divergence.left_history = left_history;
-        }
-        let votes_count = view.is_unlocked()
-            && self.global.synchronous_mode != SynchronousMode::Off
-            && view.sync.quorum > 0;
-        let in_sync = view.sync.leader.as_ref();
-        self.memory.divergence.superseded_by = in_sync
-            .filter(|name| {
-                votes_count && self.memory.divergence.former_primary && **name != self.local.name
-            })
-            .cloned();
         self.memory.race.is_operator_candidate = view.is_unlocked()
             && view.failover.as_ref().is_some_and(|request| {
                 !request.is_switchover() && request.candidate.as_ref() == Some(&self.local.name)
             });
-        let Some(leader) = view.leader_member() else {
-            return;
-        };
-        if wal.is_some_and(WalStatus::is_primary) || leader.name == self.local.name {
-            self.compared_with = None;
-            return;
-        }
-        if leader.data.role == Some(Role::Primary) {
+        let is_primary = self.server.wal.as_ref().is_some_and(WalStatus::is_primary);
+        if let Some(leader) = view.leader_member()
+            && leader.data.role == Some(Role::Primary)
+            && leader.name != self.local.name
+            && !is_primary
+        {
             // WAL of this leader may arrive before an observation shows the stream. Only a later timeline would reveal its writer.
             self.memory.seal.followed.take_if(|followed| {
                 followed.name != leader.name && leader.data.timeline <= Some(followed.timeline)
             });
         }
-        let job = self.job.as_ref().map(|job| &job.job);
-        // The result of a running comparison applies to the leader with which it started.
-        if leader.data.role != Some(Role::Primary)
-            || matches!(job, Some(Job::CheckDivergence { .. }))
-        {
-            return;
-        }
-        let key = leader_key(leader);
-        let restarts = key.1.is_none();
-        let compared = self
-            .compared_with
-            .as_ref()
-            .is_some_and(|with| answers_for(with, &key));
-        let Some(wal) = wal else {
-            // In pause, keep the rewind state, which also shows why the server was stopped.
-            let is_stopped = !self.server.process.is_alive() && !self.global.pause;
-            let at_rest =
-                job.is_none() && (is_stopped || self.memory.is_closed_standby(&self.server));
-            if at_rest && self.is_copy_of(&key) {
-                self.compared_with = Some(key);
-            } else if at_rest && !compared {
-                self.compare_again(key, now);
-            }
-            return;
-        };
-        if self.streams_from(leader, wal) {
-            self.compared_with = Some(key);
-            self.compared_at = Some(now);
-            self.memory.promotion.attempts = 0;
-            self.memory.divergence.former_primary = false;
-            if matches!(
-                self.memory.rewind,
-                RewindState::Check { .. } | RewindState::AwaitingReplay | RewindState::Succeeded
-            ) {
-                self.memory.rewind = RewindState::NotNeeded;
-            }
-        } else if !compared
-            || !restarts
-                && (self.memory.rewind == RewindState::Initial
-                    || self
-                        .compared_at
-                        .is_none_or(|at| now.since(at) >= COMPARISON_INTERVAL))
-        {
-            // `Initial` means that the last result was discarded. Also, the old upstream may have sent more WAL since the last comparison.
-            self.compare_again(key, now);
-        }
-    }
-
-    /// Returns whether this standby streams the leader's timeline, which the leader would refuse to a diverged standby.
-    fn streams_from(&self, leader: &Member, wal: &WalStatus) -> bool {
-        let cascades = self.local.tags.replicatefrom().is_some();
-        wal.receiver.as_ref().is_some_and(|receiver| {
-            receiver.status == "streaming"
-                && receiver.timeline.is_some()
-                && receiver.timeline == leader.data.timeline
-                && (cascades || comes_from(receiver, leader))
-        })
-    }
-
-    /// Keeps a previous agent's findings about the WAL until the server is compared again, is rewound, streams, or becomes a primary.
-    pub(crate) fn remember_wal(&mut self, actions: &mut Vec<Action>) {
-        if self.server.data_directory != DataDirectory::Valid {
-            return;
-        }
-        let wal = self.server.wal.as_ref();
-        let leader = self.view.as_ref().and_then(Cluster::leader_member);
-        let refuted = wal.is_some_and(|wal| {
-            wal.is_primary() || leader.is_some_and(|leader| self.streams_from(leader, wal))
-        });
-        let open = matches!(
-            self.memory.rewind,
-            RewindState::Initial | RewindState::Check { .. } | RewindState::AwaitingReplay
-        );
-        self.memory.divergence.found_earlier = self.server.diverged && open && !refuted;
-        let holds = self.memory.divergence.found_earlier || self.memory.has_diverged();
-        if self.server.diverged && !holds {
-            actions.push(Action::ForgetDivergence);
-        }
-        let is_primary = wal.is_some_and(WalStatus::is_primary);
-        if self.server.former_primary && (is_primary || !self.memory.divergence.former_primary) {
-            actions.push(Action::ForgetFormerPrimary);
-        }
-    }
-
-    fn compare_again(&mut self, key: LeaderKey, now: Moment) {
-        self.compared_with = Some(key);
-        self.compared_at = Some(now);
-        let found = matches!(
-            self.memory.rewind,
-            RewindState::Initial
-                | RewindState::AwaitingReplay
-                | RewindState::NotNeeded
-                | RewindState::Succeeded
-        );
-        if found {
-            self.memory.rewind = RewindState::Check { undecided: None };
-        }
-    }
-
-    /// Whether the data is a copy of this leader that began before the leader had published its timeline. It needs no comparison,
-    /// and it may have to stream from the leader before anybody can connect.
-    fn is_copy_of(&self, (leader, timeline): &LeaderKey) -> bool {
-        let control = self.server.control.as_ref();
-        let is_from = |(source, then): &LeaderKey| source == leader && then.is_none();
-        self.memory.start.copied
-            && self.compared_with.as_ref().is_some_and(is_from)
-            && timeline.is_some()
-            && control.is_some_and(|control| control.checkpoint_timeline == *timeline)
-    }
-
-    /// Records that the new copy needs no comparison with the current leader.
-    pub(crate) fn begins_copy(&mut self) {
-        let leader = self.view.as_ref().and_then(Cluster::leader_member);
-        self.compared_with = leader.map(leader_key);
     }
 
     pub(crate) fn concerns_me(&self, key: &StoreKey) -> bool {
@@ -409,19 +267,6 @@ impl Machine {
             StoreKey::Other => false,
         }
     }
-}
-
-/// The leader and timeline for which a comparison is valid.
-pub(crate) type LeaderKey = (MemberName, Option<Timeline>);
-
-fn leader_key(leader: &Member) -> LeaderKey {
-    (leader.name.clone(), leader.data.timeline)
-}
-
-/// Returns whether a comparison is still valid. A restarting leader publishes no timeline, which must not invalidate the comparison: if
-/// that leader fails, this member may be the only candidate.
-fn answers_for((name, timeline): &LeaderKey, (leader, now): &LeaderKey) -> bool {
-    name == leader && (now.is_none() || timeline == now)
 }
 
 /// Returns whether the control file shows a primary's data. A base backup does not count, because it has its source's control file.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use primacy_config::SynchronousMode;
-use primacy_model::{ControlState, Process, Role, State};
+use primacy_model::{Process, Role, State};
 
 use super::pass::is_safe_on_cached_view;
 use super::{Action, Answer, CallbackEvent, JobReport, Machine, StepOutcome};
@@ -14,7 +14,6 @@ use crate::decision::{
 };
 use crate::lease::state::Lease;
 use crate::operation::state::PendingOperation;
-use crate::rewind::state::RewindState;
 use crate::server::state::JobInFlight;
 use crate::time::Moment;
 use crate::{bootstrap, promotion, replication, server};
@@ -306,20 +305,18 @@ impl Machine {
                 } else {
                     BootstrapPhase::Failed
                 });
-                self.memory.rewind = RewindState::NotNeeded;
-                self.memory.divergence.former_primary = false;
+                self.memory.divergence.copied();
             }
             Job::CreateReplica { .. } => {
                 self.memory.state = State::Stopped;
-                self.memory.rewind = RewindState::Initial;
                 self.memory.start.crash_recovery_tried = false;
                 self.memory.start.failed_at = None;
                 if report == JobReport::Done {
                     self.memory.start.copied = true;
-                    self.memory.divergence.former_primary = false;
-                    self.memory.rewind = RewindState::NotNeeded;
+                    self.memory.divergence.copied();
                     self.memory.role = Role::Replica;
                 } else {
+                    self.memory.divergence.copy_failed();
                     self.retry_later(now);
                 }
             }
@@ -329,38 +326,11 @@ impl Machine {
             Job::CopyLogicalSlots { .. } => self.slots_copied(&job, report, now, actions),
             Job::Upgrade(job) => self.upgrade_job_done(&job, report, now),
             Job::CrashRecovery => self.memory.start.crash_recovery_tried = true,
-            Job::CheckDivergence { .. } => {
-                self.memory.divergence.former_primary &= !matches!(
-                    report,
-                    JobReport::Compared(Some(false)) | JobReport::SameToEnd
-                );
-                self.memory.rewind = match (report, self.memory.rewind) {
-                    (JobReport::SameToEnd, _) => RewindState::NotNeeded,
-                    (JobReport::Compared(Some(true)), _) => RewindState::Needed,
-                    (JobReport::Compared(Some(false)), _) if self.is_standby_at_rest() => {
-                        RewindState::AwaitingReplay
-                    }
-                    (JobReport::Compared(Some(false)), _) => RewindState::NotNeeded,
-                    (
-                        _,
-                        RewindState::Check {
-                            undecided: Some((_, tries)),
-                        },
-                    ) => RewindState::Check {
-                        undecided: Some((now, tries.saturating_add(1))),
-                    },
-                    _ => RewindState::Check {
-                        undecided: Some((now, 1)),
-                    },
-                };
-            }
+            Job::CheckDivergence { .. } => self.compared(report, now),
             Job::Rewind { .. } => {
                 self.memory.state = State::Stopped;
                 match report {
-                    JobReport::Done => {
-                        self.memory.rewind = RewindState::Succeeded;
-                        self.memory.divergence.former_primary = false;
-                    }
+                    JobReport::Done => self.memory.divergence.rewound(),
                     JobReport::RewindLater(reason) => {
                         actions.push(Action::Log(LogLevel::Info, reason));
                         self.retry_later(now);
@@ -370,7 +340,7 @@ impl Machine {
                             LogLevel::Error,
                             format!("pg_rewind failed: {reason}"),
                         ));
-                        self.memory.rewind = RewindState::Failed;
+                        self.memory.divergence.rewind_failed();
                     }
                     _ => self.retry_later(now),
                 }
@@ -379,7 +349,7 @@ impl Machine {
                 JobReport::Done => {
                     self.memory.promotion.attempts += 1;
                     self.memory.role = Role::Promoted;
-                    self.memory.rewind = RewindState::Initial;
+                    self.memory.divergence.promoted();
                     actions.push(Action::Callback(CallbackEvent::OnRoleChange, Role::Primary));
                 }
                 JobReport::PrePromoteFailed => {
@@ -396,18 +366,6 @@ impl Machine {
                 self.report_last_position(&job, actions);
             }
         }
-    }
-
-    /// Returns whether the server is stopped and its control file shows a standby.
-    fn is_standby_at_rest(&self) -> bool {
-        let control = self.server.control.as_ref();
-        !self.server.process.is_alive()
-            && control.is_some_and(|control| {
-                matches!(
-                    control.state,
-                    ControlState::ShutDownInRecovery | ControlState::InArchiveRecovery
-                )
-            })
     }
 
     pub(crate) fn started(
@@ -436,9 +394,7 @@ impl Machine {
                 };
                 self.memory.demotion = None;
                 self.memory.follow.configured = None;
-                if self.memory.rewind == RewindState::Succeeded {
-                    self.memory.rewind = RewindState::Initial;
-                }
+                self.memory.divergence.started();
                 match job {
                     Job::StartPrimary { .. } => self.memory.role = Role::Primary,
                     Job::Start {

@@ -225,13 +225,11 @@ impl Machine {
         self.note_slot_uses(now, actions);
         self.note_consumers(now, actions);
         let is_amended = std::mem::take(&mut self.read.is_amended);
-        let compared_at = self.compared_at;
-        let before = self
-            .read
-            .is_cached
-            .then(|| (self.memory.clone(), self.compared_with.clone()));
+        let before = self.read.is_cached.then(|| self.memory.clone());
         self.note_upgrade(now, actions);
-        self.look_for_triggers(now);
+        self.look_for_triggers();
+        self.compare_with_store();
+        self.compare_with_leader(now);
         self.name_standby_leader(actions);
         self.compare_with_remote(now);
         self.remember_wal(actions);
@@ -259,17 +257,15 @@ impl Machine {
         if is_amended && !sets_names {
             return self.restart_pass();
         }
-        if let Some((memory, compared_with)) = before
-            && (!is_safe_on_cached_view(&decision.step)
-                || memory != self.memory
-                || compared_with != self.compared_with)
-        {
-            // A cached view must not change the memory either.
-            self.memory = memory;
-            self.compared_with = compared_with;
-            self.compared_at = compared_at;
-            self.restart_pass();
-            return;
+        if let Some(mut memory) = before {
+            let known = memory.divergence.at_time_of(&self.memory.divergence);
+            let known = std::mem::replace(&mut memory.divergence, known);
+            if !is_safe_on_cached_view(&decision.step) || memory != self.memory {
+                // A cached view must not change the memory either.
+                self.memory = memory;
+                self.memory.divergence = known;
+                return self.restart_pass();
+            }
         }
         let asked = now.since(self.read.sent_at);
         if matches!(

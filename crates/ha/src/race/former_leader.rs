@@ -173,7 +173,10 @@ fn has_only_followed(s: &Situation<'_>) -> bool {
         Process::Absent => s.server.data_directory == DataDirectory::Valid,
         _ => s.wal().is_some(),
     };
-    is_known && !s.is_primary() && !s.memory.divergence.former_primary && !s.is_being_promoted()
+    is_known
+        && !s.is_primary()
+        && !s.memory.divergence.is_former_primary()
+        && !s.is_being_promoted()
 }
 
 /// Returns this primary's timeline and the latest one in `/history`, if the latter is newer.

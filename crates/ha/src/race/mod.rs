@@ -236,7 +236,7 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
     if has_obstacle(s, cluster, Scope::Standby, why) {
         return Ok(false);
     }
-    if let Some(successor) = &s.memory.divergence.superseded_by
+    if let Some(successor) = s.memory.divergence.superseded_by()
         && votes::races_as_former_primary(s, cluster)
     {
         why.record(Rule::RaceReplacedPrimary, format!("I was a primary, and the leader in /sync is {successor}: only members that last streamed from me can vote"));
@@ -287,11 +287,11 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
         );
     }
     let old_leader = s.last_healthy.and_then(Cluster::leader_name);
-    let compared = match s.memory.rewind {
+    let compared = match s.memory.divergence.state() {
         RewindState::Check { .. } | RewindState::AwaitingReplay => false,
         // An agent that has not seen a leader does not know which one its server followed, and a former primary has not
         // followed any.
-        RewindState::Initial => old_leader.is_some() && !s.memory.divergence.former_primary,
+        RewindState::Initial => old_leader.is_some() && !s.memory.divergence.is_former_primary(),
         _ => true,
     };
     if s.needs_votes(cluster) && !cluster.sync.has_member(s.me()) && !compared {

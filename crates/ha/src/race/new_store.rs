@@ -31,7 +31,7 @@ impl Machine {
 /// Returns whether this member's data is a standby's that may not lead by itself.
 pub(crate) fn needs_operator(s: &Situation<'_>) -> bool {
     let is_standby =
-        !s.is_primary() && !s.memory.divergence.former_primary && !restore::is_restore(s);
+        !s.is_primary() && !s.memory.divergence.is_former_primary() && !restore::is_restore(s);
     is_standby && s.global.standby_cluster.is_none() && !s.memory.race.is_operator_candidate
 }
 

@@ -126,7 +126,7 @@ fn objection(s: &Situation<'_>, mine: WalPosition, peer: &PeerReport) -> Option<
             theirs.compared_with(mine)
         ));
     }
-    let is_superseded = s.memory.divergence.superseded_by.is_some();
+    let is_superseded = s.memory.divergence.superseded_by().is_some();
     let timelines = peer.timeline.zip(mine.timeline);
     if !is_superseded && timelines.is_some_and(|(theirs, mine)| theirs < mine) {
         return None;
@@ -151,7 +151,7 @@ fn wal_writer<'a>(
     server: &Observation,
 ) -> Option<(&'a MemberName, Timeline)> {
     let timeline = server.wal.as_ref()?.timeline_in_use()?;
-    if memory.divergence.former_primary {
+    if memory.divergence.is_former_primary() {
         return Some((me, timeline));
     }
     let followed = memory.seal.followed.as_ref()?;
@@ -163,8 +163,8 @@ fn wal_writer<'a>(
 /// let it win without votes.
 pub(super) fn races_as_former_primary(s: &Situation<'_>, cluster: &Cluster) -> bool {
     let divergence = &s.memory.divergence;
-    divergence.superseded_by.is_some()
-        && !(s.has_diverged() || divergence.found_earlier)
+    divergence.superseded_by().is_some()
+        && !divergence.was_found()
         && s.needs_votes(cluster)
         && cluster.sync.quorum > 0
         && cluster.failover.is_none()

@@ -1,5 +1,6 @@
 //! Detects and repairs divergence from the leader's WAL.
 
+mod machine;
 pub(crate) mod state;
 #[cfg(test)]
 mod tests;
@@ -67,7 +68,7 @@ impl<'a> Primary<'a> {
 /// then stream incompatible WAL.
 pub(crate) fn is_to_be_compared(s: &Situation<'_>) -> bool {
     let streams = receives(s);
-    let unknown = match s.memory.rewind {
+    let unknown = match s.memory.divergence.state() {
         RewindState::Check { .. } | RewindState::AwaitingReplay => true,
         RewindState::Initial => !streams,
         _ => false,
@@ -109,7 +110,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     let primary = Primary::of(s, cluster)?;
     let (retry, tries_before_start) = primary.time_limit(s);
     let stopped = !s.server.process.is_alive();
-    match s.memory.rewind {
+    match s.memory.divergence.state() {
         RewindState::AwaitingReplay if stopped => {
             why.record(
                 Rule::DivergenceStartFirst,

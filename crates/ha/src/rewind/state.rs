@@ -2,6 +2,7 @@
 
 use primacy_model::{Lsn, MemberName, Timeline};
 
+use crate::rules::Rule;
 use crate::time::Moment;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -27,17 +28,178 @@ pub enum RewindState {
     Failed,
 }
 
-/// Evidence that the local WAL may differ from the leader's.
+/// The leader and timeline for which a comparison is valid.
+pub(super) type LeaderKey = (MemberName, Option<Timeline>);
+
+/// Everything that a member knows about the question whether its WAL has diverged. Other modules only report what has happened.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Divergence {
+    pub(super) state: RewindState,
     /// The end of a timeline in `/history`, beyond which the local WAL continues.
-    pub left_history: Option<(Timeline, Lsn)>,
+    pub(super) left_history: Option<(Timeline, Lsn)>,
     /// A previous agent found a divergence, and the WAL has not been compared since.
-    pub found_earlier: bool,
+    pub(super) found_earlier: bool,
     /// A primary wrote the local WAL. It has neither been compared with a later primary's, nor streamed from one.
-    pub former_primary: bool,
+    pub(super) former_primary: bool,
     /// In a race with votes: the later primary that `/sync` names, if this member is a former primary.
-    pub superseded_by: Option<MemberName>,
+    pub(super) superseded_by: Option<MemberName>,
+    /// The leader and timeline with which the local WAL was last compared.
+    pub(super) compared_with: Option<LeaderKey>,
+    /// When the WAL was last compared with that leader's, or streamed from it.
+    pub(super) compared_at: Option<Moment>,
     /// When the WAL was last compared with the remote primary of a standby cluster.
-    pub remote_compared_at: Option<Moment>,
+    pub(super) remote_compared_at: Option<Moment>,
+}
+
+impl Divergence {
+    pub fn state(&self) -> RewindState {
+        self.state
+    }
+
+    pub(crate) fn is_former_primary(&self) -> bool {
+        self.former_primary
+    }
+
+    pub(crate) fn superseded_by(&self) -> Option<&MemberName> {
+        self.superseded_by.as_ref()
+    }
+
+    /// Returns whether this agent has found a divergence that is not repaired.
+    pub(crate) fn has_diverged(&self) -> bool {
+        matches!(self.state, RewindState::Needed | RewindState::Failed)
+    }
+
+    /// Returns whether this or a previous agent has found a divergence that is not repaired.
+    pub(crate) fn was_found(&self) -> bool {
+        self.has_diverged() || self.found_earlier
+    }
+
+    /// Returns why the rows of this server may differ from the leader's.
+    pub fn suspicion(&self) -> Option<(Rule, String)> {
+        if let Some((timeline, at)) = self.left_history {
+            let mut text =
+                format!("the cluster left timeline {timeline} at {at}, but my WAL continues on it");
+            if timeline == Timeline(1) && self.former_primary {
+                text +=
+                    " (if pg_upgrade has created this data, choose it with `failover --candidate`)";
+            }
+            return Some((Rule::RaceDiverged, text));
+        }
+        if let Some(name) = &self.superseded_by {
+            // The later primary kept this member in /sync as a standby. But the local WAL may be on a different timeline with the same
+            // number, and be longer.
+            let text = format!(
+                "I was a primary, the leader in /sync is {name}, and my WAL has not been compared with a later primary's"
+            );
+            return Some((Rule::RaceReplacedPrimary, text));
+        }
+        self.was_found().then(|| {
+            let text = "my WAL has diverged from the last leader's, so it may lack acknowledged commits whatever its position";
+            (Rule::RaceDiverged, text.to_owned())
+        })
+    }
+
+    /// Returns a copy with the time of the last comparison from `later`. That time advances in each pass of a standby that streams.
+    pub(crate) fn at_time_of(&self, later: &Self) -> Self {
+        Divergence {
+            compared_at: later.compared_at,
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn promoted(&mut self) {
+        self.state = RewindState::Initial;
+    }
+
+    pub(crate) fn ran_as_primary(&mut self) {
+        self.former_primary = true;
+        self.state = RewindState::Initial;
+    }
+
+    /// Records that the files show a primary's data. A comparison since then takes precedence.
+    pub(crate) fn saw_files_of_a_primary(&mut self) {
+        self.former_primary |= self.state == RewindState::Initial;
+    }
+
+    pub(crate) fn demoted(&mut self) {
+        if self.state != RewindState::Needed {
+            self.state = RewindState::Check { undecided: None };
+        }
+    }
+
+    pub(crate) fn started(&mut self) {
+        if self.state == RewindState::Succeeded {
+            self.state = RewindState::Initial;
+        }
+    }
+
+    pub(crate) fn copied(&mut self) {
+        self.former_primary = false;
+        self.state = RewindState::NotNeeded;
+    }
+
+    pub(crate) fn copy_failed(&mut self) {
+        self.state = RewindState::Initial;
+    }
+
+    pub(crate) fn rewound(&mut self) {
+        self.former_primary = false;
+        self.state = RewindState::Succeeded;
+    }
+
+    pub(crate) fn rewind_failed(&mut self) {
+        self.state = RewindState::Failed;
+    }
+
+    /// The operator may have removed the cause of a failed rewind. One that has written leaves a marker, which prevents another one.
+    pub(crate) fn reconfigured(&mut self) {
+        if self.state == RewindState::Failed {
+            self.state = RewindState::Needed;
+        }
+    }
+
+    /// An operator may have done anything to the server during a pause.
+    pub(crate) fn pause_ended(&mut self) {
+        self.state = RewindState::Initial;
+        self.compared_with = None;
+    }
+
+    /// A major upgrade has replaced the data.
+    pub(crate) fn upgraded(&mut self) {
+        *self = Divergence::default().at_time_of(self);
+    }
+
+    /// The upstream would refuse to send its timeline to a diverged standby.
+    pub(super) fn streamed(&mut self) {
+        if matches!(
+            self.state,
+            RewindState::Check { .. } | RewindState::AwaitingReplay | RewindState::Succeeded
+        ) {
+            self.state = RewindState::NotNeeded;
+        }
+    }
+}
+
+/// Shortcuts for table tests.
+#[cfg(test)]
+impl Divergence {
+    pub(crate) fn set(&mut self, state: RewindState) {
+        self.state = state;
+    }
+
+    pub(crate) fn set_former_primary(&mut self) {
+        self.former_primary = true;
+    }
+
+    pub(crate) fn set_found_earlier(&mut self) {
+        self.found_earlier = true;
+    }
+
+    pub(crate) fn set_superseded_by(&mut self, name: Option<MemberName>) {
+        self.superseded_by = name;
+    }
+
+    pub(crate) fn set_left_history(&mut self, end: Option<(Timeline, Lsn)>) {
+        self.left_history = end;
+    }
 }

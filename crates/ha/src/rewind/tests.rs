@@ -135,7 +135,7 @@ fn divergence_start_first_though_the_control_file_fits() {
 /// Until then, a former primary that /sync lists only as a standby is not a candidate and blocks no other member.
 #[test]
 fn race_replaced_primary_until_its_wal_was_compared() {
-    let is_former = |driver: &Driver| driver.machine.memory().divergence.former_primary;
+    let is_former = |driver: &Driver| driver.machine.memory().divergence.is_former_primary();
     let mut driver = synchronous(World::of("pg2"));
     driver.pass_time(CYCLE, |_| false);
     assert!(!is_former(&driver));
@@ -203,7 +203,7 @@ fn race_replaced_primary_is_known_to_the_next_agent() {
     let mut compared = found(|driver| leader_is(driver, "pg3", 2));
     assert!(compared.pass_time(CYCLE, compares));
     assert!(compared.pass_time(CYCLE, forgets));
-    assert!(!compared.machine.memory().divergence.former_primary);
+    assert!(!compared.machine.memory().divergence.is_former_primary());
 
     let mut streams = found(|driver| {
         leader_is(driver, "pg3", 2);
@@ -214,7 +214,7 @@ fn race_replaced_primary_is_known_to_the_next_agent() {
 
     let mut primary = found(|driver| driver.server.wal = World::of("pg1").server.wal);
     assert!(primary.pass_time(CYCLE, forgets), "a copy must not have it");
-    assert!(primary.machine.memory().divergence.former_primary);
+    assert!(primary.machine.memory().divergence.is_former_primary());
 }
 
 #[test]
@@ -284,7 +284,10 @@ fn divergence_compare_before_the_start() {
     let mut driver = replica();
     leader_is(&mut driver, "pg1", 2);
     assert!(driver.pass_time(CYCLE, compares));
-    assert_eq!(driver.machine.memory().rewind, RewindState::NotNeeded);
+    assert_eq!(
+        driver.machine.memory().divergence.state(),
+        RewindState::NotNeeded
+    );
     driver.seen.clear();
     driver.die();
     leader_is(&mut driver, "pg3", 2);
@@ -368,7 +371,7 @@ fn divergence_rewind_follows_a_change_of_the_settings() {
         let mut driver = replica();
         driver.machine.local.use_pg_rewind = state == RewindState::Failed;
         driver.machine.global.pause = is_paused;
-        driver.machine.memory.rewind = state;
+        driver.machine.memory.divergence.set(state);
         receives(&mut driver, None);
         assert!(!driver.pass_time(CYCLE, rewinds), "{state:?}");
 

@@ -414,7 +414,7 @@ fn seal_takeover_replaces_the_versions_that_were_read() {
 fn a_sealed_member_gets_no_upstream_before_sync_has_changed() {
     let stopped = sealed("pg2", 10)
         .stopped(ControlState::ShutDownInRecovery)
-        .with(|w| w.memory.rewind = RewindState::NotNeeded);
+        .with(|w| w.memory.divergence.set(RewindState::NotNeeded));
     let starts_with = |world: &World| match world.step() {
         Step::StartJob(Job::Start { upstream }) => Some(upstream),
         _ => None,

@@ -101,7 +101,7 @@ pub(crate) fn was_stopped_here(s: &Situation<'_>) -> bool {
     let handed_over = s.memory.demotion.is_some_and(|demotion| demotion.stopped);
     handed_over
         || s.memory.start.copied
-        || match s.memory.rewind {
+        || match s.memory.divergence.state() {
             RewindState::Succeeded => true,
             RewindState::Needed => s.can_repair_divergence(),
             RewindState::Check { .. } | RewindState::AwaitingReplay => {

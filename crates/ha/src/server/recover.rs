@@ -119,7 +119,7 @@ fn crash_recovery(
         let released_at = s.memory.demotion.and_then(|demotion| demotion.released_at);
         let may_compare = leader.data.role == Some(Role::Primary)
             || released_at.is_some_and(|at| s.now.since(at) < PROMOTION_TIMEOUT);
-        match s.memory.rewind {
+        match s.memory.divergence.state() {
             RewindState::NotNeeded => return None,
             RewindState::Initial | RewindState::Check { undecided: None } if may_compare => {
                 if let Some(step) = rewind::decide(s, cluster, why) {

@@ -1,17 +1,10 @@
-//! Tracks the standby leader role, and schedules WAL comparisons with the remote primary.
-
-use std::time::Duration;
+//! Tracks the standby leader role.
 
 use primacy_model::{Role, Status};
 
 use crate::decision::{DemotionMode, Job};
 use crate::lease::state::Lease;
 use crate::machine::{Action, CallbackEvent, Machine};
-use crate::rewind::state::RewindState;
-use crate::time::Moment;
-
-/// Minimum time between comparisons with the primary while a member receives no WAL.
-pub(crate) const COMPARISON_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Machine {
     /// Returns whether this member holds the lock of a standby cluster.
@@ -61,46 +54,6 @@ impl Machine {
         if self.leads() && matches!(self.memory.role, Role::Primary | Role::StandbyLeader) {
             self.memory.role = Role::Demoted;
             actions.push(Action::Callback(CallbackEvent::OnRoleChange, Role::Demoted));
-        }
-    }
-
-    /// Schedules a comparison if this member does not stream. The remote cluster may have switched to a timeline that excludes the local
-    /// WAL, and nothing in this cluster's store would show it.
-    pub(crate) fn compare_with_remote(&mut self, now: Moment) {
-        let Some(section) = &self.global.standby_cluster else {
-            self.memory.divergence.remote_compared_at = None;
-            return;
-        };
-        let Some(wal) = self.server.wal.as_ref().filter(|wal| !wal.is_primary()) else {
-            return;
-        };
-        let streams = wal
-            .receiver
-            .as_ref()
-            .is_some_and(|receiver| receiver.status == "streaming");
-        if streams {
-            self.memory.divergence.remote_compared_at = None;
-            if matches!(
-                self.memory.rewind,
-                RewindState::Check { .. } | RewindState::AwaitingReplay | RewindState::Succeeded
-            ) {
-                self.memory.rewind = RewindState::NotNeeded;
-            }
-            return;
-        }
-        let due = self
-            .memory
-            .divergence
-            .remote_compared_at
-            .is_none_or(|at| now.since(at) >= COMPARISON_INTERVAL);
-        let reachable = section.host.is_some() || section.port.is_some();
-        let settled = matches!(
-            self.memory.rewind,
-            RewindState::Initial | RewindState::NotNeeded
-        );
-        if due && reachable && settled && !self.global.pause {
-            self.memory.divergence.remote_compared_at = Some(now);
-            self.memory.rewind = RewindState::Check { undecided: None };
         }
     }
 

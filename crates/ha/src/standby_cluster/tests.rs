@@ -222,7 +222,7 @@ fn leader_promote_when_a_standby_cluster_becomes_independent() {
 #[test]
 fn start_replica_behind_the_remote_primary() {
     let world = leading().stopped(ControlState::ShutDown).with(|w| {
-        w.memory.rewind = RewindState::NotNeeded;
+        w.memory.divergence.set(RewindState::NotNeeded);
     });
     assert_eq!(
         remote(&world.because(Rule::StartReplica)).slot.as_deref(),
@@ -243,7 +243,7 @@ fn divergence_compare_with_the_remote_primary() {
         };
         assert_eq!(source.connection.host, REMOTE);
         let rewound = stopped()
-            .with(|w| w.memory.rewind = RewindState::Needed)
+            .with(|w| w.memory.divergence.set(RewindState::Needed))
             .step();
         let Step::StartJob(Job::Rewind {
             source,
@@ -262,7 +262,7 @@ fn divergence_unrepairable_in_a_standby_cluster() {
     let world = standby("pg2").stopped(ControlState::ShutDown).with(|w| {
         w.local.use_pg_rewind = false;
         w.local.remove_on_divergence = true;
-        w.memory.rewind = RewindState::Needed;
+        w.memory.divergence.set(RewindState::Needed);
     });
     assert!(!matches!(
         world.step(),
@@ -274,9 +274,9 @@ fn divergence_unrepairable_in_a_standby_cluster() {
 #[test]
 fn divergence_start_first_if_the_remote_server_is_not_a_primary() {
     let world = leading().stopped(ControlState::ShutDown).with(|w| {
-        w.memory.rewind = RewindState::Check {
+        w.memory.divergence.set(RewindState::Check {
             undecided: Some((NOW, 1)),
-        };
+        });
     });
     remote(&world.because(Rule::StartReplica));
 }

@@ -194,7 +194,7 @@ fn every_refusal_to_hand_over_states_its_values() {
 #[test]
 fn divergence_unrepairable_states_the_cause() {
     let diverged = World::of("pg2").with(|w| {
-        w.memory.rewind = RewindState::Needed;
+        w.memory.divergence.set(RewindState::Needed);
         w.memory.follow.configured = Some((Upstream::Nobody, POSTMASTER));
     });
     let reported = "neither use_pg_rewind nor remove_data_directory_on_diverged_timelines is on";
@@ -204,7 +204,7 @@ fn divergence_unrepairable_states_the_cause() {
         reported,
     );
     let failed = World::of("pg2").with(|w| {
-        w.memory.rewind = RewindState::Failed;
+        w.memory.divergence.set(RewindState::Failed);
         w.memory.follow.configured = Some((Upstream::Nobody, POSTMASTER));
     });
     refused(

@@ -153,7 +153,7 @@ fn pause_stopped_releases_the_lock() {
         let other = paused(
             World::of("pg2")
                 .stopped(ControlState::ShutDownInRecovery)
-                .with(|w| w.memory.rewind = rewind),
+                .with(|w| w.memory.divergence.set(rewind)),
         );
         assert_eq!(other.because(Rule::PauseStopped), Step::Wait, "{rewind:?}");
     }
@@ -185,7 +185,7 @@ fn pause_stopped_by_agent_is_started_again() {
         RewindState::Check { undecided: None },
     ] {
         let step = stopped()
-            .with(|w| w.memory.rewind = rewind)
+            .with(|w| w.memory.divergence.set(rewind))
             .because(Rule::PauseStoppedByAgent);
         let acts = starts(&step) || matches!(step, Step::StartJob(Job::Rewind { .. }));
         assert!(acts, "{rewind:?}: {step:?}");
@@ -446,7 +446,7 @@ fn operator_reinitialize_in_a_paused_cluster() {
             .with(|w| {
                 w.server.backup_label = true;
                 w.memory.start.copied = true;
-                w.memory.rewind = RewindState::NotNeeded;
+                w.memory.divergence.set(RewindState::NotNeeded);
             }),
     );
     assert!(starts(&copied.because(Rule::PauseStoppedByAgent)));

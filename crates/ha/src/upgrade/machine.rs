@@ -13,7 +13,6 @@ use super::{report, retry_at};
 use crate::decision::LogLevel;
 use crate::machine::{Action, Answer, JobReport, Machine};
 use crate::operation::state::PendingOperation;
-use crate::rewind::state::RewindState;
 use crate::time::Moment;
 
 /// Time between two passes of the leader before the commit. No event reports the replay lag, the progress of a job, or `max_outage`.
@@ -192,7 +191,7 @@ impl Machine {
         let is_standby = record.is_some_and(|record| record.leader != self.local.name);
         let memory = &mut self.memory;
         memory.last_timeline = None;
-        memory.divergence = Default::default();
+        memory.divergence.upgraded();
         memory.follow = Default::default();
         memory.start = Default::default();
         memory.race.wal_moved = None;
@@ -207,12 +206,10 @@ impl Machine {
         memory.sync.names = None;
         memory.sync.position = None;
         memory.sync.confirmed.clear();
-        memory.rewind = RewindState::Initial;
-        self.compared_with = None;
         if is_standby {
             // Every history of the new version begins with this data, so it needs no comparison.
             memory.start.copied = true;
-            memory.rewind = RewindState::NotNeeded;
+            memory.divergence.copied();
             self.begins_copy();
         }
     }

@@ -197,7 +197,7 @@ fn divergence_is_forgotten_after_a_pause() {
     let mut driver = paused(driver);
     driver.die();
     driver.pass_time(CYCLE, |_| false);
-    let before = driver.machine.memory().rewind;
+    let before = driver.machine.memory().divergence.state();
     assert_ne!(before, RewindState::Initial);
     let config = driver.cluster.config.as_mut().expect("a configuration");
     config.value.insert("pause".into(), false.into());

@@ -231,9 +231,9 @@ fn operator_restart_follows_no_upstream_before_a_comparison() {
     // A stopped former primary that has not been compared with its successor.
     let stopped = || World::of("pg2").stopped(ControlState::ShutDown);
     assert_eq!(upstream(stopped()), Some(Upstream::Nobody));
-    let diverged = World::of("pg2").with(|w| w.memory.rewind = RewindState::Needed);
+    let diverged = World::of("pg2").with(|w| w.memory.divergence.set(RewindState::Needed));
     assert_eq!(upstream(diverged), Some(Upstream::Nobody));
-    let compared = stopped().with(|w| w.memory.rewind = RewindState::NotNeeded);
+    let compared = stopped().with(|w| w.memory.divergence.set(RewindState::NotNeeded));
     assert!(matches!(upstream(compared), Some(Upstream::Member { .. })));
     // The leader's switch point is unknown until it is promoted.
     let promoting = World::of("pg2").with(|w| w.cluster.members[0].data.role = Some(Role::Replica));

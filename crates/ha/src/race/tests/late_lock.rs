@@ -181,7 +181,7 @@ fn race_unconfirmed_lock_is_released() {
             "the last primary, started read-only by the agent before this one",
             owner().with(|w| {
                 w.lease = Lease::None;
-                w.memory.divergence.former_primary = true;
+                w.memory.divergence.set_former_primary();
             }),
             Step::AdoptLease,
         ),

@@ -102,7 +102,7 @@ fn a_running_primary_leads_at_once() {
 /// Another member may still run as the primary.
 #[test]
 fn new_store_wait_of_a_stopped_primary() {
-    let former = |age| emptied("pg2", age).with(|w| w.memory.divergence.former_primary = true);
+    let former = |age| emptied("pg2", age).with(|w| w.memory.divergence.set_former_primary());
     let early = TTL - Duration::from_millis(400);
     assert!(initializes(&former(early)), "no new cluster is created");
     let waiting = initialized(former(early));

@@ -86,7 +86,10 @@ fn race_replaced_primary_gets_no_votes_by_positions_alone() {
         let mut world = World::unlocked("pg2").sync("pg1", &["pg2", "pg3"]);
         world.global.synchronous_mode = SynchronousMode::Quorum;
         world.cluster.sync.quorum = 1;
-        world.memory.divergence.superseded_by = superseded_by.map(Into::into);
+        world
+            .memory
+            .divergence
+            .set_superseded_by(superseded_by.map(Into::into));
         world.peers(&[("pg3", Some(HERE))])
     };
     assert!(acquires(&world(None).step()));
@@ -298,7 +301,7 @@ fn race_not_compared_excludes_a_member_outside_sync() {
             .peers(&[("pg1", Some(HERE)), ("pg3", Some(HERE))])
             .with(|w| {
                 w.global.synchronous_mode = SynchronousMode::Quorum;
-                w.memory.rewind = state;
+                w.memory.divergence.set(state);
             })
     };
     let pending = RewindState::Check { undecided: None };
@@ -316,8 +319,7 @@ fn race_not_compared_excludes_a_member_outside_sync() {
     assert!(acquires(&begun(&["pg2"]).step()));
     assert!(acquires(&race(&[], RewindState::Initial).step()));
     // The member was a primary and has had no upstream since.
-    let former =
-        race(&[], RewindState::Initial).with(|w| w.memory.divergence.former_primary = true);
+    let former = race(&[], RewindState::Initial).with(|w| w.memory.divergence.set_former_primary());
     assert!(!acquires(&former.because(Rule::RaceNotCompared)));
 }
 
@@ -515,15 +517,18 @@ fn race_votes_are_needed_by_an_earlier_primary() {
 #[test]
 fn race_diverged_excludes_the_member() {
     for state in [RewindState::Needed, RewindState::Failed] {
-        let world = World::unlocked("pg2").with(|w| w.memory.rewind = state);
+        let world = World::unlocked("pg2").with(|w| w.memory.divergence.set(state));
         assert!(!acquires(&world.because(Rule::RaceDiverged)));
     }
-    let earlier_agent = World::unlocked("pg2").with(|w| w.memory.divergence.found_earlier = true);
+    let earlier_agent = World::unlocked("pg2").with(|w| w.memory.divergence.set_found_earlier());
     assert!(!acquires(&earlier_agent.because(Rule::RaceDiverged)));
     // No comparison was possible, but /history shows the divergence.
     let world = || {
-        World::unlocked("pg2")
-            .with(|w| w.memory.divergence.left_history = Some((Timeline(1), Lsn(100))))
+        World::unlocked("pg2").with(|w| {
+            w.memory
+                .divergence
+                .set_left_history(Some((Timeline(1), Lsn(100))))
+        })
     };
     assert!(!acquires(&world().because(Rule::RaceDiverged)));
     // An operator may still choose the member, which may have the last copy.

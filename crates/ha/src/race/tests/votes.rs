@@ -24,8 +24,11 @@ fn race(me: &'static str, mine: Wal, theirs: Wal, is_peer_withdrawn: bool) -> Wo
     (wal.receiver, wal.replay_timeline) = (None, Some(Timeline(mine.1)));
     wal.receive_lsn = Lsn(POSITION.0 + mine.2);
     if mine.0 == Some(me) {
-        world.memory.divergence.former_primary = true;
-        world.memory.divergence.superseded_by = Some("pg3".into());
+        world.memory.divergence.set_former_primary();
+        world
+            .memory
+            .divergence
+            .set_superseded_by(Some("pg3".into()));
     } else {
         world.memory.seal.followed = mine.0.map(|name| FollowedLeader {
             name: name.into(),
@@ -102,10 +105,12 @@ fn race_replaced_primary_wins_with_the_votes_of_its_own_standbys() {
     elected().because(Rule::RaceReplacedPrimary);
     // The successor was promoted and wrote /history, but no standby has followed it.
     assert!(wins(&elected().with(|w| {
-        w.memory.divergence.left_history = Some((Timeline(2), POSITION))
+        w.memory
+            .divergence
+            .set_left_history(Some((Timeline(2), POSITION)))
     })));
     assert!(!wins(
-        &elected().with(|w| w.memory.rewind = RewindState::Failed)
+        &elected().with(|w| w.memory.divergence.set(RewindState::Failed))
     ));
     assert!(!wins(&elected().failover(Some("pg1"), None)));
     assert!(!wins(&elected().tags(json!({"nofailover": true}))));

@@ -56,7 +56,7 @@ fn start_crash_recovery_comes_first_unless_the_leader_has_all_wal() {
         let world = |rewind| {
             World::of("pg2")
                 .stopped(state)
-                .with(|w| w.memory.rewind = rewind)
+                .with(|w| w.memory.divergence.set(rewind))
         };
         let undecided = Some((NOW, 1));
         assert_eq!(
@@ -170,7 +170,7 @@ fn divergence_rewind_interrupted_data_is_not_used() {
         (
             "an agent before this one had it in mind",
             "pg2",
-            |w| w.memory.rewind = RewindState::Needed,
+            |w| w.memory.divergence.set(RewindState::Needed),
             Step::Wait,
         ),
         (
@@ -277,7 +277,7 @@ fn start_control_file_is_required() {
 fn start_replica_behind_the_leader() {
     let world = World::of("pg2")
         .stopped(ControlState::ShutDownInRecovery)
-        .with(|w| w.memory.rewind = RewindState::NotNeeded);
+        .with(|w| w.memory.divergence.set(RewindState::NotNeeded));
     let Step::StartJob(Job::Start { upstream }) = world.because(Rule::StartReplica) else {
         panic!("{:?}", world.step());
     };

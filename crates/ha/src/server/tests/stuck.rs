@@ -29,7 +29,7 @@ fn closed() -> World {
 
 #[test]
 fn follow_opening_sets_the_upstream_only_after_the_comparison() {
-    let in_state = |rewind| closed().with(|w| w.memory.rewind = rewind);
+    let in_state = |rewind| closed().with(|w| w.memory.divergence.set(rewind));
     let step = in_state(RewindState::AwaitingReplay).step();
     assert!(
         matches!(step, Step::StartJob(Job::CheckDivergence { .. })),
@@ -119,7 +119,7 @@ fn start_without_archive_depends_on_where_the_wal_came_from() {
     let did_not_start = |is_led: bool| {
         exited(0, Some(true)).with(|w| {
             w.memory.start.failed_at = Some(crate::Moment::default());
-            w.memory.rewind = RewindState::NotNeeded;
+            w.memory.divergence.set(RewindState::NotNeeded);
             w.lease = crate::Lease::None;
             w.cluster.leader = is_led.then(|| leader("pg1"));
         })

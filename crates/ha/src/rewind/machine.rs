@@ -1,0 +1,225 @@
+//! Schedules the comparisons of the local WAL, and records their results.
+
+use std::time::Duration;
+
+use primacy_config::SynchronousMode;
+use primacy_model::{Cluster, ControlState, DataDirectory, Member, Role, WalStatus};
+
+use super::state::{Divergence, LeaderKey, RewindState};
+use crate::decision::Job;
+use crate::machine::observation::comes_from;
+use crate::machine::{Action, JobReport, Machine};
+use crate::time::Moment;
+
+/// Minimum time between comparisons with the primary while a member receives no WAL.
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(30);
+
+impl Machine {
+    /// Applies what the store shows about the local WAL: `/history`, and a later leader in `/sync`.
+    pub(crate) fn compare_with_store(&mut self) {
+        let Some(view) = &self.view else { return };
+        let known = &mut self.memory.divergence;
+        if let Some(wal) = &self.server.wal {
+            let left_history = match wal.is_primary() {
+                true => None,
+                false => view.left_timeline_before(wal.timeline_in_use(), wal.position()),
+            };
+            if left_history.is_some() && known.left_history.is_none() {
+                // The next comparison is due at once, because it starts the repair.
+                known.compared_at = None;
+            }
+            known.left_history = left_history;
+        }
+        let votes_count = view.is_unlocked()
+            && self.global.synchronous_mode != SynchronousMode::Off
+            && view.sync.quorum > 0;
+        let in_sync = view.sync.leader.as_ref();
+        known.superseded_by = in_sync
+            .filter(|name| votes_count && known.former_primary && **name != self.local.name)
+            .cloned();
+    }
+
+    /// Schedules a comparison with a leader from which this member does not stream.
+    pub(crate) fn compare_with_leader(&mut self, now: Moment) {
+        let Some(leader) = self.view.as_ref().and_then(Cluster::leader_member) else {
+            return;
+        };
+        let wal = self.server.wal.as_ref();
+        if wal.is_some_and(WalStatus::is_primary) || leader.name == self.local.name {
+            self.memory.divergence.compared_with = None;
+            return;
+        }
+        let job = self.job.as_ref().map(|job| &job.job);
+        // The result of a running comparison applies to the leader with which it started.
+        if leader.data.role != Some(Role::Primary)
+            || matches!(job, Some(Job::CheckDivergence { .. }))
+        {
+            return;
+        }
+        let key = leader_key(leader);
+        let restarts = key.1.is_none();
+        let known = &self.memory.divergence;
+        let last = known.compared_with.as_ref();
+        let compared = last.is_some_and(|with| answers_for(with, &key));
+        let Some(wal) = wal else {
+            // In pause, keep the rewind state, which also shows why the server was stopped.
+            let is_stopped = !self.server.process.is_alive() && !self.global.pause;
+            let at_rest =
+                job.is_none() && (is_stopped || self.memory.is_closed_standby(&self.server));
+            if at_rest && self.is_copy_of(&key) {
+                self.memory.divergence.compared_with = Some(key);
+            } else if at_rest && !compared {
+                self.memory.divergence.compare_again(key, now);
+            }
+            return;
+        };
+        // `Initial` means that the last result was discarded. Also, the old upstream may have sent more WAL since the last comparison.
+        let is_outdated = known.state == RewindState::Initial || is_due(known.compared_at, now);
+        if self.streams_from(leader, wal) {
+            self.memory.promotion.attempts = 0;
+            let known = &mut self.memory.divergence;
+            (known.compared_with, known.compared_at) = (Some(key), Some(now));
+            known.former_primary = false;
+            known.streamed();
+        } else if !compared || !restarts && is_outdated {
+            self.memory.divergence.compare_again(key, now);
+        }
+    }
+
+    /// Schedules a comparison if a member of a standby cluster does not stream. The remote cluster may have switched to a timeline that
+    /// excludes the local WAL, and nothing in this cluster's store would show it.
+    pub(crate) fn compare_with_remote(&mut self, now: Moment) {
+        let known = &mut self.memory.divergence;
+        let Some(section) = &self.global.standby_cluster else {
+            known.remote_compared_at = None;
+            return;
+        };
+        let Some(wal) = self.server.wal.as_ref().filter(|wal| !wal.is_primary()) else {
+            return;
+        };
+        let receiver = wal.receiver.as_ref();
+        if receiver.is_some_and(|receiver| receiver.status == "streaming") {
+            known.remote_compared_at = None;
+            known.streamed();
+            return;
+        }
+        let reachable = section.host.is_some() || section.port.is_some();
+        let settled = matches!(known.state, RewindState::Initial | RewindState::NotNeeded);
+        if is_due(known.remote_compared_at, now) && reachable && settled && !self.global.pause {
+            known.remote_compared_at = Some(now);
+            known.state = RewindState::Check { undecided: None };
+        }
+    }
+
+    /// Records the result of a comparison.
+    pub(crate) fn compared(&mut self, report: JobReport, now: Moment) {
+        let is_at_rest = self.is_standby_at_rest();
+        let known = &mut self.memory.divergence;
+        known.former_primary &= !matches!(
+            report,
+            JobReport::Compared(Some(false)) | JobReport::SameToEnd
+        );
+        let failures = match known.state {
+            RewindState::Check {
+                undecided: Some((_, failures)),
+            } => failures,
+            _ => 0,
+        };
+        known.state = match report {
+            JobReport::Compared(Some(true)) => RewindState::Needed,
+            JobReport::Compared(Some(false)) if is_at_rest => RewindState::AwaitingReplay,
+            JobReport::Compared(Some(false)) | JobReport::SameToEnd => RewindState::NotNeeded,
+            _ => RewindState::Check {
+                undecided: Some((now, failures.saturating_add(1))),
+            },
+        };
+    }
+
+    /// Keeps a previous agent's findings about the WAL until the server is compared again, is rewound, streams, or becomes a primary.
+    pub(crate) fn remember_wal(&mut self, actions: &mut Vec<Action>) {
+        if self.server.data_directory != DataDirectory::Valid {
+            return;
+        }
+        let wal = self.server.wal.as_ref();
+        let leader = self.view.as_ref().and_then(Cluster::leader_member);
+        let refuted = wal.is_some_and(|wal| {
+            wal.is_primary() || leader.is_some_and(|leader| self.streams_from(leader, wal))
+        });
+        let known = &mut self.memory.divergence;
+        let open = matches!(
+            known.state,
+            RewindState::Initial | RewindState::Check { .. } | RewindState::AwaitingReplay
+        );
+        known.found_earlier = self.server.diverged && open && !refuted;
+        if self.server.diverged && !known.was_found() {
+            actions.push(Action::ForgetDivergence);
+        }
+        let is_primary = wal.is_some_and(WalStatus::is_primary);
+        if self.server.former_primary && (is_primary || !known.former_primary) {
+            actions.push(Action::ForgetFormerPrimary);
+        }
+    }
+
+    /// Records that the new copy needs no comparison with the current leader.
+    pub(crate) fn begins_copy(&mut self) {
+        let leader = self.view.as_ref().and_then(Cluster::leader_member);
+        self.memory.divergence.compared_with = leader.map(leader_key);
+    }
+
+    /// Returns whether this standby streams the leader's timeline, which the leader would refuse to a diverged standby.
+    fn streams_from(&self, leader: &Member, wal: &WalStatus) -> bool {
+        let cascades = self.local.tags.replicatefrom().is_some();
+        wal.receiver.as_ref().is_some_and(|receiver| {
+            receiver.status == "streaming"
+                && receiver.timeline.is_some()
+                && receiver.timeline == leader.data.timeline
+                && (cascades || comes_from(receiver, leader))
+        })
+    }
+
+    /// Whether the data is a copy of this leader that began before the leader had published its timeline. It needs no comparison,
+    /// and it may have to stream from the leader before anybody can connect.
+    fn is_copy_of(&self, (leader, timeline): &LeaderKey) -> bool {
+        let control = self.server.control.as_ref();
+        let is_from = |(source, then): &LeaderKey| source == leader && then.is_none();
+        self.memory.start.copied
+            && (self.memory.divergence.compared_with.as_ref()).is_some_and(is_from)
+            && timeline.is_some()
+            && control.is_some_and(|control| control.checkpoint_timeline == *timeline)
+    }
+
+    /// Returns whether the server is stopped and its control file shows a standby.
+    fn is_standby_at_rest(&self) -> bool {
+        let control = self.server.control.as_ref();
+        !self.server.process.is_alive()
+            && control.is_some_and(|control| {
+                matches!(
+                    control.state,
+                    ControlState::ShutDownInRecovery | ControlState::InArchiveRecovery
+                )
+            })
+    }
+}
+
+impl Divergence {
+    fn compare_again(&mut self, key: LeaderKey, now: Moment) {
+        (self.compared_with, self.compared_at) = (Some(key), Some(now));
+        if !self.has_diverged() && !matches!(self.state, RewindState::Check { .. }) {
+            self.state = RewindState::Check { undecided: None };
+        }
+    }
+}
+
+fn is_due(compared_at: Option<Moment>, now: Moment) -> bool {
+    compared_at.is_none_or(|at| now.since(at) >= COMPARISON_INTERVAL)
+}
+
+fn leader_key(leader: &Member) -> LeaderKey {
+    (leader.name.clone(), leader.data.timeline)
+}
+
+/// Returns whether a comparison is still valid. A restarting leader publishes no timeline, which must not invalidate the comparison: if
+/// that leader fails, this member may be the only candidate.
+fn answers_for((name, timeline): &LeaderKey, (leader, now): &LeaderKey) -> bool {
+    name == leader && (now.is_none() || timeline == now)
+}
