@@ -206,19 +206,22 @@ impl<'a> Run<'a> {
             return Err(CommandError::Cancelled { program });
         }
         self.command.kill_on_drop(!self.detached);
+        // The program may already have children when this future learns of it, or is dropped.
+        let detached = self.detached;
+        let with_tree = move |child: Child| {
+            let pid = child.id().filter(|_| !detached).map_or(0, |pid| pid as i32);
+            (Tree { pid }, child)
+        };
         let spawned = tokio::select! {
-            spawned = spawn(self.command) => spawned,
+            spawned = spawn_as(self.command, with_tree) => spawned,
             () = until.cancel.cancelled() => return Err(CommandError::Cancelled { program }),
             () = tokio::time::sleep_until(until.deadline) => return Err(CommandError::Deadline { program }),
         };
-        let mut child = spawned.map_err(|source| CommandError::Spawn {
+        let (mut tree, mut child) = spawned.map_err(|source| CommandError::Spawn {
             program: program.clone(),
             source,
         })?;
         let pid = child.id().map_or(0, |pid| pid as i32);
-        let mut tree = Tree {
-            pid: if self.detached { 0 } else { pid },
-        };
         let name = program
             .file_name()
             .unwrap_or_default()
@@ -279,8 +282,15 @@ impl<'a> Run<'a> {
 }
 
 /// Starts a program on a blocking thread, because loading the executable can hang on disk I/O.
-pub(crate) async fn spawn(mut command: Command) -> std::io::Result<Child> {
-    let spawned = tokio::task::spawn_blocking(move || command.spawn());
+pub(crate) async fn spawn(command: Command) -> std::io::Result<Child> {
+    spawn_as(command, |child| child).await
+}
+
+async fn spawn_as<T: Send + 'static>(
+    mut command: Command,
+    wrap: impl FnOnce(Child) -> T + Send + 'static,
+) -> std::io::Result<T> {
+    let spawned = tokio::task::spawn_blocking(move || command.spawn().map(wrap));
     spawned
         .await
         .unwrap_or_else(|error| Err(std::io::Error::other(error)))
