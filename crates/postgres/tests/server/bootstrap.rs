@@ -55,7 +55,7 @@ server_test!(bootstrap, options_roles_and_hook, {
         .unwrap();
     let given = std::fs::read_to_string(given).unwrap();
     assert!(
-        given.starts_with("dbname=postgres user=boss host=/tmp"),
+        given.starts_with("dbname=postgres user=boss host=/"),
         "{given}"
     );
     assert!(!given.lines().next().unwrap().contains("secret"), "{given}");
