@@ -9,7 +9,7 @@ use std::path::Path;
 
 use tokio::time::Instant;
 
-use crate::files::{self, data_file_mode, write_if_changed};
+use crate::files::{data_file_mode, write_if_changed};
 use crate::{Error, Server, SlotError};
 
 const FILE: &str = "primacy.foreign_slots";
@@ -73,10 +73,7 @@ fn read(data_dir: &Path) -> Result<BTreeSet<String>, Error> {
 
 fn write(data_dir: &Path, names: &BTreeSet<String>) -> Result<(), Error> {
     let file = data_dir.join(FILE);
-    // Without the file, a server counts as one without foreign slots only once it is managed.
-    if names.is_empty() && data_dir.join(MANAGED).exists() {
-        return files::remove(&file);
-    }
+    // The file stays even without a name: an operator deletes `patroni.dynamic.json` to move the data into another cluster.
     let lines = names.iter().map(|name| format!("{name}\n"));
     let text = HEADER.to_owned() + &lines.collect::<String>();
     write_if_changed(&file, &text, data_file_mode(data_dir)).map(drop)
@@ -116,7 +113,14 @@ mod tests {
         std::fs::remove_dir(data_dir.join("pg_replslot/backup")).unwrap();
         assert_eq!(foreign().await, "", "an operator dropped it");
         server().remember_foreign_slots(deadline()).await.unwrap();
-        assert!(!data_dir.join(FILE).exists());
+        std::fs::remove_file(data_dir.join(MANAGED)).unwrap();
+        assert_eq!(
+            foreign().await,
+            "",
+            "the data was moved into another cluster"
+        );
+        std::fs::write(data_dir.join(MANAGED), "{}").unwrap();
+        std::fs::remove_file(data_dir.join(FILE)).unwrap();
         assert_eq!(
             foreign().await,
             "",
