@@ -61,6 +61,10 @@ pub(super) struct Plan {
     selected: BTreeMap<MemberName, Timestamp>,
     selection: Selection,
     may_switch_over: bool,
+    /// A standby could take over at the start. One that was just restarted needs a moment to be a candidate again.
+    had_candidate: bool,
+    /// The number of synchronous standbys at the start.
+    synchronous: usize,
 }
 
 impl Plan {
@@ -84,11 +88,19 @@ impl Plan {
             };
             is_selected.then(|| (name.clone(), status.started_at))
         };
+        // The leader may leave out a member that cannot take over.
+        let is_synchronous = |it: &&Member| {
+            snapshot.cluster.sync.has_standby(&it.name) && !it.data.tags.nofailover()
+        };
         Plan {
             members: snapshot.statuses.keys().cloned().collect(),
             selected: snapshot.statuses.keys().filter_map(select).collect(),
             selection,
             may_switch_over,
+            had_candidate: !candidates(snapshot).is_empty(),
+            synchronous: synchronous_candidates(snapshot)
+                .filter(is_synchronous)
+                .count(),
         }
     }
 
@@ -119,7 +131,7 @@ impl Plan {
             steps.insert(0, in_place(&reason));
         } else if !self.may_switch_over {
             steps.push(in_place("--no-switchover is given"));
-        } else if candidates(snapshot).is_empty() {
+        } else if !self.had_candidate {
             steps.push(in_place("no standby can take over"));
         } else {
             steps.push(Step::Switchover(leader.name.clone()));
@@ -130,6 +142,8 @@ impl Plan {
     /// Returns why the next step must wait. `mark` is a position that the leader had after the last step.
     pub(super) fn require_ready(&self, snapshot: &Snapshot, mark: Lsn) -> Result<(), String> {
         require_healthy(snapshot)?;
+        // A restarting standby publishes `nosync`, so the tags do not show how many there will be.
+        require_synchronous(snapshot, self.synchronous)?;
         for name in &self.members {
             let status = snapshot.status(name)?;
             if self.is_due(snapshot, name) {
@@ -184,10 +198,16 @@ pub(super) fn require_healthy(snapshot: &Snapshot) -> Result<(), String> {
     }
     // The leader may leave out a member that cannot take over.
     let eligible = synchronous_candidates(snapshot).filter(|it| !it.data.tags.nofailover());
+    require_synchronous(snapshot, eligible.count())
+}
+
+/// Fails unless this number of standbys is synchronous, or as many of them as the settings ask for.
+fn require_synchronous(snapshot: &Snapshot, count: usize) -> Result<(), String> {
+    let (cluster, global, (leader, _)) = (&snapshot.cluster, &snapshot.global, snapshot.leader()?);
     let wanted = match global.synchronous_mode {
         SynchronousMode::Off => 0,
-        SynchronousMode::On => eligible.count().min(global.synchronous_node_count as usize),
-        SynchronousMode::Quorum => eligible.count(),
+        SynchronousMode::On => count.min(global.synchronous_node_count as usize),
+        SynchronousMode::Quorum => count,
     };
     let confirmed = match cluster.sync.has_leader(&leader.name) {
         true => cluster.sync.standbys.len(),
@@ -284,6 +304,22 @@ mod tests {
             .into_iter()
             .map(word)
             .join(" ")
+    }
+
+    #[test]
+    fn a_restarted_synchronous_standby_is_awaited_for_the_switchover() {
+        let before = cluster(|it| it.tag("c", "nosync"));
+        let plan = Plan::new(&before, Selection::All, &[], true);
+        let after = cluster(|it| {
+            for name in ["b", "c"] {
+                it.tag(name, "nosync");
+                it.edit(name).started_at = at(60);
+            }
+            it.cluster.sync.standbys.clear();
+        });
+        assert_eq!(order(&plan, &after), "switch:a");
+        let obstacle = plan.require_ready(&after, POSITION).unwrap_err();
+        assert_eq!(obstacle, "the cluster has 0 of 1 synchronous standbys");
     }
 
     #[test]
