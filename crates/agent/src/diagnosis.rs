@@ -59,6 +59,8 @@ impl Diagnosis {
 pub struct Failures {
     /// The time of the first failed request to the store, and the latest error.
     pub store: Option<(Instant, String)>,
+    /// Why the store has refused the last write.
+    pub refused_write: Option<String>,
     pub copy: Option<String>,
     pub start: Option<String>,
     /// The last two times when PostgreSQL ended by itself, the older one first.

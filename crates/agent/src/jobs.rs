@@ -138,6 +138,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
                 Divergence::Diverged => Some(true),
                 Divergence::Same => Some(false),
                 Divergence::SameToEnd => return Ok(JobReport::SameToEnd),
+                Divergence::OtherSystem(system) => return Ok(JobReport::OtherSystem(system)),
                 Divergence::Undecided => None,
             };
             let deadline = within(COMPARISON_TIMEOUT);
@@ -162,6 +163,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
                     RewindOutcome::SourceNotReady(why) | RewindOutcome::SourceLost(why) => {
                         JobReport::RewindLater(why)
                     }
+                    RewindOutcome::OtherSystem(system) => JobReport::OtherSystem(system),
                     RewindOutcome::Failed(why) => JobReport::RewindFailed(why),
                 },
             )

@@ -49,6 +49,10 @@ pub struct StatusSnapshot {
     pub configured_tags: Tags,
     /// The rows of the server may differ from the leader's, so it must serve no reads.
     pub may_have_diverged: bool,
+    /// The server has less WAL than it has confirmed before.
+    pub has_lost_wal: bool,
+    /// Why the member's data may not lead or be replaced, and the text.
+    pub data_problem: Option<(ProblemKind, String)>,
     /// The primary that wrote the end of the local WAL, and its timeline.
     pub wal_writer: Option<(MemberName, Timeline)>,
     /// Seconds since the epoch of the last successful DCS read.

@@ -470,6 +470,8 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         api_url: None,
         conn_url: None,
         may_have_diverged: observation.diverged,
+        has_lost_wal: false,
+        data_problem: None,
         wal_writer: None,
         state: if observation.wal.is_some() {
             State::Running

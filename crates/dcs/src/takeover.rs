@@ -155,6 +155,7 @@ mod tests {
             leader: Some(leader.into()),
             standbys: vec![standby.into()],
             quorum: 0,
+            promoted_from: None,
             version,
         }
     }

@@ -14,7 +14,7 @@ use crate::seal::{rules as seal, two_writes};
 use crate::server::data::{data_directory, system_identifier};
 use crate::server::{failed_start, hang, in_flight, process_absent, read_only, starting};
 use crate::situation::{Situation, StoreView};
-use crate::{bootstrap, failsafe, follow, leader, operation, promotion, race, upgrade};
+use crate::{bootstrap, failsafe, follow, leader, lost_wal, operation, promotion, race, upgrade};
 
 /// Returns the next step and its reasons.
 pub fn decide(situation: &Situation<'_>) -> Decision {
@@ -95,6 +95,9 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
     }
     if let Process::Dying(_) = s.server.process {
         return Ok(hang::dying(s, cluster, why));
+    }
+    if owner && let Some(step) = lost_wal::give_way(s, why) {
+        return Ok(step);
     }
     if let Some(step) = upgrade::decide(s, cluster, why)? {
         return Ok(step);

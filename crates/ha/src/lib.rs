@@ -17,6 +17,7 @@ mod follow;
 mod forecast;
 mod leader;
 mod lease;
+mod lost_wal;
 mod machine;
 mod member;
 mod operation;
@@ -53,8 +54,10 @@ pub use follow::state::FollowProgress;
 pub use forecast::Forecast;
 pub use leader::history::merge as merge_history;
 pub use leader::state::{Demotion, PromotionProgress};
+pub use lease::deadlines::Countdown;
 pub use lease::short::{members_without_short_lease, short_lease};
 pub use lease::state::{FenceState, Lease};
+pub use lost_wal::state::OwnWal;
 pub use machine::{
     Action, Answer, CallbackEvent, Event, FenceOrder, JobProgress, JobReport, JournalEntry,
     Machine, OperatorRequest, PrimarySlots, RenewalResult, StepOutcome, StoreKey,

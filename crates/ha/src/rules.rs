@@ -569,6 +569,18 @@ rules! {
         reason: "Transactions that the leader does not have must be removed before the member can follow it.",
         remedy: "None.",
     }
+    DivergenceOtherSystem = "divergence.other-system" {
+        condition: "A member is never rewound or copied again automatically from a server with another system identifier.",
+        reason: "That server was upgraded, was initialized again, or is the wrong one. This member may have the last copy of its own system.",
+        remedy: "Correct `standby_cluster.host`. If the upstream was replaced on purpose, create this cluster again from it.",
+    }
+    DivergenceNewerCopy = "divergence.newer-copy" {
+        condition: "A member is never rewound or copied again automatically if the leader itself wrote the WAL that it lacks, unless an \
+                    operator has chosen that leader's data.",
+        reason: "The leader's disk has lost acknowledged commits, and this member may have their last copy.",
+        remedy: "Save the rows that you need from this member, then run `primacy reinit` for it. Or stop the leader's agent, and run \
+                 `primacy failover --candidate` with this member.",
+    }
     DivergenceRewindFailed = "divergence.rewind-failed" {
         condition: "After `pg_rewind` failed, a member is copied again only if `remove_data_directory_on_rewind_failure` or \
                     `remove_data_directory_on_diverged_timelines` is on.",
@@ -678,6 +690,13 @@ rules! {
         condition: "A data directory with files that are not a PostgreSQL cluster is never changed.",
         reason: "The files may be the only copy of something else.",
         remedy: "Move the files away, or correct `postgresql.data_dir`.",
+    }
+    DataLostWal = "data.lost-wal" {
+        condition: "A member neither leads nor votes while it has less WAL than the primary has published for it, or than it has sent to \
+                    a standby.",
+        reason: "Its disk has returned to an earlier state. The lock and `/sync` only show that it once had the acknowledged commits.",
+        remedy: "Attach the right volume, or start a member that has the WAL. To accept the loss, run `primacy failover --candidate` with \
+                 this member.",
     }
     DataSystemIdentifier = "data.system-identifier" {
         condition: "A member whose data has another system identifier than the cluster does not take part.",

@@ -13,6 +13,7 @@ use crate::failsafe::state::Failsafe;
 use crate::follow::state::FollowProgress;
 use crate::leader::state::{Demotion, PromotionProgress};
 use crate::lease::state::{FenceState, Lease};
+use crate::lost_wal::state::OwnWal;
 use crate::operation::state::{PendingOperation, Shutdown};
 use crate::race::state::{Peers, RaceProgress};
 use crate::replication::state::SyncProgress;
@@ -136,6 +137,8 @@ pub struct Memory {
     pub start: StartProgress,
     /// Whether the local WAL differs from the leader's.
     pub divergence: Divergence,
+    /// Whether the local WAL is complete.
+    pub own_wal: OwnWal,
     /// What a member remembers for the leader race.
     pub race: RaceProgress,
     /// The steps before and after a promotion.
@@ -170,6 +173,7 @@ impl Default for Memory {
             seal: SealProgress::default(),
             start: StartProgress::default(),
             divergence: Divergence::default(),
+            own_wal: OwnWal::default(),
             race: RaceProgress::default(),
             promotion: PromotionProgress::default(),
             follow: FollowProgress::default(),
@@ -208,7 +212,9 @@ impl Memory {
             let text = "synchronous_standby_names has no effect here, and strict mode needs it; the log names the cause";
             return Some((Rule::SyncNamesFailed, text.to_owned()));
         }
-        self.divergence.suspicion()
+        let lost = self.own_wal.lost();
+        let lost = lost.map(|lost| (Rule::DataLostWal, format!("I have lost WAL: {lost}")));
+        lost.or_else(|| self.divergence.suspicion())
     }
 }
 

@@ -351,6 +351,7 @@ mod tests {
                 leader: Some("pg0".into()),
                 standbys: vec!["pg1".into()],
                 quorum: 0,
+                promoted_from: None,
                 version: Some(V),
             };
             let document = cluster_document(&cluster, "demo");

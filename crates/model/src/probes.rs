@@ -8,6 +8,8 @@ use std::time::Duration;
 pub struct Probes {
     /// The postmaster does not respond to new connections.
     pub connection: Option<Duration>,
+    /// Each new session fails with an error of the system, such as a missing file. Other refusals count as a response.
+    pub login: Option<Duration>,
     /// An open session does not answer a query.
     pub query: Option<Duration>,
     /// A process waits for a WAL write, and the flush position does not advance.
@@ -51,12 +53,13 @@ impl Probes {
     }
 
     /// Every probe by name, with the time that it has had no answer.
-    pub fn all(&self) -> [(&'static str, Option<Duration>); 4] {
+    pub fn all(&self) -> [(&'static str, Option<Duration>); 5] {
         [
             ("connection", self.connection),
             ("query", self.query),
             ("wal", self.wal),
             ("disk", self.disk),
+            ("login", self.login),
         ]
     }
 

@@ -21,6 +21,8 @@ pub struct Observation {
     pub control: Option<ControlData>,
     /// The estimated bytes of WAL since the redo position, if the server is a primary that has crashed and has not recovered yet.
     pub wal_to_recover: Option<u64>,
+    /// The latest timeline in `pg_wal` of a stopped server, and a position beyond which its WAL has no complete record.
+    pub wal_end: Option<(Timeline, Lsn)>,
     /// `standby.signal` or `recovery.signal` exists, so the server would start in recovery.
     pub recovery_signal: bool,
     /// The data is a point-in-time restore: it has `recovery.signal` and a recovery target.
@@ -31,12 +33,16 @@ pub struct Observation {
     pub unfinished_bootstrap: bool,
     /// An agent found that the local WAL has diverged from the leader's, and no later check has cleared this.
     pub diverged: bool,
+    /// An agent found that the leader has lost WAL which this member has.
+    pub newer_copy: bool,
     /// This standby runs on a former primary's data, and its WAL has not been confirmed as part of a later primary's history.
     pub former_primary: bool,
     /// Names of the replication slots that existed before Patroni or Primacy managed this server, and that no member needs.
     pub foreign_slots: BTreeSet<String>,
     /// An agent has requested the promotion of this postmaster, which is still a standby.
     pub promoting: bool,
+    /// How `restore_command` fails, if the server was started without it for that reason.
+    pub archive_failure: Option<String>,
     /// The watchdog device is there and writable.
     pub watchdog_usable: bool,
     /// The results of the background probes.

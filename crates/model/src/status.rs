@@ -1,8 +1,9 @@
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::Lsn;
+use crate::{Lsn, MemberName, SystemIdentifier, Timeline};
 
 /// The `/status` key: the WAL position and the slots that the leader last published.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -14,6 +15,22 @@ pub struct Status {
     pub slots: BTreeMap<String, Lsn>,
     /// Slots of members that were seen lately, sorted.
     pub retain_slots: Vec<String>,
+    /// Absent if Patroni, a release before 0.3.0, or a standby leader has written the key.
+    pub flushed: Option<FlushedWal>,
+}
+
+/// The WAL that members had on their disks, according to the primary. A member that has less has lost WAL.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FlushedWal {
+    pub system: SystemIdentifier,
+    pub primary: MemberName,
+    /// The primary's timeline.
+    pub timeline: Timeline,
+    /// The positions of the primary and of the standbys in `/sync`.
+    pub members: BTreeMap<MemberName, Lsn>,
+    /// The last of this primary's timelines that each member has streamed. The number alone may also be that of another timeline. An
+    /// entry ends when another member leads, or when an operator chooses to give up WAL.
+    pub followers: BTreeMap<MemberName, Timeline>,
 }
 
 impl Status {
@@ -38,6 +55,10 @@ impl Status {
                     .into_iter()
                     .filter_map(|name| name.as_str().map(str::to_owned))
                     .collect(),
+                flushed: map
+                    .get("flushed")
+                    .and_then(unwrap_encoded)
+                    .and_then(|value| serde_json::from_value(value).ok()),
             },
             Ok(value) => Status {
                 optime: Lsn(number(&value).unwrap_or(0)),
@@ -47,7 +68,7 @@ impl Status {
         }
     }
 
-    /// The value as Patroni writes it; empty collections are left out.
+    /// The value as Patroni writes it, with `flushed` in addition. Empty collections are left out.
     pub fn to_json(&self) -> String {
         let mut map = Map::new();
         map.insert("optime".into(), json!(self.optime.0));
@@ -56,6 +77,9 @@ impl Status {
         }
         if !self.retain_slots.is_empty() {
             map.insert("retain_slots".into(), json!(self.retain_slots));
+        }
+        if let Some(flushed) = &self.flushed {
+            map.insert("flushed".into(), json!(flushed));
         }
         Value::Object(map).to_string()
     }
@@ -95,6 +119,15 @@ mod tests {
     }
 
     #[test]
+    fn flushed_wal_is_read_from_a_key_and_from_an_annotation() {
+        let flushed = r#"{"system":"7710395762296189624","primary":"a","timeline":3,"members":{"a":5,"b":4},"followers":{"b":2}}"#;
+        let key = format!(r#"{{"optime":5,"flushed":{flushed}}}"#);
+        assert_eq!(Status::from_json(&key).to_json(), key);
+        let annotations = json!({"optime": "5", "flushed": flushed}).to_string();
+        assert_eq!(Status::from_json(&annotations).to_json(), key);
+    }
+
+    #[test]
     fn empty_collections_are_left_out() {
         assert_eq!(
             Status {
@@ -109,7 +142,7 @@ mod tests {
     proptest! {
         #[test]
         fn values_round_trip(optime: u64, slots in prop::collection::btree_map("[a-z0-9_]{1,9}", any::<u64>().prop_map(Lsn), 0..4), retain_slots in prop::collection::vec("[a-z0-9_]{1,9}", 0..4)) {
-            let status = Status { optime: Lsn(optime), slots, retain_slots };
+            let status = Status { optime: Lsn(optime), slots, retain_slots, flushed: None };
             prop_assert_eq!(Status::from_json(&status.to_json()), status);
         }
 

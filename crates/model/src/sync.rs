@@ -1,6 +1,6 @@
 use serde_json::{Map, Value, json};
 
-use crate::{MemberName, Version};
+use crate::{MemberName, Timeline, Version};
 
 /// Lists the standbys if `sync_standby`, which separates names by commas, is ambiguous. Patroni ignores it.
 const EXACT_NAMES: &str = "standbys";
@@ -16,6 +16,9 @@ pub struct SyncState {
     pub standbys: Vec<MemberName>,
     /// How many voters besides itself a candidate needs; 0 outside quorum mode.
     pub quorum: u32,
+    /// In quorum mode, until all standbys have streamed from the leader: the lowest timeline from which a member was promoted since they
+    /// last did. Each later number may belong to several timelines. Patroni ignores it.
+    pub promoted_from: Option<Timeline>,
     /// The version to compare with when changing the key; `None` when there is no key.
     pub version: Option<Version>,
 }
@@ -43,7 +46,8 @@ impl SyncState {
             let names = joined.unwrap_or_default().split(',').map(str::trim);
             names.filter(|name| !name.is_empty()).collect()
         });
-        let quorum = match value.get("quorum") {
+        // Kubernetes has only strings.
+        let number = |field: &str| match value.get(field) {
             Some(Value::Number(number)) => number.as_u64(),
             Some(Value::String(text)) => text.trim().parse().ok(),
             _ => None,
@@ -54,7 +58,10 @@ impl SyncState {
         SyncState {
             leader: Some(leader.into()),
             standbys,
-            quorum: quorum.and_then(|q| u32::try_from(q).ok()).unwrap_or(0),
+            quorum: number("quorum")
+                .and_then(|q| u32::try_from(q).ok())
+                .unwrap_or(0),
+            promoted_from: number("promoted_from").and_then(Timeline::known),
             version: Some(version),
         }
     }
@@ -82,6 +89,9 @@ impl SyncState {
             .any(|name| name.contains(',') || name.trim() != *name)
         {
             map.insert(EXACT_NAMES.into(), json!(names));
+        }
+        if let Some(timeline) = self.promoted_from {
+            map.insert("promoted_from".into(), json!(timeline));
         }
         Value::Object(map).to_string()
     }
@@ -133,6 +143,7 @@ mod tests {
             leader: Some("a".into()),
             standbys: vec!["c".into(), "b".into()],
             quorum: 1,
+            promoted_from: None,
             version: None,
         };
         assert_eq!(
@@ -155,6 +166,7 @@ mod tests {
             leader: Some("a".into()),
             standbys: vec!["b".into(), "c,d".into()],
             quorum: 0,
+            promoted_from: None,
             version: Some(V),
         };
         let json = state.to_json();
@@ -181,12 +193,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn values_round_trip(leader in "[a-z0-9-]{1,8}", mut names in prop::collection::btree_set("[a-z0-9-]{1,8}", 0..5), quorum in 0u32..6) {
+        fn values_round_trip(leader in "[a-z0-9-]{1,8}", mut names in prop::collection::btree_set("[a-z0-9-]{1,8}", 0..5), quorum in 0u32..6, timeline in 0u64..3) {
             names.remove(&leader);
             let state = SyncState {
                 leader: Some(leader.into()),
                 standbys: names.into_iter().map(MemberName::from).collect(),
                 quorum,
+                promoted_from: Timeline::known(timeline),
                 version: Some(V),
             };
             prop_assert_eq!(SyncState::from_json(&state.to_json(), V), state);

@@ -102,7 +102,7 @@ pub(crate) async fn run_command(
 }
 
 /// A command for a shell, with its placeholders filled in.
-fn shell(command: &str, segment: &str, wal: &Path) -> Run<'static> {
+pub(crate) fn shell(command: &str, segment: &str, wal: &Path) -> Run<'static> {
     let mut text = String::with_capacity(command.len());
     let mut chars = command.chars().peekable();
     while let Some(char) = chars.next() {

@@ -263,6 +263,16 @@ impl Connection {
         result.map_err(|error| sql_error(&self.address, &error))
     }
 
+    /// Writes a checkpoint that leaves as little as possible to a shutdown.
+    pub(crate) async fn checkpoint(&self, deadline: Instant) -> Result<(), Error> {
+        let sql = if self.major >= 19 {
+            "CHECKPOINT (FLUSH_UNLOGGED)"
+        } else {
+            "CHECKPOINT"
+        };
+        self.query(sql, deadline).await.map(drop)
+    }
+
     /// The first column of the first row.
     pub(crate) async fn value(
         &self,

@@ -3,16 +3,13 @@
 //! If one of its children crashes, the postmaster ends all others and recovers by itself. Meanwhile it rejects connections, as it does
 //! during a shutdown. Only `postmaster.pid` distinguishes the two.
 
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use primacy_model::{ControlState, Lsn, Observation, PostmasterIdentity, Process, Readiness};
 use tokio::time::{Instant, sleep};
 
-use crate::wal::segment_name;
+use crate::wal::pages::Segments;
 use crate::{ControlFile, Server, postmaster, read_lossy, session};
 
 /// Time between two checks whether the server accepts connections. PostgreSQL logs each rejected one.
@@ -93,12 +90,8 @@ impl Server {
         control: &ControlFile,
         deadline: Instant,
     ) -> Option<Vec<Lsn>> {
-        let field = |label: &str| control.fields.get(label);
-        let redo = field("Latest checkpoint's REDO location")?.parse().ok()?;
-        let segment_size = field("Bytes per WAL segment")?.parse().ok();
-        let segment_size = segment_size.filter(|size| *size > 0)?;
-        let read =
-            move |data_dir: &Path| Ok(written_pages(&data_dir.join("pg_wal"), redo, segment_size));
+        let (redo, size) = control.redo_and_segment_size()?;
+        let read = move |data_dir: &Path| Ok(written_pages(&Segments::list(data_dir, size), redo));
         self.in_data_dir("reading the WAL", deadline, read)
             .await
             .ok()
@@ -112,26 +105,10 @@ impl Server {
     }
 }
 
-fn written_pages(wal: &Path, start: Lsn, segment_size: u64) -> Vec<Lsn> {
-    let entries = std::fs::read_dir(wal).into_iter().flatten().flatten();
-    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
-    // A later timeline replaces an earlier one in the map.
-    paths.sort();
-    let segments: BTreeMap<&str, &PathBuf> = paths
-        .iter()
-        .filter_map(|path| Some((path.file_name()?.to_str()?.get(8..)?, path)))
-        .collect();
+fn written_pages(segments: &Segments, start: Lsn) -> Vec<Lsn> {
     let sample = |number: u64| {
         let page = number.checked_mul(SAMPLE_DISTANCE)? - MAX_PAGE_SIZE;
-        let path = segments.get(segment_name(Lsn(page), segment_size).as_str())?;
-        let file = File::open(path).ok()?;
-        // The header of a page has the page's position in bytes 8 to 16. In a recycled segment, that is an older one.
-        let is_written = |page: u64| {
-            let mut position = [0; 8];
-            let read = file.read_exact_at(&mut position, page % segment_size + 8);
-            read.is_ok() && u64::from_ne_bytes(position) == page
-        };
-        is_written(page - page % segment_size).then(|| is_written(page).then_some(Lsn(page)))
+        Some(segments.open(page)?.has_page(page).then_some(Lsn(page)))
     };
     let samples = (start.0 / SAMPLE_DISTANCE + 1..).take(MAX_SAMPLES);
     samples.map_while(sample).flatten().collect()

@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use primacy_model::{ControlState, Lsn, PostmasterIdentity, Process, Readiness, Timeline};
+use primacy_model::{
+    ControlState, Lsn, PostmasterIdentity, Process, Readiness, SystemIdentifier, Timeline,
+};
 use tokio::time::Instant;
 
 use crate::backup_label::start_of_backup;
@@ -30,7 +32,7 @@ pub struct LocalPosition {
 }
 
 /// Whether the local WAL has diverged from the primary's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Divergence {
     /// The server must be rewound or reinitialized.
     Diverged,
@@ -38,6 +40,8 @@ pub enum Divergence {
     Same,
     /// All WAL in the files of a crashed primary, or of a standby that accepts no connections, is the primary's.
     SameToEnd,
+    /// The primary has this system identifier, which is not the local one.
+    OtherSystem(SystemIdentifier),
     /// Unknown at present; retry later.
     Undecided,
 }
@@ -218,10 +222,31 @@ impl Server {
                 None => Ok(Divergence::Undecided),
             }
         };
-        compared.await.unwrap_or_else(|error| {
-            tracing::warn!("cannot compare timelines: {error}");
-            Divergence::Undecided
+        compared.await.unwrap_or_else(|error| match error {
+            Error::OtherSystem { identifier, .. } => Divergence::OtherSystem(identifier),
+            error => {
+                tracing::warn!("cannot compare timelines: {error}");
+                Divergence::Undecided
+            }
         })
+    }
+
+    /// Returns the identity of the server behind `client`. Fails if it belongs to another cluster, whose timelines mean nothing here.
+    pub(crate) async fn identify_same_system(
+        &self,
+        client: &mut WalsenderClient,
+        other: &Conninfo,
+        deadline: Instant,
+    ) -> Result<crate::SystemIdentity, Error> {
+        let identified = client.identify_system(deadline).await?;
+        let own = self.control_file(deadline).await?.data.system_identifier;
+        match own.as_ref() == Some(&identified.system_identifier) {
+            true => Ok(identified),
+            false => Err(Error::OtherSystem {
+                address: other.address(),
+                identifier: identified.system_identifier,
+            }),
+        }
     }
 
     /// Compares a server that is stopped, or that runs and accepts no connections. Such a standby may need WAL from the primary before
@@ -247,10 +272,10 @@ impl Server {
         };
         let at_start = self.compare(start, primary, deadline).await?;
         // pg_rewind cannot work on a base backup that has never run, and the start of a backup is no position of its data.
-        let otherwise = match (recorded, at_start) {
+        let otherwise = match (recorded, &at_start) {
             (Some(_), Divergence::Same) if is_running => Divergence::Undecided,
             (None, _) if !is_running || at_start == Divergence::Same => Divergence::Undecided,
-            _ => at_start,
+            _ => at_start.clone(),
         };
         if at_start != Divergence::Same {
             return Ok(otherwise);
@@ -330,7 +355,9 @@ impl Server {
         {
             return Err(Error::NotPossible(error.to_string()));
         }
-        let identified = client.identify_system(deadline).await?;
+        let identified = self
+            .identify_same_system(&mut client, &primary, deadline)
+            .await?;
         let theirs = identified.timeline;
         tracing::info!(
             "local position: timeline={} lsn={} in_recovery={}, primary timeline={theirs}",

@@ -1,6 +1,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use primacy_model::SystemIdentifier;
+
 use crate::command::CommandError;
 
 /// Why an operation on the server failed.
@@ -66,6 +68,14 @@ pub enum Error {
     NotReady {
         /// Last lines of its log.
         detail: String,
+    },
+    /// The other server's data was created by another `initdb` or by a major upgrade.
+    #[error(
+        "PostgreSQL at {address} has the system identifier {identifier}, and so belongs to another cluster"
+    )]
+    OtherSystem {
+        address: String,
+        identifier: SystemIdentifier,
     },
     /// The state of the server or its files does not allow the operation.
     #[error("{0}")]

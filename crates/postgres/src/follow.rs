@@ -40,7 +40,7 @@ impl Server {
             .data_version(deadline)
             .await?
             .unwrap_or(crate::MAX_MAJOR);
-        let wanted = standby_settings(&settings, &self.on_fixed_timeline(target), major);
+        let wanted = standby_settings(&settings, &self.as_started(target), major);
         let data_dir = settings.data_dir.clone();
         let standby = move || Ok(data_dir.join("standby.signal").exists());
         if !self
@@ -110,7 +110,7 @@ impl Server {
         target: &RecoveryTarget,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let target = self.on_fixed_timeline(target);
+        let target = self.as_started(target);
         self.write_files(Some(&target), deadline).await?;
         self.reload(deadline).await?;
         match self.check_files(deadline).await {

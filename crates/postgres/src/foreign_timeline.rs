@@ -44,11 +44,15 @@ impl Server {
         let position = control
             .min_recovery_lsn
             .max(Lsn(control.checkpoint_lsn.0 + 1));
-        let command = match target.settings.get("restore_command") {
-            Some(command) => command.clone(),
-            None => self.restore_command(""),
-        };
-        let later = self.later_timelines(own, &command).await;
+        let command = self.restore_command_for(target);
+        // Without another source of WAL, the server could be promoted without what only the archive has.
+        let is_dispensable = target.primary.is_some() || control.state.is_a_primarys();
+        let tried = if is_dispensable { command.as_str() } else { "" };
+        let (later, failing) = tokio::join!(
+            self.later_timelines(own, &command),
+            self.try_archive(tried, own)
+        );
+        self.memory(|memory| memory.failing_archive = failing);
         let can_follow = |later: &&LaterTimeline| {
             let continues =
                 |line: &HistoryLine| line.timeline == own && line.switch_lsn >= position;
@@ -69,9 +73,27 @@ impl Server {
         Ok(())
     }
 
-    /// Adds the timeline that the server was started with, because it can change only with a restart.
-    pub(crate) fn on_fixed_timeline(&self, target: &RecoveryTarget) -> RecoveryTarget {
+    fn restore_command_for(&self, target: &RecoveryTarget) -> String {
+        let command = target.settings.get("restore_command").cloned();
+        command.unwrap_or_else(|| self.restore_command(""))
+    }
+
+    /// Adds what was chosen at the start: the timeline, which can change only with a restart, and the omission of a failing archive.
+    pub(crate) fn as_started(&self, target: &RecoveryTarget) -> RecoveryTarget {
+        let command = self.restore_command_for(target);
         let mut target = target.clone();
+        let omits_archive = self.memory(|memory| {
+            // An operator may have corrected the command.
+            memory
+                .failing_archive
+                .take_if(|it| it.command != command && !command.is_empty());
+            memory.failing_archive.is_some()
+        });
+        if omits_archive {
+            target
+                .settings
+                .insert("restore_command".into(), String::new());
+        }
         if let Some(timeline) = self.memory(|memory| memory.fixed_timeline) {
             let settings = &mut target.settings;
             settings.insert(TARGET_TIMELINE.into(), timeline.to_string());

@@ -22,6 +22,7 @@ mod describe;
 mod divergence;
 mod dsn;
 mod error;
+mod failing_archive;
 mod files;
 mod follow;
 mod foreign_timeline;
@@ -92,7 +93,7 @@ pub use replica::{BackupProgress, ReplicaRequest};
 pub use rewind::{RewindOutcome, RewindSource};
 pub use server::Server;
 pub use server_log::{relay_server_log, relay_server_log_by};
-pub use session::SettingRow;
+pub use session::{LoginError, LoginFailure, SettingRow};
 pub use settings::{
     CitusDatabase, Credentials, LocalAddress, LoginRole, MAX_MAJOR, MIN_MAJOR, Settings,
 };

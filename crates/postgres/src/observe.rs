@@ -37,6 +37,7 @@ struct Files {
     backup_label: bool,
     unfinished_bootstrap: bool,
     diverged: bool,
+    newer_copy: bool,
     former_primary: bool,
     asked_to_promote: bool,
 }
@@ -75,6 +76,7 @@ impl Server {
                 backup_label: false,
                 unfinished_bootstrap: false,
                 diverged: false,
+                newer_copy: false,
                 former_primary: false,
                 asked_to_promote: false,
             },
@@ -94,7 +96,10 @@ impl Server {
             backup_label: files.backup_label,
             unfinished_bootstrap: files.unfinished_bootstrap,
             diverged: files.diverged,
+            newer_copy: files.newer_copy,
             former_primary: files.former_primary,
+            archive_failure: self
+                .memory(|memory| Some(memory.failing_archive.as_ref()?.failure.clone())),
             ..Observation::default()
         };
         // A custom bootstrap has recovery settings of its own.
@@ -138,6 +143,10 @@ impl Server {
                     }
                     observation.wal_to_recover =
                         self.wal_to_recover(&observation, &control, deadline).await;
+                    // A base backup has the control file of its source, and may get its WAL from an archive.
+                    if observation.process == Process::Absent && !observation.backup_label {
+                        observation.wal_end = self.wal_end(&control, deadline).await;
+                    }
                     observation.system_identifier = control.data.system_identifier.clone();
                     observation.control = Some(control.data);
                 }
@@ -221,7 +230,7 @@ fn read_files(data_dir: &Path, last: Option<PostmasterIdentity>) -> Files {
             .ok()
             .and_then(|process| process.postmaster())
             .and_then(|postmaster| postmaster::listens(data_dir, postmaster)),
-        process: process.unwrap_or_else(|_| postmaster::current_state(last)),
+        process: process.unwrap_or_else(|_| postmaster::find_without_files(data_dir, last)),
         recovery_signal: ["standby.signal", "recovery.signal"]
             .iter()
             .any(|name| data_dir.join(name).exists()),
@@ -230,6 +239,7 @@ fn read_files(data_dir: &Path, last: Option<PostmasterIdentity>) -> Files {
         backup_label: is_backup(data_dir),
         unfinished_bootstrap: Unfinished::Bootstrap.is_marked(data_dir),
         diverged: WalMarker::Diverged.is_set(data_dir),
+        newer_copy: WalMarker::NewerCopy.is_set(data_dir),
         former_primary: WalMarker::FormerPrimary.is_set(data_dir),
         asked_to_promote,
     }

@@ -121,6 +121,27 @@ pub(crate) fn find(data_dir: &Path, last: Option<PostmasterIdentity>) -> io::Res
     })
 }
 
+/// Returns the postmaster of a data directory whose `postmaster.pid` cannot be read. A new agent finds it by its working directory.
+pub(crate) fn find_without_files(data_dir: &Path, last: Option<PostmasterIdentity>) -> Process {
+    let search = || {
+        let processes = working_in(data_dir);
+        let is_first = |pid: &&i32| parent(**pid).is_some_and(|it| !processes.contains(&it));
+        // The postmaster is older than all backends, even orphaned ones.
+        let identity = |&pid: &i32| {
+            Some(PostmasterIdentity {
+                pid,
+                start_ticks: start_ticks(pid)?,
+            })
+        };
+        processes
+            .iter()
+            .filter(is_first)
+            .filter_map(identity)
+            .min_by_key(|it| it.start_ticks)
+    };
+    current_state(last.or_else(search))
+}
+
 /// Returns the current state of a known postmaster, without disk I/O.
 pub(crate) fn current_state(last: Option<PostmasterIdentity>) -> Process {
     match last.filter(|identity| is_alive(*identity)) {
@@ -281,17 +302,25 @@ pub fn kill_now(identity: PostmasterIdentity) -> io::Result<()> {
 
 /// Kills orphaned backends, which could still commit. Finds them by their working directory, and returns their number.
 pub fn kill_leftovers(data_dir: &Path) -> usize {
-    let Ok(data_dir) = data_dir.canonicalize() else {
-        return 0;
-    };
-    let works_in = |pid: i32| Proc::new(pid).and_then(|process| process.cwd());
-    let leftovers: Vec<i32> = pids()
-        .filter(|&pid| is_postgres(pid) && works_in(pid).is_ok_and(|place| place == data_dir))
-        .collect();
+    let leftovers = working_in(data_dir);
     for &pid in &leftovers {
         kill(pid, Signal::KILL);
     }
     leftovers.len()
+}
+
+/// Returns the PostgreSQL processes of a data directory, even if that cannot be read.
+fn working_in(data_dir: &Path) -> Vec<i32> {
+    let Ok(data_dir) = data_dir
+        .canonicalize()
+        .or_else(|_| std::path::absolute(data_dir))
+    else {
+        return Vec::new();
+    };
+    let works_in = |pid: i32| Proc::new(pid).and_then(|process| process.cwd());
+    pids()
+        .filter(|&pid| is_postgres(pid) && works_in(pid).is_ok_and(|place| place == data_dir))
+        .collect()
 }
 
 /// Signals a process group and all descendants of its leader.
@@ -348,12 +377,14 @@ const AUXILIARY: &[&str] = &[
     "background writer",
     "bgwriter",
     "checkpointer",
+    "datachecksum",
     "io worker",
     "logger",
     "logical replication",
     "slotsync worker",
     "startup",
     "stats collector",
+    "syslogger",
     "walreceiver",
     "walsummarizer",
     "walwriter",

@@ -7,6 +7,7 @@
 //! 3. The time without a response accumulates per probe. Each round adds at most the maximum length of a round, so a frozen agent or a
 //!    suspended host does not make the server appear hung.
 //! 4. The disk probe runs on its own thread, which may hang forever. At most one such thread exists.
+//! 5. Some rounds also log in. A server whose files or shared memory are damaged responds at once, and refuses every session.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -28,6 +29,8 @@ use crate::{Error, Server, postmaster};
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// Time between rounds while a probe gets no response. It is short, so that recovery is noticed quickly.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two logins while they succeed. Each costs more than a whole round, and appears in the log with `log_connections`.
+const LOGIN_INTERVAL: Duration = Duration::from_secs(20);
 /// Maximum time for the first byte on a new connection. The postmaster needs milliseconds, or longer if it has a connection backlog.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time for the query, including the wait for the pooled session.
@@ -52,7 +55,7 @@ const PROGRESS: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN NULL ELSE pg_c
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ProbeResult<T = ()> {
     Responded(T),
-    /// The probe timed out.
+    /// The probe timed out, or a login failed with a system error.
     TimedOut,
     /// The probe could not be sent; its previous state still applies.
     Skipped,
@@ -73,6 +76,7 @@ struct Round {
     connection: ProbeResult,
     query: ProbeResult<Progress>,
     disk: ProbeResult,
+    login: ProbeResult,
 }
 
 /// The accumulated results of all rounds.
@@ -99,6 +103,7 @@ impl Tally {
         let probes = &mut self.probes;
         probes.connection = next(probes.connection, round.connection);
         probes.disk = next(probes.disk, round.disk);
+        probes.login = next(probes.login, round.login);
         let (query, progress) = match round.query {
             ProbeResult::Responded(progress) => (ProbeResult::Responded(()), Some(progress)),
             ProbeResult::TimedOut => (ProbeResult::TimedOut, None),
@@ -136,7 +141,11 @@ impl Server {
     /// Probes the server and tests logins whenever a postmaster runs. Never returns. Calls `changed` when a probe or a login starts to fail
     /// or recovers.
     pub async fn probe(&self, changed: impl Fn() + Send + Sync) {
-        tokio::join!(self.repeat_rounds(&changed), self.test_logins(&changed));
+        tokio::join!(
+            self.repeat_rounds(&changed),
+            self.test_logins(&changed),
+            self.retry_archive(&changed)
+        );
     }
 
     async fn repeat_rounds(&self, changed: &(impl Fn() + Sync)) {
@@ -144,6 +153,7 @@ impl Server {
         let mut probed: Option<PostmasterIdentity> = None;
         let mut tally = Tally::default();
         let mut ended = Instant::now();
+        let mut next_login = ended;
         loop {
             let running = self.last_postmaster();
             if running != probed {
@@ -153,7 +163,11 @@ impl Server {
             let before = tally.probes;
             if running.is_some() {
                 let began = Instant::now();
-                let round = self.round(&mut disk).await;
+                let logs_in = began >= next_login || before.login.is_some();
+                if logs_in {
+                    next_login = began + LOGIN_INTERVAL;
+                }
+                let round = self.round(&mut disk, logs_in).await;
                 let now = Instant::now();
                 // A server that exited during the round is not hung.
                 if self.last_postmaster() == probed {
@@ -191,7 +205,7 @@ impl Server {
         postmaster::current_state(self.memory(|memory| memory.postmaster))
     }
 
-    async fn round(&self, disk: &mut DiskProbe) -> Round {
+    async fn round(&self, disk: &mut DiskProbe, logs_in: bool) -> Round {
         let settings = self.settings();
         let began = Instant::now();
         let ask = async {
@@ -210,12 +224,22 @@ impl Server {
                 query
             )
         };
-        let ((connection, query), disk) =
-            tokio::join!(ask, disk.ask(&settings.data_dir, began + DISK_TIMEOUT));
+        let login = async {
+            match logs_in && self.fails_logins(began + CONNECTION_TIMEOUT).await {
+                true => ProbeResult::TimedOut,
+                false => ProbeResult::Responded(()),
+            }
+        };
+        let ((connection, query), disk, login) = tokio::join!(
+            ask,
+            disk.ask(&settings.data_dir, began + DISK_TIMEOUT),
+            login
+        );
         Round {
             connection,
             query,
             disk,
+            login,
         }
     }
 
@@ -366,6 +390,7 @@ mod tests {
             connection,
             query,
             disk,
+            login: ProbeResult::Responded(()),
         }
     }
 

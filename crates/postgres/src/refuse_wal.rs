@@ -52,7 +52,7 @@ impl Server {
     }
 
     async fn end_stream(&self, target: &RecoveryTarget, deadline: Instant) -> Result<(), Error> {
-        let target = self.on_fixed_timeline(target);
+        let target = self.as_started(target);
         self.write_files(Some(&target), deadline).await?;
         self.reload(deadline).await?;
         let late = || Error::deadline("the end of the WAL stream".to_owned());

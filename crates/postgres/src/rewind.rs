@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use primacy_model::ControlState;
+use primacy_model::{ControlState, SystemIdentifier};
 use tokio::time::Instant;
 
 use crate::command::Run;
@@ -15,7 +15,7 @@ use crate::connection::{Connection, literal};
 use crate::conninfo::Conninfo;
 use crate::divergence::{Divergence, LocalPosition};
 use crate::unfinished::Unfinished;
-use crate::{CommandError, Error, OperationLimit, Server, StopMode, StopRequest};
+use crate::{CommandError, Error, OperationLimit, Server, StopMode, StopRequest, WalsenderClient};
 
 /// SQLSTATE insufficient_privilege.
 const NO_PERMISSION: &str = "42501";
@@ -42,6 +42,8 @@ pub enum RewindOutcome {
     SourceNotReady(String),
     /// The rewind failed while the source was unreachable, and the data directory can still be rewound. Retry later.
     SourceLost(String),
+    /// The rewind did not start, because the source has this system identifier, which is not the local one.
+    OtherSystem(SystemIdentifier),
     /// The rewind failed, and a retry would fail too.
     Failed(String),
 }
@@ -103,6 +105,21 @@ impl Server {
         };
         if let Err(error) = self.source_ready(source, until.deadline).await {
             return Ok(RewindOutcome::SourceNotReady(error.to_string()));
+        }
+        // pg_rewind would fail for another system, and a failed rewind may permit a new copy.
+        let identify = async {
+            let (source, settings) = (&source.conninfo, self.settings());
+            let mut client =
+                WalsenderClient::connect(source, &settings.replication, until.deadline).await?;
+            self.identify_same_system(&mut client, source, until.deadline)
+                .await
+        };
+        match identify.await {
+            Ok(_) => {}
+            Err(Error::OtherSystem { identifier, .. }) => {
+                return Ok(RewindOutcome::OtherSystem(identifier));
+            }
+            Err(error) => return Ok(RewindOutcome::SourceNotReady(error.to_string())),
         }
         let data_dir = self.settings().data_dir.clone();
         let changed_modes = self

@@ -46,6 +46,7 @@ pub(crate) struct Memory {
     pub(crate) recovery: Option<IndexMap<String, String>>,
     /// The timeline that the standby follows instead of the latest one.
     pub(crate) fixed_timeline: Option<Timeline>,
+    pub(crate) failing_archive: Option<crate::failing_archive::FailingArchive>,
     /// `recovery` has the settings of a restore. They were read while this postmaster ran, or none.
     pub(crate) restore: Option<Option<PostmasterIdentity>>,
     /// The last attempt to read the settings of a restore failed.
@@ -97,7 +98,7 @@ pub(crate) struct Memory {
     /// The failover slots that the primary had at the last comparison.
     pub(crate) primary_failover_slots: Vec<String>,
     /// The errors of the roles whose last login was refused.
-    pub(crate) login_errors: IndexMap<LoginRole, String>,
+    pub(crate) login_errors: IndexMap<LoginRole, crate::LoginError>,
 }
 
 /// How the files differ during a custom bootstrap.
@@ -205,7 +206,7 @@ impl Server {
         self.disk(what, deadline, work).await
     }
 
-    /// Returns the process that holds the data directory. While the disk hangs, returns the last known postmaster if it is alive.
+    /// Returns the process that holds the data directory. If the disk hangs or fails, returns the last known postmaster if it is alive.
     pub async fn process(&self, deadline: Instant) -> Result<Process, Error> {
         let last = self.memory(|memory| memory.postmaster);
         let found = self
@@ -222,11 +223,10 @@ impl Server {
                 self.record_process(process, listens.as_ref());
                 Ok(process)
             }
-            Err(error @ Error::Deadline { .. }) => match self.last_process() {
+            Err(error) => match self.last_process() {
                 Process::Absent => Err(error),
                 process => Ok(process),
             },
-            Err(error) => Err(error),
         }
     }
 

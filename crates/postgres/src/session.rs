@@ -9,6 +9,7 @@ use rustix::process::Signal;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::SimpleQueryRow;
 
+pub use self::logins::{LoginError, LoginFailure};
 use crate::command::Run;
 use crate::connection::{Connection, SessionOptions, dial, user};
 use crate::conninfo::Conninfo;
@@ -209,7 +210,7 @@ impl Server {
     /// checkpoint continues.
     pub async fn checkpoint(&self, deadline: Instant) -> Result<(), Error> {
         let refused = match self.connect(deadline).await {
-            Ok(connection) => return connection.query("CHECKPOINT", deadline).await.map(drop),
+            Ok(connection) => return connection.checkpoint(deadline).await,
             Err(error) => error,
         };
         let late = |_| Error::deadline("waiting for the spare session");
@@ -220,7 +221,7 @@ impl Server {
             return Err(refused);
         };
         spare.query("SET statement_timeout TO 0", deadline).await?;
-        spare.query("CHECKPOINT", deadline).await?;
+        spare.checkpoint(deadline).await?;
         spare.query("RESET statement_timeout", deadline).await?;
         Ok(())
     }

@@ -209,7 +209,7 @@ impl Server {
         self.memory(|memory| memory.restore = None);
         self.choose_timeline(target, request.leader_timeline, deadline)
             .await?;
-        Ok(Some(self.on_fixed_timeline(target)))
+        Ok(Some(self.as_started(target)))
     }
 
     /// Starts the server. These parameters have older values than configured.

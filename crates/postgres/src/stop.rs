@@ -13,6 +13,7 @@
 //! | a killed postmaster | after [`KILL_TIMEOUT`], with an error |
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use primacy_model::{ControlState, Lsn, PostmasterIdentity, Process, Readiness, Timeline};
@@ -220,6 +221,16 @@ impl Server {
         match self.kill_leftovers(Instant::now() + STEP_TIMEOUT).await {
             // The backends were killed with the postmaster. Only the check timed out, because the disk hangs.
             Err(error @ Error::Deadline { .. }) if mode.is_none() => tracing::warn!("{error}"),
+            // Whatever the unreadable postmaster.pid says, the postmaster has ended.
+            Err(Error::File { .. }) => {
+                let kill = |data_dir: &Path| Ok(postmaster::kill_leftovers(data_dir));
+                self.in_data_dir(
+                    "killing leftover backends",
+                    Instant::now() + STEP_TIMEOUT,
+                    kill,
+                )
+                .await?;
+            }
             result => drop(result?),
         }
         events.no_backends();

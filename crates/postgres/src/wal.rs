@@ -1,6 +1,7 @@
 //! Reading WAL with pg_waldump.
 
 mod end;
+pub(crate) mod pages;
 mod streaming;
 
 use primacy_model::{Lsn, Timeline};

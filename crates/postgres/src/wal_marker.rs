@@ -18,6 +18,8 @@ const FILES_TIMEOUT: Duration = Duration::from_secs(30);
 pub enum WalMarker {
     /// The WAL has diverged from the leader's.
     Diverged,
+    /// The leader has lost WAL that this member has.
+    NewerCopy,
     /// A former primary was started as a standby, and its WAL has not been compared with a later primary's.
     FormerPrimary,
 }
@@ -34,6 +36,10 @@ impl WalMarker {
                 "The WAL here left that of the cluster's leader. The agent removes this file once it is found not to, or was \
                  rewound; until then this member is no candidate for a failover.\n"
             }
+            WalMarker::NewerCopy => {
+                "The cluster's leader has lost WAL that this member has. While this file exists, the agent neither rewinds nor \
+                 replaces the data, unless an operator runs `primacy reinit`.\n"
+            }
             WalMarker::FormerPrimary => {
                 "The server here was a primary before it was a standby, and its WAL was not compared with that of a later \
                  primary since. The agent removes this file once it is, or streams from one.\n"
@@ -46,6 +52,7 @@ impl WalMarker {
     fn file(self, data_dir: &Path) -> PathBuf {
         data_dir.join(match self {
             WalMarker::Diverged => "primacy.diverged",
+            WalMarker::NewerCopy => "primacy.newer_copy",
             WalMarker::FormerPrimary => "primacy.former_primary",
         })
     }
@@ -69,7 +76,7 @@ impl Server {
                 self.keep_unarchived_wal(&until).await?;
                 Instant::now() + FILES_TIMEOUT
             }
-            WalMarker::Diverged => deadline,
+            WalMarker::Diverged | WalMarker::NewerCopy => deadline,
         };
         let file = marker.file(&self.settings().data_dir);
         self.disk("removing a marker of the WAL", deadline, move || {

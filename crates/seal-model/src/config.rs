@@ -51,6 +51,8 @@ pub enum Mistake {
     FormerPrimaryTrustsNumbers,
     /// Members on timelines of the same number vote for each other, although different primaries wrote their WAL.
     StrangersVote,
+    /// A restarted member votes, although its timeline may have the number of a lost promotion.
+    LostPromotionForgotten,
 }
 
 /// The value of [`Config::changes`] for no limit.
@@ -92,6 +94,15 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns whether a mistake includes trust in the numbers of timelines after a lost promotion.
+    pub(crate) fn trusts_numbers(&self) -> bool {
+        use Mistake::{FormerPrimaryTrustsNumbers, LostPromotionForgotten, StrangersVote};
+        matches!(
+            self.mistake,
+            Some(FormerPrimaryTrustsNumbers | LostPromotionForgotten | StrangersVote)
+        )
+    }
+
     pub(crate) fn wrong(&self, mistake: Mistake) -> bool {
         self.mistake == Some(mistake)
     }

@@ -196,6 +196,10 @@ impl<const N: usize> State<N> {
                 keys.epoch = keys.version;
             }
             (keys.primary, keys.voters, keys.quorum) = (me, voters, quorum);
+            let streams = |s: u8| has(connected, s) && self.members[s as usize].epoch == this.epoch;
+            if (0..N as u8).all(|s| !has(voters, s) || streams(s)) {
+                keys.ambiguous = 0;
+            }
             // The response does not contain the leader key.
             state.members[at].view = Keys {
                 leader: view.leader,

@@ -43,6 +43,10 @@ impl<const N: usize> State<N> {
             .known_writer(voter)
             .zip(self.known_writer(candidate))
             .map(|(theirs, mine)| theirs == mine);
+        let is_ambiguous = (1..=theirs.timeline).contains(&self.keys.ambiguous);
+        if is_ambiguous && !config.trusts_numbers() {
+            return is_same_number && is_same_writer == Some(true);
+        }
         if self.is_superseded(candidate) {
             return is_same_number && is_same_writer == Some(true)
                 || config.wrong(Mistake::FormerPrimaryTrustsNumbers);

@@ -202,7 +202,7 @@ impl<const N: usize> State<N> {
                 // The member was elected under this version, and names itself in `/sync` before its promotion.
                 if self.keys.version == view.version && view.version < config.versions {
                     let mut state = *self;
-                    state.publish(me);
+                    state.publish(me, config);
                     add(Event::Publish(me), state, None);
                 }
             } else if this.raced == self.keys.version + 1
@@ -210,7 +210,7 @@ impl<const N: usize> State<N> {
                 && view.primary != me
             {
                 let mut state = *self;
-                state.publish(me);
+                state.publish(me, config);
                 add(Event::Publish(me), state, None);
             }
         }

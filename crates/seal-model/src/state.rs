@@ -34,6 +34,8 @@ pub(crate) struct Keys {
     pub(crate) version: u8,
     /// The version at which `/sync` began to name this primary.
     pub(crate) epoch: u8,
+    /// The lowest timeline that may share its number with another one, or 0. It is `promoted_from` plus one.
+    pub(crate) ambiguous: u8,
 }
 
 /// The view of a member that has read nothing, or nothing that still matters.
@@ -44,6 +46,7 @@ const UNREAD: Keys = Keys {
     quorum: 0,
     version: 0,
     epoch: 0,
+    ambiguous: 0,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -184,6 +187,7 @@ impl<const N: usize> State<N> {
             quorum: size(names) - count,
             version: 0,
             epoch: 0,
+            ambiguous: 0,
         };
         let standby = Member {
             role: Role::Standby,
@@ -327,6 +331,7 @@ impl Keys {
             (self.quorum, 3),
             (self.version, 4),
             (self.epoch, 4),
+            (self.ambiguous, 4),
         ])
     }
 }

@@ -145,7 +145,7 @@ impl<const N: usize> State<N> {
                     }
                     if !config.wrong(Mistake::TakeoverLeavesSync) {
                         let view = state.members[member as usize].view;
-                        state.publish(member);
+                        state.publish(member, config);
                         // The candidate has no response yet.
                         state.members[member as usize].view = view;
                     }
@@ -171,8 +171,12 @@ impl<const N: usize> State<N> {
     }
 
     /// Names this member as the primary in `/sync`, and keeps all other members there.
-    pub(crate) fn publish(&mut self, me: u8) {
+    pub(crate) fn publish(&mut self, me: u8, config: &Config) {
         let keys = &mut self.keys;
+        let next = self.members[me as usize].timeline + 1;
+        if config.lease_race && config.quorum_mode && !(1..next).contains(&keys.ambiguous) {
+            keys.ambiguous = next;
+        }
         keys.voters = (keys.voters | bit(keys.primary)) & !bit(me);
         keys.primary = me;
         keys.version += 1;

@@ -49,6 +49,10 @@ const TWO_TIMELINES: Config = Config {
     ],
     ..LOST_PROMOTION
 };
+const TWO_TIMELINES_AND_A_CRASH: Config = Config {
+    faults: 4,
+    ..TWO_TIMELINES
+};
 
 /// Declares one test for each mistake, which must lose an acknowledged commit.
 macro_rules! loses_a_commit {
@@ -84,6 +88,7 @@ loses_a_commit! {
     former_primary_always_votes: FormerPrimaryAlwaysVotes in Config { commits: 1, versions: 2, lease_race: true, ..QUORUM };
     former_primary_trusts_numbers: FormerPrimaryTrustsNumbers in LOST_PROMOTION;
     strangers_vote: StrangersVote in TWO_TIMELINES;
+    lost_promotion_forgotten: LostPromotionForgotten in TWO_TIMELINES_AND_A_CRASH;
 }
 
 #[test]
@@ -143,6 +148,7 @@ holds! {
     holds_with_races_and_a_crash: Config { versions: 2, commits: 1, faults: 1, lease_race: true, ..QUORUM };
     holds_after_a_lost_promotion: LOST_PROMOTION;
     holds_with_two_timelines: TWO_TIMELINES;
+    holds_with_two_timelines_and_a_crash: TWO_TIMELINES_AND_A_CRASH;
     recovers: Config { versions: 4, commits: 0, faults: 1, lease_race: true, liveness: true, ..ON };
     recovers_with_copying: Config { versions: 4, commits: 0, copying: true, liveness: true, ..ON };
 }

@@ -255,6 +255,16 @@ impl EtcdCluster {
         Ok(())
     }
 
+    /// Raises or ends the alarm with which etcd refuses writes at its quota.
+    pub async fn set_full(&self, is_full: bool) -> Result<()> {
+        let action = if is_full { "ACTIVATE" } else { "DEACTIVATE" };
+        let body = json!({"action": action, "memberID": "1", "alarm": "NOSPACE"});
+        let (port, path) = (self.members[0].client_port, "/v3beta/maintenance/alarm");
+        let answer = http::request(port, "POST", path, Some(&body), RESPONSE_TIMEOUT).await?;
+        ensure!(answer.status == 200, "{}", answer.body);
+        Ok(())
+    }
+
     /// The running members' metrics, in Prometheus' text format.
     pub async fn metrics(&self) -> Result<Vec<String>> {
         let mut metrics = Vec::new();

@@ -1,7 +1,9 @@
 //! Mistakes that leave a cluster looking healthy. Each test makes some of them, and finds them in every output for operators.
 
+mod archive;
 mod check;
 mod commands;
+mod disks;
 mod replicas;
 mod server;
 mod silent;

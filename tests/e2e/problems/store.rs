@@ -82,3 +82,29 @@ async fn old_etcd_becomes_unreachable() -> Result<()> {
     cluster.pass();
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_etcd_is_no_promise_of_a_failover() -> Result<()> {
+    let cluster = TestCluster::builder(StoreKind::Etcd3, crate::EXECUTABLE)
+        .members(2)
+        .start()
+        .await?;
+    let primacy_testkit::store::Store::Etcd3(etcd) = &cluster.store else {
+        anyhow::bail!("the store is not etcd");
+    };
+    let (leader, kind) = (cluster.leader().await?, ProblemKind::StoreRefusesWrites);
+    etcd.set_full(true).await?;
+    let (status, text) = run(&cluster, "check").await?;
+    ensure!(status == 2 && text.contains("alarm disarm"), "{text}");
+    execute(
+        &cluster,
+        leader,
+        &["CREATE TABLE moves_the_position (id int)"],
+    )
+    .await?;
+    wait_reported(&cluster, leader, kind, "space exceeded").await?;
+    etcd.set_full(false).await?;
+    wait_ended(&cluster, leader, kind).await?;
+    cluster.pass();
+    Ok(())
+}

@@ -80,6 +80,7 @@ async fn upgrade(commit: &str, builder: ClusterBuilder) -> Result<()> {
     let primary = switch_over(&cluster, &old, first).await?;
     let old_answers = Answers::of_cluster(&cluster).await?;
     let old_commands = Answers::of_commands(&cluster, &old).await?;
+    let old_losses = Answers::of_losses(&mut cluster, &old).await?;
 
     for (number, replica) in cluster.others(primary).into_iter().enumerate() {
         upgrade_member(&mut cluster, replica, number == 0).await?;
@@ -116,6 +117,8 @@ async fn upgrade(commit: &str, builder: ClusterBuilder) -> Result<()> {
         let of_program = old_commands.lost_in(&commands, commit).into_iter();
         lost.extend(of_program.map(|answer| format!("{label} executable: {answer}")));
     }
+
+    lost.extend(old_losses.lost_in(&Answers::of_losses(&mut cluster, &new).await?, commit));
 
     if cluster.witness.is_some() && commit == WITHOUT_STORE_FEATURES {
         return_old_witness(&mut cluster, &old).await?;

@@ -136,6 +136,31 @@ impl Answers {
         Ok(answers)
     }
 
+    /// Returns what `check` says about a replica whose agent was stopped, and about one whose host is lost.
+    pub(crate) async fn of_losses(cluster: &mut TestCluster, program: &Path) -> Result<Self> {
+        let mut answers = Self::default();
+        for how in ["stopped", "lost"] {
+            let leader = cluster.wait_healthy().await?;
+            let replica = cluster.others(leader)[0];
+            match how {
+                "stopped" => drop(cluster.agents[replica].sigterm(TEST_TIMEOUT).await?),
+                _ => cluster.agents[replica].kill_node().await?,
+            }
+            let output = control(cluster, program, "check --json").await?;
+            let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            let problems = report["problems"].as_array().into_iter().flatten();
+            let ids = problems
+                .filter(|it| it["member"] == *cluster.agents[replica].name)
+                .filter_map(|it| it["id"].as_str());
+            for id in ids.filter(|id| id.starts_with("member.")) {
+                answers.add(format!("`check --json` with a {how} member: {id}"));
+            }
+            cluster.start_agent(replica)?;
+        }
+        cluster.wait_healthy().await?;
+        Ok(answers)
+    }
+
     /// Returns the responses of the primary and a replica, and the keys of the store.
     pub(crate) async fn of_cluster(cluster: &TestCluster) -> Result<Self> {
         let mut answers = Self::default();

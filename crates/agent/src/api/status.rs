@@ -188,7 +188,8 @@ impl<'a> Status<'a> {
             "replayed_timestamp": replayed_time(wal),
             "paused": wal.replay_paused,
         });
-        if wal.is_replaying_local_wal {
+        // Candidates of every release count no vote of a member with this field.
+        if wal.is_replaying_local_wal || self.published.has_lost_wal {
             positions["replaying_local_wal"] = true.into();
         }
         if let Some((name, timeline)) = &self.published.wal_writer

@@ -79,7 +79,9 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
         );
         report(ProblemKind::FalseAlarm, scope, text);
     }
-    if status.may_have_diverged && status.job.is_none() && !cluster.is_unlocked() {
+    if let Some((kind, text)) = &status.data_problem {
+        report(*kind, name, text.clone());
+    } else if status.may_have_diverged && status.job.is_none() && !cluster.is_unlocked() {
         let cause = if config.postgresql.use_pg_rewind {
             "pg_rewind has not succeeded"
         } else {

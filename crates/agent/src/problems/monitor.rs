@@ -427,8 +427,13 @@ fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
         status.state,
         status.role,
         status.fence,
-        status.upgrade_problem.as_ref().map(|(kind, _)| *kind),
+        [&status.upgrade_problem, &status.data_problem]
+            .map(|it| it.as_ref().map(|(kind, _)| *kind)),
         server.probes.refused_logins,
+        (
+            server.archive_failure.is_some(),
+            status.failures.refused_write.is_some(),
+        ),
         cluster::observed_slots(status).len(),
         cluster,
         flags,

@@ -6,7 +6,10 @@ use primacy_config::GucMap;
 use primacy_config::problems::{archive_unset, no_rewind};
 use primacy_config::scalar::same_setting;
 use primacy_model::{Problem, ProblemKind, Readiness, State, readable_size};
-use primacy_postgres::{Archiver, DiskSpace, LoginRole, Server, Settings, Survey, is_recovery_guc};
+use primacy_postgres::{
+    Archiver, DiskSpace, LoginError, LoginFailure, LoginRole, Server, Settings, Survey,
+    is_recovery_guc,
+};
 use tokio::time::Instant;
 
 use crate::published::StatusSnapshot;
@@ -223,7 +226,9 @@ impl Findings<'_> {
             .unanswered()
             .map(|(probe, _)| probe)
             .collect();
-        if !probes.is_empty() {
+        if probes == ["login"] {
+            self.report(ProblemKind::Hang, format!("PostgreSQL on {name} refuses every new session with a system error. Read its log"));
+        } else if !probes.is_empty() {
             self.report(
                 ProblemKind::Hang,
                 format!(
@@ -263,31 +268,34 @@ impl Findings<'_> {
 
     fn logins(&mut self, server: &Server) {
         let Self { status, name, .. } = *self;
-        for (role, error) in server.login_errors() {
-            let remedy = |role| {
-                format!(
-                    "Correct postgresql.authentication.{role} or pg_hba on every member, then run `primacy reload {}`",
-                    status.scope
-                )
-            };
-            let refused = |role| {
-                format!(
-                    "{name} cannot log in with its {role} role, so a failover may fail: {error}. {}",
-                    remedy(role)
-                )
-            };
-            match role {
-                LoginRole::Superuser => {
-                    self.report(ProblemKind::LoginRefused, refused("superuser"))
-                }
-                LoginRole::Replication => {
-                    self.report(ProblemKind::LoginRefused, refused("replication"))
+        for (role, LoginError { text, cause }) in server.login_errors() {
+            let role = match role {
+                LoginRole::Superuser => "superuser",
+                LoginRole::Replication => "replication",
+                LoginRole::Rewind if cause == LoginFailure::Access => {
+                    self.found
+                        .push(rewind_refused(name, &server.settings(), &text));
+                    continue;
                 }
                 LoginRole::Rewind => {
-                    self.found
-                        .push(rewind_refused(name, &server.settings(), &error))
+                    self.found.push(no_rewind(name, &text));
+                    continue;
                 }
-            }
+            };
+            let remedy = match cause {
+                LoginFailure::Access => format!(
+                    "Correct postgresql.authentication.{role} or pg_hba on every member, then run `primacy reload {}`",
+                    status.scope
+                ),
+                LoginFailure::Full => "End idle sessions, or raise max_connections".into(),
+                LoginFailure::System => "That server cannot use its files or its shared memory. Read its log, and restart it. With \
+                                         systemd, check RemoveIPC in logind.conf"
+                    .into(),
+            };
+            let text = format!(
+                "{name} cannot log in with its {role} role, so a failover may fail: {text}. {remedy}"
+            );
+            self.report(ProblemKind::LoginRefused, text);
         }
     }
 
@@ -430,6 +438,18 @@ impl Findings<'_> {
     fn archive(&mut self, server: &Server, survey: Option<&Survey>) {
         if survey.is_some_and(|it| it.archiver.as_ref().is_some_and(|it| !it.is_configured)) {
             self.found.push(archive_unset(self.name));
+        }
+        let observed = &self.status.observation;
+        if let Some(failure) = observed
+            .archive_failure
+            .as_ref()
+            .filter(|_| observed.recovery_signal)
+        {
+            let text = format!(
+                "restore_command {failure} on {}, which runs without it until it works. Repair the archive or the command",
+                self.name
+            );
+            self.report(ProblemKind::RestoreFails, text);
         }
         if let Some((count, directory)) = server.archive_backlog() {
             self.report(ProblemKind::ArchiveFails, format!("{count} WAL files of the former primary {} wait for the archive in {}. Keep its agent running; its log contains the error", self.name, directory.display()));

@@ -21,6 +21,13 @@ pub(super) async fn problems(
     store: &dyn Store,
 ) -> (Vec<Problem>, Option<Majority>) {
     let mut found = store.problems();
+    found.extend(
+        status
+            .failures
+            .refused_write
+            .as_deref()
+            .map(Problem::of_refused_write),
+    );
     let overview = match status.failures.store.is_some() || matches!(section, DcsSection::Raft(_)) {
         true => overview(section, store).await,
         false => None,

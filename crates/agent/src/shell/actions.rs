@@ -113,6 +113,8 @@ impl Shell {
             Action::PingWatchdog { timeout, until } => self.guards.watchdog.ping(timeout, until),
             Action::DisableWatchdog => self.guards.watchdog.disable(),
             Action::ForgetDivergence => self.unmark_wal(WalMarker::Diverged),
+            Action::RememberNewerCopy => self.mark_wal(WalMarker::NewerCopy),
+            Action::ForgetNewerCopy => self.unmark_wal(WalMarker::NewerCopy),
             Action::ForgetFormerPrimary => self.unmark_wal(WalMarker::FormerPrimary),
             Action::PublishMember(mut data) => {
                 data.problems = self.diagnosis.for_member_key();
@@ -317,6 +319,16 @@ impl Shell {
             use_slots: global.use_slots && !view.is_some_and(|(view, _)| shares_slot(view, name)),
             standby_cluster: global.standby_cluster.clone(),
         }
+    }
+
+    fn mark_wal(&self, marker: WalMarker) {
+        let server = self.postgres.server.clone();
+        tokio::spawn(async move {
+            let deadline = Instant::now() + OBSERVATION_TIMEOUT;
+            if let Err(error) = server.mark_wal(marker, deadline).await {
+                tracing::warn!("{}", chain(&error));
+            }
+        });
     }
 
     fn unmark_wal(&self, marker: WalMarker) {

@@ -28,6 +28,8 @@ impl Shell {
         let (_, observed_at) = machine.server();
         let consumers = memory.slots.diverged_consumers.clone();
         let silence = memory.seal.silence.as_ref();
+        let mut failures = self.failures.clone();
+        failures.refused_write = self.store.leases.keys().refused_write();
         self.outputs
             .published
             .send_replace(Arc::new(StatusSnapshot {
@@ -52,6 +54,8 @@ impl Shell {
                 tags: machine.effective_tags(),
                 configured_tags: effective.local.tags.published(),
                 may_have_diverged: memory.divergence.suspicion().is_some(),
+                has_lost_wal: machine.has_lost_wal(),
+                data_problem: machine.data_problem(&effective.local.scope),
                 wal_writer: machine.wal_writer(),
                 dcs_last_seen: self.store.last_seen,
                 pending_restart: memory.pending_restart.clone(),
@@ -66,7 +70,7 @@ impl Shell {
                 upgrade_problem: machine.upgrade_problem(),
                 next_pass: clock::instant(machine.next_regular_pass()),
                 postmaster_alive: self.observations.last.process.is_alive(),
-                failures: self.failures.clone(),
+                failures,
                 diagnosis: Arc::clone(&self.diagnosis),
             }));
         let status = self.outputs.published.borrow();

@@ -17,6 +17,7 @@ pub struct StoreKeys {
     store: ClusterStore,
     name: MemberName,
     mirror: Mutex<Mirror>,
+    refused_write: Mutex<Option<String>>,
 }
 
 impl StoreKeys {
@@ -27,7 +28,13 @@ impl StoreKeys {
             store,
             name,
             mirror,
+            refused_write: Mutex::default(),
         }))
+    }
+
+    /// Returns the error of the last write that a failover needs, if the store has refused it.
+    pub(crate) fn refused_write(&self) -> Option<String> {
+        self.refused_write.lock().clone()
     }
 
     /// Applies an event of the watch to the mirror.
@@ -95,6 +102,15 @@ impl Keys for StoreKeys {
         by: Instant,
     ) -> Result<Option<Version>, KeyError> {
         let (store, name) = (&self.store, &self.name);
+        // A full store still deletes, and other values may be too large for a store that works.
+        let is_routine = matches!(
+            write,
+            KeyWrite::Member(..)
+                | KeyWrite::Status(_)
+                | KeyWrite::CreateLeader(_)
+                | KeyWrite::Sync(_)
+                | KeyWrite::TouchSync(_)
+        );
         let outcome = match write {
             KeyWrite::CreateLeader(lease) => store.acquire_leader(name, &lease, by).await,
             KeyWrite::TakeOver(takeover, lease) => {
@@ -132,6 +148,13 @@ impl Keys for StoreKeys {
             }
             KeyWrite::SwitchKeys(record) => store.switch_keys(&record, by).await,
         };
+        match &outcome {
+            Ok(Outcome::Done(_)) if is_routine => *self.refused_write.lock() = None,
+            Err(StoreError::Refused { reason, .. }) if is_routine => {
+                *self.refused_write.lock() = Some(reason.clone())
+            }
+            _ => {}
+        }
         Ok(match outcome.map_err(failure)? {
             Outcome::Done(version) => Some(version),
             Outcome::ConditionFailed => None,

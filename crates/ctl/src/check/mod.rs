@@ -347,7 +347,9 @@ impl Facts<'_> {
             let concerns_winner = forecast.winners.iter().any(|it| **it == *problem.member)
                 && !problem.is(ProblemKind::CannotFollow);
             problem.severity == Severity::Critical
-                && (concerns_winner || problem.is(ProblemKind::StoreNoMajority))
+                && (concerns_winner
+                    || problem.is(ProblemKind::StoreNoMajority)
+                    || problem.is(ProblemKind::StoreRefusesWrites))
         };
         if let Some(Problem { member, id, .. }) = problems.iter().find(is_fatal) {
             return Failover::Fails(format!("{member} has a critical problem [{id}]"));

@@ -206,8 +206,10 @@ impl Report {
             }
             (_, Failover::Fails(reason)) => json!({"works": false, "reason": reason}),
         };
+        let released = self.problems.iter().filter_map(Problem::as_released);
+        let problems: Vec<Problem> = self.problems.iter().cloned().chain(released).collect();
         json!({
-            "failover": failover, "problems": self.problems, "untested": self.untested, "not_tested": self.not_tested,
+            "failover": failover, "problems": problems, "untested": self.untested, "not_tested": self.not_tested,
             "routers": self.routers,
         })
     }

@@ -89,6 +89,7 @@ fn synchronous() -> Cluster {
         leader: Some("pg1".into()),
         standbys: vec!["pg2".into()],
         quorum: 0,
+        promoted_from: None,
         version: Some(Version(1)),
     };
     Cluster { sync, ..cluster() }

@@ -75,6 +75,7 @@ fn synchronous(cluster: Cluster, leader: &str, standbys: &[&str]) -> Cluster {
         leader: Some(leader.into()),
         standbys,
         quorum: 1,
+        promoted_from: None,
         version: Some(V),
     };
     Cluster { sync, ..cluster }

@@ -8,6 +8,7 @@ mod watch;
 mod wire;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -31,6 +32,8 @@ const KIND: &str = "etcd3";
 pub struct Etcd3 {
     pool: Arc<Pool<Gateway>>,
     minimum: Minimum,
+    /// The last status had the alarm NOSPACE. An idle cluster sends no write that would show it.
+    is_full: AtomicBool,
 }
 
 impl Etcd3 {
@@ -42,6 +45,7 @@ impl Etcd3 {
         Ok(Etcd3 {
             pool: config.pool()?,
             minimum: Minimum::default(),
+            is_full: AtomicBool::default(),
         })
     }
 
@@ -193,7 +197,10 @@ impl Store for Etcd3 {
         let leader = async {
             let path = "/maintenance/status";
             let status = self.call(path, &json!({}), Repeat::Freely, deadline).await;
-            status.map_or(0, |status| wire::number(&status["leader"]))
+            let status = status.unwrap_or_default();
+            let is_full = status["errors"].to_string().contains("NOSPACE");
+            self.is_full.store(is_full, Ordering::Relaxed);
+            wire::number(&status["leader"])
         };
         self.pool.members(leader, deadline).await
     }
@@ -216,6 +223,10 @@ impl Store for Etcd3 {
         };
         let mut problems = self.minimum.problems();
         problems.extend(oldest.map(problem));
+        // Only the next request for the members could show that the alarm has ended.
+        if self.is_full.swap(false, Ordering::Relaxed) {
+            problems.push(Problem::of_refused_write("etcd has the alarm NOSPACE"));
+        }
         problems
     }
 

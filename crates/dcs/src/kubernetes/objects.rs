@@ -51,8 +51,11 @@ pub(super) enum Slot {
 }
 
 const FAILOVER: Slot = Slot::Fields("failover", &["leader", "member", "scheduled_at"]);
-const SYNC: Slot = Slot::Fields("sync", &["leader", "sync_standby", "quorum"]);
-const STATUS: [&str; 3] = ["optime", "slots", "retain_slots"];
+const SYNC: Slot = Slot::Fields(
+    "sync",
+    &["leader", "sync_standby", "quorum", "promoted_from"],
+);
+const STATUS: [&str; 4] = ["optime", "slots", "retain_slots", "flushed"];
 
 /// The keys that are stored in the cluster's objects, and not in pods.
 const SLOTS: [Slot; 9] = [
@@ -107,6 +110,7 @@ impl Slot {
                 let status = status.as_ref();
                 let slots = status.filter(|it| !it.slots.is_empty());
                 let retained = status.filter(|it| !it.retain_slots.is_empty());
+                let flushed = status.and_then(|it| it.flushed.as_ref());
                 [
                     text("optime", status.map(|it| it.optime.0.to_string())),
                     text("slots", slots.map(|it| json!(it.slots).to_string())),
@@ -114,6 +118,7 @@ impl Slot {
                         "retain_slots",
                         retained.map(|it| json!(it.retain_slots).to_string()),
                     ),
+                    text("flushed", flushed.map(|it| json!(it).to_string())),
                 ]
                 .into_iter()
                 .collect()
@@ -383,12 +388,12 @@ mod tests {
             (
                 "status",
                 r#"{"optime":5,"slots":{"a":7}}"#,
-                json!({"optime": "5", "slots": r#"{"a":7}"#, "retain_slots": null}),
+                json!({"optime": "5", "slots": r#"{"a":7}"#, "retain_slots": null, "flushed": null}),
             ),
             (
                 "sync",
                 r#"{"leader":"a","quorum":1,"sync_standby":"b,c"}"#,
-                json!({"leader": "a", "quorum": "1", "sync_standby": "b,c"}),
+                json!({"leader": "a", "quorum": "1", "sync_standby": "b,c", "promoted_from": null}),
             ),
             (
                 "failover",

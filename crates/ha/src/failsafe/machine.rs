@@ -12,13 +12,10 @@ use super::state::{
 };
 use crate::decision::{LogLevel, Step, StoreStep};
 use crate::lease::state::Lease;
-use crate::machine::{Action, KILL_MARGIN, Machine, Pass};
+use crate::machine::{Action, Machine, Pass};
 use crate::time::Moment;
 use crate::{failsafe, slots};
 
-/// Maximum time for the responses: two attempts of two seconds. It is cut to half of what remains of the lease or the watchdog
-/// device's timeout, so that PostgreSQL has time for a clean shutdown after a refusal.
-const PROMISE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum duration of a promise, regardless of the leader's `ttl`.
 const PROMISE_MAX: Duration = Duration::from_secs(3600);
 
@@ -130,6 +127,11 @@ impl Machine {
         self.lease.is_held(now) && self.memory.failsafe.verdict == Some(FailsafeVerdict::Accepted)
     }
 
+    pub(crate) fn may_ask_for_promises(&self) -> bool {
+        let bridges = self.global.bridges_outages && self.memory.failsafe.is_listed;
+        (self.global.failsafe_mode || bridges) && !self.global.pause
+    }
+
     /// Returns when to request promises next.
     pub(crate) fn failsafe_due(&self) -> Option<Moment> {
         let Lease::Held {
@@ -143,9 +145,7 @@ impl Machine {
             self.memory.failsafe.verdict,
             Some(FailsafeVerdict::Refused(_))
         );
-        let bridges = self.global.bridges_outages && self.memory.failsafe.is_listed;
-        let idle = !(self.global.failsafe_mode || bridges)
-            || self.global.pause
+        let idle = !self.may_ask_for_promises()
             || self.memory.demotion.is_some()
             || !(self.may_accept_writes() || self.restarts_primary())
             || self.asking.is_pending
@@ -177,11 +177,12 @@ impl Machine {
     ) {
         let (
             Some(due),
+            Some(deadlines),
             Lease::Held {
-                until,
                 failing_since: Some(since),
+                ..
             },
-        ) = (self.failsafe_due(), self.lease)
+        ) = (self.failsafe_due(), self.deadlines(), self.lease)
         else {
             return;
         };
@@ -209,12 +210,10 @@ impl Machine {
         match members {
             Ok(members) => {
                 self.asking.is_pending = true;
-                let reset = self.memory.watchdog.expires_at.filter(|at| *at > now);
-                let left = (until - KILL_MARGIN).min(reset.unwrap_or(until)).since(now);
                 let slots = self.slot_positions(now);
                 actions.push(Action::AskFailsafe {
                     sent: now,
-                    deadline: now + PROMISE_TIMEOUT.min(left / 2),
+                    deadline: deadlines.of_promises(now),
                     members,
                     leader: failsafe::question(&self.situation(None, now, wall), slots),
                 });

@@ -113,6 +113,10 @@ pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Rea
     if let Some(step) = slots::decide(s, cluster, why) {
         return step;
     }
+    if rewind::keeps_data(s, cluster) {
+        why.summary("the local WAL has diverged, and this member keeps its data: it may be the only copy of commits");
+        return Step::Wait;
+    }
     if s.has_diverged() && cluster.leader_name().is_some() {
         why.record(
             Rule::DivergenceUnrepairable,

@@ -5,13 +5,12 @@ use std::time::Duration;
 use jiff::Timestamp;
 use primacy_model::{DataDirectory, JournalKind, Process, Readiness};
 
+use super::deadlines::{Deadlines, KILL_MARGIN};
 use super::state::Lease;
 use crate::bootstrap::state::BootstrapPhase;
 use crate::decision::{DemotionMode, Job, LogLevel, Reason, Step};
 use crate::leader::state::Demotion;
-use crate::machine::{
-    Action, FenceOrder, KILL_MARGIN, Machine, Pass, RENEWAL_RETRY, RenewalResult,
-};
+use crate::machine::{Action, FenceOrder, Machine, Pass, RENEWAL_RETRY, RenewalResult};
 use crate::rules::Rule;
 use crate::time::Moment;
 
@@ -24,7 +23,11 @@ impl Machine {
     pub(crate) fn keep_lease(&mut self, now: Moment, wall: Timestamp, actions: &mut Vec<Action>) {
         self.follow_short_lease(now);
         self.ask_for_promises(now, wall, actions);
-        let Lease::Held { until, .. } = self.lease else {
+        let Lease::Held {
+            until,
+            failing_since,
+        } = self.lease
+        else {
             self.cancel_unentitled_start(actions);
             return;
         };
@@ -48,6 +51,12 @@ impl Machine {
             self.cancel_unentitled_start(actions);
             return;
         }
+        if failing_since.is_some()
+            && let Some(deadlines) = self.deadlines()
+            && self.passes.observing_since < deadlines.demote
+        {
+            self.passes.next = self.passes.next.min(deadlines.demote);
+        }
         if !self.heartbeat.renewing && now >= self.heartbeat.next_renewal {
             self.heartbeat.renewing = true;
             self.choose_lease(now);
@@ -61,27 +70,36 @@ impl Machine {
         }
     }
 
-    /// Returns how long a pass may wait for the store. A leader demotes itself only after that wait, and needs time for a clean
-    /// shutdown before its lease or its watchdog device expires.
-    pub(crate) fn store_deadline(&self, now: Moment) -> Moment {
-        let timeout = self.global.retry_timeout;
+    /// Returns the deadlines of this leader, in case the store confirms nothing from now on.
+    pub(crate) fn deadlines(&self) -> Option<Deadlines> {
         let Lease::Held {
             until,
             failing_since,
         } = self.lease
         else {
-            return now + timeout;
+            return None;
         };
-        let left = until.since(now);
-        let limit = match failing_since {
-            Some(_) => left / 2,
-            // A short lease has no time for a clean shutdown anyway.
-            None if self.has_short_lease() => timeout,
-            None => left.saturating_sub(timeout / 2).max(left / 2),
-        };
-        let due = self.memory.watchdog.demotion_due;
-        let watched = due.map_or(timeout, |due| due.since(now).max(RENEWAL_RETRY));
-        now + timeout.min(limit).min(watched)
+        let heartbeat = &self.heartbeat;
+        let renewal = failing_since.unwrap_or(match heartbeat.renewing {
+            true => heartbeat.next_renewal - self.renewal_interval(),
+            false => heartbeat.next_renewal,
+        });
+        let device = self.memory.watchdog.countdown;
+        Some(Deadlines::new(&self.global, until, renewal, device))
+    }
+
+    /// Returns how long a pass may wait for the store.
+    pub(crate) fn store_deadline(&self, now: Moment) -> Moment {
+        let timeout = self.global.retry_timeout;
+        let deadline = self.deadlines().map(|it| it.of_request(now, timeout));
+        deadline.map_or(now + timeout, |it| it.max(now + RENEWAL_RETRY))
+    }
+
+    /// Returns the maximum time for one renewal. Failsafe promises are requested after it.
+    pub(crate) fn renewal_timeout(&self) -> Duration {
+        let timeout = self.within_short_lease(self.global.retry_timeout);
+        let deadlines = self.deadlines().filter(|_| self.may_ask_for_promises());
+        deadlines.map_or(timeout, |it| it.renewal_timeout(timeout))
     }
 
     /// Returns the end of a lease whose grant or renewal was sent at this time.
@@ -180,8 +198,7 @@ impl Machine {
                 self.heartbeat.next_renewal = now + RENEWAL_RETRY;
                 if let Lease::Held { failing_since, .. } = &mut self.lease {
                     let since = *failing_since.get_or_insert(sent);
-                    self.passes.rerun_requested |= now.since(since) >= self.global.retry_timeout
-                        || self.memory.watchdog.is_demotion_due(now);
+                    self.passes.rerun_requested |= now.since(since) >= self.global.retry_timeout;
                 }
             }
         }

@@ -1,5 +1,6 @@
 //! What a member does if it cannot renew the lease of the leader key, or cannot reach the store.
 
+pub(crate) mod deadlines;
 pub(crate) mod fence;
 mod machine;
 pub(crate) mod short;
@@ -12,6 +13,7 @@ use std::time::Duration;
 use primacy_config::renewal_interval;
 use primacy_model::{Cluster, DataDirectory};
 
+use self::deadlines::Deadlines;
 use self::state::Lease;
 use crate::decision::{DemotionMode, Job, Step};
 use crate::leader::demotion::demote;
@@ -90,9 +92,8 @@ pub(crate) fn unreachable_store(s: &Situation<'_>, why: &mut Reasons) -> Step {
     demote(s, DemotionMode::Offline)
 }
 
-/// Returns whether the leader can wait no longer for a renewal. It waits for `retry_timeout`, and beyond that while the lease has
-/// time for another attempt and a clean shutdown. In failsafe mode, the responses of the members decide instead. A watchdog device
-/// may end the wait earlier.
+/// Returns whether the leader can wait no longer for a renewal. In failsafe mode, the responses of the members decide after
+/// `retry_timeout`.
 pub(crate) fn is_out_of_time(s: &Situation<'_>) -> bool {
     let Lease::Held {
         until,
@@ -101,11 +102,11 @@ pub(crate) fn is_out_of_time(s: &Situation<'_>) -> bool {
     else {
         return false;
     };
-    let timeout = s.global.retry_timeout;
-    let is_failing = failing_since.is_some_and(|since| s.now.since(since) >= timeout);
-    let has_time = !s.global.failsafe_mode && until.since(s.now) > 2 * timeout;
-    let is_due = failing_since.is_some() && s.memory.watchdog.is_demotion_due(s.now);
-    s.now >= until || is_failing && !has_time || is_due
+    let is_due = |since| {
+        s.now >= Deadlines::new(s.global, until, since, s.memory.watchdog.countdown).demote
+            || s.global.failsafe_mode && s.now.since(since) >= s.global.retry_timeout
+    };
+    s.now >= until || failing_since.is_some_and(is_due)
 }
 
 /// Keeps advancing slots in failsafe mode.

@@ -14,6 +14,7 @@ use std::time::Duration;
 use primacy_config::{GlobalConfig, WatchdogMode, renewal_interval};
 use primacy_model::{Cluster, Member};
 
+use super::deadlines::device_timeout;
 use super::state::Lease;
 use crate::decision::LogLevel;
 use crate::machine::{Action, Machine};
@@ -61,30 +62,17 @@ impl Machine {
             WatchdogMode::Required => true,
         };
         !uses_watchdog
-            || self.watchdog_timeout_within(lease) > 2 * renewal_interval(lease)
+            || device_timeout(&self.local.watchdog, lease) > 2 * renewal_interval(lease)
                 && (is_active || self.lease == Lease::None)
-    }
-
-    fn watchdog_timeout_within(&self, lease: Duration) -> Duration {
-        match u64::try_from(self.local.watchdog.safety_margin) {
-            Ok(margin) => lease.saturating_sub(Duration::from_secs(margin)),
-            Err(_) => Duration::from_secs(lease.as_secs() / 2),
-        }
     }
 
     /// Returns the longest timeout of the watchdog that the short lease permits.
     pub(crate) fn watchdog_limit(&self) -> Duration {
         let lease = self.heartbeat.short.in_use;
         // A margin that was raised meanwhile applies from the next renewal on, which requests `ttl`.
-        let limit = |lease| {
-            self.watchdog_timeout_within(lease)
-                .max(2 * renewal_interval(lease))
-        };
+        let limit =
+            |lease| device_timeout(&self.local.watchdog, lease).max(2 * renewal_interval(lease));
         lease.map_or(Duration::MAX, limit)
-    }
-
-    pub(super) fn has_short_lease(&self) -> bool {
-        self.heartbeat.short.in_use.is_some()
     }
 
     /// Returns the time between two renewals.
@@ -92,12 +80,7 @@ impl Machine {
         self.within_short_lease(self.global.loop_wait)
     }
 
-    /// Returns the maximum time for one renewal. Failsafe promises are requested after it.
-    pub(crate) fn renewal_timeout(&self) -> Duration {
-        self.within_short_lease(self.global.retry_timeout)
-    }
-
-    fn within_short_lease(&self, time: Duration) -> Duration {
+    pub(crate) fn within_short_lease(&self, time: Duration) -> Duration {
         let lease = self.heartbeat.short.in_use;
         lease.map_or(time, |lease| time.min(renewal_interval(lease)))
     }

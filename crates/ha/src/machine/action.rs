@@ -139,6 +139,9 @@ pub enum Action {
     DisableWatchdog,
     /// Remove the record that the local WAL has diverged ([`Job::CheckDivergence`]).
     ForgetDivergence,
+    /// Record that the leader has lost WAL which this member has.
+    RememberNewerCopy,
+    ForgetNewerCopy,
     /// Remove the record that this standby runs on a former primary's data.
     ForgetFormerPrimary,
     /// Publish the member key.

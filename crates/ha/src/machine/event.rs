@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use primacy_model::{
     Cluster, Lsn, MemberData, MemberName, Observation, PendingRestart, PostmasterIdentity,
-    ScheduledRestart,
+    ScheduledRestart, SystemIdentifier,
 };
 
 use crate::failsafe::state::{FailsafeLeader, FailsafeReply};
@@ -174,6 +174,8 @@ pub enum JobReport {
     Compared(Option<bool>),
     /// All WAL in the files of a standby that accepts no connections is the leader's, also what it has not replayed.
     SameToEnd,
+    /// The source of a comparison or a rewind has this system identifier, which is not the local one.
+    OtherSystem(SystemIdentifier),
     /// pg_rewind could not be run now.
     RewindLater(String),
     /// pg_rewind failed permanently.

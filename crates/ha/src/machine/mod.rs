@@ -35,6 +35,7 @@ use primacy_model::{Cluster, JournalKind, Observation, Process, State, Tags, Ver
 use self::state::{Callbacks, Heartbeat, LogState, Passes, Publication, StoreRead};
 use crate::decision::{Job, LogLevel, Step};
 use crate::failsafe::requests::PromiseRequests;
+use crate::lease::deadlines::KILL_MARGIN;
 use crate::lease::state::{FenceState, Lease};
 use crate::member;
 use crate::operation::state::Shutdown;
@@ -56,9 +57,6 @@ pub(crate) const RACE_VIEW_LIMIT: Duration = Duration::from_secs(4);
 const RETRY: Duration = Duration::from_secs(1);
 /// Delay after a failed renewal.
 pub(crate) const RENEWAL_RETRY: Duration = Duration::from_millis(500);
-/// Time before lease expiry at which the agent kills a server that may still accept writes. SIGKILL takes milliseconds; the rest
-/// covers scheduling delays.
-pub(crate) const KILL_MARGIN: Duration = Duration::from_millis(500);
 /// Maximum consecutive steps. Reaching it means that two rules undo each other.
 const STEPS_IN_A_ROW_MAX: u32 = 60;
 

@@ -167,6 +167,9 @@ impl Machine {
         if (observation.former_primary || is_a_primarys(&observation)) && !memory.start.copied {
             memory.divergence.saw_files_of_a_primary();
         }
+        if observation.archive_failure != self.server.archive_failure {
+            memory.follow.configured = None;
+        }
         slots::observe(&mut memory.slots, &observation);
         if !observation.process.is_alive()
             && self.job.is_none()

@@ -252,7 +252,10 @@ impl Machine {
                 }
             }
             Job::Rewind { .. } => memory.state = State::Stopping,
-            Job::Promote => self.warn_of_unready_slots(actions),
+            Job::Promote => {
+                self.note_promotion();
+                self.warn_of_unready_slots(actions);
+            }
             Job::Upgrade(job) => self.begin_upgrade_job(job),
             Job::PostBootstrap | Job::CrashRecovery | Job::CheckDivergence { .. } => {}
         }
@@ -331,6 +334,7 @@ impl Machine {
                 self.memory.state = State::Stopped;
                 match report {
                     JobReport::Done => self.memory.divergence.rewound(),
+                    JobReport::OtherSystem(_) => self.compared(report, now),
                     JobReport::RewindLater(reason) => {
                         actions.push(Action::Log(LogLevel::Info, reason));
                         self.retry_later(now);
@@ -456,6 +460,11 @@ impl Machine {
     ) {
         let JobReport::Stopped { shutdown_lsn } = report else {
             self.memory.state = State::StopFailed;
+            // A leader keeps its lock until the server has stopped. A kill needs no file.
+            let must_end = matches!(reason, StopReason::Demotion(_) | StopReason::StaleData);
+            if must_end && matches!(report, JobReport::Failed(_)) {
+                actions.push(Action::KillNow);
+            }
             if let Some(shutdown) = &mut self.memory.shutdown {
                 shutdown.stop_failed = reason == StopReason::Shutdown;
             }

@@ -233,6 +233,8 @@ impl Machine {
         self.name_standby_leader(actions);
         self.compare_with_remote(now);
         self.remember_wal(actions);
+        self.remember_newer_copy(actions);
+        self.note_lost_wal();
         self.restore_seal(now);
         self.note_leader_timeline(now);
         self.note_followed_leader();

@@ -23,10 +23,12 @@ impl Machine {
             }
         );
         let leads = wal.is_primary() || self.global.standby_cluster.is_some();
-        if !confirmed || !view.is_led_by(&self.local.name) || !leads {
+        // The lower position would replace the proof of the loss.
+        if !confirmed || !view.is_led_by(&self.local.name) || !leads || self.has_lost_wal() {
             return;
         }
-        let status = published(
+        let flushed = self.flushed_wal(view, wal);
+        let mut status = published(
             &self.local,
             wal,
             view,
@@ -34,6 +36,7 @@ impl Machine {
             &mut self.memory.slots.seen,
             now,
         );
+        status.flushed = flushed;
         if self.published.status.as_ref() != Some(&status) || view.status != status {
             self.published.status = Some(status.clone());
             actions.push(Action::WriteStatus(status));

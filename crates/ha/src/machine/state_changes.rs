@@ -172,6 +172,7 @@ impl Machine {
                 "the local WAL is part of the leader's".into()
             }
             JobReport::Compared(None) => "the comparison could not be made".into(),
+            JobReport::OtherSystem(system) => format!("the source belongs to the system {system}"),
             JobReport::RewindLater(reason) => format!("not now: {reason}"),
             JobReport::PrePromoteFailed => "pre_promote forbade it".into(),
             JobReport::Cancelled => "cancelled".into(),

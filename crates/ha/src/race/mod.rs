@@ -9,7 +9,7 @@ mod request;
 pub(crate) mod state;
 #[cfg(test)]
 mod tests;
-mod votes;
+pub(crate) mod votes;
 
 use std::time::Duration;
 
@@ -294,6 +294,8 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
         RewindState::Initial => old_leader.is_some() && !s.memory.divergence.is_former_primary(),
         _ => true,
     };
+    let last = s.memory.divergence.compared_with();
+    let compared = compared && last.is_none_or(|leader| cluster.sync.has_leader(leader));
     if s.needs_votes(cluster) && !cluster.sync.has_member(s.me()) && !compared {
         // Voters report only positions, and two members may have created timelines with the same number.
         return no(

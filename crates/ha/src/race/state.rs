@@ -22,7 +22,7 @@ pub struct PeerReport {
     pub in_recovery: bool,
     /// The greater of the received and replayed positions, or the flush position of a primary.
     pub position: Lsn,
-    /// The server has restarted, and its WAL may go beyond `position`.
+    /// The server may have confirmed WAL beyond `position`, because it has restarted and still replays, or has lost WAL.
     pub is_replaying_local_wal: bool,
     pub timeline: Option<Timeline>,
     /// The primary that wrote the end of this standby's WAL, if its agent knows it.

@@ -14,9 +14,12 @@
 //! 5. A former primary that `/sync` lists as a standby may be the only member left with a commit, so it is a candidate. It counts only
 //!    voters whose WAL it wrote itself. None of these q+1 members has WAL of a later primary, so no later primary has acknowledged a
 //!    commit. It still publishes `nofailover`, so that no member waits for it if those votes are missing.
+//! 6. Rules 2 and 4 trust the numbers of timelines. That is safe while all members of `/sync` have streamed from its leader. Until then,
+//!    one of them may be on the timeline of a lost promotion, and have missed the later leader. So each new leader records in `/sync` the
+//!    timeline from which it is promoted. A vote of a member on a later one needs a known writer on both sides. Patroni never knows it,
+//!    and its votes still count.
 //!
-//! Rules 2 and 4 trust the numbers of timelines. They can elect a standby that followed a lost promotion, and then missed a later leader.
-//! `crates/seal-model` checks the rules, and has a counterexample against each shortcut in rules 1, 3, and 5.
+//! `crates/seal-model` checks the rules, and has a counterexample against each shortcut in rules 1, 3, 5, and 6.
 
 use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, Lsn, MemberName, Observation, Timeline};
@@ -58,7 +61,7 @@ impl Votes {
         why: &mut Reasons,
     ) {
         if s.needs_votes(cluster)
-            && let Some(reason) = objection(s, mine, peer)
+            && let Some(reason) = objection(s, mine, peer, may_be_ambiguous(cluster, name, peer))
         {
             why.record(Rule::RaceVotes, format!("{name} cannot vote {reason}"));
             return;
@@ -114,11 +117,38 @@ impl Votes {
     }
 }
 
+/// Returns whether the number of the standby's timeline may also be that of another one (rule 6).
+fn may_be_ambiguous(cluster: &Cluster, name: &MemberName, peer: &PeerReport) -> bool {
+    let is_patroni = cluster
+        .member(name)
+        .is_some_and(|it| it.data.release.is_none());
+    let is_later = |from| peer.timeline.is_none_or(|timeline| timeline > from);
+    !is_patroni && cluster.sync.promoted_from.is_some_and(is_later)
+}
+
+/// Returns [`primacy_model::SyncState::promoted_from`] for the write that names this standby as the leader.
+pub(crate) fn promoted_from(s: &Situation<'_>, cluster: &Cluster) -> Option<Timeline> {
+    let own = s
+        .wal()
+        .and_then(|wal| wal.timeline_in_use())
+        .unwrap_or(Timeline(1));
+    let lowest = cluster
+        .sync
+        .promoted_from
+        .map_or(own, |earlier| earlier.min(own));
+    (s.global.synchronous_mode == SynchronousMode::Quorum).then_some(lowest)
+}
+
 /// Returns why this member may lack a commit that the standby has.
-fn objection(s: &Situation<'_>, mine: WalPosition, peer: &PeerReport) -> Option<String> {
+fn objection(
+    s: &Situation<'_>,
+    mine: WalPosition,
+    peer: &PeerReport,
+    is_ambiguous: bool,
+) -> Option<String> {
     let theirs = WalPosition::of_peer(peer);
     if peer.is_replaying_local_wal {
-        return Some("before it has replayed the WAL from before its restart".into());
+        return Some("before it has replayed the WAL that it had before its restart".into());
     }
     if theirs.is_ahead_of(mine) {
         return Some(format!(
@@ -126,9 +156,9 @@ fn objection(s: &Situation<'_>, mine: WalPosition, peer: &PeerReport) -> Option<
             theirs.compared_with(mine)
         ));
     }
-    let is_superseded = s.memory.divergence.superseded_by().is_some();
+    let needs_writer = is_ambiguous || s.memory.divergence.superseded_by().is_some();
     let timelines = peer.timeline.zip(mine.timeline);
-    if !is_superseded && timelines.is_some_and(|(theirs, mine)| theirs < mine) {
+    if !needs_writer && timelines.is_some_and(|(theirs, mine)| theirs < mine) {
         return None;
     }
     let is_same_number = timelines.is_some_and(|(theirs, mine)| theirs == mine);
@@ -137,7 +167,7 @@ fn objection(s: &Situation<'_>, mine: WalPosition, peer: &PeerReport) -> Option<
             "because {theirs} wrote its WAL, and {mine} wrote mine"
         )),
         (Some(_), Some(_)) if is_same_number => None,
-        _ if is_superseded || failover_limitation(peer).is_some() => {
+        _ if needs_writer || failover_limitation(peer).is_some() => {
             Some("because its WAL may be on another timeline than mine".into())
         }
         _ => None,

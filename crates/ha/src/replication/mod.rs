@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use primacy_config::{GlobalConfig, SynchronousMode};
-use primacy_model::{Cluster, Lsn, Member, MemberName, State, SyncState, WalSender};
+use primacy_model::{Cluster, Lsn, Member, MemberName, State, SyncState, WalSender, WalStatus};
 
 use self::confirmation::position;
 use self::names::{
@@ -26,6 +26,7 @@ use self::quorum::{Goal, Names, State as QuorumState, Transition, transitions};
 use self::walsenders::is_ambiguous;
 use crate::decision::{DemotionMode, LocalStep, LogLevel, Step, StoreStep};
 use crate::leader::demotion::demote;
+use crate::race::votes::promoted_from;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
@@ -189,6 +190,7 @@ fn maintain_quorum(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> O
             );
             Some(Step::Store(StoreStep::WriteSync(SyncState {
                 leader: Some(s.me().clone()),
+                promoted_from: sync.promoted_from.filter(|_| !all_stream(wal, &voters)),
                 standbys: voters,
                 quorum: u32::try_from(quorum).unwrap_or(u32::MAX),
                 version: sync.version,
@@ -206,9 +208,23 @@ fn maintain_quorum(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> O
                     value,
                 ))));
             }
-            None
+            if sync.promoted_from.is_none() || !all_stream(wal, &sync.standbys) {
+                return None;
+            }
+            why.record(Rule::SyncQuorum, "all members of /sync stream my timeline");
+            Some(Step::Store(StoreStep::WriteSync(SyncState {
+                promoted_from: None,
+                ..sync.clone()
+            })))
         }
     }
+}
+
+fn all_stream(wal: &WalStatus, standbys: &[MemberName]) -> bool {
+    let streaming = || wal.senders.iter().filter(|it| it.state == "streaming");
+    standbys
+        .iter()
+        .all(|name| streaming().any(|it| name.matches_application_name(&it.application_name)))
 }
 
 /// Counts the listed standbys that have confirmed all commits from before the names took effect. Only active standbys count, because the
@@ -442,6 +458,7 @@ fn before_quorum_promotion(
                 .cloned()
                 .collect(),
             quorum: sync.quorum,
+            promoted_from: promoted_from(s, cluster),
             version: sync.version,
         })));
     }
@@ -528,6 +545,7 @@ fn write(s: &Situation<'_>, cluster: &Cluster, standbys: BTreeSet<MemberName>) -
         leader: Some(s.me().clone()),
         standbys: standbys.into_iter().collect(),
         quorum: 0,
+        promoted_from: None,
         version: cluster.sync.version,
     }))
 }

@@ -119,6 +119,11 @@ impl Machine {
             report,
             JobReport::Compared(Some(false)) | JobReport::SameToEnd
         );
+        match &report {
+            JobReport::OtherSystem(system) => known.other_system = Some(system.clone()),
+            JobReport::Compared(Some(_)) | JobReport::SameToEnd => known.other_system = None,
+            _ => {}
+        }
         let failures = match known.state {
             RewindState::Check {
                 undecided: Some((_, failures)),

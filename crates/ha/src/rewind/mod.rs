@@ -1,5 +1,6 @@
 //! Detects and repairs divergence from the leader's WAL.
 
+mod gate;
 mod machine;
 pub(crate) mod state;
 #[cfg(test)]
@@ -110,6 +111,9 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     let primary = Primary::of(s, cluster)?;
     let (retry, tries_before_start) = primary.time_limit(s);
     let stopped = !s.server.process.is_alive();
+    if s.has_diverged() && !gate::permits(s, cluster, why) {
+        return None;
+    }
     match s.memory.divergence.state() {
         RewindState::AwaitingReplay if stopped => {
             why.record(
@@ -161,6 +165,11 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         }
         _ => None,
     }
+}
+
+/// Returns whether a diverged member keeps its data although it could be repaired.
+pub(crate) fn keeps_data(s: &Situation<'_>, cluster: &Cluster) -> bool {
+    s.has_diverged() && gate::refusal(s, cluster).is_some()
 }
 
 /// Returns why the divergence cannot be repaired.
@@ -263,7 +272,8 @@ pub(crate) fn reinitialize_diverged(
     cluster: &Cluster,
     why: &mut Reasons,
 ) -> Option<Step> {
-    reinitialize(s, cluster, &Primary::of(s, cluster)?, why)
+    let primary = Primary::of(s, cluster).filter(|_| gate::permits(s, cluster, why))?;
+    reinitialize(s, cluster, &primary, why)
 }
 
 /// Replaces the data with a copy of the leader. A standby leader copies the remote primary.

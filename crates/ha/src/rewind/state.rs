@@ -1,6 +1,6 @@
 //! What a member knows about differences between its WAL and the leader's.
 
-use primacy_model::{Lsn, MemberName, Timeline};
+use primacy_model::{Lsn, MemberName, SystemIdentifier, Timeline};
 
 use crate::rules::Rule;
 use crate::time::Moment;
@@ -43,6 +43,12 @@ pub struct Divergence {
     pub(super) former_primary: bool,
     /// In a race with votes: the later primary that `/sync` names, if this member is a former primary.
     pub(super) superseded_by: Option<MemberName>,
+    /// The last timeline in `pg_wal` before the start. The control file shows only what a standby has replayed.
+    pub(super) timeline_in_files: Option<Timeline>,
+    /// The leader has lost WAL that this member has.
+    pub(super) is_newer: bool,
+    /// The system identifier of the primary, if the last comparison has found another one than the local.
+    pub(super) other_system: Option<SystemIdentifier>,
     /// The leader and timeline with which the local WAL was last compared.
     pub(super) compared_with: Option<LeaderKey>,
     /// When the WAL was last compared with that leader's, or streamed from it.
@@ -62,6 +68,11 @@ impl Divergence {
 
     pub(crate) fn superseded_by(&self) -> Option<&MemberName> {
         self.superseded_by.as_ref()
+    }
+
+    /// Returns the leader with whose WAL the local one was last compared.
+    pub(crate) fn compared_with(&self) -> Option<&MemberName> {
+        self.compared_with.as_ref().map(|(name, _)| name)
     }
 
     /// Returns whether this agent has found a divergence that is not repaired.
@@ -112,6 +123,7 @@ impl Divergence {
     }
 
     pub(crate) fn ran_as_primary(&mut self) {
+        self.other_system = None;
         self.former_primary = true;
         self.state = RewindState::Initial;
     }
@@ -134,6 +146,7 @@ impl Divergence {
     }
 
     pub(crate) fn copied(&mut self) {
+        self.other_system = None;
         self.former_primary = false;
         self.state = RewindState::NotNeeded;
     }
@@ -171,6 +184,7 @@ impl Divergence {
 
     /// The upstream would refuse to send its timeline to a diverged standby.
     pub(super) fn streamed(&mut self) {
+        self.other_system = None;
         if matches!(
             self.state,
             RewindState::Check { .. } | RewindState::AwaitingReplay | RewindState::Succeeded

@@ -151,6 +151,7 @@ fn race_replaced_primary_until_its_wal_was_compared() {
             leader: Some("pg3".into()),
             standbys: vec!["pg1".into()],
             quorum,
+            promoted_from: None,
             version: Some(Version(1)),
         };
         driver.pass_time(CYCLE, |_| false);
@@ -181,6 +182,7 @@ fn superseded() -> Driver {
         leader: Some("pg3".into()),
         standbys: vec!["pg1".into()],
         quorum: 1,
+        promoted_from: None,
         version: Some(Version(1)),
     };
     driver
@@ -436,4 +438,32 @@ fn race_diverged_is_known_to_the_next_agent() {
     leader_is(&mut promoted, "pg2", 2);
     promoted.server.wal = Some(world::primary_wal());
     assert!(promoted.pass_time(CYCLE, forgets), "by hand, in a pause");
+}
+
+#[test]
+fn divergence_other_system_is_never_a_source() {
+    let world = || {
+        World::of("pg2")
+            .stopped(ControlState::ShutDownInRecovery)
+            .with(|w| {
+                w.local.remove_on_divergence = true;
+                w.memory.divergence.set(RewindState::Needed);
+            })
+    };
+    assert!(matches!(
+        world().step(),
+        crate::Step::StartJob(Job::Rewind { .. })
+    ));
+    for uses_rewind in [true, false] {
+        let other = world().with(|w| {
+            w.local.use_pg_rewind = uses_rewind;
+            w.memory.divergence.other_system =
+                primacy_model::SystemIdentifier::parse("7710395762296180000");
+        });
+        let step = other.because(crate::Rule::DivergenceOtherSystem);
+        assert!(
+            matches!(step, crate::Step::StartJob(Job::Start { .. })),
+            "{step}"
+        );
+    }
 }

@@ -275,6 +275,8 @@ pub(crate) fn report(s: &Situation<'_>, cluster: &Cluster, seal: &Seal) -> Optio
             && Some(followed.timeline) == timeline
             && wal.receive_lsn > Lsn::ZERO
             && cluster.sync.has_leader(&followed.name)
+            // It may have confirmed more than it has.
+            && s.memory.own_wal.lost().is_none()
     };
     let followed = s.memory.seal.followed.as_ref().filter(has_followed);
     Some(SealReport {

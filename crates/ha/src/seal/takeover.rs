@@ -9,6 +9,7 @@ use primacy_model::{Cluster, Lsn, MemberName, ReplicationState, SyncState};
 use super::rules::{HAS_CONTACT, REQUEST_INTERVAL, SEAL_TIMEOUT, other_members, report, request};
 use super::{Seal, SealReport, TakeOver};
 use crate::decision::{LocalStep, Step, StoreStep, Upstream};
+use crate::race::votes::promoted_from;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
@@ -149,7 +150,12 @@ fn preferred_candidate<'a>(
         Ok(seal) if is_comparable(seal, mine) && seal.flushed > mine.flushed => {
             Some(FOLLOWER_TIMEOUT)
         }
-        Ok(seal) => (rank(cluster, name, seal.flushed) > own).then_some(PREFERENCE_DELAY),
+        // Operators use the priority to keep the primary in one site, so a busy host gets as long as a follower.
+        Ok(seal) => match rank(cluster, name, seal.flushed) {
+            theirs if theirs <= own => None,
+            theirs if theirs.priority > own.priority => Some(FOLLOWER_TIMEOUT),
+            _ => Some(PREFERENCE_DELAY),
+        },
         // It may respond yet.
         Err(_) => {
             (rank(cluster, name, mine.flushed).priority > own.priority).then_some(PREFERENCE_DELAY)
@@ -218,6 +224,7 @@ fn take_over(s: &Situation<'_>, cluster: &Cluster, leader: &MemberName) -> Optio
             leader: Some(s.me().clone()),
             standbys,
             quorum: sync.quorum,
+            promoted_from: promoted_from(s, cluster),
             version: sync.version,
         },
     })))

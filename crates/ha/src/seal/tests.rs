@@ -201,6 +201,23 @@ fn seal_preference_of_the_longest_wal() {
     ));
 }
 
+#[test]
+fn seal_preference_of_a_higher_priority_outlasts_a_busy_host() {
+    for (millis, waits) in [(700, true), (1400, true), (1500, false)] {
+        let world = sealed("pg2", millis)
+            .with(answered("pg3", Ok(report(POSITION))))
+            .with(|w| {
+                w.cluster.members[2].data.tags =
+                    primacy_model::Tags::from_json(&serde_json::json!({"failover_priority": 2}));
+            });
+        assert_eq!(
+            matches!(world.step(), Step::WaitUntil(_)),
+            waits,
+            "{millis}"
+        );
+    }
+}
+
 fn has_copied(w: &mut World) {
     w.memory.seal.promise.as_mut().unwrap().has_copied = true;
 }
@@ -404,6 +421,7 @@ fn seal_takeover_replaces_the_versions_that_were_read() {
             leader: Some("pg2".into()),
             standbys: vec!["pg1".into(), "pg3".into()],
             quorum: 1,
+            promoted_from: Some(Timeline(1)),
             version: Some(SYNC),
         }
     );

@@ -41,10 +41,8 @@ pub(crate) fn data_directory(
         DataDirectory::Empty => None,
     };
     if s.server.process.is_alive() {
-        why.record(
-            Rule::DataMissing,
-            "the data directory is gone under the running server",
-        );
+        let gone = "the data directory is gone under the running server";
+        why.record(Rule::DataMissing, reason.map_or(gone, String::as_str));
         why.summary("stopping PostgreSQL, its data directory is gone");
         return Some(Step::StartJob(Job::Stop {
             mode: StopMode::Immediate,

@@ -11,7 +11,7 @@ use crate::reasons::{Reasons, RuleResult};
 use crate::rewind::state::RewindState;
 use crate::rules::Rule;
 use crate::situation::Situation;
-use crate::{follow, promotion, rewind, switchover};
+use crate::{follow, lost_wal, promotion, rewind, switchover};
 
 /// Maximum time for which a crash recovery waits for the promotion of this member's successor. Most promotions take a tenth of it.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,6 +40,9 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     };
     if let Some(step) = restore::start(s, cluster, why) {
         return Ok(step);
+    }
+    if control.state.is_a_primarys() && s.memory.own_wal.lost().is_none() {
+        lost_wal::ask_standbys(s, cluster)?;
     }
     if let Some(reason) = promotion::reason_to_skip_archive(s, cluster) {
         why.record_and_log(
@@ -106,7 +109,8 @@ fn crash_recovery(
     if !crashed || s.server.backup_label || s.memory.start.crash_recovery_tried {
         return None;
     }
-    if !cluster.is_unlocked() && !s.can_rewind() {
+    // A member that has lost WAL can get it back only as long as it has written no other.
+    if !cluster.is_unlocked() && !s.can_rewind() || s.memory.own_wal.lost().is_some() {
         return None;
     }
     // The recovery ends with a checkpoint, after which the WAL has diverged in any case. If the leader has all WAL so far, a start as a

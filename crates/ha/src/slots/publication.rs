@@ -55,6 +55,7 @@ pub(crate) fn published(
         optime: wal.position(),
         slots,
         retain_slots: retain.cloned().collect(),
+        flushed: None,
     }
 }
 

@@ -193,6 +193,7 @@ impl World {
             leader: Some(leader.into()),
             standbys: standbys.iter().map(|name| (*name).into()).collect(),
             quorum: 0,
+            promoted_from: None,
             version: Some(Version(5)),
         };
         self

@@ -5,6 +5,7 @@ use std::time::Duration;
 use primacy_config::WatchdogMode;
 
 use crate::decision::Job;
+use crate::lease::deadlines::Countdown;
 use crate::lease::state::Lease;
 use crate::machine::{Action, Machine, StepOutcome};
 use crate::time::Moment;
@@ -26,22 +27,12 @@ impl Machine {
             actions.push(Action::DisableWatchdog);
             return;
         }
-        let Lease::Held {
-            until,
-            failing_since,
-        } = self.lease
-        else {
+        let Lease::Held { until, .. } = self.lease else {
             return;
         };
         if self.heartbeat.watched_until != Some(until) {
             let timeout = self.begin_countdown(until, now);
             actions.push(Action::PingWatchdog { timeout, until });
-        }
-        if let Some(due) = self.memory.watchdog.demotion_due
-            && failing_since.is_some()
-            && self.passes.observing_since < due
-        {
-            self.passes.next = self.passes.next.min(due);
         }
     }
 
@@ -61,18 +52,14 @@ impl Machine {
         let left = until.since(now).min(self.watchdog_limit());
         let timeout = watchdog::timeout(&self.local.watchdog, &self.global)
             .map_or(left, |timeout| timeout.min(left));
-        // The shutdown gets what remains after one failed renewal, and at most `retry_timeout`.
-        let spare = timeout.saturating_sub(self.renewal_interval() + self.renewal_timeout());
-        let shutdown = spare.min(self.global.retry_timeout);
-        self.memory.watchdog.expires_at = Some(now + timeout);
-        self.memory.watchdog.demotion_due = Some(now + timeout - shutdown);
+        let needed = self.renewal_interval() + self.within_short_lease(self.global.retry_timeout);
+        self.memory.watchdog.countdown = Some(Countdown::new(&self.global, now, timeout, needed));
         self.heartbeat.watched_until = Some(until);
         timeout
     }
 
     fn forget_countdown(&mut self) {
-        self.memory.watchdog.expires_at = None;
-        self.memory.watchdog.demotion_due = None;
+        self.memory.watchdog.countdown = None;
         self.heartbeat.watched_until = None;
     }
 

@@ -11,6 +11,7 @@ use primacy_config::{GlobalConfig, Watchdog, WatchdogMode};
 
 use crate::decision::{DemotionMode, LocalStep, Step, StoreStep};
 use crate::leader::demotion::demote;
+use crate::lease::deadlines::device_timeout;
 use crate::lease::state::Lease;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
@@ -22,12 +23,7 @@ const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the device's timeout, or `None` if it would be zero or shorter than `loop_wait`.
 pub(crate) fn timeout(config: &Watchdog, global: &GlobalConfig) -> Option<Duration> {
-    let timeout = match u64::try_from(config.safety_margin) {
-        Ok(margin) => global
-            .lease_time()
-            .checked_sub(Duration::from_secs(margin))?,
-        Err(_) => Duration::from_secs(global.lease_time().as_secs() / 2),
-    };
+    let timeout = device_timeout(config, global.lease_time());
     (timeout >= global.loop_wait && !timeout.is_zero()).then_some(timeout)
 }
 

@@ -34,6 +34,15 @@ macro_rules! kinds {
 }
 
 impl ProblemKind {
+    /// Returns the kind under which an earlier release has reported this condition. Alerts may still match its id.
+    pub fn predecessor(self) -> Option<Self> {
+        match self {
+            Self::Stopped => Some(Self::Unreachable),
+            Self::NewerCopy | Self::OtherSystem => Some(Self::Diverged),
+            _ => None,
+        }
+    }
+
     pub fn find(id: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|kind| kind.id() == id)
     }
@@ -57,6 +66,8 @@ kinds! {
 
     StoreUnreachable "store.unreachable" Critical: "A member cannot use the store. A primary stops accepting writes, unless failsafe mode or a pause is on."
         => "Check the store and the network with `primacy store status`.";
+    StoreRefusesWrites "store.refuses-writes" Critical: "The store responds, and refuses writes. The leader keeps its lock, but no failover is possible, and `list` shows old values."
+        => "If etcd is full, run `etcdctl compact`, `etcdctl defrag`, and `etcdctl alarm disarm`, and set `--auto-compaction-retention`. Otherwise check the store's quota and the agent's permissions.";
     StoreNoMajority "store.no-majority" Critical: "Too few members of the store respond, or would respond after the loss of the leader's host."
         => "Start the missing members. If those of the embedded store are lost permanently, run `primacy store recover`.";
     StoreMemberSilent "store.member-silent" Warning: "A member of the store does not respond. For other stores than the embedded one, only `check` reports it."
@@ -90,11 +101,13 @@ kinds! {
         => "Run NTP on all hosts.";
     Promised "member.promised" Warning: "The member has given a failsafe promise, and does not take over before it ends."
         => "Restore the leader's connection to the store. If it has not failed, protect the REST API.";
+    LostWal "member.lost-wal" Warning: "A member has less WAL than it had before, for example after the return of a snapshot, or with a wrong volume. It does not lead until it has caught up."
+        => "Attach the right volume, or start a member that has the WAL. To accept the loss, run `primacy failover --candidate` with this member.";
     Unfenced "member.unfenced" Warning: "The fence does not run, or a required watchdog device cannot be used."
         => "The log of the agent contains the reason.";
 
     LoginRefused "postgres.login-refused" Critical: "PostgreSQL refuses new logins of the superuser or of the replication role. Open sessions hide that until the next restart or failover."
-        => "Correct `postgresql.authentication` or `pg_hba` on every member, then run `primacy reload`.";
+        => "The text names the remedy for PostgreSQL's error. Usually, correct `postgresql.authentication` or `pg_hba` on every member, then run `primacy reload`.";
     InvalidFile "postgres.invalid-file" Critical: "A configuration file of PostgreSQL has an error. Changes have no effect, and PostgreSQL would not start again."
         => "Correct the line that the text names.";
     StartFailed "postgres.start-failed" Critical: "PostgreSQL did not start, or has crashed twice within a minute."
@@ -103,7 +116,7 @@ kinds! {
         => "Use `primacy restart` or `primacy pause`. Disable the distribution's service for PostgreSQL.";
     SettingsRefused "postgres.settings-refused" Warning: "PostgreSQL runs, and cannot start with its configured settings."
         => "Set the previous value with `primacy edit-config`.";
-    Hang "postgres.hang" Critical: "PostgreSQL runs and does not respond."
+    Hang "postgres.hang" Critical: "PostgreSQL runs and does not respond, or refuses every new session with a system error."
         => "Check the disk with `dmesg`. A primary is replaced after `primary_hang_timeout`.";
     Outdated "postgres.outdated" Warning: "A newer release of PostgreSQL is installed than the one that runs."
         => "Run `primacy restart CLUSTER --rolling --pending`.";
@@ -123,6 +136,10 @@ kinds! {
         => "Permit the connection in `postgresql.pg_hba` of the other member, and in the firewall.";
     Diverged "replica.diverged" Warning: "A standby may have rows that the leader does not have. It serves no reads and cannot take over."
         => "Run `primacy reinit` for it.";
+    NewerCopy "replica.newer-copy" Critical: "The leader has lost commits that this member has, for example because its disk has returned to an earlier state. The member keeps its data, serves no reads, and does not follow."
+        => "Save the rows that you need from this member, then run `primacy reinit` for it. Or stop the leader's agent, and run `primacy failover --candidate` with this member.";
+    OtherSystem "replica.other-system" Critical: "The upstream has another system identifier, as after its major upgrade or a new `initdb`. The member keeps its data and can be promoted, but receives no WAL."
+        => "Correct `standby_cluster.host`. If the upstream was replaced on purpose, create this cluster again from it.";
     ReplayDelayed "replica.replay-delayed" Warning: "Replay waits for a query, or is paused. A promotion takes longer."
         => "End the query, or lower `max_standby_streaming_delay`. Resume paused replay.";
     CopyFailed "replica.copy-failed" Warning: "A new copy of the data failed, or its checks did. It is reported until a copy succeeds, or until a reload."
@@ -145,6 +162,8 @@ kinds! {
         => "Set `archive_command`.";
     ArchiveFails "archive.fails" Warning: "The last attempt to archive WAL failed, or a file has waited for more than a minute. WAL accumulates."
         => "PostgreSQL's log contains the output of the command.";
+    RestoreFails "archive.restore-fails" Warning: "`restore_command` hangs, or fails in a way that would end PostgreSQL. The standby runs without it, and can only stream."
+        => "Repair the archive or the command. The agent tries it every five seconds, and adds it again when it works.";
     ArchiveGap "archive.gap" Warning: "WAL of a former primary is in no archive. It is reported for a day, or until the agent restarts."
         => "Take a new base backup.";
     ForeignTimeline "archive.foreign-timeline" Warning: "The archive has a later timeline than the cluster, such as that of a test restore. Standbys avoid it, but restart after each failover, and a restore would follow it."

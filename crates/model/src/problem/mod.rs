@@ -69,6 +69,22 @@ impl Problem {
         }
     }
 
+    /// Returns the problem of a store that has refused a write for this reason.
+    pub fn of_refused_write(reason: &str) -> Self {
+        let kind = ProblemKind::StoreRefusesWrites;
+        let text = format!(
+            "the store refuses writes, so no failover is possible: {reason}. {}",
+            kind.remedy()
+        );
+        Problem::new(kind, Problem::STORE, text)
+    }
+
+    /// Returns this problem under the id that an earlier release has used for it.
+    pub fn as_released(&self) -> Option<Self> {
+        let id = ProblemKind::find(&self.id)?.predecessor()?.id().to_owned();
+        Some(Problem { id, ..self.clone() })
+    }
+
     /// Returns the problem of a member whose clock is ahead of the leader's by these seconds, if that matters.
     pub fn of_clock(member: &str, leader: &str, ahead: i64) -> Option<Self> {
         let direction = if ahead > 0 { "ahead of" } else { "behind" };

@@ -15,9 +15,11 @@ impl Cluster {
         let ids = self.config.as_ref().map(|it| acknowledged_ids(&it.value));
         let ids = ids.unwrap_or_default();
         for problem in &mut problems {
+            let is_acknowledged = ids.contains(&problem.id)
+                || problem.as_released().is_some_and(|it| ids.contains(&it.id));
             problem.severity = match problem.severity {
                 Severity::Critical => Severity::Critical,
-                _ if ids.contains(&problem.id) => Severity::Acknowledged,
+                _ if is_acknowledged => Severity::Acknowledged,
                 _ => Severity::Warning,
             };
         }

@@ -31,7 +31,52 @@ const TOO_MANY_CONNECTIONS: &str = "53300";
 /// Class of SQLSTATEs that a server reports while it starts or stops.
 const OPERATOR_INTERVENTION: &str = "57";
 
+/// A refused login.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LoginError {
+    pub text: String,
+    pub cause: LoginFailure,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoginFailure {
+    /// The password, `pg_hba.conf`, a certificate, or the role.
+    Access,
+    /// All connections are in use.
+    Full,
+    /// The server cannot use its files or its shared memory.
+    System,
+}
+
+impl LoginFailure {
+    fn of(error: &Error) -> Self {
+        let Error::Refused { code, .. } = error else {
+            return LoginFailure::Access;
+        };
+        // The classes of system errors and of internal errors. PostgreSQL reports EACCES for a file as `insufficient_privilege`, and a
+        // lack of file descriptors as `insufficient_resources`. A lack of memory has a code of its own, and may be overload.
+        match code.as_str() {
+            TOO_MANY_CONNECTIONS => LoginFailure::Full,
+            "53000" => LoginFailure::System,
+            "42501" if error.to_string().contains("could not") => LoginFailure::System,
+            code if code.starts_with("58") || code.starts_with("XX") => LoginFailure::System,
+            _ => LoginFailure::Access,
+        }
+    }
+}
+
 impl Server {
+    /// Logs in as the superuser, and returns whether that fails with a system error.
+    pub(crate) async fn fails_logins(&self, deadline: Instant) -> bool {
+        let target = self.settings().local_conninfo();
+        let error = self
+            .open_session(&target, HEARTBEAT, true, deadline)
+            .await
+            .err();
+        self.record_login(LoginRole::Superuser, error.as_ref());
+        error.is_some_and(|error| LoginFailure::of(&error) == LoginFailure::System)
+    }
+
     /// Returns the roles whose last login was refused.
     pub(crate) fn refused_logins(&self) -> RefusedLogins {
         *self.inner.session.refused.lock()
@@ -61,7 +106,7 @@ impl Server {
     }
 
     /// Returns the errors of the roles whose last login was refused.
-    pub fn login_errors(&self) -> Vec<(LoginRole, String)> {
+    pub fn login_errors(&self) -> Vec<(LoginRole, LoginError)> {
         self.memory(|memory| memory.login_errors.clone().into_iter().collect())
     }
 
@@ -193,7 +238,10 @@ impl Server {
         // A standby that streams needs no second walsender.
         let error = error.filter(|it| role != LoginRole::Replication || !is_full(it));
         self.memory(|memory| match error {
-            Some(error) => memory.login_errors.insert(role, error.to_string()),
+            Some(error) => {
+                let (text, cause) = (error.to_string(), LoginFailure::of(error));
+                memory.login_errors.insert(role, LoginError { text, cause })
+            }
             None => memory.login_errors.shift_remove(&role),
         });
         let mut refused = self.inner.session.refused.lock();
@@ -257,6 +305,24 @@ mod tests {
         for code in ["28P01", "28000", "53300", "3D000"] {
             assert!(refusal(&refused(code)).is_some(), "{code}");
         }
+        let causes = [
+            "28P01", "3D000", "42501", "53200", "53300", "53000", "58P01", "XX002",
+        ]
+        .map(|code| LoginFailure::of(&refused(code)));
+        let (access, system) = (LoginFailure::Access, LoginFailure::System);
+        assert_eq!(
+            causes,
+            [
+                access,
+                access,
+                access,
+                access,
+                LoginFailure::Full,
+                system,
+                system,
+                system
+            ]
+        );
         let unreachable = |problem: &str| Error::Unreachable {
             address: String::new(),
             problem: problem.into(),

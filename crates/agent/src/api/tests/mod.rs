@@ -49,6 +49,8 @@ pub(super) fn replica() -> StatusSnapshot {
         tags: Default::default(),
         configured_tags: Default::default(),
         may_have_diverged: false,
+        has_lost_wal: false,
+        data_problem: None,
         wal_writer: None,
         dcs_last_seen: 1_795_216_450,
         pending_restart: None,
@@ -208,6 +210,7 @@ fn listed_in_sync(cluster: &mut Cluster) {
         leader: Some("pg0".into()),
         standbys: vec![MemberName::from("PG1")],
         quorum: 0,
+        promoted_from: None,
         version: Some(Version(1)),
     };
 }

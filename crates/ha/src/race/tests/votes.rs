@@ -88,6 +88,27 @@ fn race_votes_are_refused_between_two_timelines_of_one_number() {
 }
 
 #[test]
+fn race_votes_after_a_lost_promotion_need_a_known_writer() {
+    for (promoted_from, is_patroni, theirs, expected) in [
+        (Some(1), false, (None, 2, 0), false),
+        (Some(1), false, (Some("pg3"), 2, 0), true),
+        (Some(1), false, (None, 1, 0), true),
+        (Some(1), true, (None, 2, 0), true),
+        (None, false, (None, 2, 0), true),
+    ] {
+        let world = race("pg2", (Some("pg3"), 2, 1), theirs, false).with(|w| {
+            w.cluster.sync.promoted_from = promoted_from.map(Timeline);
+            w.cluster.members[0].data.release = (!is_patroni).then(|| "0.3.0".into());
+        });
+        assert_eq!(
+            wins(&world),
+            expected,
+            "{promoted_from:?} {is_patroni} {theirs:?}"
+        );
+    }
+}
+
+#[test]
 fn race_replaced_primary_wins_with_the_votes_of_its_own_standbys() {
     let former = |theirs| race("pg1", (Some("pg1"), 2, 1), theirs, false);
     for (theirs, expected) in [

@@ -1,0 +1,179 @@
+//! pg1 has led on timeline 1, and has published `POSITION` for itself and for pg2.
+
+use std::time::Duration;
+
+use primacy_model::{ControlState, FlushedWal, Lsn, ProblemKind, Timeline};
+
+use crate::tests::driver::{Driver, step_of};
+use crate::tests::world::{self, World};
+use crate::{Action, Job, Rule, Step, StoreStep};
+
+const CYCLE: Duration = Duration::from_secs(11);
+/// A standby may have received a part of a record up to the end of a page, so this position is within one.
+const POSITION: Lsn = Lsn(world::POSITION.0 - 8);
+const EARLIER: Lsn = Lsn(POSITION.0 - 100);
+
+fn published(mut world: World) -> World {
+    world.cluster.status.flushed = Some(FlushedWal {
+        system: world::system(),
+        primary: "pg1".into(),
+        timeline: Timeline(1),
+        followers: [("pg2".into(), Timeline(1))].into(),
+        members: [("pg1".into(), POSITION), ("pg2".into(), POSITION)].into(),
+    });
+    world
+}
+
+/// The host of pg1 returns while its key exists.
+fn returned(end: Lsn) -> World {
+    let world = published(World::of("pg1")).stopped(ControlState::InProduction);
+    world.with(|w| w.server.wal_end = Some((Timeline(1), end)))
+}
+
+/// Returns the first step that changes something, and the machine after it.
+fn first_step(world: World) -> (Step, Driver) {
+    let mut driver = Driver::starting(world);
+    let mut queue = driver.step(crate::Event::Tick);
+    loop {
+        let action = queue.remove(0);
+        match (&action, step_of(&action)) {
+            (Action::StartJob(job), _) => return (Step::StartJob(job.clone()), driver),
+            (_, Some(step)) => return (step, driver),
+            _ => {}
+        }
+        if let Some(event) = driver.answer(&action) {
+            queue.extend(driver.step(event));
+        }
+    }
+}
+
+fn cites(driver: &Driver, rule: Rule) -> bool {
+    driver.saw(
+        |it| matches!(it, Action::Journal(entry) if entry.reasons.iter().any(|it| it.rule == rule)),
+    )
+}
+
+fn problem(driver: &Driver) -> Option<ProblemKind> {
+    driver.machine.data_problem("demo").map(|(kind, _)| kind)
+}
+
+#[test]
+fn data_lost_wal_of_a_leader_releases_the_lock() {
+    let later_timeline =
+        |w: &mut World| w.cluster.status.flushed.as_mut().unwrap().timeline = Timeline(2);
+    for (name, world, has_lost) in [
+        ("all that was published", returned(POSITION), false),
+        ("less", returned(EARLIER), true),
+        (
+            "more, on an earlier timeline",
+            returned(Lsn(POSITION.0 + 1)).with(later_timeline),
+            true,
+        ),
+        (
+            "what a standby has",
+            returned(POSITION).peers(&[("pg2", Some(POSITION.0))]),
+            false,
+        ),
+        (
+            "less than a standby",
+            returned(POSITION).peers(&[("pg2", Some(POSITION.0 + 1))]),
+            true,
+        ),
+        (
+            "less than a member of another timeline 1",
+            returned(POSITION).peers(&[("pg3", Some(POSITION.0 + 1))]),
+            false,
+        ),
+        (
+            "nothing was published",
+            returned(EARLIER).with(|w| w.cluster.status.flushed = None),
+            false,
+        ),
+    ] {
+        let (step, driver) = first_step(world);
+        let releases = step == Step::Store(StoreStep::ReleaseLeader { optime: None });
+        assert_eq!(releases, has_lost, "{name}: {step}");
+        assert_eq!(
+            problem(&driver),
+            has_lost.then_some(ProblemKind::LostWal),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn data_lost_wal_keeps_a_standby_from_the_race_until_an_operator_chooses_it() {
+    let standby = |position| {
+        published(World::unlocked("pg2")).with(|w| {
+            let wal = w.wal();
+            (wal.receiver, wal.replay_timeline) = (None, Some(Timeline(1)));
+            (wal.receive_lsn, wal.replay_lsn) = (position, position);
+        })
+    };
+    let races = |action: &Action| {
+        matches!(
+            step_of(action),
+            Some(Step::Store(StoreStep::AcquireLeader { .. }))
+        )
+    };
+    for (world, leads) in [
+        (standby(POSITION), true),
+        (standby(EARLIER), false),
+        (standby(EARLIER).failover(None, Some("pg2")), true),
+    ] {
+        let mut driver = Driver::starting(world);
+        assert_eq!(driver.pass_time(4 * CYCLE, races), leads);
+        assert!(leads || cites(&driver, Rule::DataLostWal));
+    }
+}
+
+/// pg2 has WAL of timeline 1 that the leader lacks. `leader` has published that `follower` streamed that timeline.
+fn diverged(leader: &str, follower: &str) -> Driver {
+    let mut world = published(World::of("pg2"));
+    let flushed = world.cluster.status.flushed.as_mut().unwrap();
+    (flushed.primary, flushed.timeline) = (leader.into(), Timeline(2));
+    flushed.followers = [(follower.into(), Timeline(1))].into();
+    let data = &mut world.cluster.members[0].data;
+    (data.timeline, data.release) = (Some(Timeline(2)), Some("0.3.0".into()));
+    (world.wal().receiver, world.wal().replay_timeline) = (None, Some(Timeline(1)));
+    world.local.remove_on_rewind_failure = true;
+    let mut driver = Driver::starting(world);
+    driver.diverged = Some(true);
+    driver
+}
+
+fn destroys(action: &Action) -> bool {
+    matches!(
+        action,
+        Action::StartJob(Job::Rewind { .. } | Job::CreateReplica { .. })
+    )
+}
+
+#[test]
+fn divergence_newer_copy_is_kept_only_if_the_leader_wrote_it() {
+    for (leader, follower, is_kept) in [
+        ("pg1", "pg2", true),
+        ("pg1", "pg3", false),
+        ("pg3", "pg2", false),
+    ] {
+        let mut driver = diverged(leader, follower);
+        assert_eq!(
+            driver.pass_time(4 * CYCLE, destroys),
+            !is_kept,
+            "{leader} {follower}"
+        );
+        assert_eq!(
+            driver.saw(|it| matches!(it, Action::RememberNewerCopy)),
+            is_kept
+        );
+        assert_eq!(problem(&driver), is_kept.then_some(ProblemKind::NewerCopy));
+    }
+    let mut driver = diverged("pg1", "pg2");
+    driver.pass_time(CYCLE, |_| false);
+    driver.cluster.status.flushed = None;
+    assert!(
+        !driver.pass_time(4 * CYCLE, destroys),
+        "the finding outlasts the evidence"
+    );
+    assert!(cites(&driver, Rule::DivergenceNewerCopy));
+}
