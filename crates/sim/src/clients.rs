@@ -171,6 +171,7 @@ impl World {
         invariants::one_version::accepts_writes(self, node);
         invariants::no_lost_commit::became_primary(self, node);
         invariants::false_alarm::became_primary(self, node);
+        self.reverts.unpublished.take_if(|it| it.writer != node);
         self.hurry_clients();
     }
 
@@ -201,13 +202,25 @@ impl World {
 
     /// Returns a guaranteed commit that `node` would lose if its data were replaced with that of `other`.
     pub(crate) fn first_given_up(&self, node: NodeId, other: NodeId) -> Option<(Branch, u64)> {
+        let mut guaranteed = self.clients.guaranteed.iter();
+        guaranteed.find_map(|(branch, end)| self.given_up(node, other, (*branch, *end)))
+    }
+
+    /// Returns the last of these commits that `node` has, if `other` lacks it.
+    pub(crate) fn given_up(
+        &self,
+        node: NodeId,
+        other: NodeId,
+        (branch, end): (Branch, u64),
+    ) -> Option<(Branch, u64)> {
         let (mine, theirs) = (&self.servers[node].disk, &self.servers[other].disk);
-        let given_up = |(branch, end): (&Branch, &u64)| {
-            let reach = self.history.reach(mine.branch, mine.flushed, *branch)?;
-            let had = reach.min(*end);
-            let kept = (self.history).contains(theirs.branch, theirs.flushed, *branch, had);
-            (!kept).then_some((*branch, had))
-        };
-        self.clients.guaranteed.iter().find_map(given_up)
+        let had = self
+            .history
+            .reach(mine.branch, mine.flushed, branch)?
+            .min(end);
+        let kept = self
+            .history
+            .contains(theirs.branch, theirs.flushed, branch, had);
+        (!kept).then_some((branch, had))
     }
 }

@@ -8,7 +8,7 @@ use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::invariants::short_outage;
+use crate::invariants::{host_stays_up, short_outage};
 use crate::network::{End, Network};
 use crate::themes;
 use crate::world::{Instant, NodeId, World};
@@ -43,6 +43,9 @@ pub struct Plan {
     /// Connections to the REST API have a TLS handshake.
     #[serde(default)]
     pub tls: bool,
+    /// `watchdog.safety_margin`, if the hosts have watchdog devices.
+    #[serde(default)]
+    pub watchdog_margin: Option<i64>,
     /// The member whose server reports `synchronous_commit: local`.
     #[serde(default)]
     pub local_commits: Option<usize>,
@@ -99,6 +102,10 @@ pub enum What {
     /// The separate WAL disk is full. Clients write until PostgreSQL panics.
     FillWal,
     SlowDisk,
+    /// At the end of the fault's duration, the host restarts with the disk that it had at the beginning.
+    RevertDisk,
+    /// The data directory cannot be read.
+    LockDisk,
     /// Recovery and promotions stall.
     SlowStart,
     /// A standby receives and confirms WAL, but does not replay it.
@@ -136,6 +143,8 @@ pub enum What {
     StoreWithoutMajority,
     StoreChangesLeader,
     StoreSlow,
+    /// The store refuses writes, except for deletions.
+    StoreFull,
     AnswersOfStoreLate,
     RequestsToStoreLate,
     StoreLosesAnswers(u32),
@@ -172,12 +181,24 @@ impl What {
         )
     }
 
+    pub(crate) fn is_store_outage(&self) -> bool {
+        matches!(
+            self,
+            What::StoreWithoutMajority
+                | What::CutFromStore
+                | What::CutToStore
+                | What::CutAnswersOfStore
+                | What::StoreFull
+        )
+    }
+
     /// Returns whether the fault affects all members, whatever its target.
     pub(crate) fn affects_all(&self) -> bool {
         matches!(
             self,
             What::StoreWithoutMajority
                 | What::StoreSlow
+                | What::StoreFull
                 | What::StoreLosesAnswers(_)
                 | What::Switchover { .. }
                 | What::ScheduledSwitchover
@@ -298,6 +319,7 @@ impl Plan {
             impatient_clients: rng.random_bool(0.5),
             tls: rng.random_bool(0.5),
             two_writes: rng.random_bool(0.4),
+            watchdog_margin: None,
             local_commits: rng.random_bool(0.08).then(|| rng.random_range(0..nodes)),
             tags,
             theme: None,
@@ -307,6 +329,9 @@ impl Plan {
         // A theme times its faults by `ttl`.
         if plan.theme.is_none() && rng.random_bool(0.25) {
             plan.dynamic.insert("leader_ttl".into(), json!(4));
+        }
+        if plan.theme.is_none() && rng.random_bool(0.25) {
+            plan.watchdog_margin = Some([5, 5, 1, -1][rng.random_range(0..4)]);
         }
         if plan.theme.is_none() && start_timeout == 300 && rng.random_bool(0.7) {
             plan.dynamic.shift_remove("primary_start_timeout");
@@ -337,6 +362,9 @@ fn add_rare_faults(faults: &mut Vec<Fault>, rng: &mut ChaCha8Rng, length: Durati
         What::Delay,
         What::IgnoreConnections,
         What::BusyClients,
+        What::RevertDisk,
+        What::LockDisk,
+        What::StoreFull,
     ] {
         for _ in 0..rng.random_range(0..4) {
             // Half of them come with another fault.
@@ -445,25 +473,34 @@ fn begin(world: &mut World, index: usize) {
     if fault.target == Target::Leader {
         world.last_hit = node;
     }
-    let what = resolve(fault.what, node, count);
+    start(
+        world,
+        index,
+        node,
+        resolve(fault.what, node, count),
+        fault.lasts,
+    );
+}
+
+/// Begins a fault that is the consequence of another one.
+pub(crate) fn inject(world: &mut World, node: NodeId, what: What, lasts: Duration) {
+    start(world, world.unplanned_index(), node, what, lasts);
+}
+
+fn start(world: &mut World, index: usize, node: NodeId, what: What, lasts: Duration) {
     *world.report.faults.entry(kind(&what)).or_default() += 1;
     let traced = what.clone();
     world.trace(
-        move |_| {
-            format!(
-                "FAULT {} {traced:?} for {:?}",
-                World::name(node),
-                fault.lasts
-            )
-        },
+        move |_| format!("FAULT {} {traced:?} for {lasts:?}", World::name(node),),
         [40, index as u64, node as u64],
     );
     world.is_single_fault = short_outage::is_settled(world);
+    short_outage::fault_begins(world, node, &what, lasts);
+    host_stays_up::fault_begins(world, &what, lasts);
     world.disturbed_at = world.now();
-    short_outage::fault_begins(world, node, &what, fault.lasts);
-    apply(world, node, &what, fault.lasts, true);
+    apply(world, node, &what, lasts, true);
     world.active.push((index, node, what));
-    world.after(fault.lasts, move |world| end(world, index));
+    world.after(lasts, move |world| end(world, index));
 }
 
 /// Maps the peer number of a fault to an existing node other than `node`.
@@ -547,6 +584,7 @@ fn apply(world: &mut World, node: NodeId, what: &What, lasts: Duration, begins: 
             if begins {
                 world.kill_agent(node);
                 world.lose_fence(node);
+                world.nodes[node].resets_at = None;
                 world.kill_server(node, "machine");
             }
         }
@@ -582,6 +620,10 @@ fn apply(world: &mut World, node: NodeId, what: &What, lasts: Duration, begins: 
             }
         }
         What::SlowDisk => count_fault(&mut world.servers[node].slow, begins),
+        What::RevertDisk if begins => world.revert_disk(node, lasts),
+        What::RevertDisk => {}
+        What::LockDisk => count_fault(&mut world.servers[node].unreadable, begins),
+        What::StoreFull => count_fault(&mut world.store.full, begins),
         What::CutFromStore => {
             link(world, End::Node(node), End::Store, begins);
             link(world, End::Store, End::Node(node), begins);
@@ -778,6 +820,9 @@ fn kind(what: &What) -> &'static str {
         What::FillDisk => "disk full",
         What::FillWal => "disk of the WAL full",
         What::SlowDisk => "disk slow",
+        What::RevertDisk => "disk returns to a snapshot",
+        What::LockDisk => "disk unreadable",
+        What::StoreFull => "store full",
         What::SlowStart => "start slow",
         What::StallReplay => "replay stalled",
         What::CrashBackend => "backend crashed",

@@ -38,6 +38,15 @@ impl History {
         self.branches.len() - 1
     }
 
+    /// Creates the branch of a primary that has lost its WAL after `at`, and writes other WAL on the same timeline.
+    pub(crate) fn overwrite(&mut self, parent: Branch, at: u64) -> Branch {
+        self.branches.push(Begun {
+            parent: Some((parent, at)),
+            timeline: self.branches[parent].timeline,
+        });
+        self.branches.len() - 1
+    }
+
     /// Creates the first branch of a new major version. It has the commits of its parent up to `at`, and begins at timeline 1 again.
     pub(crate) fn upgrade(&mut self, parent: Branch, at: u64) -> Branch {
         self.branches.push(Begun {
@@ -112,7 +121,9 @@ impl History {
         while let Some((parent, fork)) = self.branches[at].parent
             && self.branches[at].timeline > 1
         {
-            lines.push((self.timeline(parent), fork));
+            if self.timeline(parent) != self.timeline(at) {
+                lines.push((self.timeline(parent), fork));
+            }
             at = parent;
         }
         lines.reverse();

@@ -194,7 +194,8 @@ impl World {
         }
         match begun {
             Some(source)
-                if self.source(node, source.node) == begun && self.servers[node].has_space() =>
+                if self.source(node, source.node) == begun
+                    && self.servers[node].is_changeable() =>
             {
                 self.copy_database(node, source.node);
                 self.done(run, JobReport::Done);
@@ -351,7 +352,7 @@ impl World {
 
     fn rewound(&mut self, run: Run, source: Source) {
         let node = run.node();
-        if self.source(node, source.node) == Some(source) && self.servers[node].has_space() {
+        if self.source(node, source.node) == Some(source) && self.servers[node].is_changeable() {
             self.copy_database(node, source.node);
             return self.done(run, JobReport::Done);
         }

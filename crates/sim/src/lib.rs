@@ -17,6 +17,7 @@ mod node;
 mod postgres;
 mod pulse;
 mod report;
+mod reverts;
 mod seal;
 mod silent_standbys;
 mod store;

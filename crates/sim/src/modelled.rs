@@ -50,6 +50,7 @@ impl ModelledServers {
             impatient_clients: false,
             two_writes: false,
             tls: false,
+            watchdog_margin: None,
             local_commits: None,
             tags: None,
             theme: None,

@@ -86,7 +86,7 @@ impl World {
     }
 
     /// Returns the limits of the leader's silence, if the member watches one.
-    pub(crate) fn silence_timeout(&self, node: NodeId) -> Option<SilenceTimeout> {
+    fn silence_timeout(&self, node: NodeId) -> Option<SilenceTimeout> {
         let (view, _) = self.watched_leader(node)?;
         Some(SilenceTimeout::of(
             self.machine(node)?.global(),

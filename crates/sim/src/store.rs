@@ -1,5 +1,5 @@
 //! Models the store: linearizable keys with versions and leases. It never returns wrong data, but it can be slow or unreachable, lose its
-//! majority, or lose the response to an applied write.
+//! majority, be full, or lose the response to an applied write.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -76,6 +76,8 @@ pub(crate) struct Store {
     settled: u64,
     /// How many faults took the majority away.
     pub(crate) down: u32,
+    /// How many faults make the store refuse new keys, values, and leases. It still reads, renews, and deletes.
+    pub(crate) full: u32,
     parked: Vec<(Instant, Parked)>,
 }
 
@@ -182,6 +184,16 @@ impl Store {
 }
 
 impl World {
+    /// Returns a duration in `/config`.
+    pub(crate) fn seconds(&self, key: &str, default: u64) -> Duration {
+        let value = self
+            .store
+            .config
+            .as_ref()
+            .and_then(|config| config.value.get(key)?.as_u64());
+        Duration::from_secs(value.unwrap_or(default))
+    }
+
     /// Sends a request: `apply` runs in the store, then `answered` in the agent `task`, unless that agent is gone. Without a response by
     /// the deadline, `answered` gets [`Unknown`].
     pub(crate) fn ask_store<R: 'static>(
@@ -363,29 +375,34 @@ impl World {
             // In pause, any primary may take a free lock. The operator must make sure that it is the right one.
             self.history_of_commits().forget_guarantees();
         }
+        let is_chosen = self.store.read().failover.is_some() || self.takes_for_paused(node);
+        self.reverts
+            .unpublished
+            .take_if(|it| it.writer != node || is_chosen);
         self.set_leader(Some((node, lease)));
         Some(true)
     }
 
     /// Renews the leader key, or attaches a key that names the node to this lease. Returns false if the node does not hold the key. With
-    /// `adopting`, a missing key is never created.
+    /// `adopting`, a missing key is never created. `None`: the store is full.
     pub(crate) fn renew_leader(
         &mut self,
         node: NodeId,
         lease: LeaseId,
         adopting: bool,
         known_sync: Option<Version>,
-    ) -> bool {
+    ) -> Option<bool> {
         if !self.keep_alive(lease) {
-            return false;
+            return Some(false);
         }
         match &self.store.leader {
-            Some(leader) if leader.value != node => false,
-            Some(leader) if leader.lease == Some(lease) => true,
-            None if adopting || !self.may_recreate_leader(node, known_sync) => false,
+            Some(leader) if leader.value != node => Some(false),
+            Some(leader) if leader.lease == Some(lease) => Some(true),
+            None if adopting || !self.may_recreate_leader(node, known_sync) => Some(false),
+            _ if self.store.full > 0 => None,
             _ => {
                 self.set_leader(Some((node, lease)));
-                true
+                Some(true)
             }
         }
     }
@@ -429,6 +446,7 @@ impl World {
         invariants::sealed::taken_over(self, node, ttl);
         invariants::false_alarm::taken_over(self, node);
         invariants::last_copy::used(self, node, "a leader's");
+        invariants::short_outage::deposed(self, version);
         self.report.takeovers += 1;
         self.depose_leader();
         self.set_leader(Some((node, lease)));

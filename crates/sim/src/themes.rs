@@ -237,6 +237,22 @@ const THEMES: &[Theme] = &[
         },
         storm: too_few_seals,
     },
+    Theme {
+        name: "older-disk",
+        weight: 4,
+        prepare: |plan, rng| {
+            if rng.random_bool(0.7) {
+                synchronous(plan, rng);
+            }
+        },
+        storm: older_disk,
+    },
+    Theme {
+        name: "watchdog-without-store",
+        weight: 1,
+        prepare: |plan, rng| plan.watchdog_margin = Some([5, 1][rng.random_range(0..2)]),
+        storm: watchdog_without_store,
+    },
 ];
 
 /// The theme of all seeds from [`UPGRADE_SEEDS`] on, and of no other.
@@ -738,6 +754,36 @@ fn promotions_that_outlive_their_agent(storm: &mut Storm<'_>) {
         storm.ttl * storm.between(0.1, 3.0),
     );
     storm.add(asked + soon, lasts, Target::Leader, blow);
+}
+
+/// A member returns with an older disk. The members that have what it lacks may be away at that moment.
+fn older_disk(storm: &mut Storm<'_>) {
+    let (at, other) = (SETTLING.as_secs_f64(), storm.other());
+    let target = storm.one_of(&[Target::Leader, Target::Leader, other]);
+    let age = 0.5 * 100f64.powf(storm.between(0.0, 1.0));
+    storm.add(at - age, age, target, What::RevertDisk);
+    storm.add(at - 3.0, 3.0, target, What::BusyClients);
+    let away = match target {
+        Target::Leader => (1..storm.nodes).map(Target::Other).collect(),
+        _ => vec![Target::Leader],
+    };
+    let what = storm.one_of(&[Some(What::KillNode), Some(What::CutFromMembers), None]);
+    for (target, what) in away.into_iter().zip(what.into_iter().cycle()) {
+        let lasts = storm.between(5.0, 3.0 * storm.ttl);
+        storm.add(at - 0.01, lasts, target, what);
+    }
+}
+
+/// The leader of a cluster that has recovered from earlier faults gets no renewal.
+fn watchdog_without_store(storm: &mut Storm<'_>) {
+    let what = storm.one_of(&[
+        What::StoreWithoutMajority,
+        What::CutFromStore,
+        What::CutToStore,
+        What::CutAnswersOfStore,
+    ]);
+    let lasts = storm.between(storm.ttl / 2.0, 200.0);
+    storm.add(SETTLING.as_secs_f64(), lasts, Target::Leader, what);
 }
 
 /// A cluster that has recovered from earlier faults loses one host or one link.

@@ -16,12 +16,14 @@ use crate::clients::Clients;
 use crate::faults::{self, Plan, What};
 use crate::history::{Branch, History};
 use crate::invariants::false_alarm::Alarms;
+use crate::invariants::short_outage::Needless;
 use crate::invariants::single_writer::Deposed;
 use crate::invariants::{self, Invariant, Violation};
 use crate::network::Network;
 use crate::node::Node;
 use crate::postgres::Server;
 use crate::report::Report;
+use crate::reverts::Reverts;
 use crate::store::Store;
 use crate::upgrade::Upgrade;
 
@@ -94,6 +96,8 @@ pub(crate) struct World {
     /// The node that the last fault aimed at the leader hit.
     pub(crate) last_hit: NodeId,
     pub(crate) upgrade: Upgrade,
+    pub(crate) reverts: Reverts,
+    pub(crate) needless: Needless,
     trace: Option<Vec<String>>,
     /// A hash of all trace events, computed even if tracing is off.
     hash: u64,
@@ -159,6 +163,8 @@ impl World {
             taken_over_at: None,
             last_hit: 0,
             upgrade: Upgrade::default(),
+            reverts: Reverts::default(),
+            needless: Needless::default(),
             trace: trace.then(Vec::new),
             hash: 0xcbf2_9ce4_8422_2325,
             rng,
@@ -198,7 +204,8 @@ impl World {
     fn await_primary(&mut self, end: Instant) {
         self.run_until(end);
         self.judged(Invariant::LeaderInTime);
-        let latest = end + invariants::liveness::allowed(self);
+        let latest =
+            end + invariants::liveness::allowed(self) + invariants::liveness::aftermath(self);
         while self.violation.is_none() && !invariants::liveness::has_leader(self) {
             if self.now >= latest {
                 return invariants::liveness::late(self, end);
@@ -249,6 +256,11 @@ impl World {
     /// The wall clock of a node.
     pub(crate) fn wall_of(&self, node: NodeId) -> Timestamp {
         self.wall() + jiff::SignedDuration::from_secs(self.nodes[node].wall_offset)
+    }
+
+    /// Returns a number that no fault of the plan has as its index.
+    pub(crate) fn unplanned_index(&self) -> usize {
+        self.plan.faults.len() + self.next_number as usize
     }
 
     /// Schedules an event.

@@ -1,7 +1,8 @@
-//! A data directory is deleted or rewound only if an operator requested it, or the source has all its guaranteed commits. The data of
-//! an interrupted pg_rewind is never used.
+//! A data directory is deleted or rewound only if an operator requested it, or the source has all its guaranteed commits. That
+//! includes those that the source has acknowledged itself, and has lost with its disk. The data of an interrupted pg_rewind is never used.
 
 use super::Invariant;
+use crate::history::Branch;
 use crate::world::{NodeId, World};
 
 pub(crate) fn wiped(world: &mut World, node: NodeId, source: Option<NodeId>) {
@@ -19,7 +20,10 @@ pub(crate) fn wiped(world: &mut World, node: NodeId, source: Option<NodeId>) {
 
 pub(crate) fn rewound(world: &mut World, node: NodeId, source: NodeId) {
     world.judged(Invariant::LastCopy);
-    if let Some((branch, end)) = world.first_given_up(node, source) {
+    if let Some((branch, end)) = world
+        .first_given_up(node, source)
+        .or_else(|| unpublished_commit(world, node, source))
+    {
         let text = format!(
             "{} is rewound to {}, which lacks what it has of branch {branch}, acknowledged up to {end:X}",
             World::name(node),
@@ -27,6 +31,15 @@ pub(crate) fn rewound(world: &mut World, node: NodeId, source: NodeId) {
         );
         world.violate(Invariant::LastCopy, text);
     }
+}
+
+/// Returns an acknowledged commit that `node` has, and that `source` has written and lost.
+fn unpublished_commit(world: &World, node: NodeId, source: NodeId) -> Option<(Branch, u64)> {
+    let lost = world.reverts.unpublished?;
+    let has_evidence = lost.writer == source && world.nodes[source].agents == lost.agent;
+    world
+        .given_up(node, source, (lost.branch, lost.end))
+        .filter(|_| has_evidence)
 }
 
 /// Checks the invariant when the data is used for a start, a comparison, or a race.

@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 use super::Invariant;
+use crate::node::watchdog::BOOT;
+use crate::reverts::OPERATOR_INTERVAL;
 use crate::world::{Instant, NodeId, World};
 
 /// Time allowed for a promotion and its preparation. A stopping server waits up to `wal_sender_timeout` for its standbys, and recovery and
@@ -12,12 +14,16 @@ const PROMOTION: Duration = Duration::from_secs(60);
 
 /// Returns the maximum time until a member leads: the old lease expires, the others run a pass, and one is promoted.
 pub(crate) fn allowed(world: &World) -> Duration {
-    let value = |key: &str, default: u64| {
-        let config = world.store.config.as_ref();
-        let value = config.and_then(|config| config.value.get(key)?.as_u64());
-        Duration::from_secs(value.unwrap_or(default))
-    };
-    value("ttl", 30) + value("loop_wait", 10) + PROMOTION
+    world.seconds("ttl", 30) + world.seconds("loop_wait", 10) + PROMOTION
+}
+
+/// Returns the additional time for what may follow the last fault: the reset of a host, or an operator's choice after a lost disk.
+pub(crate) fn aftermath(world: &World) -> Duration {
+    let reset = world.plan.watchdog_margin.map(|_| allowed(world) + BOOT);
+    let choice = world
+        .has_reverted_disk()
+        .then(|| allowed(world) + OPERATOR_INTERVAL);
+    reset.unwrap_or_default() + choice.unwrap_or_default()
 }
 
 /// There is a primary that holds the lock and takes writes.

@@ -4,6 +4,7 @@ pub(crate) mod bounded_loss;
 pub(crate) mod explained;
 pub(crate) mod failsafe_return;
 pub(crate) mod false_alarm;
+pub(crate) mod host_stays_up;
 pub(crate) mod last_copy;
 pub(crate) mod liveness;
 pub(crate) mod no_lost_commit;
@@ -55,6 +56,7 @@ invariants! {
     WalIsContact "wal-is-contact",
     StandbyCanFollow "standby-can-follow",
     ShortOutage "short-outage",
+    HostStaysUp "host-stays-up",
     LastCopy "last-copy",
     UsableData "usable-data",
     OneVersion "one-version",

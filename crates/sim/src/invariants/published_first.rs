@@ -4,7 +4,7 @@
 //! member with all acknowledged commits.
 
 use super::Invariant;
-use crate::world::World;
+use crate::world::{NodeId, World};
 
 pub(crate) fn sync_written(world: &mut World) {
     check(world);
@@ -18,12 +18,17 @@ pub(crate) fn check(world: &mut World) {
         return;
     }
     world.judged(Invariant::PublishedFirst);
+    // A member with an older disk must not take part in an election, which `no_lost_commit` checks.
+    let mut behind = std::mem::take(&mut world.reverts.behind);
+    behind.retain(|node| !world.has_promised(*node));
+    world.reverts.behind = behind;
+    let counts =
+        |node: NodeId| world.servers[node].disk.valid && !world.reverts.behind.contains(&node);
     let lacking: Vec<String> = sync
         .standbys
         .iter()
         .filter(|name| {
-            World::node_of(name)
-                .is_some_and(|node| world.servers[node].disk.valid && !world.has_promised(node))
+            World::node_of(name).is_some_and(|node| counts(node) && !world.has_promised(node))
         })
         .map(|name| {
             let missing = World::node_of(name).and_then(|node| world.missing_commit(node));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use primacy_config::SynchronousMode;
-use primacy_model::ScheduledAt;
+use primacy_model::{ScheduledAt, Version};
 
 use super::Invariant;
 use super::liveness;
@@ -19,6 +19,27 @@ const IN_FLIGHT: Duration = Duration::from_millis(500);
 /// Time after a fault until streams have timed out, and a new leader has led for the longest `ttl`.
 pub(crate) const SETTLING: Duration = Duration::from_secs(240);
 
+/// The default of `primary_silence_timeout`. The manual says that each needless failover triples it, until an hour passes without a silence.
+const SILENCE: Duration = Duration::from_secs(1);
+const RAISED_FOR: Duration = Duration::from_secs(3600);
+
+/// The failovers from a leader that was alive, for which the members may still wait longer.
+#[derive(Debug, Default)]
+pub(crate) struct Needless {
+    count: u32,
+    /// The leader key that the last one has replaced.
+    replaced: Option<Version>,
+}
+
+/// A member has made a write that deposes the holder of this leader key.
+pub(crate) fn deposed(world: &mut World, key: Version) {
+    let leader = world.store.leader.as_ref().map(|leader| leader.value);
+    let is_alive = leader.is_some_and(|node| world.nodes[node].agent.is_some());
+    if is_alive && world.needless.replaced.replace(key) != Some(key) {
+        world.needless.count += 1;
+    }
+}
+
 /// Returns whether the cluster has recovered from all faults.
 pub(crate) fn is_settled(world: &World) -> bool {
     world.active.is_empty()
@@ -28,7 +49,15 @@ pub(crate) fn is_settled(world: &World) -> bool {
 
 pub(crate) fn fault_begins(world: &mut World, node: NodeId, what: &What, lasts: Duration) {
     let is_lost = matches!(what, What::KillNode | What::Isolate | What::SuspendNode);
-    let limit = OUTAGE_MAX + raise(world);
+    let has_true_clocks = world.nodes.iter().all(|node| node.wall_offset == 0);
+    let is_over = world.active.is_empty()
+        && world.now() > world.disturbed_at.max(world.pulse_late_at) + RAISED_FOR;
+    if is_over && has_true_clocks
+        || matches!(what, What::Configure(key, _) if key == "primary_silence_timeout")
+    {
+        world.needless.count = 0;
+    }
+    let limit = OUTAGE_MAX + 2 * SILENCE * world.needless.count.min(1);
     if !is_lost || lasts <= limit || world.synchronous_mode() == SynchronousMode::Off {
         return;
     }
@@ -60,13 +89,6 @@ pub(crate) fn fault_begins(world: &mut World, node: NodeId, what: &What, lasts: 
     });
 }
 
-/// Returns by how much needless failovers have raised the silence timeout.
-fn raise(world: &World) -> Duration {
-    let timeouts = (0..world.nodes.len()).filter_map(|node| world.silence_timeout(node));
-    let raises = timeouts.map(|timeout| timeout.effective.saturating_sub(timeout.setting));
-    raises.max().unwrap_or_default()
-}
-
 /// Returns whether a request in `/failover` is due by any member's wall clock. The failover then waits for the lease.
 /// Such a request stays in the store if the leader's clock is behind.
 fn has_due_request(world: &World) -> bool {
@@ -96,7 +118,7 @@ fn excuse(world: &World) -> Option<&'static str> {
         (is_alone, "no synchronous standby"),
         (is_backing_off, "a wrong suspicion has raised the timeout"),
         (
-            raise(world) > OUTAGE_MAX,
+            world.needless.count > 1,
             "several needless failovers have raised the timeout",
         ),
     ])

@@ -140,6 +140,8 @@ impl World {
                 }
             }
             Action::ForgetDivergence => self.servers[node].disk.diverged = false,
+            Action::RememberNewerCopy => self.servers[node].disk.newer_copy = true,
+            Action::ForgetNewerCopy => self.servers[node].disk.newer_copy = false,
             Action::ForgetFormerPrimary => self.servers[node].disk.former_primary = false,
             Action::PublishMember(data) => {
                 let ttl = self
@@ -166,11 +168,10 @@ impl World {
                 }
             }
             Action::WriteFailsafe(map) => self.queue(task, Publication::Failsafe(map)),
-            // The model has neither slots nor watchdog devices.
-            Action::Spawn { .. }
-            | Action::ForceHotStandbyFeedback(_)
-            | Action::PingWatchdog { .. }
-            | Action::DisableWatchdog => {}
+            Action::PingWatchdog { timeout, .. } => self.arm_watchdog(node, timeout),
+            Action::DisableWatchdog => self.nodes[node].resets_at = None,
+            // The model has no slots.
+            Action::Spawn { .. } | Action::ForceHotStandbyFeedback(_) => {}
             Action::ApplyDynamic(dynamic) => self.nodes[node].dynamic = dynamic,
             Action::Journal(entry) => {
                 explained::journaled(self, node, &entry);
@@ -300,7 +301,8 @@ impl World {
                     let report = world.observe(peer).wal.map(|wal| PeerReport {
                         in_recovery: !wal.is_primary(),
                         position: wal.position(),
-                        is_replaying_local_wal: wal.is_replaying_local_wal,
+                        is_replaying_local_wal: wal.is_replaying_local_wal
+                            || world.machine(peer).is_some_and(Machine::has_lost_wal),
                         timeline: wal.timeline_in_use(),
                         wal_writer: world
                             .machine(peer)

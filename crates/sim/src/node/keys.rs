@@ -8,6 +8,7 @@ use primacy_model::{Cluster, Version};
 use tokio::sync::oneshot;
 
 use super::AgentTask;
+use crate::invariants::short_outage;
 use crate::store::{Expected, LeaseId};
 use crate::world::{Happening, Instant, NodeId, World};
 
@@ -58,16 +59,16 @@ impl SimulatedKeys {
     async fn renewal(
         &self,
         by: Instant,
-        renew: impl FnOnce(&mut World) -> bool + 'static,
+        renew: impl FnOnce(&mut World) -> Option<bool> + 'static,
     ) -> Result<Renewal, KeyError> {
         let (node, mirror) = (self.task.node, self.mirror.get());
         let response = self.request(by, move |world| {
             let revision = world.heard_revision();
             let behind = mirror.filter(|read| *read < revision && world.nodes[node].deaf == 0);
             let view = behind.and_then(|read| world.followed(read, revision));
-            renew(world).then_some((revision, view))
+            renew(world).map(|is_renewed| is_renewed.then_some((revision, view)))
         });
-        let Some((revision, view)) = response.await? else {
+        let Some((revision, view)) = response.await?.ok_or_else(refusal)? else {
             return Ok(Renewal::Lost);
         };
         if view.is_some() && self.mirror.get() == mirror {
@@ -103,11 +104,13 @@ impl Keys for SimulatedKeys {
     }
 
     async fn grant(&self, ttl: Duration, by: Instant) -> Result<LeaseId, KeyError> {
-        self.request(by, move |world| world.grant(ttl)).await
+        let grant = move |world: &mut World| (world.store.full == 0).then(|| world.grant(ttl));
+        self.request(by, grant).await?.ok_or_else(refusal)
     }
 
     async fn renew(&self, &lease: &LeaseId, by: Instant) -> Result<Renewal, KeyError> {
-        self.renewal(by, move |world| world.keep_alive(lease)).await
+        self.renewal(by, move |world| Some(world.keep_alive(lease)))
+            .await
     }
 
     async fn revoke(&self, &lease: &LeaseId, by: Instant) {
@@ -141,17 +144,25 @@ impl Keys for SimulatedKeys {
             // The read before the two writes is omitted, because anything may happen after it.
             let (sync, leader) = (takeover.sync.clone(), takeover.leader);
             let first = self.request(by, move |world| {
-                let done = world.write_sync(node, sync);
-                if done {
+                let done = (world.store.full == 0).then(|| world.write_sync(node, sync));
+                if done == Some(true) {
                     world.half_taken_over = Some((node, leader));
+                    short_outage::deposed(world, leader);
                 }
                 done
             });
-            if !first.await? {
+            if !first.await?.ok_or_else(refusal)? {
                 return Ok(None);
             }
         }
         let written = self.request(by, move |world| {
+            let deletes = matches!(
+                write,
+                KeyWrite::DeleteLeader | KeyWrite::DeleteClaim(_) | KeyWrite::DeleteSync(_)
+            );
+            if world.store.full > 0 && !deletes {
+                return Err(refusal());
+            }
             let done = apply(world, node, write).ok_or_else(|| failure(true))?;
             Ok(done.then(|| world.store.last_version()))
         });
@@ -204,6 +215,13 @@ fn apply(world: &mut World, node: NodeId, write: KeyWrite<LeaseId>) -> Option<bo
         KeyWrite::Upgrade(record, version) => world.write_upgrade(*record, Some(version)),
         KeyWrite::SwitchKeys(record) => world.switch_keys(&record),
     })
+}
+
+fn refusal() -> KeyError {
+    KeyError {
+        text: "the store is full".into(),
+        lease_expired: false,
+    }
 }
 
 fn failure(lease_expired: bool) -> KeyError {

@@ -6,11 +6,13 @@ mod keys;
 mod process;
 mod steps;
 mod tasks;
+pub(crate) mod watchdog;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use primacy_config::Watchdog;
 use primacy_ha::{Contact, FenceOrder, Local, Machine, Moment, StandbyWatch};
 use primacy_leases::Leases;
 use primacy_model::{PostmasterIdentity, Status, Tags, TakeoverMethod, Version};
@@ -63,8 +65,12 @@ pub(crate) struct Node {
     inbox: VecDeque<(AgentTask, Happening)>,
     /// Events that wait for the hung server to resume, each with the `life` to which it belongs.
     pub(crate) stalled: Vec<(u64, Happening)>,
-    agents: u64,
+    /// The number of agents that were started.
+    pub(crate) agents: u64,
     fence: Fence,
+    /// When the watchdog device resets the host, if it counts.
+    pub(crate) resets_at: Option<Instant>,
+    watchdog: Watchdog,
     /// Clock drift in parts per million. Positive is fast.
     drift: i64,
     /// Error of the wall clock in seconds.
@@ -156,6 +162,11 @@ impl Node {
             stalled: Vec::new(),
             agents: 0,
             fence: Fence::default(),
+            resets_at: None,
+            watchdog: Watchdog {
+                safety_margin: plan.watchdog_margin.unwrap_or(5),
+                ..Watchdog::default()
+            },
             drift: rng.random_range(-200..=200),
             wall_offset: 0,
             dynamic: plan.dynamic.clone(),
@@ -186,7 +197,7 @@ impl Node {
             name: name.into(),
             tags: self.tags.clone(),
             proxy_url: None,
-            watchdog: Default::default(),
+            watchdog: self.watchdog.clone(),
             fence_required: self.fence_required,
             citus_database: None,
             takeover_method: self.takeover_method,

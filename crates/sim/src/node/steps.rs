@@ -57,10 +57,13 @@ impl World {
                     world.step(task, Event::StepDone(StepOutcome::Done));
                 });
             }
-            LocalStep::ChangeSlots(_)
-            | LocalStep::ActivateWatchdog { .. }
-            | LocalStep::LeaveReadOnly
-            | LocalStep::ResumeReplay => {
+            LocalStep::ActivateWatchdog { timeout } => {
+                self.arm_watchdog(node, timeout);
+                self.agent_after(task, Duration::from_millis(1), move |world| {
+                    world.step(task, Event::StepDone(StepOutcome::Done))
+                });
+            }
+            LocalStep::ChangeSlots(_) | LocalStep::LeaveReadOnly | LocalStep::ResumeReplay => {
                 let delay = self.millis(1, 20);
                 self.agent_after(task, delay, move |world| {
                     world.step(task, Event::StepDone(StepOutcome::Done))

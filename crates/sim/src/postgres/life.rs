@@ -44,6 +44,8 @@ impl World {
             standby_signal: true,
             unfinished: self.servers[node].disk.unfinished,
             diverged: from.diverged,
+            newer_copy: from.newer_copy,
+            is_reverted: false,
             former_primary: from.former_primary,
             half_rewound: false,
             upstream: None,
@@ -63,7 +65,8 @@ impl World {
 
     /// Starts the postmaster: into recovery with an upstream, or as a primary.
     pub(crate) fn start_server(&mut self, node: NodeId, standby: Option<Option<NodeId>>) {
-        if self.servers[node].running.is_some() || !self.servers[node].disk.valid {
+        let server = &self.servers[node];
+        if server.running.is_some() || !server.disk.valid || server.unreadable > 0 {
             return;
         }
         invariants::last_copy::used(self, node, "started");
@@ -183,7 +186,16 @@ impl World {
             running.primary = true;
             server.disk.state = Some(ControlState::InProduction);
             server.disk.checkpoint_timeline = self.history.timeline(server.disk.branch).0;
+            self.leave_lost_wal(node);
             self.became_primary(node);
+        }
+    }
+
+    /// A server is about to write WAL without a promotion. If its disk has returned, other WAL exists at that position.
+    fn leave_lost_wal(&mut self, node: NodeId) {
+        let disk = &mut self.servers[node].disk;
+        if std::mem::take(&mut disk.is_reverted) {
+            disk.branch = self.history.overwrite(disk.branch, disk.flushed);
         }
     }
 
@@ -427,6 +439,7 @@ impl World {
         running.promoting = false;
         running.inserted = at;
         server.disk.branch = branch;
+        server.disk.is_reverted = false;
         server.disk.standby_signal = false;
         server.disk.state = Some(ControlState::InProduction);
         self.end_timeline(node);
@@ -470,10 +483,11 @@ impl World {
     pub(crate) fn recover_single_user(&mut self, node: NodeId) -> bool {
         invariants::last_copy::used(self, node, "recovered");
         let timeline = self.history.timeline(self.servers[node].disk.branch).0;
-        let server = &mut self.servers[node];
-        let possible = server.running.is_none() && server.disk.valid && server.has_space();
+        let server = &self.servers[node];
+        let possible = server.running.is_none() && server.disk.valid && server.is_changeable();
         if possible {
-            let disk = &mut server.disk;
+            self.leave_lost_wal(node);
+            let disk = &mut self.servers[node].disk;
             disk.state = Some(ControlState::ShutDown);
             disk.checkpoint = disk.flushed;
             disk.checkpoint_timeline = timeline;

@@ -53,6 +53,8 @@ pub(crate) struct Server {
     pub(crate) slow: u32,
     /// Nothing can be written; clients' statements fail before they write WAL.
     pub(crate) full: u32,
+    /// No file can be opened. A running server continues with those that it has open.
+    pub(crate) unreadable: u32,
     /// No WAL can be written.
     pub(crate) wal_full: u32,
     /// Recovery and promotions stall.
@@ -67,7 +69,7 @@ pub(crate) struct Server {
 }
 
 /// What survives the end of the postmaster.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Disk {
     pub(crate) valid: bool,
     pub(crate) identifier: u64,
@@ -86,6 +88,10 @@ pub(crate) struct Disk {
     pub(crate) unfinished: bool,
     /// The marker in the data directory for diverged WAL.
     pub(crate) diverged: bool,
+    /// The marker in the data directory for WAL that the leader has lost.
+    pub(crate) newer_copy: bool,
+    /// The disk has returned to this state, and the server has neither streamed nor written WAL since.
+    pub(crate) is_reverted: bool,
     /// The marker in the data directory for a standby that runs on a former primary's data.
     pub(crate) former_primary: bool,
     /// The marker beside the data directory for an unfinished pg_rewind.
@@ -216,6 +222,11 @@ impl Server {
 
     pub(crate) fn has_space(&self) -> bool {
         self.full == 0 && self.wal_full == 0
+    }
+
+    /// Returns whether a copy, a rewind, or a recovery can change the files.
+    pub(crate) fn is_changeable(&self) -> bool {
+        self.has_space() && self.unreadable == 0
     }
 
     /// Returns whether the server responds to queries.

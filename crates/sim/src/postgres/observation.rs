@@ -19,6 +19,7 @@ impl World {
         let disk = &server.disk;
         let mut seen = Observation {
             data_directory: match disk.valid {
+                _ if server.unreadable > 0 => DataDirectory::Unreadable("Permission denied".into()),
                 true if disk.half_rewound => {
                     DataDirectory::HalfRewound("pg_rewind did not complete".into())
                 }
@@ -33,7 +34,9 @@ impl World {
             recovery_signal: disk.standby_signal,
             unfinished_bootstrap: disk.unfinished,
             diverged: disk.diverged,
+            newer_copy: disk.newer_copy,
             former_primary: disk.former_primary,
+            watchdog_usable: self.plan.watchdog_margin.is_some(),
             ..Observation::default()
         };
         if let Some(running) = &server.running {
@@ -52,7 +55,21 @@ impl World {
                 seen.wal = Some(self.wal_status(node, running));
             }
         }
-        if seen.wal.is_none() && disk.valid {
+        if server.unreadable > 0 {
+            seen = Observation {
+                data_directory: seen.data_directory,
+                process: seen.process,
+                readiness: seen.readiness,
+                system_identifier: seen.system_identifier.filter(|_| seen.wal.is_some()),
+                wal: seen.wal,
+                probes: seen.probes,
+                watchdog_usable: seen.watchdog_usable,
+                ..Observation::default()
+            };
+        } else if seen.wal.is_none() && disk.valid {
+            let is_at_rest = server.running.is_none() && !disk.half_rewound;
+            seen.wal_end =
+                is_at_rest.then(|| (self.history.timeline(disk.branch), Lsn(disk.flushed)));
             let state = disk.state.unwrap_or(ControlState::Unknown);
             let known = disk.was_standby().then(|| {
                 let position = disk.min_recovery;

@@ -132,6 +132,7 @@ impl World {
         let last_message = self.now();
         let mine = &mut self.servers[node];
         let start = mine.disk.flushed;
+        mine.disk.is_reverted = false;
         if let Some(running) = mine.running.as_mut() {
             running.receiver = Some(Receiver {
                 from: upstream,

@@ -1,0 +1,144 @@
+//! Disks that return to an earlier state, and the operator who deals with what the members then refuse to decide.
+
+use std::time::Duration;
+
+use primacy_model::ProblemKind;
+use serde_json::json;
+
+use crate::faults::{self, What};
+use crate::history::Branch;
+use crate::invariants::liveness;
+use crate::postgres::Disk;
+use crate::world::{NodeId, World};
+
+/// Time between two looks of the operator.
+pub(crate) const OPERATOR_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(crate) struct Reverts {
+    is_operator_called: bool,
+    /// The members that still lack guaranteed commits since their disk has returned.
+    pub(crate) behind: Vec<NodeId>,
+    pub(crate) unpublished: Option<Unpublished>,
+}
+
+/// Acknowledged commits that a primary has lost before it had published their position. It may lead without them, but a standby that has
+/// them must keep them. The evidence for that ends when another member leads, or when the primary's agent restarts again.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Unpublished {
+    pub(crate) writer: NodeId,
+    /// The number of the first agent after the loss.
+    pub(crate) agent: u64,
+    pub(crate) branch: Branch,
+    pub(crate) end: u64,
+}
+
+impl World {
+    /// Takes a snapshot now. After `age`, the host restarts from it.
+    pub(crate) fn revert_disk(&mut self, node: NodeId, age: Duration) {
+        let snapshot = self.servers[node].disk.clone();
+        self.after(age, move |world| {
+            let is_usable = |disk: &Disk| disk.valid && !disk.half_rewound && !disk.unfinished;
+            if is_usable(&snapshot)
+                && world.store.upgrade.is_none()
+                && world.now() < world.plan.length
+            {
+                let lasts = world.millis(100, 3_000);
+                faults::inject(world, node, What::KillNode, lasts);
+                world.restore(node, snapshot);
+            }
+        });
+    }
+
+    fn restore(&mut self, node: NodeId, mut snapshot: Disk) {
+        snapshot.is_reverted = true;
+        let (branch, end) = (snapshot.branch, snapshot.flushed);
+        self.trace(
+            |_| format!("{} returns to {end:X} on branch {branch}", Self::name(node)),
+            [14, node as u64, end],
+        );
+        let before = std::mem::replace(&mut self.servers[node].disk, snapshot);
+        self.nodes[node].refuses_until_after = None;
+        self.reverts.behind.push(node);
+        self.reverts.unpublished = None;
+        if self
+            .store
+            .sync
+            .as_ref()
+            .is_some_and(|sync| sync.has_member(&Self::name(node)))
+        {
+            self.limit_guarantee(node, &before);
+        }
+        if !std::mem::replace(&mut self.reverts.is_operator_called, true) {
+            self.after(OPERATOR_INTERVAL, World::operator_looks);
+        }
+    }
+
+    /// The guarantee now covers only what this member still has, or what `/status` shows that it had.
+    fn limit_guarantee(&mut self, node: NodeId, before: &Disk) {
+        let (name, disk) = (Self::name(node), &self.servers[node].disk);
+        let flushed = self.store.status.flushed.as_ref();
+        let published = flushed.and_then(|it| it.members.get(name.as_str()));
+        let known = [
+            Some((disk.branch, disk.flushed)),
+            published.map(|it| (self.store.status_of, it.0)),
+        ];
+        let is_writer = flushed.is_some_and(|it| it.primary.as_str() == name)
+            && self.store.status_of == before.branch;
+        let acknowledged = self
+            .clients
+            .guaranteed
+            .get(&before.branch)
+            .filter(|_| is_writer);
+        self.reverts.unpublished = acknowledged.map(|&end| Unpublished {
+            writer: node,
+            agent: self.nodes[node].agents + 1,
+            branch: before.branch,
+            end,
+        });
+        self.clients.guaranteed.retain(|of, end| {
+            let reach = |(branch, end): &(Branch, u64)| self.history.reach(*branch, *end, *of);
+            let reach = known.iter().flatten().filter_map(reach).max();
+            *end = reach.unwrap_or_default().min(*end);
+            reach.is_some()
+        });
+    }
+
+    /// Returns whether a member has neither streamed nor led since its disk has returned.
+    pub(crate) fn has_reverted_disk(&self) -> bool {
+        self.servers.iter().any(|server| server.disk.is_reverted)
+    }
+
+    /// Gives up a newer copy, and chooses a leader if the members have not found one.
+    fn operator_looks(&mut self) {
+        self.after(OPERATOR_INTERVAL, World::operator_looks);
+        for node in 0..self.nodes.len() {
+            let problem = self
+                .machine(node)
+                .and_then(|machine| machine.data_problem("sim"));
+            if problem.is_some_and(|(kind, _)| kind == ProblemKind::NewerCopy)
+                && liveness::has_leader(self)
+            {
+                faults::reinitialize(self, node, false);
+            }
+        }
+        let is_calm =
+            self.active.is_empty() && self.now() >= self.disturbed_at + liveness::allowed(self);
+        if !is_calm || self.store.leader.is_some() || !self.has_reverted_disk() {
+            return;
+        }
+        let is_tagged = |node| matches!(&self.plan.tags, Some((of, tags)) if *of == node && tags["nofailover"] == true);
+        let may_lead = |node: &NodeId| self.servers[*node].answers() && !is_tagged(*node);
+        let wal = |node: &NodeId| (self.branch_of(*node), self.servers[*node].disk.flushed);
+        if let Some(candidate) = (0..self.nodes.len()).filter(may_lead).max_by_key(wal) {
+            *self
+                .report
+                .faults
+                .entry("leader chosen after a lost disk")
+                .or_default() += 1;
+            self.clients.forget_guarantees();
+            self.reverts.unpublished = None;
+            self.write_failover(&json!({"member": Self::name(candidate)}).to_string(), None);
+        }
+    }
+}
