@@ -1,12 +1,13 @@
 //! Planned work: what a client loses in a site switchover and in a major upgrade. A writer on every server times the outages.
 
 use std::fs::File;
+use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::sites::Sites;
-use primacy_testkit::{Agent, ClusterBuilder, StoreKind, TestCluster, sql, wait_until};
+use primacy_testkit::{Agent, ClusterBuilder, StoreKind, TestCluster, programs, sql, wait_until};
 use serde_json::json;
 
 use crate::{Options, median};
@@ -21,10 +22,12 @@ enum Work {
     CutLink,
     /// Contains the numbers of tables and of sparse segment files.
     Upgrade(u32, u32),
+    /// Contains the numbers of tables and of databases. Plain pg_upgrade converts a copy of the same data.
+    Compared(u32, u32),
 }
 
 /// Each kind of work with its name and its measures.
-const ROWS: [(Work, &str, &[&str]); 5] = [
+const ROWS: [(Work, &str, &[&str]); 6] = [
     (
         Work::SiteSwitchover,
         "site switchover",
@@ -50,6 +53,17 @@ const ROWS: [(Work, &str, &[&str]); 5] = [
         "major upgrade, 2,000 tables",
         UPGRADE_MEASURES,
     ),
+    (
+        Work::Compared(5000, 20),
+        "major upgrade, 5,000 tables in 20 databases",
+        COMPARED_MEASURES,
+    ),
+];
+const COMPARED_MEASURES: &[&str] = &[
+    "write outage, s",
+    "its estimate, s",
+    "received by a standby, with WAL, MB",
+    "pg_upgrade --link alone, s",
 ];
 const UPGRADE_MEASURES: &[&str] = &[
     "write outage, s",
@@ -76,7 +90,8 @@ pub(crate) async fn measure(options: &Options) -> Result<()> {
             let result = match work {
                 Work::SiteSwitchover => switch_sites(builder).await,
                 Work::CutLink => switch_sites_without_link(builder).await,
-                Work::Upgrade(tables, segments) => upgrade(builder(), tables, segments).await,
+                Work::Upgrade(tables, segments) => upgrade(builder(), tables, 1, segments).await,
+                Work::Compared(tables, databases) => upgrade(builder(), tables, databases, 0).await,
             };
             eprintln!("{name}: {result:.2?}");
             match result {
@@ -146,11 +161,17 @@ async fn switch_sites_without_link(builder: impl Fn() -> ClusterBuilder) -> Resu
     Ok(vec![lost as f64])
 }
 
-async fn upgrade(builder: ClusterBuilder, tables: u32, segments: u32) -> Result<Vec<f64>> {
+async fn upgrade(
+    builder: ClusterBuilder,
+    tables: u32,
+    databases: u32,
+    segments: u32,
+) -> Result<Vec<f64>> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/pg-root.sh");
     let output = Command::new(script).arg(MAJOR).output()?;
     ensure!(output.status.success(), "{script}: {output:?}");
-    let bin_dirs = json!({MAJOR: String::from_utf8(output.stdout)?.trim()});
+    let new = PathBuf::from(String::from_utf8(output.stdout)?.trim());
+    let bin_dirs = json!({MAJOR: new});
     // Each member has a network interface of its own, which counts its bytes.
     let cluster = builder
         .on_network()
@@ -159,13 +180,27 @@ async fn upgrade(builder: ClusterBuilder, tables: u32, segments: u32) -> Result<
         .await?;
     let leader = cluster.leader().await?;
     let port = cluster.agents[leader].postgres_port;
-    // The ledger is one of the tables.
-    for number in 1..tables {
-        let table = format!(
-            "create table t{number} (id int primary key, value text); insert into t{number} select i, i from generate_series(1, 100) i"
-        );
-        sql::execute(port, &table).await?;
+    for database in 0..databases {
+        let name = if database == 0 {
+            "postgres".into()
+        } else {
+            format!("d{database}")
+        };
+        if database > 0 {
+            sql::execute(port, &format!("create database {name}")).await?;
+        }
+        let client = sql::connect_to(port, &name, "bench").await?;
+        // The ledger is one of the tables.
+        for number in u32::from(database == 0)..tables / databases {
+            let table = format!(
+                "create table t{number} (id int primary key, value text); insert into t{number} select i, i from generate_series(1, 100) i"
+            );
+            client.batch_execute(&table).await?;
+        }
     }
+    let plain = (databases > 1)
+        .then(|| plain_upgrade(&cluster, port, &new))
+        .transpose()?;
     if segments > 0 {
         add_sparse_table(&cluster, port, segments).await?;
     }
@@ -198,11 +233,50 @@ async fn upgrade(builder: ClusterBuilder, tables: u32, segments: u32) -> Result<
     let version = sql::text(port, "show server_version").await?;
     ensure!(version.starts_with(MAJOR), "PostgreSQL {version} runs");
     cluster.pass();
-    Ok(vec![
+    let values = [
         ledger.longest_outage().as_secs_f64(),
         estimate,
         received as f64 / 1e6,
-    ])
+    ];
+    Ok(values.into_iter().chain(plain).collect())
+}
+
+/// Returns the seconds that `pg_upgrade --link` needs for a copy of the primary, with as many jobs as the agent uses.
+fn plain_upgrade(cluster: &TestCluster, port: u16, new: &Path) -> Result<f64> {
+    let script = r#"set -e; old=$1 new=$2 port=$3; mkdir plain; cd plain
+        PGPASSWORD='replication secret' "$old/pg_basebackup" -h 127.0.0.1 -p "$port" -U replicator -c fast -D old
+        rm old/postgresql*.conf; touch old/postgresql.conf; echo 'local all all trust' > old/pg_hba.conf
+        echo | "$old/postgres" --single -D old postgres
+        locale=$("$old/psql" -h 127.0.0.1 -p "$port" -U postgres -Atc \
+            "select format('-E %s --lc-collate=%s --lc-ctype=%s', current_setting('server_encoding'), datcollate, datctype) \
+             || case current_setting('data_checksums') when 'on' then ' -k' else '' end from pg_database where datname = 'template0'")
+        "$new/initdb" -U postgres $locale new"#;
+    let (old, scratch) = (programs::postgresql_bin_dir()?, cluster.scratch());
+    let mut copy = scratch.command("sh");
+    copy.args(["-c", script, "sh"])
+        .args([&*old, new])
+        .arg(port.to_string());
+    let output = copy
+        .env("PGPASSWORD", sql::SUPERUSER_PASSWORD)
+        .current_dir(scratch.path())
+        .output()?;
+    ensure!(output.status.success(), "{output:?}");
+    let jobs = std::thread::available_parallelism()?
+        .get()
+        .min(8)
+        .to_string();
+    let mut upgrade = scratch.command(new.join("pg_upgrade"));
+    upgrade
+        .args([
+            "--link", "-U", "postgres", "-d", "old", "-D", "new", "--jobs", &jobs, "-b",
+        ])
+        .arg(old);
+    let began = Instant::now();
+    let output = upgrade.current_dir(scratch.path().join("plain")).output()?;
+    let seconds = began.elapsed().as_secs_f64();
+    ensure!(output.status.success(), "{output:?}");
+    std::fs::remove_dir_all(scratch.path().join("plain"))?;
+    Ok(seconds)
 }
 
 /// Gives every member a table of empty pages, which needs no space on the disk.

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::{Cluster, Lsn, MemberName, SystemIdentifier, Version};
+use crate::{Cluster, Lsn, MemberName, SystemIdentifier, Timeline, Version};
 
 /// The format of the record. A later format must keep the fields `format` and `phase`, and the names of the final phases.
 pub const UPGRADE_FORMAT: u32 = 1;
@@ -84,6 +84,12 @@ pub struct UpgradeConversion {
     pub checkpoint: Lsn,
     pub new_identifier: SystemIdentifier,
     pub manifest_sha256: String,
+    /// The last timeline of the old version. Release 0.2.0 does not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_timeline: Option<Timeline>,
+    /// What the conversion leaves to the operator.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub work: Vec<String>,
 }
 
 /// The field `upgrade` of a member key.

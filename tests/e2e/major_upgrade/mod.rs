@@ -5,6 +5,7 @@ mod data;
 mod faults;
 mod kept;
 mod running;
+mod surroundings;
 mod whole;
 
 use std::collections::BTreeSet;

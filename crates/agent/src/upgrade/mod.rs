@@ -189,6 +189,8 @@ impl Upgrader {
             physical_slots,
             own_slot: slot_name(name),
             recreate_slots: order.recreate_slots.clone(),
+            member_slots: members.iter().map(|name| slot_name(name)).collect(),
+            log_directory: Some(self.log_directory()),
         };
         Ok((plan, warnings))
     }

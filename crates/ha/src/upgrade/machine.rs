@@ -48,6 +48,11 @@ impl Machine {
                 ..PhaseProgress::default()
             };
         }
+        if record.is_some_and(|it| it.phase == UpgradePhase::Preparing)
+            && memory.upgrade.phase.position.is_none()
+        {
+            memory.upgrade.phase.position = self.server.wal.as_ref().map(|wal| wal.flush_lsn);
+        }
         let withholds = record.is_some_and(|record| {
             matches!(
                 record.phase,
@@ -192,6 +197,7 @@ impl Machine {
         let memory = &mut self.memory;
         memory.last_timeline = None;
         memory.divergence.upgraded();
+        memory.own_wal = Default::default();
         memory.follow = Default::default();
         memory.start = Default::default();
         memory.race.wal_moved = None;

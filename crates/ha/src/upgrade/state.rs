@@ -1,6 +1,6 @@
 //! The work of a major upgrade, and what a member remembers of it.
 
-use primacy_model::{UpgradePhase, UpgradeRecord};
+use primacy_model::{Lsn, UpgradePhase, UpgradeRecord};
 
 use crate::time::Moment;
 
@@ -53,6 +53,8 @@ pub struct PhaseProgress {
     pub of: Option<(String, UpgradePhase)>,
     /// When they were first read.
     pub since: Moment,
+    /// The position of the primary at that time, or when it responded next.
+    pub position: Option<Lsn>,
     pub is_prepared: bool,
     /// The error of the last job or task except [`UpgradeTask::Complete`], and its time.
     pub failure: Option<(String, Moment)>,

@@ -26,6 +26,8 @@ fn conversion() -> UpgradeConversion {
         checkpoint: POSITION,
         new_identifier: SystemIdentifier::parse("7710395762296189999").expect("an identifier"),
         manifest_sha256: "00".into(),
+        old_timeline: None,
+        work: Vec::new(),
     }
 }
 
@@ -199,9 +201,35 @@ fn upgrade_prepare_waits_for_all_members_and_their_replay() {
         all().record(|record| record.id = "later".into()),
         all().with(|w| w.wal().flush_lsn = Lsn(POSITION.0 + (16 << 20))),
         all().with(|w| drop(w.wal().senders.pop())),
+        all().with(|w| w.wal().senders[0].replay_lsn = Some(Lsn(POSITION.0 - 1))),
+        all().with(consumer(Lsn(POSITION.0 - 1))),
     ] {
         assert_eq!(world.next_phase(), None);
     }
+    let busy = all().with(consumer(POSITION)).with(|w| {
+        w.memory.upgrade.phase.position = Some(POSITION);
+        w.wal().flush_lsn = Lsn(POSITION.0 + 1);
+    });
+    assert_eq!(busy.next_phase(), Some(Phase::Converting));
+}
+
+fn consumer(confirmed: Lsn) -> impl FnOnce(&mut World) {
+    let slot = primacy_model::ReplicationSlot {
+        name: "feed".into(),
+        kind: primacy_model::SlotKind::Logical {
+            database: "shop".into(),
+            plugin: "pgoutput".into(),
+        },
+        active: true,
+        restart_lsn: Some(confirmed),
+        confirmed_flush_lsn: Some(confirmed),
+        has_xmin: false,
+        catalog_xmin: None,
+        lost: false,
+        failover: false,
+        synced: false,
+    };
+    |w| w.wal().slots = Some(vec![slot])
 }
 
 #[test]

@@ -193,19 +193,45 @@ fn unready(s: &Situation<'_>, cluster: &Cluster, record: &UpgradeRecord) -> Opti
     if s.memory.operation.is_some() || cluster.failover.is_some() {
         return Some("a restart or a change of the leader is pending".into());
     }
-    s.others(cluster).find_map(|member| {
+    // A small lag proves nothing if it does not shrink.
+    let recent = s.memory.upgrade.phase.position.unwrap_or(wal.flush_lsn);
+    let standby = s.others(cluster).find_map(|member| {
         let name = &member.name;
         let mut senders = wal.senders.iter();
         let sender = senders.find(|it| name.matches_application_name(&it.application_name));
-        let is_ready = match sender {
-            Some(sender) => sender.replay_lsn.is_some_and(|replayed| {
-                sender.state == "streaming"
-                    && wal.flush_lsn.0.saturating_sub(replayed.0) < REPLAY_LAG_MAX
+        let replayed = match sender {
+            Some(sender) => sender.replay_lsn.filter(|it| {
+                sender.state == "streaming" && it.behind(wal.flush_lsn) < REPLAY_LAG_MAX
             }),
-            None => member.replicates_from().is_some(),
+            None => member
+                .replicates_from()
+                .map(|_| member.data.replay_lsn.unwrap_or(recent)),
         };
-        (!is_ready).then(|| format!("{name} does not stream with less than 16 MB of replay lag"))
-    })
+        match replayed {
+            None => Some(format!(
+                "{name} does not stream with less than 16 MB of replay lag"
+            )),
+            Some(replayed) => (replayed < recent).then(|| {
+                format!("the replay of {name} has not reached {recent}; a query may block it")
+            }),
+        }
+    });
+    // The shutdown waits for each consumer, and pg_upgrade refuses a slot with unconfirmed changes.
+    let mut slots = wal
+        .slots
+        .iter()
+        .flatten()
+        .filter(|it| it.active && !record.recreate_slots.contains(&it.name));
+    let slot = slots.find(|it| {
+        it.confirmed_flush_lsn
+            .is_some_and(|confirmed| confirmed < recent)
+    });
+    standby.or(slot.map(|it| {
+        format!(
+            "the consumer of the slot {} has not confirmed {recent}",
+            it.name
+        )
+    }))
 }
 
 fn begin_outage(

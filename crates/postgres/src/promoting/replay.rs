@@ -49,24 +49,7 @@ impl Server {
             if old && self.resume_paused_replay(deadline).await? {
                 tracing::warn!("replay was paused and delayed the promotion: resumed it");
             }
-            while let Some(startup) = startup() {
-                let sql = end_blocking_sessions(old && startup.waits_for_queries);
-                let ended = self.query(&sql, deadline).await?;
-                if ended.is_empty() {
-                    break;
-                }
-                for session in &ended {
-                    tracing::warn!(
-                        "replay waited for {}, which delayed the promotion: ended the session",
-                        describe(session)
-                    );
-                }
-                self.wait_for_end(&ended, deadline).await?;
-                // The startup process checks these sessions at intervals of up to a second. Until it does, younger sessions appear to block
-                // it.
-                self.signal(startup.identity, Signal::HUP)?;
-                sleep(POLL_INTERVAL).await;
-            }
+            self.end_replay_blockers("the promotion", deadline).await?;
         }
         let Some(startup) = startup() else {
             return Ok(false);
@@ -85,6 +68,38 @@ impl Server {
 }
 
 impl Server {
+    /// Ends the sessions for which replay waits, and logs a warning for each. `delayed` names the operation that needs the replay.
+    pub(crate) async fn end_replay_blockers(
+        &self,
+        delayed: &str,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let Process::Running(postmaster) = self.process(deadline).await? else {
+            return Ok(());
+        };
+        let old = self
+            .memory(|memory| memory.major)
+            .is_some_and(|major| major < PROMOTION_ENDS_PAUSE);
+        while let Some(startup) = postmaster::startup_process(postmaster.pid, &self.settings()) {
+            let sql = end_blocking_sessions(old && startup.waits_for_queries);
+            let ended = self.query(&sql, deadline).await?;
+            if ended.is_empty() {
+                break;
+            }
+            for session in &ended {
+                tracing::warn!(
+                    "replay waited for {}, which delayed {delayed}: ended the session",
+                    describe(session)
+                );
+            }
+            self.wait_for_end(&ended, deadline).await?;
+            // The startup process checks these sessions at intervals of up to a second. Until it does, younger sessions appear to block it.
+            self.signal(startup.identity, Signal::HUP)?;
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Waits until terminated sessions have released what replay waits for.
     async fn wait_for_end(
         &self,

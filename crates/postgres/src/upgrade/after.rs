@@ -1,12 +1,15 @@
 //! The leader's work after the new version has started.
 
+use std::fs::File;
+use std::io::Read;
+use std::ops::Range;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
 use super::checks::column;
-use super::limited;
 use super::scratch::jobs;
+use super::{UpgradeMarker, limited};
 use crate::archive::run_command;
 use crate::command::Run;
 use crate::connection::literal;
@@ -16,6 +19,10 @@ use crate::{CommandError, Error, OperationLimit, Server};
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(70);
 /// Time between two queries of the archiver's progress.
 const ARCHIVE_INTERVAL: Duration = Duration::from_millis(200);
+/// The place of the system identifier in a WAL file.
+const SYSTEM_IDENTIFIER: Range<usize> = 24..32;
+/// Maximum bytes that are read of a file in the archive. A history file has about 50 for each timeline.
+const FETCHED_MAX: u64 = 1 << 20;
 /// The first major version whose pg_upgrade keeps the statistics of columns.
 const KEEPS_STATISTICS: u32 = 18;
 
@@ -57,8 +64,8 @@ impl Server {
         Ok(())
     }
 
-    /// Confirms that the archive stores the new WAL, and that `restore_command` returns no history file of another cluster. A standby would
-    /// take such a file for a newer timeline, and refuse to start.
+    /// Confirms that the archive stores the new WAL, and that `restore_command` returns it, and no history file of another cluster. A
+    /// standby would take such a file for a newer timeline, and refuse to start or to follow the next primary.
     pub async fn test_archive_after_upgrade(
         &self,
         restore_command: Option<&str>,
@@ -77,10 +84,19 @@ impl Server {
         let command = Some(configured.as_str())
             .filter(|it| !it.is_empty())
             .or(restore_command);
-        if let Some(command) = command.filter(|command| !command.is_empty()) {
+        let command = command.filter(|command| !command.is_empty());
+        if let Some(command) = command {
             let timeline = value("SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)").await?;
             let timeline = u32::from_str_radix(&timeline, 16).unwrap_or(1);
-            for timeline in 2..=timeline + 1 {
+            // An archive that began on a later timeline, or was pruned, has only some of the old files.
+            let read =
+                self.upgrade_files("reading the marker of the upgrade", until, |layout, _| {
+                    UpgradeMarker::read(layout)
+                });
+            let old = read
+                .await?
+                .and_then(|marker| marker.converted?.old_timeline);
+            for timeline in 2..=old.map_or(0, |it| it.0).max(timeline + 1) {
                 self.require_own_history(command, timeline, until).await?;
             }
         }
@@ -88,7 +104,8 @@ impl Server {
             return Ok(());
         }
         // A segment is ended only if none waits, so that repeated tests do not add to a backlog.
-        let waiting = "SELECT min(name) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
+        let waiting =
+            "SELECT min(name) FROM pg_ls_archive_statusdir() WHERE name ~ '^[0-9A-F]{24}.ready$'";
         let mut status = value(waiting).await?;
         if status.is_empty() {
             // A segment without a record is not switched.
@@ -112,7 +129,60 @@ impl Server {
             }
             Ok(())
         };
-        limited("the test of the archive", until, wait).await
+        limited("the test of the archive", until, wait).await?;
+        let Some(command) = command else {
+            return Ok(());
+        };
+        let identifier = value("SELECT system_identifier FROM pg_control_system()").await?;
+        let segment = status.trim_end_matches(".ready");
+        let header = self
+            .fetch(command, segment, until)
+            .await?
+            .unwrap_or_default();
+        let found = header
+            .get(SYSTEM_IDENTIFIER)
+            .and_then(|bytes| Some(i64::from_ne_bytes(bytes.try_into().ok()?)));
+        match found.is_some_and(|it| it.to_string() == identifier) {
+            true => Ok(()),
+            false => Err(Error::NotPossible(format!(
+                "restore_command does not return the WAL file {segment} that was just archived; \
+                 let it read the new archive, and check both commands for ALTER SYSTEM"
+            ))),
+        }
+    }
+
+    /// Returns the beginning of a file in the archive.
+    async fn fetch(
+        &self,
+        command: &str,
+        file: &str,
+        until: &OperationLimit,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        let place = tempfile::tempdir()
+            .map_err(Error::file("create a directory in", std::env::temp_dir()))?;
+        match run_command(
+            command,
+            file,
+            &self.settings().data_dir,
+            place.path(),
+            until,
+        )
+        .await
+        {
+            Ok(()) => {}
+            // PostgreSQL too takes a failure for a missing file.
+            Err(CommandError::Failed { .. }) => return Ok(None),
+            Err(error) => return Err(error.into()),
+        }
+        let file = file.to_owned();
+        let read = move || {
+            let mut bytes = Vec::new();
+            let read = File::open(place.path().join(file))
+                .and_then(|it| it.take(FETCHED_MAX).read_to_end(&mut bytes));
+            Ok(read.ok().map(|_| bytes))
+        };
+        self.disk("reading a file of the archive", until.deadline, read)
+            .await
     }
 
     async fn require_own_history(
@@ -123,25 +193,15 @@ impl Server {
     ) -> Result<(), Error> {
         let file = format!("{timeline:08X}.history");
         let data_dir = self.settings().data_dir.clone();
-        let place = tempfile::tempdir()
-            .map_err(Error::file("create a directory in", std::env::temp_dir()))?;
-        match run_command(command, &file, &data_dir, place.path(), until).await {
-            Ok(()) => {}
-            // PostgreSQL too takes a failure for a missing file.
-            Err(CommandError::Failed { .. }) => return Ok(()),
-            Err(error) => return Err(error.into()),
-        }
-        let compare = move || {
-            let fetched = std::fs::read(place.path().join(&file)).ok();
-            match fetched.is_none()
-                || fetched == std::fs::read(data_dir.join("pg_wal").join(&file)).ok()
-            {
-                true => Ok(()),
-                false => Err(Error::NotPossible(format!(
-                    "restore_command returns the history file {file} of another cluster, probably of the one before the upgrade; \
+        let fetched = self.fetch(command, &file, until).await?;
+        let compare = move || match fetched.is_none()
+            || fetched == std::fs::read(data_dir.join("pg_wal").join(&file)).ok()
+        {
+            true => Ok(()),
+            false => Err(Error::NotPossible(format!(
+                "restore_command returns the history file {file} of another cluster, probably of the one before the upgrade; \
                      give the new version an archive of its own"
-                ))),
-            }
+            ))),
         };
         self.disk("reading a history file", until.deadline, compare)
             .await

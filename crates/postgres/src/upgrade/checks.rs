@@ -8,10 +8,12 @@ use primacy_model::chain;
 use serde::{Deserialize, Serialize};
 use tokio_postgres::SimpleQueryRow;
 
+use super::consequences::Consequence;
 use super::layout::{Layout, entries, name, require_absent};
 use super::prepare::{MIGRATES_LOGICAL_REPLICATION, Source};
 use super::{UpgradePlan, limited};
-use crate::{ControlFile, Error, OperationLimit, Server, files};
+use crate::promoting::blocking_sessions;
+use crate::{ControlFile, Error, OperationLimit, Server, Settings, files};
 
 /// The first major version whose pg_upgrade can leave fsync to the caller, and keeps its logs in the new directory.
 const OLDEST_TARGET: u32 = 15;
@@ -97,6 +99,10 @@ impl UpgradeReport {
         self.add(FindingLevel::Warning, text, remedy);
     }
 
+    pub(super) fn foresee(&mut self, consequence: &Consequence) {
+        self.warn(consequence.text.clone(), &consequence.remedy);
+    }
+
     pub(super) fn refuse(&mut self, text: String, remedy: &str) {
         self.add(FindingLevel::Refusal, text, remedy);
     }
@@ -178,7 +184,11 @@ impl Server {
         }
 
         let control = self.control_file(until.deadline).await?;
-        let source = self.upgrade_source(&control, until).await?;
+        let mut source = self.upgrade_source(&control, until).await?;
+        if scope != CheckScope::Member {
+            source.dependents = self.dependents(&plan.member_slots, until.deadline).await?;
+        }
+        self.check_member(plan, report, until).await?;
         let mut subject = Subject {
             plan,
             from,
@@ -210,6 +220,41 @@ impl Server {
             let rehearses = scope == CheckScope::LeaderWithRehearsal;
             self.check_with_scratch_servers(&subject, rehearses, report, until)
                 .await?;
+        }
+        Ok(())
+    }
+
+    /// Checks what may differ on each running server.
+    async fn check_member(
+        &self,
+        plan: &UpgradePlan,
+        report: &mut UpgradeReport,
+        until: &OperationLimit,
+    ) -> Result<(), Error> {
+        let (connection, settings) = (self.connect(until.deadline).await?, self.settings());
+        let altered = "SELECT lower(name), setting FROM pg_file_settings WHERE sourcefile LIKE '%/postgresql.auto.conf'";
+        for row in connection.query(altered, until.deadline).await? {
+            let name = row.get(0).unwrap_or_default();
+            let value = |of: &Settings| {
+                of.parameters
+                    .get(name)
+                    .or(of.recovery_conf.get(name))
+                    .cloned()
+            };
+            let wanted = value(&plan.target).filter(|_| !settings.agent_parameters.contains(name));
+            if wanted.is_some() && wanted != value(&settings) && wanted.as_deref() != row.get(1) {
+                report.refuse(
+                    format!("the new value of {name} would have no effect, because ALTER SYSTEM has set another one"),
+                    &format!("move the present value into the cluster's settings with edit-config, and run ALTER SYSTEM RESET {name}"),
+                );
+            }
+        }
+        let blockers = blocking_sessions("pid", false);
+        if let Some(pid) = connection.value(&blockers, until.deadline).await? {
+            report.warn(
+                format!("replay waits for the session {pid}, and the upgrade waits for the replay before it stops writes"),
+                "end that session",
+            );
         }
         Ok(())
     }
@@ -362,6 +407,22 @@ impl Server {
             );
         }
 
+        let restore = |of: &Settings| {
+            of.recovery_conf
+                .get("restore_command")
+                .or(of.parameters.get("restore_command"))
+                .cloned()
+        };
+        if changes("archive_command")
+            && restore(&settings).is_some()
+            && restore(&settings) == restore(&plan.target)
+        {
+            report.warn(
+                "archive_command changes, and restore_command does not. The standbys do not use it until it returns the new WAL".into(),
+                "pass -s postgresql.recovery_conf.restore_command=…",
+            );
+        }
+
         let invalid = match migrates {
             true => list(
                 "SELECT slot_name FROM pg_replication_slots WHERE invalidation_reason IS NOT NULL",
@@ -428,22 +489,8 @@ impl Server {
                 "add it to the setting slots, or create it again after the upgrade",
             );
         }
-        // A member's slot is named after it, so the slots tell the members from other receivers.
-        let receivers = "SELECT coalesce(slot_name, regexp_replace(lower(application_name), '[-.]', '_', 'g')), application_name \
-                         FROM pg_stat_replication LEFT JOIN pg_replication_slots ON active_pid = pid \
-                         WHERE slot_type IS DISTINCT FROM 'logical' AND state <> 'backup'";
-        for row in connection.query(receivers, until.deadline).await? {
-            let (slot, receiver) = (
-                row.get(0).unwrap_or_default(),
-                row.get(1).unwrap_or_default(),
-            );
-            let knows_members = plan.physical_slots.contains(&plan.own_slot);
-            if knows_members && !plan.physical_slots.iter().any(|known| known == slot) {
-                report.warn(
-                    format!("{receiver} receives WAL, but is not a member, and cannot follow the new version"),
-                    "make a new copy for it after the upgrade",
-                );
-            }
+        for receiver in &subject.source.dependents.receivers {
+            report.foresee(receiver);
         }
         Ok(())
     }

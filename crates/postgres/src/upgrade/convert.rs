@@ -13,12 +13,14 @@ use super::layout::{
 use super::package::{Manifest, PACKAGE};
 use super::prepare::{MIGRATES_LOGICAL_REPLICATION, Source};
 use super::scratch::{Cluster, Sandbox, current_configuration, future_configuration};
-use super::{UpgradeConversion, UpgradeMarker, UpgradePlan, UpgradeStep};
-use crate::connection::literal;
+use super::{UpgradeConversion, UpgradeMarker, UpgradePlan, UpgradeStep, carry, reports};
+use crate::connection::{Connection, literal};
 use crate::{Error, OperationLimit, Server, files, read_only};
 
 /// The first major version with logical slots that PostgreSQL itself copies to the standbys.
 const FAILOVER_SLOTS: u32 = 17;
+/// Maximum receivers of WAL that the record names. The check names all.
+const RECEIVERS_MAX: usize = 20;
 
 impl Server {
     /// Converts the data of the cleanly stopped primary. An interrupted conversion can only be undone.
@@ -86,11 +88,38 @@ impl Server {
         };
         progress.send_replace("pg_upgrade converts the catalogs".into());
         let began = Instant::now();
-        sandbox.pg_upgrade(&old, &new, until).await?;
+        let carried = match source.needs_carrying {
+            true => carry::read(&sandbox, &old, until).await?,
+            false => Vec::new(),
+        };
+        let warnings = sandbox.pg_upgrade(&old, &new, until).await?;
         tracing::info!("pg_upgrade took {:.1} s", began.elapsed().as_secs_f64());
 
         progress.send_replace("creating the replication slots".into());
-        let private_slots = create_slots(&sandbox, &new, plan, &source, marker.from, until).await?;
+        // In binary upgrade mode, nothing writes to the files that the old cluster shares. This start also records the settings that
+        // standbys compare in the control file.
+        let server = sandbox.start(&new, &["-b"], until).await?;
+        let connection = sandbox.connect("template1", until).await?;
+        let private_slots =
+            create_slots(&sandbox, &connection, plan, &source, marker.from, until).await?;
+        let collations = source
+            .dependents
+            .collations(&connection, until.deadline)
+            .await?;
+        for statement in &carried {
+            connection.query(statement, until.deadline).await?;
+        }
+        drop(connection);
+        server.stop().await?;
+        let receivers = source.dependents.receivers.into_iter().take(RECEIVERS_MAX);
+        let consequences = warnings
+            .consequence()
+            .into_iter()
+            .chain(collations)
+            .chain(receivers);
+        let work = consequences
+            .map(|it| format!("{}: {}", it.text, it.remedy))
+            .collect();
         let converted = new
             .programs
             .control_file_in(&layout.new, until.deadline)
@@ -110,6 +139,7 @@ impl Server {
             move |layout, cancellation| {
                 // It has the arguments of the scratch server.
                 files::remove(&layout.new.join("postmaster.opts"))?;
+                remove_tree(&layout.new.join(reports::DIRECTORY))?;
                 let mut manifest = Manifest::scan(layout, old_part, new_part, physical_slots)?;
                 let mut created = manifest.created(&layout.new);
                 created.extend([layout.parent.clone(), layout.data.join("global")]);
@@ -134,6 +164,8 @@ impl Server {
                     checkpoint: control.data.checkpoint_lsn,
                     new_identifier,
                     manifest_sha256: digest?,
+                    old_timeline: control.data.checkpoint_timeline,
+                    work,
                 };
                 marker.converted = Some(converted.clone());
                 marker.save(layout, UpgradeStep::Staged)?;
@@ -180,19 +212,16 @@ fn require_archived(data_dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Creates the slots before the first write, so that they retain all new WAL. This start also records the settings that standbys compare in
-/// the control file. Returns the slots that standbys must not get: PostgreSQL does not synchronize a slot whose name is taken.
+/// Creates the slots before the first write, so that they retain all new WAL. Returns the slots that standbys must not get:
+/// PostgreSQL does not synchronize a slot whose name is taken.
 async fn create_slots(
     sandbox: &Sandbox,
-    new: &Cluster,
+    connection: &Connection,
     plan: &UpgradePlan,
     source: &Source,
     from: u32,
     until: &OperationLimit,
 ) -> Result<Vec<String>, Error> {
-    // In binary upgrade mode, nothing writes to the files that the old cluster shares.
-    let server = sandbox.start(new, &["-b"], until).await?;
-    let connection = sandbox.connect("template1", until).await?;
     for slot in &plan.physical_slots {
         let sql = format!(
             "SELECT pg_create_physical_replication_slot({0}, true) \
@@ -216,12 +245,10 @@ async fn create_slots(
         connection.query(&sql, until.deadline).await?;
     }
     let mut private = Vec::new();
-    if new.major >= FAILOVER_SLOTS {
+    if plan.to >= FAILOVER_SLOTS {
         let sql = "SELECT slot_name FROM pg_replication_slots WHERE failover";
         let rows = connection.query(sql, until.deadline).await?;
         private.extend(rows.iter().filter_map(|row| row.get(0)).map(str::to_owned));
     }
-    drop(connection);
-    server.stop().await?;
     Ok(private)
 }

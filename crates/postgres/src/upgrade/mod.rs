@@ -7,7 +7,9 @@
 //! The marker `DATA.upgrade` records the progress, and names every directory that may be deleted. It is durable before the directory exists.
 
 mod after;
+mod carry;
 mod checks;
+mod consequences;
 mod convert;
 mod exchange;
 mod layout;
@@ -16,6 +18,7 @@ mod package;
 mod prepare;
 mod programs;
 mod rehearsal;
+mod reports;
 mod scratch;
 mod stage;
 mod undo;
@@ -50,6 +53,10 @@ pub struct UpgradePlan {
     pub own_slot: String,
     /// The logical slots to create again, if the old version is too old for pg_upgrade to migrate them.
     pub recreate_slots: Vec<String>,
+    /// The slots of the members.
+    pub member_slots: Vec<String>,
+    /// The directory that receives the logs of a failed rehearsal.
+    pub log_directory: Option<std::path::PathBuf>,
 }
 
 /// Lets blocking work notice that its job has ended.

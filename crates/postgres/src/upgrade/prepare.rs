@@ -5,6 +5,8 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::carry;
+use super::consequences::Dependents;
 use super::layout::remove_tree;
 use super::scratch::{Sandbox, end_processes};
 use super::{UpgradeMarker, UpgradePlan, UpgradeStep, limited};
@@ -22,6 +24,14 @@ pub(super) struct Source {
     pub(super) install_user: String,
     pub(super) archives: bool,
     pub(super) logical_slots: Vec<LogicalSlot>,
+    /// The cluster has something for [`super::carry`].
+    #[serde(default)]
+    pub(super) needs_carrying: bool,
+    #[serde(default)]
+    pub(super) has_subscriptions: bool,
+    /// Only the leader looks for them.
+    #[serde(default)]
+    pub(super) dependents: Dependents,
     /// The options of initdb for a compatible cluster, except for checksums.
     initdb_options: Vec<String>,
     checksums: bool,
@@ -56,7 +66,8 @@ impl Server {
             _ => return Err(marker.refuse("prepare the upgrade")),
         }
         if is_leader {
-            let source = self.upgrade_source(&control, until).await?;
+            let mut source = self.upgrade_source(&control, until).await?;
+            source.dependents = self.dependents(&plan.member_slots, until.deadline).await?;
             let new = self.upgrade_files("preparing the upgrade", until, |layout, _| {
                 Ok(layout.new.clone())
             });
@@ -112,6 +123,7 @@ impl Server {
         let sql = "SELECT json_build_object(\
                    'user', (SELECT rolname FROM pg_roles WHERE oid = 10), \
                    'archives', current_setting('archive_mode') <> 'off', \
+                   'subscribes', EXISTS (SELECT FROM pg_subscription), \
                    'slots', (SELECT coalesce(json_agg(s), '[]') FROM pg_replication_slots s \
                              WHERE slot_type = 'logical' AND NOT temporary), \
                    'encoding', pg_encoding_to_char(encoding), 'template', to_json(d)) \
@@ -161,6 +173,12 @@ impl Server {
             install_user: text(&facts["user"]),
             archives: facts["archives"] == true,
             logical_slots: serde_json::from_value(facts["slots"].clone()).map_err(invalid)?,
+            needs_carrying: !connection
+                .query(carry::STATEMENTS, until.deadline)
+                .await?
+                .is_empty(),
+            has_subscriptions: facts["subscribes"] == true,
+            dependents: Dependents::default(),
             initdb_options: options,
             checksums: checksums.is_some_and(|version| version != "0"),
         })

@@ -11,10 +11,12 @@ use tokio::time::Instant;
 
 use super::checks::{Subject, UpgradeReport};
 use super::layout::{create_directory, local_entries, name, remove_tree};
-use super::limited;
+use super::prepare::MIGRATES_LOGICAL_REPLICATION;
+use super::reports::keep_reports;
 use super::scratch::{
     Cluster, SESSION_OPTIONS, Sandbox, current_configuration, end_processes, future_configuration,
 };
+use super::{carry, limited};
 use crate::command::Run;
 use crate::connection::literal;
 use crate::{Error, OperationLimit, Server, Settings};
@@ -78,6 +80,10 @@ impl Server {
                 "PostgreSQL {release}, its libraries, and the settings work"
             ));
             if rehearses {
+                self.check_logical_replication(&sandbox, subject, &new, report, until)
+                    .await?;
+            }
+            if rehearses && !report.is_refused() {
                 self.rehearse(&sandbox, subject, &new, &place, report, until)
                     .await?;
             }
@@ -109,6 +115,51 @@ impl Server {
         end_processes(&place).await?;
         self.upgrade_files(what, &until, |layout, _| remove_tree(&layout.check))
             .await
+    }
+
+    /// Runs pg_upgrade's checks on the real server, because the rehearsal has no subscriptions and no slots.
+    async fn check_logical_replication(
+        &self,
+        sandbox: &Sandbox,
+        subject: &Subject<'_>,
+        new: &Cluster,
+        report: &mut UpgradeReport,
+        until: &OperationLimit,
+    ) -> Result<(), Error> {
+        let (settings, source) = (self.settings(), &subject.source);
+        if subject.from < MIGRATES_LOGICAL_REPLICATION
+            || !source.has_subscriptions && source.logical_slots.is_empty()
+        {
+            return Ok(());
+        }
+        let old = Cluster {
+            programs: self.clone(),
+            major: subject.from,
+            directory: std::path::absolute(&settings.data_dir)
+                .map_err(Error::file("resolve", &settings.data_dir))?,
+            configuration: current_configuration(&settings),
+            is_original: true,
+        };
+        let port = self
+            .connect(until.deadline)
+            .await?
+            .value("SHOW port", until.deadline)
+            .await?;
+        let port = port.and_then(|it| it.parse().ok()).unwrap_or_default();
+        match sandbox.check_live(&old, port, new, until).await {
+            // pg_upgrade needs a Unix socket, and the role that has run initdb.
+            Err(Error::NotPossible(problem)) if problem.contains("connection to server") => report
+                .warn(
+                    format!("the subscriptions and the logical slots are not checked: {problem}"),
+                    "if pg_upgrade fails on them, the cluster returns to the old version",
+                ),
+            Err(Error::NotPossible(problem)) => report.refuse(
+                problem,
+                "correct that. -p changes a setting of the new version",
+            ),
+            result => result?,
+        }
+        Ok(())
     }
 
     async fn rehearse(
@@ -168,15 +219,33 @@ impl Server {
 
         let began = Instant::now();
         match sandbox.pg_upgrade(&old, new, until).await {
-            Ok(()) => {
+            Ok(warnings) => {
+                warnings.consequence().inspect(|it| report.foresee(it));
                 let seconds = began.elapsed().as_secs_f64();
-                report.pass(format!("rehearsal: pg_upgrade converted a copy of the schema in {seconds:.1} s"));
+                report.pass(format!(
+                    "rehearsal: pg_upgrade converted a copy of the schema in {seconds:.1} s"
+                ));
                 report.estimate_seconds = Some(seconds * ESTIMATE_FACTOR + ESTIMATE_BASE);
+                if subject.source.needs_carrying {
+                    carry::rehearse(self, sandbox, new, until).await?;
+                }
             }
-            Err(Error::NotPossible(problem)) => report.refuse(
-                format!("the rehearsal on a copy of the schema failed: {problem}"),
-                "change or drop the objects that it names, or install the latest release of the new version",
-            ),
+            Err(Error::NotPossible(problem)) => {
+                // A minor release of the old version has added this function.
+                let mut remedy = match problem.contains("pg_attver") {
+                    true => format!("this release of PostgreSQL {} is too old: install the latest one", new.major),
+                    false => "change or drop that object, or install the latest release of the new version".into(),
+                };
+                if let Some(logs) = &subject.plan.log_directory
+                    && keep_reports(&new.directory, logs).is_ok()
+                {
+                    remedy += &format!(". The logs are in {}", logs.display());
+                }
+                report.refuse(
+                    format!("the rehearsal on a copy of the schema failed: {problem}"),
+                    &remedy,
+                );
+            }
             Err(error) => return Err(error),
         }
         Ok(())
@@ -251,7 +320,7 @@ async fn try_settings(
     Ok(error.map(|error| error.replace(&from, &to)))
 }
 
-/// Loads each library in the new version.
+/// Loads each library in the new version, and compares the collations.
 async fn try_libraries(
     sandbox: &Sandbox,
     new: &Cluster,
@@ -297,6 +366,11 @@ async fn try_libraries(
             Err(error) => return Err(error),
         }
     }
+    let collations = subject
+        .source
+        .dependents
+        .collations(&connection, until.deadline);
+    collations.await?.inspect(|it| report.foresee(it));
     drop(connection);
     server.stop().await
 }

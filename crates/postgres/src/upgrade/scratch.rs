@@ -9,21 +9,19 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use itertools::Itertools;
 use primacy_model::PostmasterIdentity;
 use procfs::process::Process;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::layout::name;
 use super::limited;
+use super::reports::{Warnings, failure, warnings};
 use crate::command::{Output, Run};
 use crate::connection::Connection;
 use crate::recovery::quote;
 use crate::{
     CommandError, Conninfo, Credentials, Error, OperationLimit, Server, Settings, postmaster,
-    read_lossy,
 };
 
 /// The environment variable whose value is the directory for which a process works.
@@ -42,8 +40,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum parallel jobs. Each uses a connection, and a small `max_connections` must suffice.
 const MAX_JOBS: usize = 8;
-/// Lines of pg_upgrade's reports that an error includes.
-const REPORT_LINES: usize = 6;
 
 /// The settings of all scratch servers, with the first and the last major version that needs them.
 const OVERRIDES: [(u32, u32, &str); 24] = [
@@ -244,32 +240,71 @@ impl Sandbox {
         Connection::connect(&target, &credentials, "Primacy", options, until.deadline).await
     }
 
-    /// Runs `pg_upgrade --link`, and leaves no process behind.
+    /// Runs `pg_upgrade --link`, and leaves no process behind. Its reports stay in the new directory.
     pub(super) async fn pg_upgrade(
         &self,
         old: &Cluster,
         new: &Cluster,
         until: &OperationLimit,
+    ) -> Result<Warnings, Error> {
+        let run = self
+            .pg_upgrade_command(old, new)?
+            .arg(format!("--old-port={PORT}"));
+        self.finish(run, new, until).await
+    }
+
+    /// Runs pg_upgrade's checks on the member's server, which listens on `port`.
+    pub(super) async fn check_live(
+        &self,
+        old: &Cluster,
+        port: u16,
+        new: &Cluster,
+        until: &OperationLimit,
     ) -> Result<(), Error> {
+        let mut run = self
+            .pg_upgrade_command(old, new)?
+            .args(["--check".into(), format!("--old-port={port}")]);
+        if let Some(password) = &old.programs.settings().superuser.password {
+            run = run.env("PGPASSWORD", password.expose());
+        }
+        self.finish(run, new, until).await.map(drop)
+    }
+
+    fn pg_upgrade_command(&self, old: &Cluster, new: &Cluster) -> Result<Run<'static>, Error> {
         let mut run = self.run(new.programs.settings().binary("pg_upgrade"));
-        run = run.args(["--link", "--no-sync", "--jobs", &jobs().to_string()]);
+        run = run.args([
+            "--link",
+            "--no-sync",
+            "--retain",
+            "--jobs",
+            &jobs().to_string(),
+        ]);
+        run = run.arg(format!("--new-port={PORT}"));
         run = run.arg("--socketdir").arg(self.directory.path());
         for (age, cluster) in [("old", old), ("new", new)] {
             let programs = program_directory(&cluster.programs.settings())?;
             run = run.arg(format!("--{age}-bindir")).arg(programs);
             run = run.arg(format!("--{age}-datadir")).arg(&cluster.directory);
-            run = run.arg(format!("--{age}-port={PORT}"));
             run = run.arg(format!(
                 "--{age}-options={}",
                 self.arguments(cluster)?.join(" ")
             ));
         }
+        Ok(run)
+    }
+
+    async fn finish(
+        &self,
+        run: Run<'static>,
+        new: &Cluster,
+        until: &OperationLimit,
+    ) -> Result<Warnings, Error> {
         // `Run` would kill a starting server together with pg_upgrade, and crash recovery empties unlogged tables.
         let later = OperationLimit::deadline(until.deadline + SHUTDOWN_TIMEOUT + KILL_TIMEOUT);
         let mut running = Box::pin(run.output(&later));
         let output = limited("pg_upgrade", until, async { Ok((&mut running).await?) }).await;
-        if output.as_ref().is_ok_and(|output| output.status.success()) {
-            return Ok(());
+        if let Some(output) = output.as_ref().ok().filter(|it| it.status.success()) {
+            return Ok(warnings(output, &new.directory));
         }
         end_processes(&self.owner).await?;
         Err(failure(&output?, &new.directory))
@@ -309,58 +344,6 @@ fn program_directory(settings: &Settings) -> Result<PathBuf, Error> {
     let directory = directory.or_else(|| super::programs::directory_in_path(settings));
     let directory = directory.and_then(|directory| std::path::absolute(directory).ok());
     directory.ok_or_else(|| Error::Configuration("set postgresql.bin_dir".into()))
-}
-
-/// Returns the files in which pg_upgrade explains a failure. The dumps are not among them.
-pub(super) fn reports(new_directory: &Path) -> Vec<PathBuf> {
-    let files = walkdir::WalkDir::new(new_directory.join("pg_upgrade_output.d"));
-    let files = files.sort_by_file_name().into_iter().flatten();
-    let files = files.map(walkdir::DirEntry::into_path);
-    let is_report = |file: &PathBuf| name(file).ends_with(".log") || name(file).ends_with(".txt");
-    files.filter(is_report).collect()
-}
-
-/// Returns pg_upgrade's error with the lines of its reports that name the cause.
-fn failure(output: &Output, new_directory: &Path) -> Error {
-    let lines = output.stdout.lines().chain(output.stderr.lines());
-    let is_progress = |line: &&str| {
-        let line = line.trim();
-        line.ends_with(" ok") || line.starts_with("---") || line.starts_with("Performing ")
-    };
-    let is_for_manual_runs = |line: &&str| {
-        [
-            "pg_upgrade_output.d",
-            "the probable cause",
-            "Failure, exiting",
-            "re-initdb",
-            "before continuing",
-            "is in the file",
-            "child process",
-        ]
-        .iter()
-        .any(|part| line.contains(part))
-    };
-    let said = lines.filter(|line| !is_progress(line) && !is_for_manual_runs(line));
-    let said = said.flat_map(str::split_whitespace).join(" ");
-    let mut causes = Vec::new();
-    for report in reports(new_directory) {
-        let is_list = name(&report).ends_with(".txt");
-        let is_server_log = name(&report).contains("server");
-        let text = read_lossy(&report).unwrap_or_default();
-        let is_cause = |line: &&str| {
-            is_list
-                || line.contains("FATAL:") && !line.contains("terminating connection")
-                || line.contains("ERROR:") && !is_server_log
-        };
-        causes.extend(
-            text.lines()
-                .filter(is_cause)
-                .map(|line| line.trim().to_owned()),
-        );
-    }
-    let causes = causes.iter().unique().take(REPORT_LINES).join("; ");
-    let text = format!("pg_upgrade failed ({}): {said} {causes}", output.status);
-    Error::NotPossible(text.trim_end().to_owned())
 }
 
 /// Returns whether a postmaster is a scratch server. It holds its data directory, but the agent must not adopt it.

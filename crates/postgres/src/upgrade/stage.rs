@@ -34,7 +34,14 @@ impl Server {
             .await?;
         let (mut marker, control) = self.begin_upgrade(plan, until).await?;
         match marker.step {
-            UpgradeStep::Staged if marker.converted.as_ref() == Some(converted) => return Ok(()),
+            UpgradeStep::Staged
+                if marker
+                    .converted
+                    .as_ref()
+                    .is_some_and(|it| it.manifest_sha256 == converted.manifest_sha256) =>
+            {
+                return Ok(());
+            }
             UpgradeStep::Preparing | UpgradeStep::Prepared | UpgradeStep::Building
                 if marker.source.is_none() => {}
             _ => return Err(marker.refuse("stage the upgrade")),
@@ -121,6 +128,7 @@ impl Server {
         until: &OperationLimit,
     ) -> Result<(), Error> {
         let sql = "SELECT pg_last_wal_replay_lsn(), pg_is_wal_replay_paused()";
+        let mut last = None;
         loop {
             let control = self.control_file(until.deadline).await?.data;
             if control.checkpoint_lsn >= checkpoint {
@@ -147,6 +155,11 @@ impl Server {
                         "replay is paused at {replayed}, before the primary's last checkpoint at {checkpoint}; \
                          run pg_wal_replay_resume(), and upgrade again"
                     )));
+                }
+                // The restart into the new version would end these sessions a moment later.
+                Some(replayed) if last.replace(replayed) == Some(replayed) => {
+                    self.end_replay_blockers("the major upgrade", until.deadline)
+                        .await?;
                 }
                 _ => {}
             }

@@ -1,13 +1,11 @@
 //! Returns a member to the old version, from any point before the exchange.
 
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use super::layout::{
-    CONTROL, DISABLED_CONTROL, Layout, exists, name, remove_tree, rename, version_of,
-};
+use super::layout::{CONTROL, DISABLED_CONTROL, Layout, exists, remove_tree, rename, version_of};
 use super::package::PACKAGE;
-use super::scratch::{end_processes, reports};
+use super::reports::keep_reports;
+use super::scratch::end_processes;
 use super::{UpgradeMarker, UpgradeStep};
 use crate::{Error, OperationLimit, Server, files, postmaster};
 
@@ -73,16 +71,4 @@ pub(super) fn remove_new_directories(layout: &Layout, marker: &UpgradeMarker) ->
             .try_for_each(|part| remove_tree(part))?;
     }
     remove_tree(&layout.new)
-}
-
-/// Copies the reports into a private directory, because they contain password hashes.
-fn keep_reports(new: &Path, logs: &Path) -> std::io::Result<()> {
-    for report in reports(new) {
-        std::fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(logs)?;
-        crate::replace_file::replace(&logs.join(name(&report)), &std::fs::read(&report)?, 0o600)?;
-    }
-    Ok(())
 }

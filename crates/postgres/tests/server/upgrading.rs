@@ -67,6 +67,8 @@ fn plan(node: &Node) -> UpgradePlan {
         physical_slots: vec!["one".into(), "two".into()],
         own_slot: settings.name.clone(),
         recreate_slots: Vec::new(),
+        member_slots: vec!["one".into(), "two".into()],
+        log_directory: None,
         target: Settings::clone(&settings),
     }
 }

@@ -190,6 +190,8 @@ impl World {
                     checkpoint: Lsn(checkpoint),
                     new_identifier,
                     manifest_sha256: String::new(),
+                    old_timeline: None,
+                    work: Vec::new(),
                 });
                 world.staged(run, NewData { branch, source }, conversion);
             });

@@ -260,6 +260,12 @@ fn remaining_work(record: &UpgradeRecord, cluster: &Cluster) -> Vec<String> {
         let names = busy.iter().join(", ");
         work.push(format!("find out what {names} waits for: `primacy why`"));
     }
+    if matches!(
+        record.phase,
+        UpgradePhase::Committed | UpgradePhase::Finished
+    ) {
+        work.extend(record.conversion.iter().flat_map(|it| it.work.clone()));
+    }
     work.extend(record.remaining_work.iter().cloned());
     work
 }
