@@ -93,7 +93,7 @@ const REQUESTS: [(&str, &str, Option<&str>); 86] = [
     ("PATCH", "/config", Some("")),
     ("PATCH", "/config", Some("[1]")),
     ("PATCH", "/config", Some(r#"{"no": null}"#)),
-    ("PATCH", "/config", Some(r#"{"loop_wait": "5"}"#)),
+    ("PATCH", "/config", Some(r#"{"retry_timeout": "5"}"#)),
     ("PUT", "/config", Some("{}")),
     ("POST", "/switchover", None),
     ("POST", "/switchover", Some("{}")),

@@ -420,12 +420,13 @@ async fn slots_from_before_a_takeover_are_kept() -> Result<()> {
     cluster.wait_healthy().await?;
     let port = cluster.agents[0].postgres_port;
     let managed = cluster.agents[0].data_dir().join("patroni.dynamic.json");
-    // While paused, the server keeps running without its agent. Removing this file makes it look unmanaged.
+    // While paused, the server keeps running without its agent. Removing these files makes it look unmanaged.
     cluster
         .control_ok(&["pause", settings::SCOPE, "--wait"])
         .await?;
     cluster.agents[0].sigkill().await?;
     std::fs::remove_file(&managed)?;
+    std::fs::remove_file(managed.with_file_name("primacy.foreign_slots"))?;
     let create = "select pg_create_physical_replication_slot('backup_tool', true); \
                   select pg_create_logical_replication_slot('subscription', 'test_decoding')";
     sql::execute(port, create).await?;
