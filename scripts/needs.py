@@ -60,11 +60,18 @@ def only_if(condition: bool, reason: str, command: str = "true") -> str:
     return command if condition else f"echo '{reason}' >&2; false"
 
 
+def upgrade_target(major: int) -> str:
+    """Returns a command that prints its programs. It fails if they lack a table option that a later minor release of the source writes."""
+    is_too_old = 'grep -q pg_attver "$PRIMACY_TEST_PG_BIN/postgres" && ! grep -q pg_attver "$bin/postgres"'
+    refuse = only_if(False, f"the available release of {major} is too old for this source")
+    return f'bin=$(scripts/pg-root.sh {major}) && if {is_too_old}; then {refuse}; else echo "$bin"; fi'
+
+
 def needs(major: int) -> list[Need]:
     newer = min((other for other in installed_majors() if other > major), default=17 if major < 17 else 18)
     # Root in a container may lack the capabilities.
     root = only_if(os.geteuid() == 0, "run make with sudo", "unshare --mount --net true && scripts/setup.sh root")
-    upgrade = only_if(newer > major, f"none is known after {major}", f"scripts/pg-root.sh {newer}")
+    upgrade = only_if(newer > major, f"none is known after {major}", upgrade_target(newer))
     drivers = "scripts/setup.sh pgbouncer drivers && scripts/venv.sh sqlalchemy && scripts/program.sh node-postgres"
     return [
         Need("root", "as_root", root, among="all()"),

@@ -60,7 +60,7 @@ impl Authority {
         self.openssl(&format!("{new} {files}"), more);
     }
 
-    /// Creates a certificate from a signing request. Without extensions, OpenSSL before 3.2 creates X.509 version 1.
+    /// Creates a certificate from a signing request. Without extensions, it has X.509 version 1.
     fn answer(&self, name: &str, issuer: &str, days: i32, extensions: &str) {
         let new = "req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
         let files = format!("-subj /CN={name} -keyout {name}-key.pem -out request");
@@ -71,11 +71,26 @@ impl Authority {
             more = vec!["-extfile", "extensions"];
         }
         let by = if issuer == name {
-            format!("-signkey {name}-key.pem")
+            format!("-key {name}-key.pem")
         } else {
-            format!("-CA {issuer}.pem -CAkey {issuer}-key.pem -CAcreateserial")
+            format!("-CA {issuer}.pem -CAkey {issuer}-key.pem")
         };
-        let how = format!("x509 -req -in request -days {days} {by} -out {name}.pem");
+        // Versions of OpenSSL that have options for the dates refuse a negative duration, and create version 1 only on request.
+        let help = Command::new("openssl")
+            .args(["x509", "-help"])
+            .output()
+            .unwrap();
+        let takes_dates =
+            String::from_utf8_lossy(&[help.stdout, help.stderr].concat()).contains("-not_after");
+        let validity = match days < 0 && takes_dates {
+            true => "-not_before 20200101000000Z -not_after 20200102000000Z".into(),
+            false => format!("-days {days}"),
+        };
+        let command = match takes_dates && extensions.is_empty() {
+            true => "req -x509v1 -config /dev/null",
+            false => "x509 -req",
+        };
+        let how = format!("{command} -in request {validity} {by} -out {name}.pem");
         self.openssl(&how, &more);
     }
 
@@ -444,7 +459,8 @@ async fn servers_with_what_openssl_makes() {
             match (ask(tls, server).await, expected) {
                 (Ok(_), Ok(())) => {}
                 (Err(error @ HttpError::Tls { .. }), Err(reason)) => {
-                    assert!(error.to_string().contains(reason), "{case}: {error}");
+                    let text = error.to_string().to_lowercase();
+                    assert!(text.contains(&reason.to_lowercase()), "{case}: {error}");
                 }
                 (answer, _) => panic!("{case}: {answer:?}"),
             }
