@@ -262,7 +262,7 @@ mod quick {
         // An absent member's slot outlives its member key.
         let away = cluster.agents[old].name.clone();
         wait_until(
-            "the lost member's key to lapse",
+            "the lost member's key to expire",
             cluster.timing.failover(),
             async || {
                 let document = cluster.agents[new].get("/cluster").await?;

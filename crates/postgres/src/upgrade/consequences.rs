@@ -44,7 +44,7 @@ pub(super) struct Dependents {
 }
 
 impl Server {
-    /// `member_slots` also tells the members from other receivers if the cluster uses no slots.
+    /// `member_slots` identifies the members among the receivers, even if the cluster uses no slots.
     pub(super) async fn dependents(
         &self,
         member_slots: &[String],
