@@ -4,6 +4,8 @@
 #     systemctl enable --now primacy-router
 router:
   members: [10.0.0.11:8008, 10.0.0.12:8008, 10.0.0.13:8008]
+  # A transaction whose server is lost gets the error 40001, and its connection stays.
+  lost_transaction: error
 # If the agents' files have restapi.authentication:
 # restapi:
 #   authentication: {username: primacy, password: CHANGE-ME}

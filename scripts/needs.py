@@ -72,7 +72,7 @@ def needs(major: int) -> list[Need]:
     # Root in a container may lack the capabilities.
     root = only_if(os.geteuid() == 0, "run make with sudo", "unshare --mount --net true && scripts/setup.sh root")
     upgrade = only_if(newer > major, f"none is known after {major}", upgrade_target(newer))
-    drivers = "scripts/setup.sh pgbouncer drivers && scripts/venv.sh sqlalchemy && scripts/program.sh node-postgres"
+    drivers = "scripts/setup.sh pgbouncer drivers frameworks && scripts/venv.sh sqlalchemy && scripts/program.sh node-postgres"
     return [
         Need("root", "as_root", root, among="all()"),
         Need("a newer PostgreSQL", "^(major_upgrade|upgrading)::|kept_member", upgrade, variable="PRIMACY_TEST_NEWER_PG_BIN"),

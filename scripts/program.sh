@@ -20,7 +20,7 @@ case $name in
     node-postgres)
         version=8.23.1
         root=${2:-/var/tmp/primacy-test-node-postgres-$version}
-        [[ -e $root/node_modules/.package-lock.json ]] || npm install --ignore-scripts --prefix "$root" "pg@$version" >&2
+        [[ -e $root/node_modules/.package-lock.json && -d $root/node_modules/knex ]] || npm install --ignore-scripts --prefix "$root" "pg@$version" knex@3.1.0 postgres@3.4.7 >&2
         echo "$root/node_modules"
         exit
         ;;

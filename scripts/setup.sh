@@ -26,6 +26,11 @@ for group; do
         barman | debootstrap | keepalived | pgbackrest | pgbouncer | prometheus | tmux) needed+=("command $group $group") ;;
         systemd) needed+=("command systemd-analyze systemd") ;;
         drivers) needed+=("command npm npm" "command javac default-jdk-headless" "file /usr/share/java/postgresql.jar libpostgresql-jdbc-java") ;;
+        frameworks)
+            needed+=("command php php-cli" "file /usr/lib/php/*/pdo_pgsql.so php-pgsql" "file /usr/lib/*/perl5/*/DBD/Pg.pm libdbd-pg-perl")
+            needed+=("file /usr/share/rubygems-integration/all/gems/activerecord-* ruby-activerecord" "file /usr/share/rubygems-integration/*/specifications/pg-* ruby-pg")
+            needed+=("file /usr/share/java/HikariCP.jar libhikaricp-java")
+            ;;
         browser) needed+=("command chromium chromium" "command chromedriver chromium-driver") ;;
         linters) needed+=("command shellcheck shellcheck" "file /usr/lib/python3*/ensurepip/__main__.py python3-venv") ;;
         deb) needed+=("command dpkg-shlibdeps dpkg-dev" "command python3 python3") ;;

@@ -94,6 +94,12 @@ pub(crate) fn router() -> Command {
     Command::new("router")
         .about("Run a router: the sessions of applications survive a change of primary")
         .arg(
+            Arg::new("validate-config")
+                .long("validate-config")
+                .action(clap::ArgAction::SetTrue)
+                .help("Check the configuration and its certificates, and exit"),
+        )
+        .arg(
             Arg::new("configfile")
                 .value_parser(value_parser!(PathBuf))
                 .help("Configuration file or directory; may also come from the environment"),

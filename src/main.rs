@@ -173,9 +173,13 @@ fn router(arguments: Vec<OsString>) -> ExitCode {
         Ok(matches) => matches,
         Err(code) => return code,
     };
+    let path = matches.get_one::<PathBuf>("configfile").map(Path::new);
+    if matches.get_flag("validate-config") {
+        return primacy_router::validate(path);
+    }
     run(
         Builder::new_current_thread().enable_all().build(),
-        primacy_router::run(matches.get_one::<PathBuf>("configfile").map(Path::new)),
+        primacy_router::run(path),
     )
 }
 

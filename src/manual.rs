@@ -109,7 +109,11 @@ const ROUTER: [Section; 1] = [Section {
             "SIGTERM, SIGINT",
             "Stop listening, and close each session after its transaction, within drain_timeout.",
         ),
-        ("SIGHUP", "Read the certificates again."),
+        ("SIGHUP", "Read the passwords and certificates again."),
+        (
+            "SIGUSR2",
+            "Start a new process on the same ports, and stop when it is ready.",
+        ),
     ],
 }];
 

@@ -66,6 +66,7 @@ data:
     scope: demo
     router:
       members: ['demo-0.demo-members:8008', 'demo-1.demo-members:8008', 'demo-2.demo-members:8008']
+      lost_transaction: error
 ---
 # The agents write the primary's address into the Endpoints of this service, so it has no selector.
 apiVersion: v1
@@ -238,7 +239,7 @@ spec:
             - {name: PATRONI_RESTAPI_USERNAME, value: primacy}
             - {name: PATRONI_RESTAPI_PASSWORD, valueFrom: {secretKeyRef: {name: demo, key: restapi}}}
           readinessProbe:
-            httpGet: {path: /health, port: 8009}
+            httpGet: {path: /readiness, port: 8009}
           volumeMounts:
             - {name: config, mountPath: /etc/patroni}
       volumes:

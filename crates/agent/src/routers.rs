@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use primacy_ha::{Drain, DrainReport, Lease};
-use primacy_model::routing::{DrainNotice, DrainPhase, RouterStatus, RoutingRequest};
-use primacy_model::{MemberName, Problem, ProblemKind, State};
+use primacy_model::routing::{
+    DrainNotice, DrainPhase, HbaHistory, RouterSessions, RouterStatus, RoutingRequest,
+};
+use primacy_model::{MemberName, Problem, ProblemKind, Severity, State};
 use primacy_postgres::{HbaCheck, Server};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -20,6 +22,8 @@ use crate::published::StatusSnapshot;
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of open requests. The other half of the API's connections remains for members and health checks.
 pub(crate) const MAX_POLLS: usize = 256;
+/// Maximum time for the routers to list their sessions. It allows for one lost response.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two steps of a drain while no request arrives.
 const STEP_INTERVAL: Duration = Duration::from_millis(25);
 /// Time between two reads of `pg_hba.conf`. Routers look for new rules equally often.
@@ -37,13 +41,17 @@ struct Shared {
     /// Wakes its waiters after each request.
     requested: Notify,
     notices: watch::Sender<Notices>,
+    /// Held while the routers are asked for their sessions.
+    listing: tokio::sync::Mutex<()>,
 }
 
 /// The parts of a response that are not in the status snapshot.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Notices {
     pub(crate) drain: Option<DrainNotice>,
     pub(crate) hba_ok: bool,
+    pub(crate) hba_history: HbaHistory,
+    pub(crate) listing: Option<u64>,
     /// `hba_ok` is not current yet.
     pub(crate) awaits_hba: bool,
 }
@@ -116,7 +124,7 @@ impl Routers {
 
     fn announce(&self, change: impl FnOnce(&mut Notices)) {
         self.0.notices.send_if_modified(|notices| {
-            let before = *notices;
+            let before = notices.clone();
             change(notices);
             *notices != before
         });
@@ -130,7 +138,42 @@ impl Routers {
         self.each(|it| RouterStatus {
             address: it.request.address.clone(),
             sessions: it.request.sessions.clone(),
+            setup: it.request.setup.clone(),
         })
+    }
+
+    /// Asks each router for its sessions.
+    pub(crate) async fn sessions(&self) -> Vec<RouterSessions> {
+        let routers = self.clone();
+        // The request must end even if the caller leaves.
+        let task = tokio::spawn(async move {
+            let _turn = routers.0.listing.lock().await;
+            let number = clock::now().0.as_micros() as u64;
+            let list = |it: &Router| {
+                it.request
+                    .list
+                    .clone()
+                    .filter(|(of, _)| *of == number)
+                    .map(|(_, list)| list)
+            };
+            routers.announce(|it| it.listing = Some(number));
+            let _ = timeout(LISTING_TIMEOUT, async {
+                while routers
+                    .each(|it| it.request.v >= 2 && list(it).is_none())
+                    .contains(&true)
+                {
+                    sleep(STEP_INTERVAL).await;
+                }
+            })
+            .await;
+            let lists = routers.each(|it| RouterSessions {
+                address: it.request.address.clone(),
+                sessions: list(it),
+            });
+            routers.announce(|it| it.listing = None);
+            lists
+        });
+        task.await.unwrap_or_default()
     }
 
     /// Returns why routers cannot use this member. A server that does not run has a problem of its own.
@@ -142,7 +185,11 @@ impl Routers {
         let problem = |Router { request, .. }: &Router| {
             let (address, reason) = (&request.address, request.problem.as_ref()?);
             let text = format!("the router at {address} cannot use {name}: {reason}");
-            Some(Problem::new(ProblemKind::RouterCannotUse, name, text))
+            let mut problem = Problem::new(ProblemKind::RouterCannotUse, name, text);
+            if status.lease_until.is_some() {
+                problem.severity = Severity::Critical;
+            }
+            Some(problem)
         };
         self.each(problem).into_iter().flatten().collect()
     }
@@ -163,6 +210,7 @@ impl Routers {
                 let is_quoted = server.has_quoted_keyword(&mut check, deadline).await;
                 routers.announce(|it| {
                     it.hba_ok = is_quoted.map_or(it.hba_ok, |is_quoted| !is_quoted);
+                    it.hba_history = check.history.clone();
                     it.awaits_hba = false;
                 });
                 sleep(HBA_INTERVAL).await;
@@ -203,6 +251,10 @@ impl Hold<'_> {
                 seen: it.seen,
                 oldest: Duration::from_millis(it.request.oldest_ms),
                 drained: it.request.drained,
+                holding: it
+                    .request
+                    .holding
+                    .map(|(round, ms)| (round, Duration::from_millis(ms))),
             });
             drain.step(clock::now(), *lease.borrow(), &reports);
             routers.announce(|it| it.drain = Some(drain.notice()));

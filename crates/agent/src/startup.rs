@@ -191,7 +191,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     )
     .with_journal(Arc::clone(&journal))
     .with_pulses(contact.clone(), standbys.clone())
-    .with_routers(routers.clone())
+    .with_routers(routers.clone(), group.is_some())
     .with_checks(checks)
     .with_configuration(configuration.subscribe())
     .with_server(server.clone())

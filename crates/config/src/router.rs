@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::effective::translate_legacy_keys;
 use crate::local::{Authentication, Credentials, Ctl, Log, RestApi};
-use crate::scalar::parse_real;
+use crate::scalar::{parse_bool, parse_real};
 use crate::section::Section;
 use crate::tree::object;
 use crate::{ConfigError, HostPort, Warning, settings};
@@ -25,6 +25,11 @@ pub struct RouterConfig {
     pub keyfile: Option<PathBuf>,
     pub max_lag: Duration,
     pub hold_timeout: Duration,
+    pub members_file: Option<PathBuf>,
+    pub confirm_commits: bool,
+    /// `lost_transaction` is `error`, or `commit_outcome` implies that.
+    pub replaces_transactions: bool,
+    pub commit_outcome: bool,
     /// Addresses and networks, as written.
     pub proxy_from: Vec<String>,
     /// `postgresql.authentication.router`, or else the superuser.
@@ -56,6 +61,20 @@ impl RouterConfig {
                 })
             })
         };
+        let flag = |key| {
+            section.or_default(key, |section, key| {
+                section.parsed(key, "true or false", parse_bool)
+            })
+        };
+        let gives_errors = section.or_default("lost_transaction", |section, key| {
+            section.parsed(key, "close or error", |value| {
+                match &*value.as_str()?.to_ascii_lowercase() {
+                    "close" => Some(false),
+                    "error" => Some(true),
+                    _ => None,
+                }
+            })
+        })?;
         let ctl = Ctl::parse(&root)?;
         let restapi = object(&root, "restapi");
         let has_tls = restapi.contains_key("certfile") || ctl.cacert.is_some();
@@ -112,6 +131,10 @@ impl RouterConfig {
             keyfile: section.text("keyfile")?.map(PathBuf::from),
             max_lag: seconds("max_lag")?,
             hold_timeout: seconds("hold_timeout")?,
+            members_file: section.text("members_file")?.map(PathBuf::from),
+            confirm_commits: flag("confirm_commits")?,
+            replaces_transactions: gives_errors || flag("commit_outcome")?,
+            commit_outcome: flag("commit_outcome")?,
             proxy_from: section.texts("proxy_from")?.unwrap_or_default(),
             role,
             ctl,
@@ -180,6 +203,8 @@ mod tests {
             ("members", json!(["http://user:secret@a"])),
             ("listen", json!("5000")),
             ("max_lag", json!(0)),
+            ("lost_transaction", json!("retry")),
+            ("commit_outcome", json!("maybe")),
             ("hold_timeout", json!(1e300)),
         ] {
             let error = read(json!({key: value})).unwrap_err().to_string();

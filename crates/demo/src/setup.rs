@@ -187,6 +187,7 @@ router:
   listen: {listen}
   read_listen: {read_listen}
   http_listen: {http_listen}
+  lost_transaction: error
 postgresql:
   authentication:
     superuser:

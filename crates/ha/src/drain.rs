@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use primacy_config::GlobalConfig;
 use primacy_model::Observation;
-use primacy_model::routing::{DrainNotice, DrainPhase};
+use primacy_model::routing::{DrainNotice, DrainPhase, LONG_TRANSACTION_AGE};
 
 use crate::decision::{DemotionMode, Job, StopMode, StopReason};
 use crate::lease::state::Lease;
@@ -17,6 +17,8 @@ use crate::upgrade::state::UpgradeJob;
 
 /// Maximum time of a hold before the deadline. A transaction that is already this old would probably outlast it.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time of every second hold, in which the routers finish one transaction after the other.
+const PASSING_HOLD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time of the last hold, after which the stop ends the open transactions.
 const LAST_HOLD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum time between two holds, in which the held clients catch up.
@@ -35,11 +37,15 @@ pub struct DrainReport {
     pub oldest: Duration,
     /// The round in which none of its sessions is busy.
     pub drained: Option<u64>,
+    /// The round in which sessions are still busy, and the age of their youngest transaction.
+    pub holding: Option<(u64, Duration)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Drain {
     deadline: Moment,
+    timeout: Duration,
+    holds: u32,
     round: u64,
     stage: Stage,
 }
@@ -80,6 +86,8 @@ impl Drain {
     pub fn new(now: Moment, timeout: Duration) -> Self {
         Drain {
             deadline: now + timeout,
+            timeout,
+            holds: 0,
             // A router's report of an earlier drain, also of an earlier agent, must not match a round of this one.
             round: milliseconds(now.0),
             stage: Stage::Wait { not_before: now },
@@ -95,13 +103,20 @@ impl Drain {
         let notice = Some(self.notice());
         let is_young = |it: &DrainReport| it.seen == notice && it.oldest < HOLD_TIMEOUT;
         let is_drained = reports.iter().all(|it| it.drained == Some(self.round));
+        // A transaction that has outlasted the whole drain is unlikely to end in the last hold.
+        let is_overdue =
+            |(round, age)| round == self.round && age >= self.timeout.max(LONG_TRANSACTION_AGE);
+        let is_futile = reports
+            .iter()
+            .all(|it| it.drained == Some(self.round) || it.holding.is_some_and(is_overdue));
         self.stage = match self.stage {
             _ if reports.is_empty() => Stage::Stop,
             Stage::Wait { not_before }
                 if now >= self.deadline || now >= not_before && reports.iter().all(is_young) =>
             {
                 self.round += 1;
-                let until = now + HOLD_TIMEOUT;
+                self.holds += 1;
+                let until = now + self.hold_timeout();
                 match until + RETRY_DELAY <= self.deadline {
                     true => Stage::Hold { until },
                     false => Stage::LastHold {
@@ -113,7 +128,7 @@ impl Drain {
             Stage::Hold { until } if now >= until => Stage::Wait {
                 not_before: now + RETRY_DELAY,
             },
-            Stage::LastHold { until } if now >= until => Stage::Stop,
+            Stage::LastHold { until } if now >= until || is_futile => Stage::Stop,
             stage => stage,
         };
     }
@@ -121,7 +136,7 @@ impl Drain {
     pub fn notice(&self) -> DrainNotice {
         let (phase, limit) = match self.stage {
             Stage::Wait { .. } => (DrainPhase::Wait, Duration::ZERO),
-            Stage::Hold { .. } => (DrainPhase::Hold, HOLD_TIMEOUT + NOTICE_MARGIN),
+            Stage::Hold { .. } => (DrainPhase::Hold, self.hold_timeout() + NOTICE_MARGIN),
             Stage::LastHold { .. } => (DrainPhase::Hold, LAST_HOLD_TIMEOUT + NOTICE_MARGIN),
             Stage::Stop => (DrainPhase::Stop, STOP_TIMEOUT),
         };
@@ -129,6 +144,20 @@ impl Drain {
             round: self.round,
             phase,
             max_ms: milliseconds(limit),
+            passes: matches!(self.stage, Stage::Hold { .. }) && self.passes(),
+        }
+    }
+
+    /// Only every second hold lets requests pass. They would keep it from ending if the open transactions are merely slow.
+    fn passes(&self) -> bool {
+        self.holds.is_multiple_of(2)
+    }
+
+    fn hold_timeout(&self) -> Duration {
+        if self.passes() {
+            PASSING_HOLD_TIMEOUT
+        } else {
+            HOLD_TIMEOUT
         }
     }
 }
@@ -173,6 +202,8 @@ mod tests {
             seen: Some(notice),
             oldest: Duration::from_millis(if now < ends { age } else { 0 }),
             drained: (notice.phase == Hold && now >= ends).then_some(notice.round),
+            holding: (notice.phase == Hold && now < ends)
+                .then_some((notice.round, Duration::from_millis(age))),
         })
     }
 
@@ -223,6 +254,23 @@ mod tests {
             "a transaction never ends",
             10,
             &[IDLE, STUCK],
+            &[(10_000, Hold), (10_010, Stop)],
+        );
+        check(
+            "the last hold waits for a younger transaction",
+            10,
+            &[STUCK, |now, it| transaction(9000, 11_000, now, it)],
+            &[(10_000, Hold), (11_000, Stop)],
+        );
+        check(
+            "a router of release 0.2.0",
+            10,
+            &[|now, it| {
+                STUCK(now, it).map(|it| DrainReport {
+                    holding: None,
+                    ..it
+                })
+            }],
             &[(10_000, Hold), (13_000, Stop)],
         );
         check(
@@ -236,9 +284,9 @@ mod tests {
                 (0, Hold),
                 (1000, Wait),
                 (2000, Hold),
-                (3000, Wait),
-                (4000, Hold),
-                (7000, Stop),
+                (4000, Wait),
+                (5000, Hold),
+                (8000, Stop),
             ],
         );
         check(

@@ -1,10 +1,15 @@
 //! The messages between routers and agents: `POST /routing`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub const VERSION: u32 = 1;
+/// Version 2 only adds fields. Either side works without them.
+pub const VERSION: u32 = 2;
+
+/// The age from which a transaction counts as long: it has outlasted the time of a drain's last hold.
+pub const LONG_TRANSACTION_AGE: Duration = Duration::from_secs(3);
 
 /// A port of a router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -33,6 +38,78 @@ pub struct RoutingRequest {
     pub sessions: SessionSummary,
     /// Why the router cannot use this member, if it cannot.
     pub problem: Option<String>,
+    /// The round of the drain that still waits for sessions, and the age of their youngest transaction in milliseconds.
+    pub holding: Option<(u64, u64)>,
+    pub setup: RouterSetup,
+    /// The response to [`RoutingResponse::listing`], with its number.
+    pub list: Option<(u64, SessionList)>,
+}
+
+/// What an operator should correct in a router that works.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RouterSetup {
+    /// No address in `router.members` leads to the cluster.
+    pub names_no_member: bool,
+    /// The router's role as an SQL name, if it lacks `pg_read_all_stats`.
+    pub role_without_statistics: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SessionList {
+    pub open: Vec<ListedSession>,
+    /// The number of further open sessions.
+    pub omitted: u64,
+    /// The last sessions that the router has closed, the latest first.
+    pub closed: Vec<ListedSession>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ListedSession {
+    pub client: String,
+    pub role: String,
+    pub database: String,
+    pub member: Option<String>,
+    pub pid: Option<u32>,
+    pub state: String,
+    pub transaction_ms: Option<u64>,
+    /// Why the session cannot move, or was closed: the label in the metrics, and a text.
+    pub reason: Option<String>,
+    pub detail: Option<String>,
+    /// The time since it was closed.
+    pub closed_ms: Option<u64>,
+}
+
+/// An element of `routers` in the response to `POST /sessions`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RouterSessions {
+    pub address: String,
+    /// `None` if the router has not responded, or is of release 0.2.0.
+    pub sessions: Option<SessionList>,
+}
+
+/// Shows that `chmod` or its like has changed only the time of `pg_hba.conf`. All times are Unix seconds on the member's clock.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HbaHistory {
+    /// The last change of status of any of its files.
+    pub changed: u64,
+    /// Earlier periods in which the files had their present content.
+    pub periods: Vec<(u64, u64)>,
+}
+
+impl HbaHistory {
+    /// Returns whether files that have last changed at `changed` had the same content at `loaded`.
+    pub fn is_unchanged(&self, loaded: u64, changed: u64) -> bool {
+        changed <= self.changed
+            && self
+                .periods
+                .iter()
+                .any(|(from, to)| (*from..*to).contains(&loaded))
+    }
 }
 
 /// The sessions of a router on all members. The counters count from its start.
@@ -45,6 +122,8 @@ pub struct SessionSummary {
     pub unmovable: BTreeMap<String, u64>,
     /// Sessions that the router has closed, by reason.
     pub closed: BTreeMap<String, u64>,
+    /// Open transactions of at least [`LONG_TRANSACTION_AGE`].
+    pub long_transactions: u64,
     pub moves: u64,
     pub probes: u64,
     /// The sum of the times for which requests were held.
@@ -69,6 +148,11 @@ pub struct RoutingResponse {
     pub readable: bool,
     /// False if `pg_hba.conf` has a quoted keyword, which `pg_hba_file_rules` does not show.
     pub hba_ok: bool,
+    pub hba_history: HbaHistory,
+    /// Whether every later primary has each commit that this member confirms.
+    pub outcomes: bool,
+    /// The number of a request for the list of sessions.
+    pub listing: Option<u64>,
     /// The cluster's `drain_timeout`.
     pub drain_timeout_ms: u64,
     pub drain: Option<DrainNotice>,
@@ -83,6 +167,9 @@ pub struct DrainNotice {
     pub phase: DrainPhase,
     /// The time after which a router ends the hold on its own, if the server still accepts logins.
     pub max_ms: u64,
+    /// Single requests pass this hold, for transactions that wait for a second connection.
+    #[serde(default)]
+    pub passes: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,6 +194,7 @@ pub struct RoutedMember {
 pub struct RouterStatus {
     pub address: String,
     pub sessions: SessionSummary,
+    pub setup: RouterSetup,
 }
 
 impl RouterStatus {

@@ -111,6 +111,14 @@ impl SessionTls {
         }
     }
 
+    pub fn is_required(&self) -> bool {
+        self.ways == [SslMode::Require]
+    }
+
+    pub fn verifies(&self) -> bool {
+        self.options.verify != Verify::None
+    }
+
     /// Returns a TLS client for the sessions of other roles. It verifies servers as these settings say. It presents no client certificate,
     /// because a server would take that as the proof of the other role's identity. Blocks.
     ///

@@ -25,9 +25,10 @@ const REWIND_FUNCTIONS: &[&str] = &[
     "pg_read_binary_file(text, bigint, bigint, boolean)",
 ];
 
-/// The privileges with which a router reads the verifiers and the access rules.
+/// The privileges with which a router reads the verifiers, the access rules, and what backends wait for.
 const ROUTER_GRANTS: &[&str] = &[
     "pg_read_all_settings",
+    "pg_read_all_stats",
     "SELECT (oid, rolname, rolpassword, rolvaliduntil) ON pg_catalog.pg_authid",
     "SELECT ON pg_catalog.pg_hba_file_rules, pg_catalog.pg_file_settings",
     "EXECUTE ON FUNCTION pg_catalog.pg_hba_file_rules(), pg_catalog.pg_show_all_file_settings(), pg_catalog.pg_stat_file(text)",

@@ -1,18 +1,23 @@
-//! Finds quoted keywords in `pg_hba.conf`.
+//! Reads what routers cannot see of `pg_hba.conf`: quoted keywords, and whether a newer file has the same content.
 //!
 //! To PostgreSQL, `"all"` is a name. `pg_hba_file_rules` prints it as the keyword `all`, so a router that reads this view would admit too
 //! many clients.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use primacy_model::PostmasterIdentity;
+use primacy_model::routing::HbaHistory;
 use tokio::time::Instant;
 
 use crate::{Error, Server};
 
 /// Maximum nesting of included files, as in PostgreSQL.
 const MAX_DEPTH: usize = 10;
+/// Maximum number of periods in a report to routers.
+const MAX_PERIODS: usize = 16;
 
 /// The state between two checks.
 #[derive(Debug, Default)]
@@ -20,6 +25,21 @@ pub struct HbaCheck {
     /// The setting `hba_file`, which changes only with a restart.
     file: Option<(Option<PostmasterIdentity>, PathBuf)>,
     is_quoted: bool,
+    pub history: HbaHistory,
+    /// A digest of the files, and the Unix time at which it was last taken.
+    content: (u64, u64),
+}
+
+impl HbaCheck {
+    fn record(&mut self, digest: u64, changed: u64, now: u64) {
+        let (history, (known, seen)) = (&mut self.history, self.content);
+        if digest != known {
+            history.periods.clear();
+        } else if changed != history.changed && history.periods.len() < MAX_PERIODS {
+            history.periods.push((history.changed, seen));
+        }
+        (history.changed, self.content) = (changed, (digest, now));
+    }
 }
 
 impl Server {
@@ -54,7 +74,9 @@ impl Server {
             scan.rules(&file, 0);
             Ok(scan)
         };
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let scan = self.disk("reading pg_hba.conf", deadline, scan).await?;
+        check.record(scan.digest.finish(), scan.changed, now);
         check.is_quoted = scan.is_quoted || check.is_quoted && scan.modified > Some(loaded_at);
         Ok(check.is_quoted)
     }
@@ -65,6 +87,9 @@ struct Scan {
     is_quoted: bool,
     /// The time of the newest file.
     modified: Option<SystemTime>,
+    /// The last change of status, in Unix seconds.
+    changed: u64,
+    digest: DefaultHasher,
 }
 
 #[derive(Default)]
@@ -115,8 +140,11 @@ impl Scan {
             return Vec::new();
         }
         let bytes = std::fs::read(file).unwrap_or_default();
-        let modified = std::fs::metadata(file).and_then(|it| it.modified());
-        self.modified = self.modified.max(modified.ok());
+        if let Ok(status) = std::fs::metadata(file) {
+            self.modified = self.modified.max(status.modified().ok());
+            self.changed = self.changed.max(status.ctime().unsigned_abs());
+            (&bytes, status.modified().ok()).hash(&mut self.digest);
+        }
         let text = String::from_utf8_lossy(&bytes).replace("\r\n", "\n");
         // Before PostgreSQL 14, a backslash does not continue a line, such as a comment.
         let joined = text.replace("\\\n", "");

@@ -1,9 +1,10 @@
-//! The router's process: its start, threads, listeners, signals, and stop.
+//! The router's process: its start, signals, and stop.
 //!
-//! The main thread accepts connections and follows the members. Each session stays on one of the other threads.
+//! The main thread accepts connections and follows the members.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::IpAddr;
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
@@ -12,38 +13,47 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use primacy_config::{HostPort, RouterConfig, from_environment, layers};
+use primacy_config::{RouterConfig, Warning, from_environment, layers};
 use primacy_model::chain;
-use primacy_net::SessionTls;
+use primacy_net::{SessionTls, TlsError};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use socket2::{Domain, Socket, Type};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::{Builder, Handle};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
+use crate::listeners::listen;
 use crate::login::{LoginOptions, Logins};
+use crate::members::{self, Agents, Connector};
 use crate::routes::{Port, Routes};
-use crate::{Router, members, session, status};
+use crate::workers::Workers;
+use crate::{Router, handover, session, status};
 
-/// Maximum number of threads for sessions. Eight relay more requests than one server can execute.
-const WORKERS_MAX: usize = 8;
-
-/// Delay after a failed accept. Exhausted file descriptors take time to become free.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// Minimum time between two log lines about failed accepts, which would otherwise fill the log.
-const ACCEPT_LOG_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Connections that may wait to be accepted, as when all pools start at once. The kernel lowers it to `somaxconn`.
-const BACKLOG: i32 = 4096;
+/// Time for which a replaced router serves as before, so that its last logins and their first requests succeed.
+const REPLACED_DELAY: Duration = Duration::from_secs(3);
+/// Maximum time for the last sessions to send their clients an error.
+const FAREWELL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs a router, configured from `path` and the environment, until it is stopped.
 pub async fn run(path: Option<&Path>) -> ExitCode {
-    match route(path).await {
+    exit_code(route(path).await)
+}
+
+/// Reads the configuration and its certificates as a start would, and connects to nothing.
+pub fn validate(path: Option<&Path>) -> ExitCode {
+    exit_code(read_config(path).and_then(|config| {
+        config
+            .warnings
+            .iter()
+            .for_each(|warning| eprintln!("Warning: {warning}"));
+        Logins::new(login_options(&config)?)
+            .map(drop)
+            .map_err(bad_certificate)
+    }))
+}
+
+fn exit_code(result: Result<(), String>) -> ExitCode {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("Error: {error}");
@@ -53,17 +63,183 @@ pub async fn run(path: Option<&Path>) -> ExitCode {
 }
 
 async fn route(path: Option<&Path>) -> Result<(), String> {
+    // After an update of the package, the link to the executable no longer has its path.
+    let executable = std::env::current_exe().unwrap_or_else(|_| "primacy".into());
     set_limits().map_err(|error| format!("cannot turn off core dumps: {error}"))?;
     let config = read_config(path)?;
     start_log(&config.log.level);
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
-    let tls = SessionTls::new(
+    let logins = Logins::new(login_options(&config)?).map_err(bad_certificate)?;
+    let failed = |error: io::Error| format!("the router cannot start: {error}");
+    let inherited = handover::inherit().map_err(failed)?;
+    let (is_successor, mut inherited) = (inherited.is_some(), inherited.unwrap_or_default());
+    let primary = listen("router.listen", &config.listen, &mut inherited).await?;
+    let read = listen("router.read_listen", &config.read_listen, &mut inherited).await?;
+    let http = listen("router.http_listen", &config.http_listen, &mut inherited).await?;
+    drop(inherited);
+    let [first, second, third] =
+        [&primary, &read, &http].map(|it| it.as_fd().try_clone_to_owned().map_err(failed));
+    let sockets = [first?, second?, third?];
+    let connector = Arc::new(Connector::new(config.role.clone(), server_tls(&config)));
+    let routes = Routes::new(&config, primary.local_addr().map_err(failed)?);
+    let router = Arc::new(Router {
+        config,
+        routes,
+        logins,
+        sessions: session::Sessions::default(),
+    });
+    let agents = Arc::new(Agents::new(router.clone()));
+    let workers = Workers::start().map_err(failed)?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+    let mut hangup = signal(SignalKind::hangup()).map_err(failed)?;
+    let mut update = signal(SignalKind::user_defined2()).map_err(failed)?;
+    let reloads = async {
+        while hangup.recv().await.is_some() {
+            let (path, router, agents, connector) = (
+                path.map(Path::to_owned),
+                router.clone(),
+                agents.clone(),
+                connector.clone(),
+            );
+            let _ = tokio::task::spawn_blocking(move || {
+                match reload(path.as_deref(), &router, &agents, &connector) {
+                    Ok(()) => tracing::info!(
+                        "the router has read its certificates again, and its passwords"
+                    ),
+                    Err(error) => tracing::error!(
+                        "the router keeps its old certificates and passwords: {error}"
+                    ),
+                }
+            })
+            .await;
+        }
+    };
+    let successor = async move {
+        loop {
+            update.recv().await;
+            match handover::start_successor(&executable, &sockets).await {
+                Ok(id) => return id,
+                Err(error) => tracing::error!(
+                    "the router continues, because a new process could not replace it: {error}"
+                ),
+            }
+        }
+    };
+    let serve = async {
+        if is_successor {
+            tokio::select! {
+                () = router.routes.ready() => handover::take_over().map_err(failed)?,
+                _ = terminate.recv() => return Ok(()),
+            };
+        } else {
+            notify_systemd("READY=1");
+        }
+        let status = tokio::spawn(status::serve(router.clone(), http));
+        let RouterConfig {
+            listen,
+            read_listen,
+            ..
+        } = &router.config;
+        tracing::info!(
+            "primacy {} routes {listen} to the primary, and {read_listen} to the replicas",
+            env!("CARGO_PKG_VERSION")
+        );
+        let successor = tokio::select! {
+            () = workers.accept(&router, primary, Port::Primary) => None,
+            () = workers.accept(&router, read, Port::Read) => None,
+            () = reloads => None,
+            id = successor => Some(id),
+            _ = terminate.recv() => None,
+            _ = interrupt.recv() => None,
+        };
+        if let Some(id) = successor {
+            status.abort();
+            notify_systemd(&format!("MAINPID={id}"));
+            tracing::info!("process {id} has replaced this router");
+            tokio::time::sleep(REPLACED_DELAY).await;
+        } else {
+            notify_systemd("STOPPING=1");
+        }
+        stop(&router, &workers).await;
+        Ok(())
+    };
+    tokio::select! {
+        result = serve => result,
+        panic = members::follow(router.clone(), agents.clone(), connector.clone()) => Err(format!("the router cannot follow the members: {panic}")),
+    }
+}
+
+async fn stop(router: &Router, workers: &Workers) {
+    let limit = router.routes.stop();
+    tracing::info!(
+        "the router is stopping: it waits up to {} s for open transactions",
+        limit.as_secs_f64()
+    );
+    if tokio::time::timeout(limit, workers.wait_idle())
+        .await
+        .is_ok()
+    {
+        return tracing::info!("the router has stopped");
+    }
+    let open = workers.connections();
+    router.routes.abandon();
+    let _ = tokio::time::timeout(FAREWELL_TIMEOUT, workers.wait_idle()).await;
+    tracing::warn!(
+        "the router has stopped, and has closed {open} connections that were still in use"
+    );
+}
+
+/// Takes the passwords and certificates of the present configuration. After an error, nothing has changed. Blocks.
+fn reload(
+    path: Option<&Path>,
+    router: &Router,
+    agents: &Agents,
+    connector: &Connector,
+) -> Result<(), String> {
+    let config = read_config(path)?;
+    router
+        .logins
+        .reload(&login_options(&config)?)
+        .map_err(bad_certificate)?;
+    connector.reload(config.role.clone(), server_tls(&config));
+    agents.reload(&config.ctl);
+    let RouterConfig {
+        role,
+        ctl,
+        certfile,
+        keyfile,
+        warnings,
+        ..
+    } = router.config.clone();
+    if router.config
+        != (RouterConfig {
+            role,
+            ctl,
+            certfile,
+            keyfile,
+            warnings,
+            ..config
+        })
+    {
+        tracing::warn!(
+            "other settings have changed too. They take effect in a new process: send SIGUSR2"
+        );
+    }
+    Ok(())
+}
+
+fn server_tls(config: &RouterConfig) -> SessionTls {
+    SessionTls::new(
         |keyword| Some(config.role.settings.get(keyword)?.expose().to_owned()),
         |variable| std::env::var(variable).ok(),
-    );
-    let logins = Logins::new(LoginOptions {
+    )
+}
+
+fn login_options(config: &RouterConfig) -> Result<LoginOptions, String> {
+    Ok(LoginOptions {
         certfile: config.certfile.clone(),
         keyfile: config.keyfile.clone(),
         proxy_from: config
@@ -71,68 +247,12 @@ async fn route(path: Option<&Path>) -> Result<(), String> {
             .iter()
             .map(|it| network(it))
             .collect::<Result<_, _>>()?,
-        server_tls: tls.clone(),
-    });
-    let logins =
-        logins.map_err(|error| format!("a certificate cannot be used: {}", chain(&error)))?;
-    let primary = listen("router.listen", &config.listen).await?;
-    let read = listen("router.read_listen", &config.read_listen).await?;
-    let http = listen("router.http_listen", &config.http_listen).await?;
-    let failed = |error: io::Error| format!("the router cannot start: {error}");
-    let router = Arc::new(Router {
-        routes: Routes::new(&config, primary.local_addr().map_err(failed)?),
-        logins,
-        sessions: session::Sessions::default(),
-    });
-    let workers = Workers::start().map_err(failed)?;
-    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
-    let mut hangup = signal(SignalKind::hangup()).map_err(failed)?;
-    tokio::spawn(status::serve(router.clone(), http));
-    tracing::info!(
-        "primacy {} routes {} to the primary, and {} to the replicas",
-        env!("CARGO_PKG_VERSION"),
-        config.listen,
-        config.read_listen
-    );
-    notify_systemd("READY=1");
-    let reload = async {
-        while hangup.recv().await.is_some() {
-            let router = router.clone();
-            tokio::task::spawn_blocking(move || match router.logins.reload() {
-                Ok(()) => tracing::info!("the router has read its certificates again"),
-                Err(error) => {
-                    tracing::error!("the router keeps its old certificates: {}", chain(&error))
-                }
-            });
-        }
-    };
-    let serve = async {
-        tokio::select! {
-            () = workers.accept(&router, primary, Port::Primary) => {}
-            () = workers.accept(&router, read, Port::Read) => {}
-            () = reload => {}
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-        notify_systemd("STOPPING=1");
-        let limit = router.routes.stop();
-        tracing::info!(
-            "the router is stopping: it waits up to {} s for open transactions",
-            limit.as_secs_f64()
-        );
-        match tokio::time::timeout(limit, workers.wait_idle()).await {
-            Ok(()) => tracing::info!("the router has stopped"),
-            Err(_) => tracing::warn!(
-                "the router has stopped, and has closed {} connections that were still in use",
-                workers.connections()
-            ),
-        }
-    };
-    tokio::select! {
-        () = serve => Ok(()),
-        panic = members::follow(router.clone(), &config, tls) => Err(format!("the router cannot follow the members: {panic}")),
-    }
+        server_tls: server_tls(config),
+    })
+}
+
+fn bad_certificate(error: TlsError) -> String {
+    format!("a certificate cannot be used: {}", chain(&error))
 }
 
 fn read_config(path: Option<&Path>) -> Result<RouterConfig, String> {
@@ -150,6 +270,14 @@ fn read_config(path: Option<&Path>) -> Result<RouterConfig, String> {
     let mut config =
         config.map_err(|error| format!("the configuration cannot be used: {}", chain(&error)))?;
     config.warnings.extend(environment.warnings);
+    if config.certfile.is_some() && !server_tls(&config).verifies() {
+        let text = "clients can verify this router, but it verifies no server: set sslmode and sslrootcert in postgresql.authentication.router";
+        config.warnings.push(Warning(text.into()));
+    }
+    // systemd sets this variable.
+    config.members_file = config
+        .members_file
+        .or_else(|| Some(Path::new(&std::env::var_os("STATE_DIRECTORY")?).join("members.json")));
     Ok(config)
 }
 
@@ -215,115 +343,5 @@ fn notify_systemd(state: &str) {
         && !path.as_bytes().starts_with(b"@")
     {
         let _ = socket.send_to(state.as_bytes(), path);
-    }
-}
-
-/// Binds the first usable address of a host. For `*`, that is a dual-stack socket if the host has IPv6.
-async fn listen(key: &str, listen: &HostPort) -> Result<TcpListener, String> {
-    let failed = |error| format!("cannot listen on {listen} ({key}): {error}");
-    let addresses: Vec<SocketAddr> = match listen.host.as_str() {
-        "" | "*" => vec![
-            (Ipv6Addr::UNSPECIFIED, listen.port).into(),
-            (Ipv4Addr::UNSPECIFIED, listen.port).into(),
-        ],
-        host => {
-            let found = tokio::net::lookup_host((host, listen.port)).await;
-            let mut found: Vec<_> = found.map_err(failed)?.collect();
-            found.sort_by_key(SocketAddr::is_ipv6);
-            found
-        }
-    };
-    let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
-    for address in addresses {
-        result = bind(address);
-        if result
-            .as_ref()
-            .err()
-            .is_none_or(|error| error.kind() == io::ErrorKind::AddrInUse)
-        {
-            break;
-        }
-    }
-    result.map_err(failed)
-}
-
-fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-    if address.is_ipv6() {
-        socket.set_only_v6(false)?;
-    }
-    socket.set_reuse_address(true)?;
-    socket.set_nonblocking(true)?;
-    socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
-}
-
-/// The runtimes of the threads for sessions. Each connection holds a receiver of its thread's channel, which thus counts them.
-struct Workers(Vec<(Handle, watch::Sender<()>)>);
-
-impl Workers {
-    fn start() -> io::Result<Self> {
-        let count = std::thread::available_parallelism().map_or(1, usize::from);
-        let start = |number| {
-            let runtime = Builder::new_current_thread().enable_all().build()?;
-            let handle = runtime.handle().clone();
-            let thread = std::thread::Builder::new().name(format!("sessions-{number}"));
-            thread.spawn(move || runtime.block_on(std::future::pending::<()>()))?;
-            Ok((handle, watch::Sender::new(())))
-        };
-        (0..count.min(WORKERS_MAX))
-            .map(start)
-            .collect::<io::Result<_>>()
-            .map(Workers)
-    }
-
-    /// Gives each connection to the thread that has the fewest. It never returns.
-    async fn accept(&self, router: &Arc<Router>, listener: TcpListener, port: Port) {
-        let mut logged: Option<tokio::time::Instant> = None;
-        loop {
-            let stream = match listener
-                .accept()
-                .await
-                .and_then(|(stream, _)| stream.into_std())
-            {
-                Ok(stream) => stream,
-                Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
-                Err(error) => {
-                    if logged.is_none_or(|at| at.elapsed() > ACCEPT_LOG_INTERVAL) {
-                        logged = Some(tokio::time::Instant::now());
-                        tracing::error!(
-                            "cannot accept connections while {} are open: {error}",
-                            self.connections()
-                        );
-                    }
-                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                    continue;
-                }
-            };
-            if let Some((runtime, count)) = self
-                .0
-                .iter()
-                .min_by_key(|(_, count)| count.receiver_count())
-            {
-                let (router, counted) = (router.clone(), count.subscribe());
-                runtime.spawn(async move {
-                    if let Ok(stream) = TcpStream::from_std(stream) {
-                        session::serve(router, stream, port).await;
-                    }
-                    drop(counted);
-                });
-            }
-        }
-    }
-
-    fn connections(&self) -> usize {
-        self.0.iter().map(|(_, count)| count.receiver_count()).sum()
-    }
-
-    async fn wait_idle(&self) {
-        for (_, count) in &self.0 {
-            count.closed().await;
-        }
     }
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -12,11 +11,12 @@ use tokio::sync::watch;
 
 pub(crate) use primacy_model::routing::Port;
 
-use crate::members::{Connector, Directory, Facts};
+use crate::members::Directory;
+pub(crate) use crate::server::Server;
 use crate::topology::Topology;
 
-/// Delay before a login tests whether a server runs. A crashed backend closes its socket just before the postmaster notices the crash.
-const LOGIN_CHECK_DELAY: Duration = Duration::from_millis(10);
+/// Time for which a router must reach nothing before it refuses logins at once. It outlasts the router's start, and a lost packet.
+const CUT_OFF_DELAY: Duration = Duration::from_secs(5);
 
 /// What the sessions of one port must do on one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,120 +35,6 @@ pub(crate) enum Order {
     Close,
 }
 
-/// One run of a member's PostgreSQL. After [`Order::Gone`], the same member gets a new value.
-pub(crate) struct Server {
-    /// The member's name.
-    pub(crate) name: String,
-    pub(crate) host: String,
-    pub(crate) port: u16,
-    pub(crate) version_num: u32,
-    /// The login's cache of this server's `pg_hba.conf`, and its pending lookups.
-    pub(crate) admission: crate::login::Admission,
-    local_address: Option<IpAddr>,
-    orders: [watch::Sender<Order>; 2],
-    has_contact: AtomicBool,
-    is_hba_readable: AtomicBool,
-    control: Mutex<Option<Arc<tokio_postgres::Client>>>,
-    connector: Arc<Connector>,
-    /// The start and the result of the last login that tested whether the server runs.
-    last_check: tokio::sync::Mutex<Option<(Instant, bool)>>,
-}
-
-impl Server {
-    pub(crate) fn new(name: &str, facts: &Facts, connector: Arc<Connector>) -> Self {
-        Server {
-            name: name.to_owned(),
-            host: facts.host.clone(),
-            port: facts.port,
-            version_num: facts.version_num,
-            admission: crate::login::Admission::default(),
-            local_address: facts.local_address,
-            orders: [Order::Hold; 2].map(watch::Sender::new),
-            has_contact: AtomicBool::new(false),
-            is_hba_readable: AtomicBool::new(false),
-            control: Mutex::new(None),
-            connector,
-            last_check: tokio::sync::Mutex::new(None),
-        }
-    }
-
-    pub(crate) fn orders(&self, port: Port) -> watch::Receiver<Order> {
-        self.orders[port as usize].subscribe()
-    }
-
-    pub(crate) fn order(&self, port: Port) -> Order {
-        *self.orders[port as usize].borrow()
-    }
-
-    pub(crate) fn has_sessions(&self) -> bool {
-        self.orders.iter().any(|it| it.receiver_count() > 0)
-    }
-
-    /// Records that the server sent bytes. Sessions call it for each read, so it takes no lock and reads no clock.
-    pub(crate) fn note_contact(&self) {
-        // A store on each call would move the cache line between the threads.
-        if !self.has_contact.load(Ordering::Relaxed) {
-            self.has_contact.store(true, Ordering::Relaxed);
-        }
-    }
-
-    /// Returns whether the server has sent bytes since the last call.
-    pub(crate) fn take_contact(&self) -> bool {
-        self.has_contact.swap(false, Ordering::Relaxed)
-    }
-
-    /// Returns whether the server still runs and accepts logins. A session asks after its backend has ended, and gets `false` if the server is shutting down.
-    ///
-    /// The control connection cannot show this, because a shutdown signals one backend after the other. The postmaster refuses logins
-    /// before it signals the first one. Concurrent callers share a login.
-    pub(crate) async fn is_running(&self) -> bool {
-        let earliest = Instant::now() + LOGIN_CHECK_DELAY;
-        let check = async {
-            let mut last = self.last_check.lock().await;
-            if let Some((_, is_running)) = last.filter(|(start, _)| *start >= earliest) {
-                return is_running;
-            }
-            tokio::time::sleep(LOGIN_CHECK_DELAY).await;
-            let start = Instant::now();
-            let is_running = Box::pin(self.connector.is_running(&self.host, self.port)).await;
-            *last = Some((start, is_running));
-            is_running
-        };
-        let mut orders = self.orders(Port::Primary);
-        tokio::select! {
-            biased;
-            _ = orders.wait_for(|order| *order == Order::Gone) => false,
-            is_running = check => is_running,
-        }
-    }
-
-    /// Returns the control connection, in database `postgres`, or `None` while it is being opened again.
-    pub(crate) fn control(&self) -> Option<Arc<tokio_postgres::Client>> {
-        self.control.lock().clone()
-    }
-
-    pub(crate) fn set_control(&self, client: Option<Arc<tokio_postgres::Client>>) {
-        *self.control.lock() = client;
-    }
-
-    /// Returns the router's address as this server sees it.
-    pub(crate) fn local_address(&self) -> Option<IpAddr> {
-        self.local_address
-    }
-
-    /// Returns whether the member's agent found no quoted keyword in `pg_hba.conf`.
-    pub(crate) fn is_hba_readable(&self) -> bool {
-        self.is_hba_readable.load(Ordering::Relaxed)
-    }
-
-    /// Wakes the sessions only if their order changes.
-    fn publish(&self, orders: [Order; 2]) {
-        for (sender, new) in self.orders.iter().zip(orders) {
-            sender.send_if_modified(|order| std::mem::replace(order, new) != new);
-        }
-    }
-}
-
 /// A server for a session.
 #[derive(Clone)]
 pub(crate) struct Target {
@@ -163,6 +49,11 @@ pub(crate) struct State {
     pub(crate) directory: Directory,
     pub(crate) servers: BTreeMap<String, Arc<Server>>,
     pub(crate) primary: Option<String>,
+    has_had_primary: bool,
+    /// The last time at which the router had a server, or could expect one.
+    in_touch_at: Instant,
+    /// The router's stop has waited long enough for open transactions.
+    is_abandoning: bool,
 }
 
 impl State {
@@ -182,6 +73,7 @@ pub(crate) struct Routes {
     updates: watch::Sender<()>,
     targets: [watch::Sender<Vec<Arc<Server>>>; 2],
     is_stopping: watch::Sender<bool>,
+    is_cut_off: watch::Sender<bool>,
     hold_timeout: Duration,
     /// The address to which the primary port is bound.
     listen: SocketAddr,
@@ -195,10 +87,14 @@ impl Routes {
                 directory: Directory::new(config.scope.clone()),
                 servers: BTreeMap::new(),
                 primary: None,
+                has_had_primary: false,
+                in_touch_at: Instant::now(),
+                is_abandoning: false,
             }),
             updates: watch::Sender::default(),
             targets: Default::default(),
             is_stopping: watch::Sender::new(false),
+            is_cut_off: watch::Sender::new(false),
             hold_timeout: config.hold_timeout,
             listen,
         }
@@ -221,6 +117,65 @@ impl Routes {
             // The sender lives as long as `self`.
             let _ = targets.changed().await;
         }
+    }
+
+    /// Waits for a server that takes requests.
+    pub(crate) async fn ready_target(&self, port: Port) -> Arc<Server> {
+        loop {
+            let server = self.target(port).await.server;
+            if server
+                .orders(port)
+                .wait_for(|order| *order != Order::Hold)
+                .await
+                .is_ok_and(|order| *order == Order::Relay)
+            {
+                return server;
+            }
+            // The targets change just after the orders.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Waits until the router has no server, and no prospect of one.
+    pub(crate) async fn cut_off(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.is_cut_off.subscribe().wait_for(|it| *it).await;
+    }
+
+    /// Returns why a client should use another router. A failover is no reason, because every router would have it.
+    pub(crate) fn why_unready(&self) -> Option<&'static str> {
+        let state = self.state.lock();
+        let primary = state.primary.as_ref().and_then(|name| {
+            state
+                .servers
+                .get(name)
+                .zip(state.directory.members.get(name))
+        });
+        match primary {
+            _ if self.is_stopping() => Some("stopping"),
+            _ if !state.has_had_primary => Some("it has not reached a primary yet"),
+            _ if *self.is_cut_off.borrow() => Some("it reaches no member"),
+            Some((server, member))
+                if server.order(Port::Primary) == Order::Relay
+                    && !(member.postgresql.is_up && server.admission.admits()) =>
+            {
+                Some("it cannot admit clients to the primary")
+            }
+            _ => None,
+        }
+    }
+
+    pub(crate) async fn ready(&self) {
+        let mut updates = self.updates.subscribe();
+        while self.why_unready().is_some() {
+            // The sender lives as long as `self`.
+            let _ = updates.changed().await;
+        }
+    }
+
+    /// Makes the sessions that outlast a stop give up their servers, so that their clients get an error.
+    pub(crate) fn abandon(&self) {
+        self.update(|state, _| state.is_abandoning = true);
     }
 
     /// Returns the number of servers that new sessions of a port may use.
@@ -282,7 +237,7 @@ impl Routes {
             return self.listen;
         }
         let state = self.state.lock();
-        let seen = state.servers.values().filter_map(|it| it.local_address);
+        let seen = state.servers.values().filter_map(|it| it.local_address());
         let ip = seen.min_by_key(IpAddr::is_loopback);
         SocketAddr::new(ip.unwrap_or(self.listen.ip()), self.listen.port())
     }
@@ -314,11 +269,9 @@ impl Routes {
             gone.publish([Order::Gone; 2]);
         }
         for (name, server) in &state.servers {
-            let is_hba_readable = state.directory.is_hba_readable(name);
-            server
-                .is_hba_readable
-                .store(is_hba_readable, Ordering::Relaxed);
+            *server.report.lock() = state.directory.report(name);
             server.publish(match self.is_stopping() {
+                true if state.is_abandoning => [Order::Gone; 2],
                 true => [Order::Close; 2],
                 false => plan.orders[name],
             });
@@ -337,6 +290,15 @@ impl Routes {
                 differs
             });
         }
+        state.has_had_primary |= plan.primary.is_some();
+        let can_expect_one = state.directory.reaches_an_agent()
+            && (state.has_had_primary || !state.servers.is_empty());
+        if can_expect_one || plan.targets.iter().any(|names| !names.is_empty()) {
+            state.in_touch_at = now;
+        }
+        let is_cut_off = now >= state.in_touch_at + CUT_OFF_DELAY;
+        self.is_cut_off
+            .send_if_modified(|was| std::mem::replace(was, is_cut_off) != is_cut_off);
         let old = std::mem::replace(&mut state.primary, plan.primary.clone());
         drop(guard);
         self.updates.send_replace(());

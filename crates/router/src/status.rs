@@ -1,7 +1,8 @@
-//! Serves `/health` and `/metrics`.
+//! Serves `/health`, `/readiness`, and `/metrics`.
 
 use std::fmt::{Display, Write};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use primacy_net::{
     Bytes, Full, HeaderValue, Request, RequestBody, Response, ServerLimits, StatusCode, header,
@@ -9,6 +10,7 @@ use primacy_net::{
 use tokio::net::TcpListener;
 
 use crate::Router;
+use crate::members::Outcome;
 use crate::routes::Port;
 
 pub(crate) async fn serve(router: Arc<Router>, listener: TcpListener) {
@@ -31,10 +33,14 @@ fn respond(router: &Router, path: &str) -> Response<Full<Bytes>> {
             (StatusCode::SERVICE_UNAVAILABLE, "stopping\n".to_owned())
         }
         "/health" => (StatusCode::OK, "running\n".to_owned()),
+        "/readiness" => match router.routes.why_unready() {
+            Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+            None => (StatusCode::OK, "ready\n".to_owned()),
+        },
         "/metrics" => (StatusCode::OK, metrics(router)),
         _ => (
             StatusCode::NOT_FOUND,
-            "a router serves /health and /metrics\n".to_owned(),
+            "a router serves /health, /readiness, and /metrics\n".to_owned(),
         ),
     };
     let mut response = Response::new(Full::from(body));
@@ -126,6 +132,33 @@ fn metrics(router: &Router) -> String {
         .sample(&[], sessions.probes);
     page.metric("held_seconds_total", "Time for which requests were held.")
         .sample(&[], sessions.held_ms as f64 / 1000.0);
+    page.metric(
+        "dropped_cancels_total",
+        "Cancel requests for commits that were waiting for a standby.",
+    )
+    .sample(&[], router.sessions.dropped_cancels.load(Relaxed));
+    page.metric(
+        "barriers_total",
+        "Answers that have waited for a commit of the router.",
+    )
+    .sample(&[], router.sessions.barriers.load(Relaxed));
+    page.metric(
+        "interrupted_transactions_total",
+        "Transactions that were open when their server was lost.",
+    );
+    for outcome in [Outcome::Committed, Outcome::RolledBack, Outcome::Unknown].map(Outcome::id) {
+        page.sample(
+            &[("outcome", outcome)],
+            router
+                .sessions
+                .interrupted
+                .lock()
+                .get(outcome)
+                .unwrap_or(&0),
+        );
+    }
+    page.metric("ready", "1 if /readiness succeeds.")
+        .sample(&[], u8::from(router.routes.why_unready().is_none()));
     page.metric("servers", "Servers that new sessions can use.");
     for (port, label) in PORTS {
         page.sample(&[("port", label)], router.routes.target_count(port));

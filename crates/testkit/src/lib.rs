@@ -38,6 +38,7 @@ pub mod settings;
 pub mod sites;
 pub mod sql;
 pub mod store;
+pub mod transactions;
 pub mod wait;
 pub mod watchdog;
 pub mod writer;

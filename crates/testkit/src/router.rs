@@ -19,6 +19,13 @@ use crate::{http, ports, processes};
 /// Maximum time for a start, an exit, or a response. It allows for a machine that stalls for seconds.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Rules for a cluster on a network. The usual ones have `samehost`, which a router cannot evaluate.
+pub const NETWORK_RULES: [&str; 3] = [
+    "local all all scram-sha-256",
+    "host all all all scram-sha-256",
+    "host replication all all scram-sha-256",
+];
+
 /// A router on the loopback. It is killed on drop. Its log then goes to the test's output, which is shown if the test fails.
 #[derive(Debug)]
 pub struct Router {
@@ -143,6 +150,15 @@ impl Router {
         self.process.signal(signal);
     }
 
+    /// Ends the router without printing its log, unless a session has had an internal error.
+    pub fn pass(self) -> Result<()> {
+        ensure!(
+            !self.log().contains("panicked"),
+            "the router had an internal error"
+        );
+        Ok(std::fs::remove_file(self.log_file())?)
+    }
+
     pub fn kill(&self) -> Result<()> {
         self.process.kill()
     }
@@ -159,6 +175,9 @@ impl Drop for Router {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let log = self.log();
+        if log.is_empty() {
+            return;
+        }
         let lines: Vec<&str> = log.lines().collect();
         eprintln!("--- {} ({} lines)", self.log_file().display(), lines.len());
         for line in &lines[lines.len().saturating_sub(120)..] {

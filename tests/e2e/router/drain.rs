@@ -285,7 +285,7 @@ async fn wait_active(agent: &Agent, application: &str, age: &str) -> Result<()> 
     wait_until("the statement", SOON, is_active).await.map(drop)
 }
 
-async fn wait_checked(cluster: &TestCluster, text: &str) -> Result<()> {
+pub(super) async fn wait_checked(cluster: &TestCluster, text: &str) -> Result<()> {
     wait_until(text, SOON, async || {
         let output = cluster.control(&["check", SCOPE]).await?;
         let report = String::from_utf8_lossy(&output.stdout);

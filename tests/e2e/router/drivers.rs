@@ -193,13 +193,8 @@ impl Bench {
     }
 
     fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
-        let mut command = self.cluster.scratch().command(program);
-        command.env("PGPORT", self.router.port.to_string()).envs([
-            ("PGHOST", "127.0.0.1"),
-            ("PGDATABASE", "postgres"),
-            ("PGUSER", "app"),
-            ("PGPASSWORD", PASSWORD),
-        ]);
+        let mut command = super::client(&self.cluster, self.router.port, program);
+        command.envs([("PGUSER", "app"), ("PGPASSWORD", PASSWORD)]);
         command
     }
 

@@ -627,6 +627,104 @@ async fn unloaded_files(cluster: &TestCluster, router: &Router) -> Result<()> {
 }
 
 #[tokio::test]
+async fn the_router_does_not_weaken_tls() -> Result<()> {
+    let (cluster, certificates) = start(1).await?;
+    let agent = &cluster.agents[0];
+    sql::execute(
+        agent.postgres_port,
+        "ALTER SYSTEM SET ssl_min_protocol_version = 'TLSv1.3'",
+    )
+    .await?;
+    load(agent, "").await?;
+    let file = json!({"router": {"certfile": certificates.file("member-both.pem")}, "postgresql": {"authentication": {"superuser": {"sslmode": "require"}}}});
+    let router = Router::start_minimal(&cluster, file).await?;
+    router.wait_primary().await?;
+    let query = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
+    ensure!(psql(&cluster, router.port, "user=ann sslmode=disable", query).await? == "t");
+    let old = psql(
+        &cluster,
+        router.port,
+        "user=ann sslmode=require ssl_max_protocol_version=TLSv1.2",
+        query,
+    )
+    .await;
+    ensure!(old.is_err_and(|error| error.to_string().contains("requires TLS 1.3")));
+    ensure!(router.log().contains("it verifies no server"));
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_encrypted_cancel_request_succeeds() -> Result<()> {
+    let (cluster, _) = start(1).await?;
+    let router = Router::start(&cluster).await?;
+    let mut python = super::client(
+        &cluster,
+        router.port,
+        programs::from_pypi("psycopg", "python")?,
+    );
+    python.args([
+        "-c",
+        "import psycopg; psycopg.connect(sslmode='require').cancel_safe()",
+    ]);
+    let output = primacy_testkit::client::output(python, SOON).await?;
+    ensure!(output.status.success(), "{output:?}");
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_on_the_routers_host_gets_the_line_of_that_host_as_root() -> Result<()> {
+    let rules = [
+        "local all all trust",
+        "host all,replication all 198.18.0.0/16 scram-sha-256",
+    ];
+    let cluster = crate::cluster(StoreKind::Embedded)
+        .members(1)
+        .on_network()
+        .postgresql("pg_hba", json!(rules))
+        .start()
+        .await?;
+    let router = Router::start(&cluster).await?;
+    for (host, password, code) in [(1, "wrong", "28P01"), (2, sql::SUPERUSER_PASSWORD, "28000")] {
+        ensure!(
+            outcome(router.port, host, false, sql::SUPERUSER, password)
+                .await?
+                .starts_with(code)
+        );
+    }
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_rules_stay_in_step_after_a_chmod_and_a_hidden_reload() -> Result<()> {
+    let (cluster, _) = start(1).await?;
+    let agent = &cluster.agents[0];
+    let [users, rules, settings] =
+        ["users", "pg_hba.conf", "postgresql.base.conf"].map(|name| agent.data_dir().join(name));
+    cluster.scratch().account().write(&users, "ann bob")?;
+    load(agent, "host all @users 127.0.0.2/32 trust").await?;
+    super::wait_true(agent.postgres_port, "now() > pg_conf_load_time() + '1 s'").await?;
+    let router = Router::start(&cluster).await?;
+    router.kill()?;
+    std::fs::set_permissions(&rules, rules.metadata()?.permissions())?;
+    router.start_again(cluster.scratch()).await?;
+    wait_outcome(&router, "bob", "ok").await?;
+
+    std::fs::write(
+        &settings,
+        std::fs::read_to_string(&settings)? + "\nno_such_setting = 1\n",
+    )?;
+    std::fs::write(&users, "ann")?;
+    sql::execute(agent.postgres_port, "SELECT pg_reload_conf()").await?;
+    wait_outcome(&router, "bob", "no pg_hba.conf entry").await?;
+    wait_outcome(&router, "ann", "ok").await?;
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_move_checks_the_kept_secret_against_the_new_members_rules() -> Result<()> {
     let (cluster, _) = start(2).await?;
     let leader = cluster.leader().await?;

@@ -4,17 +4,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use primacy_testkit::{Router, TestCluster, sql, wait_until};
+use primacy_testkit::{Router, StoreKind, TestCluster, sql, wait_until};
+use serde_json::json;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+mod comparison;
+mod context;
+mod continuity;
 mod drain;
 mod drivers;
+mod frameworks;
 mod login;
+mod operation;
+mod programs;
 mod read_port;
 mod sessions;
 mod topology;
+mod wire;
 
 /// Maximum time for something that needs no failover. It allows for a busy machine.
 const SOON: Duration = Duration::from_secs(60);
@@ -27,11 +35,61 @@ const CREATE_ROWS: &str =
 async fn switch_over(cluster: &TestCluster) -> Result<usize> {
     let candidate = cluster.synchronous_standby().await?;
     let leader = &cluster.agents[cluster.leader().await?];
-    let body =
-        serde_json::json!({"leader": leader.name, "candidate": cluster.agents[candidate].name});
+    let body = json!({"leader": leader.name, "candidate": cluster.agents[candidate].name});
     let response = leader.send("POST", "/switchover", &body).await?;
     ensure!(response.status == 200, "switchover: {}", response.body);
     cluster.wait_healthy().await
+}
+
+/// Restarts the only member, which moves all sessions.
+async fn restart(cluster: &TestCluster) -> Result<()> {
+    let response = cluster.agents[0]
+        .send("POST", "/restart", &json!({}))
+        .await?;
+    ensure!(response.status == 200, "{}", response.body);
+    Ok(())
+}
+
+/// Starts one member with this schema, and a router with this section. Also returns the member's own port.
+async fn start_alone(
+    schema: &str,
+    section: serde_json::Value,
+) -> Result<(TestCluster, Router, u16)> {
+    let parameters = json!({"parameters": {"max_connections": 100}});
+    let cluster = crate::cluster(StoreKind::Embedded)
+        .members(1)
+        .merge_dynamic("postgresql", &parameters)
+        .start()
+        .await?;
+    let direct = cluster.agents[0].postgres_port;
+    sql::execute(direct, schema).await?;
+    let router = Router::start_with(&cluster, section).await?;
+    Ok((cluster, router, direct))
+}
+
+/// Waits until an SQL expression is true.
+async fn wait_true(port: u16, condition: &str) -> Result<()> {
+    wait_until(condition, SOON, async || {
+        ensure!(sql::text(port, &format!("SELECT (SELECT {condition})::text")).await? == "true");
+        Ok(())
+    })
+    .await
+}
+
+/// Returns a command whose libpq variables name the superuser at this port.
+fn client(
+    cluster: &TestCluster,
+    port: u16,
+    program: impl AsRef<std::ffi::OsStr>,
+) -> std::process::Command {
+    let mut command = cluster.scratch().command(program);
+    command.env("PGPORT", port.to_string()).envs([
+        ("PGHOST", "127.0.0.1"),
+        ("PGDATABASE", "postgres"),
+        ("PGUSER", sql::SUPERUSER),
+        ("PGPASSWORD", sql::SUPERUSER_PASSWORD),
+    ]);
+    command
 }
 
 /// The results of one writer.
@@ -179,7 +237,7 @@ pub(crate) struct Application {
 
 impl Application {
     pub(crate) async fn start(cluster: &TestCluster) -> Result<Self> {
-        let router = Router::start_with(cluster, serde_json::json!({"hold_timeout": 300})).await?;
+        let router = Router::start_with(cluster, json!({"hold_timeout": 300})).await?;
         let writer = RowWriter::start(router.port, &format!("application-{}", router.port)).await?;
         let session = sql::connect(router.read_port, "reader").await?;
         session.batch_execute("SET app.tenant = 'kept'").await?;

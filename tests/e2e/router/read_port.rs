@@ -53,7 +53,9 @@ async fn sessions_use_the_replicas_that_are_current() -> Result<()> {
     // Outside a pause, the agents would resume the replay.
     cluster.control_ok(&["pause", "--wait"]).await?;
     // A session that cannot move must not read old data either.
-    pinned.batch_execute("SELECT pg_advisory_lock(1)").await?;
+    pinned
+        .batch_execute("DECLARE kept CURSOR WITH HOLD FOR SELECT 1")
+        .await?;
     sql::execute(port(other), "SELECT pg_wal_replay_pause()").await?;
     sql::execute(router.port, "CREATE TABLE written ()").await?;
     let written = Instant::now();

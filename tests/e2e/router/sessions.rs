@@ -1,21 +1,19 @@
 //! The state of sessions across a move: the same answer as before, or an error with the reason.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use primacy_testkit::sql::{SUPERUSER, SUPERUSER_PASSWORD};
 use primacy_testkit::{
     Router, Signal, StoreKind, TestCluster, processes, programs, sql, wait_until,
 };
 use serde_json::json;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::time::timeout;
-use tokio_postgres::{CancelToken, Config, NoTls};
+use tokio::io::AsyncWriteExt;
 
 use super::topology::wait_metric;
-use super::{SOON, switch_over};
+use super::wire::{Wire, change, encode, expect};
+use super::{SOON, restart, switch_over};
 
 const SCHEMA: &str = "
-    CREATE ROLE clerk; CREATE ROLE chief; GRANT clerk TO chief;
+    CREATE USER locker SUPERUSER PASSWORD 'super secret'; CREATE ROLE clerk; CREATE ROLE chief; GRANT clerk TO chief;
     CREATE TABLE orders (tenant text); INSERT INTO orders VALUES ('a'), ('a'), ('b'); GRANT SELECT ON orders TO clerk;
     ALTER TABLE orders ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON orders USING (tenant = current_setting('app.tenant', true));
     CREATE FUNCTION enter(tenant text) RETURNS text LANGUAGE sql AS $$SELECT set_config('app.entered', tenant, false)$$;
@@ -91,8 +89,8 @@ const STATES: &[(&str, &str, &str)] = &[
     ),
     (
         "PREPARE one AS SELECT 1; INSERT INTO orders VALUES ('once')",
-        "SELECT 1",
-        "!multiple commands",
+        "EXECUTE one",
+        "1",
     ),
     ("LISTEN news", "SELECT 1", "!listens for notifications"),
     (
@@ -120,117 +118,6 @@ const PINNED: &[(&str, &str)] = &[
     ("SELECT set_any('app.x')", "!name was computed"),
 ];
 
-/// A session that sends and reads single messages.
-struct Wire {
-    stream: TcpStream,
-    cancel: CancelToken,
-}
-
-impl Wire {
-    async fn connect(port: u16) -> Result<Self> {
-        let stream = std::net::TcpStream::connect(("127.0.0.1", port))?;
-        stream.set_nonblocking(true)?;
-        let mut config = Config::new();
-        config
-            .user(SUPERUSER)
-            .password(SUPERUSER_PASSWORD)
-            .dbname("postgres")
-            .options("-c work_mem=5MB");
-        let (client, _) = config
-            .connect_raw(TcpStream::from_std(stream.try_clone()?)?, NoTls)
-            .await?;
-        Ok(Self {
-            stream: TcpStream::from_std(stream)?,
-            cancel: client.cancel_token(),
-        })
-    }
-
-    /// Each message is a tag and a body, in which `|` stands for a zero byte.
-    async fn send(&mut self, messages: &[&str]) -> Result<()> {
-        Ok(self.stream.write_all(&encode(messages)).await?)
-    }
-
-    /// Reads up to a message with the tag `last`. Returns the values of the rows, and each error after a `!`.
-    async fn read(&mut self, last: u8) -> Result<String> {
-        let mut texts = Vec::new();
-        loop {
-            let tag = timeout(SOON, self.stream.read_u8())
-                .await?
-                .with_context(|| format!("closed after {texts:?}"))?;
-            let mut body = vec![0; self.stream.read_u32().await? as usize - 4];
-            self.stream.read_exact(&mut body).await?;
-            let mut values = if tag == b'D' { &body[2..] } else { &[] };
-            while let Some((length, rest)) = values.split_first_chunk() {
-                let value;
-                (value, values) = rest.split_at(i32::from_be_bytes(*length).max(0) as usize);
-                texts.push(String::from_utf8_lossy(value).into_owned());
-            }
-            if tag == b'E' {
-                texts.push(format!(
-                    "!{}",
-                    String::from_utf8_lossy(&body).replace('\0', " ")
-                ));
-            }
-            if tag == last || tag == b'E' && body.starts_with(b"SFATAL") {
-                return Ok(texts.join(" "));
-            }
-        }
-    }
-
-    async fn ask(&mut self, messages: &[&str]) -> Result<String> {
-        self.send(messages).await?;
-        self.read(b'Z').await
-    }
-
-    async fn query(&mut self, text: &str) -> Result<String> {
-        self.ask(&[&format!("Q{text}|")]).await
-    }
-
-    async fn execute(&mut self, statement: &str) -> Result<String> {
-        self.ask(&[&format!("B|{statement}|||||||"), "E|||||", "S"])
-            .await
-    }
-
-    async fn cancel(&self, port: u16) -> Result<()> {
-        Ok(self
-            .cancel
-            .cancel_query_raw(TcpStream::connect(("127.0.0.1", port)).await?, NoTls)
-            .await?)
-    }
-}
-
-fn encode(messages: &[&str]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    for message in messages {
-        let message = message.replace('|', "\0");
-        let (tag, body) = message.as_bytes().split_at(1);
-        bytes.extend([tag, &(body.len() as u32 + 4).to_be_bytes(), body].concat());
-    }
-    bytes
-}
-
-fn expect(what: &str, actual: &str, expected: &str) -> Result<()> {
-    let is_right = match expected.strip_prefix('!') {
-        Some(reason) => actual.contains("SFATAL VFATAL C57P01") && actual.contains(reason),
-        None => actual == expected,
-    };
-    ensure!(is_right, "{what}: {actual:?}, not {expected:?}");
-    Ok(())
-}
-
-/// Sends requests that may change the state, and waits until the router has read it.
-async fn change(router: &Router, session: &mut Wire, messages: &[&str]) -> Result<()> {
-    let probes = async || router.metric("primacy_router_probes_total").await;
-    let before = probes().await?;
-    let reply = session.ask(messages).await?;
-    ensure!(!reply.contains('!'), "{messages:?}: {reply}");
-    wait_until(messages[0], SOON, async || {
-        (probes().await? > before).then_some(()).context("no probe")
-    })
-    .await?;
-    session.ask(&["S"]).await.map(drop)
-}
-
 /// Gives sessions every kind of state, lets `disturb` replace their server, and checks each.
 async fn check_states(
     cluster: &mut TestCluster,
@@ -241,7 +128,13 @@ async fn check_states(
     sql::execute(direct, "DROP TABLE IF EXISTS shifting; CREATE TABLE shifting AS SELECT 1 AS x; DELETE FROM orders WHERE tenant = 'once'").await?;
     let mut sessions = Vec::new();
     for (setup, question, answer) in STATES {
-        let mut session = Wire::connect(router.port).await?;
+        // A lost lock also closes the other sessions of its role.
+        let user = if answer.contains("advisory") {
+            "locker"
+        } else {
+            SUPERUSER
+        };
+        let mut session = Wire::connect_as(router.port, user, "postgres").await?;
         change(router, &mut session, &[&format!("Q{setup}|")]).await?;
         sessions.push((session, *setup, *question, *answer));
     }
@@ -283,7 +176,7 @@ async fn check_states(
         ("", "unnamed"),
         ("show", "bound"),
         ("flushed", "flushed"),
-        ("shifting", "!did not survive"),
+        ("shifting", "?C0A000"),
     ] {
         expect(statement, &prepared.execute(statement).await?, answer)?;
     }
@@ -350,14 +243,6 @@ async fn each_state_survives_a_lost_host_or_ends_its_session() -> Result<()> {
     })
     .await?;
     cluster.pass();
-    Ok(())
-}
-
-async fn restart(cluster: &TestCluster) -> Result<()> {
-    let response = cluster.agents[0]
-        .send("POST", "/restart", &json!({}))
-        .await?;
-    ensure!(response.status == 200, "{}", response.body);
     Ok(())
 }
 

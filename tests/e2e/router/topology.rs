@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use primacy_testkit::router::NETWORK_RULES;
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{
     ClusterBuilder, Implementation, Pid, Router, Signal, StoreKind, ports, processes, sql,
@@ -47,19 +48,13 @@ async fn idle_session(router: &Router) -> Result<Client> {
     Ok(client)
 }
 
-/// The usual rules have `samehost`, which a router cannot evaluate.
 fn on_network() -> ClusterBuilder {
-    let rules = [
-        "local all all",
-        "host all all all",
-        "host replication all all",
-    ];
-    let rules = rules.map(|rule| format!("{rule} scram-sha-256"));
-    let builder = crate::cluster(StoreKind::Embedded).on_network();
-    builder.postgresql("pg_hba", json!(rules))
+    crate::cluster(StoreKind::Embedded)
+        .on_network()
+        .postgresql("pg_hba", json!(NETWORK_RULES))
 }
 
-async fn wait_log(router: &Router, text: &str) -> Result<()> {
+pub(super) async fn wait_log(router: &Router, text: &str) -> Result<()> {
     wait_until(text, SOON, async || {
         ensure!(router.log().contains(text), "not logged");
         Ok(())
@@ -101,7 +96,7 @@ async fn the_control_connection_and_the_stop() -> Result<()> {
 
     // This session cannot move, so it would end if the router took the server for gone.
     let session = sql::connect(router.port, "test").await?;
-    session.batch_execute("SELECT pg_advisory_lock(1)").await?;
+    session.batch_execute("LISTEN news").await?;
     let terminate = format!("SELECT pg_terminate_backend(pid) {CONTROL_BACKENDS}");
     let control =
         async || sql::text(direct, &format!("SELECT min(pid)::text {CONTROL_BACKENDS}")).await;

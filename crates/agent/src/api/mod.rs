@@ -86,6 +86,8 @@ pub struct Api {
     contact: SharedContact,
     standbys: SharedStandbys,
     routers: Routers,
+    /// The member belongs to a Citus cluster, whose transactions commit on several servers.
+    is_distributed: bool,
     known_addresses: KnownAddresses,
     checks: Option<mpsc::Sender<CheckRequest>>,
     configuration: Option<watch::Receiver<Arc<Effective>>>,
@@ -131,6 +133,7 @@ impl Api {
             contact: SharedContact::default(),
             standbys: SharedStandbys::default(),
             routers: Routers::default(),
+            is_distributed: false,
             known_addresses: KnownAddresses::default(),
             checks: None,
             configuration: None,
@@ -158,7 +161,8 @@ impl Api {
     }
 
     /// Sets the record that `POST /routing` updates.
-    pub(crate) fn with_routers(mut self, routers: Routers) -> Self {
+    pub(crate) fn with_routers(mut self, routers: Routers, is_distributed: bool) -> Self {
+        self.is_distributed = is_distributed;
         self.routers = routers;
         self
     }
@@ -260,6 +264,7 @@ impl Api {
             Route::Lease => Ok(self.lease()),
             Route::Routers => Ok(self.routers()),
             Route::Routing => self.routing(required(body).await?).await,
+            Route::Sessions => Ok(self.sessions().await),
             Route::Kill => self.kill(required(body).await?).await,
             Route::Upgrade => self.start_upgrade(required(body).await?).await,
             Route::UpgradeCheck => self.check_upgrade(required(body).await?).await,

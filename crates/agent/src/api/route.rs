@@ -38,6 +38,8 @@ pub(crate) enum Route {
     Routers,
     /// Only in Primacy: the long poll of a router.
     Routing,
+    /// Only in Primacy: the sessions of the routers, which name roles and clients.
+    Sessions,
     /// Only in Primacy: a drill kills the primary.
     Kill,
     /// Only in Primacy: starts a major upgrade.
@@ -88,6 +90,7 @@ impl Route {
             ("GET", "lease") => Route::Lease,
             ("GET", "routing") => Route::Routers,
             ("POST", "routing") => Route::Routing,
+            ("POST", "sessions") => Route::Sessions,
             ("POST", "kill") => Route::Kill,
             // The whole path counts here, so that a mistyped check starts no upgrade.
             ("POST", _) if path == "/upgrade" => Route::Upgrade,
@@ -112,9 +115,8 @@ impl Route {
             | Failsafe | Journal | Pulse | Lease | Routers | Description | Unsupported => false,
             Check | PatchConfig | PutConfig | Failover | Switchover | Restart | Reinitialize
             | Reload | PostFailsafe | Seal | Kill | Sigterm | Multi | DeleteRestart
-            | DeleteSwitchover | Routing | Checkpoint | Upgrade | UpgradeCheck | UpgradeFiles => {
-                true
-            }
+            | DeleteSwitchover | Routing | Sessions | Checkpoint | Upgrade | UpgradeCheck
+            | UpgradeFiles => true,
         }
     }
 }

@@ -1,8 +1,9 @@
-//! `POST /routing`, the long poll of routers, and `GET /routing`, which lists them.
+//! `POST /routing`, the long poll of routers; `GET /routing`, which lists them; and `POST /sessions`.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
+use primacy_config::SynchronousMode;
 use primacy_model::routing::{DrainPhase, RoutedMember, RoutingRequest, RoutingResponse, VERSION};
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep_until};
@@ -23,6 +24,10 @@ impl Api {
         Answer::json(200, json!({"routers": self.routers.statuses()}))
     }
 
+    pub(super) async fn sessions(&self) -> Answer {
+        Answer::json(200, json!({"routers": self.routers.sessions().await}))
+    }
+
     pub(super) async fn routing(&self, body: Map<String, Value>) -> Result<Answer, Answer> {
         let arrived = Instant::now();
         let request = serde_json::from_value::<RoutingRequest>(body.into()).ok();
@@ -41,9 +46,9 @@ impl Api {
         let (mut published, mut changes) = (self.published.clone(), self.routers.notices());
         loop {
             published.mark_unchanged();
-            let notices = *changes.borrow_and_update();
+            let notices = changes.borrow_and_update().clone();
             let is_doubted = self.standbys.doubt.is_doubted();
-            let response = self.routing_response(notices, is_doubted, arrived);
+            let response = self.routing_response(&notices, is_doubted, arrived);
             let awaits_reports = notices.drain.is_some_and(|it| it.phase != DrainPhase::Stop);
             let deadline = match awaits_reports || is_doubted {
                 true => arrived + SHORT_POLL_TIMEOUT,
@@ -63,7 +68,7 @@ impl Api {
 
     fn routing_response(
         &self,
-        notices: Notices,
+        notices: &Notices,
         is_doubted: bool,
         arrived: Instant,
     ) -> RoutingResponse {
@@ -97,6 +102,12 @@ impl Api {
             sealed: published.sealed.is_some() && published.leader_silent_since.is_some(),
             readable: passes("/replica"),
             hba_ok: notices.hba_ok,
+            hba_history: notices.hba_history.clone(),
+            outcomes: published.global.synchronous_mode != SynchronousMode::Off
+                && !published.global.pause
+                && published.global.standby_cluster.is_none()
+                && !self.is_distributed,
+            listing: notices.listing,
             drain_timeout_ms: milliseconds(published.global.drain_timeout),
             drain: notices.drain,
             members: others.chain([own]).collect(),

@@ -520,7 +520,7 @@ pub(super) static GROUPS: &[Group] = &[
                 "REST addresses of some members, as `host:port` or as URLs. The router learns the other members from them. An address uses HTTPS if `restapi.certfile`, `restapi.cafile`, or `ctl.cacert` is set.";
             "listen" Unchecked(&Listen), Is("'*:5000'"), RouterRestart, Env => "Address for sessions on the primary.";
             "read_listen" Unchecked(&Listen), Is("'*:5001'"), RouterRestart, Env => "Address for sessions on the replicas.";
-            "http_listen" Unchecked(&Listen), Is("'*:8009'"), RouterRestart, Env => "Address of `/health` and `/metrics`.";
+            "http_listen" Unchecked(&Listen), Is("'*:8009'"), RouterRestart, Env => "Address of `/health`, `/readiness`, and `/metrics`.";
             "certfile" Unchecked(&Path), Like("a self-signed certificate"), RouterRestart, Env =>
                 "Certificate for clients. The router offers TLS if PostgreSQL does, and reads the file again on SIGHUP.";
             "keyfile" Unchecked(&Path), Unset, RouterRestart, Env => "Key of the certificate, if it is not in `certfile`.";
@@ -528,6 +528,14 @@ pub(super) static GROUPS: &[Group] = &[
                 "A replica that is further behind leaves the read port. It returns when its lag is below half of this time.";
             "hold_timeout" Unchecked(&Positive), Is("60"), RouterRestart, Env =>
                 "Maximum time for which a client waits for a server before it gets an error.";
+            "members_file" Unchecked(&Path), Like("`members.json` in systemd's `StateDirectory`"), RouterRestart, Env =>
+                "File in which the router remembers the members, so that it can start after those in `members` were replaced.";
+            "confirm_commits" Unchecked(&Bool), Is("true"), RouterRestart, Env =>
+                "A commit succeeds only when a synchronous standby has it, even if the client cancels it.";
+            "lost_transaction" Unchecked(&AnyCase(&["close", "error"])), Is("close"), RouterRestart, Env =>
+                "What happens to a transaction whose server is lost. `close` ends its session with `57P01`. `error` answers `40001`, and keeps the session.";
+            "commit_outcome" Unchecked(&Bool), Is("false"), RouterRestart, Env =>
+                "After a failover in synchronous mode, a client learns whether its `COMMIT` has happened. It costs one more round trip per transaction, and implies `lost_transaction: error`.";
             "proxy_from" Unchecked(&TEXTS), Unset, RouterRestart, Env =>
                 "Addresses and networks of load balancers. Their connections must begin with the PROXY protocol, version 2.";
         },

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{causes, haproxy};
 use crate::escape;
-use crate::render::{problem_lines, router_line};
+use crate::render::{problem_lines, router_advice, router_line};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Report {
@@ -167,6 +167,7 @@ impl Report {
         }
         for router in &self.routers {
             text += &format!("Router {}.\n", router_line(router));
+            text += &router_advice(router);
         }
         if !self.problems.is_empty() {
             text += &format!(

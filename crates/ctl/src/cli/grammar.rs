@@ -29,7 +29,7 @@ const ONE: &str = "[OPTIONS] [CLUSTER_NAME]";
 const MANY: &str = "[OPTIONS] [CLUSTER_NAMES]...";
 const MEMBERS: &str = "[OPTIONS] CLUSTER_NAME [MEMBER_NAMES]...";
 
-const SUMMARIES: [Summary; 27] = [
+const SUMMARIES: [Summary; 28] = [
     Summary(
         CHECK,
         ONE,
@@ -76,6 +76,11 @@ const SUMMARIES: [Summary; 27] = [
     ),
     Summary("restart", MEMBERS, "Restart cluster member"),
     Summary("resume", ONE, "Resume auto failover"),
+    Summary(
+        SESSIONS,
+        ONE,
+        "List the sessions of the routers: their clients, their backends, and why they cannot move",
+    ),
     Summary("show-config", ONE, "Show cluster configuration"),
     Summary(
         STORE,
@@ -121,6 +126,7 @@ const QUERY: &str = "query";
 const CHECK: &str = "check";
 const CONSOLE: &str = "console";
 const DRILL: &str = "drill";
+const SESSIONS: &str = "sessions";
 const STORE: &str = "store";
 const SWITCHOVER_SITE: &str = "switchover-site";
 const TOP: &str = "top";
@@ -174,6 +180,7 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
                     CHECK,
                     CONSOLE,
                     DRILL,
+                    SESSIONS,
                     STORE,
                     SWITCHOVER_SITE,
                     TOP,
@@ -217,6 +224,7 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
                         "make-synchronous",
                         "If the candidate is an asynchronous standby, make all standbys synchronous until it leads",
                     ))
+                    .arg(flag("keep-sessions", "Give up if a router would have to close a session or to end a long transaction"))
                     .args(configuration_options()),
                 Program::Primacy => command.args(configuration_options()),
             }
@@ -435,6 +443,7 @@ fn arguments(command: &str) -> Vec<Arg> {
             force(),
             group(),
         ],
+        SESSIONS => vec![cluster(), flag("closed", "List the last sessions that the routers have closed instead"), format(), group()],
         "history" => vec![cluster(), format(), group()],
         "list" => with(
             vec![

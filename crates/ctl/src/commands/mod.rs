@@ -16,6 +16,7 @@ mod reinit;
 mod reload;
 mod remove;
 mod restart;
+mod sessions;
 mod show_config;
 mod standby_cluster;
 mod store;
@@ -134,6 +135,7 @@ async fn carry_out(
         "check" => check::run(context).await,
         "console" => crate::web::run(context).await,
         "demote-cluster" => standby_cluster::run(context, standby_cluster::Kind::Demote).await,
+        "sessions" => sessions::run(context).await,
         "drill" => drill::run(context).await,
         "dsn" => dsn::run(context).await,
         "edit-config" => edit_config::run(context).await,

@@ -1,4 +1,4 @@
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use itertools::Itertools;
 use primacy_config::SynchronousMode;
@@ -7,7 +7,7 @@ use primacy_model::{Cluster, FailoverRequest, Member, MemberData};
 use primacy_net::Method;
 use serde_json::{Map, Value, json};
 
-use super::make_synchronous;
+use super::{make_synchronous, sessions};
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote, Target, global_config, store_deadline};
 use crate::error::refuse;
@@ -64,7 +64,15 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
         Clusters::Groups(_) => remote.read(&target).await?,
     };
 
+    let has_routers = kind == Kind::Switchover
+        && context.program == Program::Primacy
+        && sessions::announce(context, &remote, &cluster).await?;
     let plan = plan(context, &target, &cluster, kind).await?;
+    if context.options.is_set("keep-sessions") && !context.options.is_set("force") {
+        // The operator may have taken minutes to answer.
+        sessions::announce(context, &remote, &cluster).await?;
+    }
+    let began = Instant::now();
     if let Some(text) = plan
         .candidate
         .as_ref()
@@ -95,7 +103,14 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
             context.warn(&error);
             write_request(context, &remote, &target, &cluster, &plan).await
         }
+    }?;
+    if has_routers
+        && let Ok(after) = remote.read(&target).await
+        && after.leader_name() != cluster.leader_name()
+    {
+        sessions::report(context, &remote, &after, began).await?;
     }
+    Ok(())
 }
 
 /// Switches over now, and returns the leader's confirmation.
@@ -169,10 +184,12 @@ async fn plan(
         Kind::Switchover => choose_time(context, cluster).await?,
         Kind::Failover => None,
     };
-    if scheduled_at.is_some() && context.options.is_set("make-synchronous") {
-        return Err(context
-            .options
-            .invalid("'--make-synchronous' cannot be used with a scheduled time."));
+    for option in ["make-synchronous", "keep-sessions"] {
+        if scheduled_at.is_some() && context.options.is_set(option) {
+            return Err(context.options.invalid(format!(
+                "'--{option}' cannot be used with a scheduled time."
+            )));
+        }
     }
 
     let demoting = leader

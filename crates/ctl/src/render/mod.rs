@@ -19,6 +19,6 @@ pub(crate) use journal::sentence as journal_sentence;
 pub use member_table::{Style, View, member_table};
 pub use problems::problem_lines;
 pub use result::write_result;
-pub(crate) use routers::{distinct_routers, router_line};
+pub(crate) use routers::{distinct_routers, router_advice, router_line, session_table};
 pub use store::store_members;
 pub use table::{Align, Table};

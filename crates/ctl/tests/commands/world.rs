@@ -279,7 +279,9 @@ async fn answer(
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await.ok()?;
     let body = String::from_utf8(body).ok()?;
-    let (answer, then) = {
+    let (answer, then) = if request.contains("/routing") {
+        (Some((200, r#"{"routers": []}"#.to_owned())), None)
+    } else {
         let mut members = members.lock().unwrap();
         members
             .asked

@@ -187,7 +187,7 @@ kinds! {
     NoReplicationRule "config.no-replication-rule" Warning: "No line of `postgresql.pg_hba` permits replication, so a replica that restarts cannot connect."
         => "Add a line such as `host replication replicator 10.0.0.0/24 scram-sha-256`.";
 
-    RouterCannotUse "router.cannot-use" Warning: "A router cannot use a member whose PostgreSQL runs. New clients of that router cannot log in there, also after a failover."
+    RouterCannotUse "router.cannot-use" Warning: "A router cannot use a member whose PostgreSQL runs. New clients of that router cannot log in there, also after a failover. On the leader, this is critical."
         => "The text contains the router's reason. Check `postgresql.authentication.router` and `pg_hba` of that member.";
 
     ProxyRouting "haproxy.routing" Critical: "HAProxy would not send clients to a new primary. Only `check --haproxy` reports it."

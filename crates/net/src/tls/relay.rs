@@ -10,9 +10,9 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, Bytes};
 use pkcs8::der::asn1::AnyRef;
 use pkcs8::der::{Decode, Reader, SliceReader};
-use rustls::ServerConfig;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::server::NoServerSessionStorage;
+use rustls::{ProtocolVersion, ServerConfig};
 use sha2::{Digest, Sha224, Sha256, Sha384, Sha512};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
@@ -30,6 +30,7 @@ pub struct Encrypted {
     pub stream: Box<dyn Duplex>,
     /// The `tls-server-end-point` data of RFC 5929. `None` if the certificate's signature algorithm has no hash function.
     pub binding: Option<Vec<u8>>,
+    pub is_tls13: bool,
 }
 
 /// The TLS end that PostgreSQL's clients connect to.
@@ -90,6 +91,7 @@ impl RelayAcceptor {
             ));
         }
         Ok(Encrypted {
+            is_tls13: stream.get_ref().1.protocol_version() == Some(ProtocolVersion::TLSv1_3),
             stream: Box::new(stream),
             binding: self.binding,
         })
@@ -115,6 +117,7 @@ impl TlsClient {
         let stream = self.connect(host, ReadAhead::new(stream)).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         Ok(Encrypted {
+            is_tls13: stream.get_ref().1.protocol_version() == Some(ProtocolVersion::TLSv1_3),
             binding: chain.first().and_then(|own| end_point(own)),
             stream: Box::new(stream),
         })

@@ -17,6 +17,7 @@ use tokio_postgres::{Client, Row, Statement};
 
 use super::Failure;
 use super::hba::Rule;
+use super::origin::Origin;
 use super::refusal::Refusal;
 use super::secret::Verifier;
 use crate::routes::Server;
@@ -30,13 +31,21 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(3);
 const ROLE: &str = "WITH RECURSIVE own AS (\
         SELECT oid, rolpassword, rolvaliduntil FROM pg_catalog.pg_authid \
         WHERE rolname = pg_catalog.convert_from($1, 'SQL_ASCII')::pg_catalog.name), \
-    roles(oid) AS (SELECT oid FROM own UNION SELECT roleid FROM pg_catalog.pg_auth_members JOIN roles ON member = roles.oid) \
+    roles(oid) AS (SELECT oid FROM own UNION SELECT roleid FROM pg_catalog.pg_auth_members JOIN roles ON member = roles.oid), \
+    base AS (SELECT * FROM pg_catalog.pg_database WHERE replace(datname::text, chr(92), repeat(chr(92), 2))::bytea = $2) \
     SELECT pg_catalog.pg_conf_load_time(), \
         (SELECT rolpassword FROM own WHERE rolvaliduntil IS NULL OR rolvaliduntil >= pg_catalog.now()), \
-        ARRAY(SELECT pg_catalog.convert_to(pg_catalog.pg_get_userbyid(oid)::text, 'SQL_ASCII') FROM roles)";
+        ARRAY(SELECT pg_catalog.convert_to(pg_catalog.pg_get_userbyid(oid)::text, 'SQL_ASCII') FROM roles), \
+        (SELECT oid FROM own), (SELECT oid FROM base), \
+        ARRAY(SELECT replace(setting, chr(92), repeat(chr(92), 2))::bytea FROM pg_catalog.pg_db_role_setting, unnest(setconfig) setting \
+            WHERE setrole IN (0, (SELECT oid FROM own)) AND setdatabase IN (0, (SELECT oid FROM base)) ORDER BY setrole, setdatabase), \
+        EXISTS (SELECT FROM base WHERE {has_login_trigger}), \
+        LEAST(current_setting('max_connections')::int, (SELECT NULLIF(datconnlimit, -1) FROM base), \
+            (SELECT NULLIF(rolconnlimit, -1) FROM pg_catalog.pg_roles JOIN own USING (oid)))";
 
 const SETTINGS: &str = "SELECT pg_catalog.pg_conf_load_time(), pg_catalog.current_setting('ssl')::bool, \
-    COALESCE(pg_catalog.current_setting('db_user_namespace', true)::bool, false)";
+    COALESCE(pg_catalog.current_setting('db_user_namespace', true)::bool, false), \
+    pg_catalog.current_setting('ssl_min_protocol_version') = 'TLSv1.3'";
 
 /// `{file}` stands for the column that came with the include directives of PostgreSQL 16.
 const RULES: &str = "SELECT {file}, line_number, type, \
@@ -59,8 +68,8 @@ pub(crate) struct Admission {
     state: Mutex<State>,
     /// Held while the rules are read, so that an older result cannot replace a newer one.
     reading: tokio::sync::Mutex<()>,
-    /// The latest lookup of each role, for as long as a login waits for one.
-    lookups: Mutex<HashMap<Vec<u8>, Weak<Lookup>>>,
+    /// The latest lookup of each role and database, for as long as a login waits for one.
+    lookups: Mutex<HashMap<[Vec<u8>; 2], Weak<Lookup>>>,
     /// Orders the beginnings of logins and lookups.
     sequence: AtomicU64,
 }
@@ -71,6 +80,7 @@ type Lookup = tokio::sync::Mutex<Option<(u64, Arc<Role>)>>;
 struct State {
     accepted: Option<Accepted>,
     has_tls: Option<bool>,
+    needs_tls13: bool,
     problem: Option<String>,
     /// [`ROLE`], prepared on this control connection.
     statement: Option<(Weak<Client>, Statement)>,
@@ -79,14 +89,18 @@ struct State {
 #[derive(Clone)]
 struct Accepted {
     load_time: SystemTime,
-    rules: Arc<[Rule]>,
-    files: Arc<[String]>,
+    /// Each version of the rules that the server may have loaded. A client must pass all.
+    rules: Vec<Arc<[Rule]>>,
 }
 
 pub(super) struct Role {
     /// `None` if the role does not exist, has no password, or its password has expired.
     pub(super) verifier: Option<Verifier>,
     pub(super) roles: Vec<Vec<u8>>,
+    pub(super) origin: Arc<Origin>,
+    pub(super) has_login_trigger: bool,
+    /// The lowest limit of connections that applies.
+    pub(super) limit: usize,
     load_time: SystemTime,
 }
 
@@ -106,7 +120,7 @@ impl From<tokio_postgres::Error> for Failure {
     }
 }
 
-fn control(server: &Server) -> Result<Arc<Client>, Failure> {
+pub(super) fn control(server: &Server) -> Result<Arc<Client>, Failure> {
     server
         .control()
         .ok_or_else(|| Failure::Retry("the control connection is not open".into()))
@@ -118,9 +132,17 @@ impl Admission {
         self.state.lock().problem.clone()
     }
 
+    pub(crate) fn admits(&self) -> bool {
+        self.state.lock().accepted.is_some()
+    }
+
     /// Returns the setting `ssl`, once it has been read.
     pub(super) fn has_tls(&self) -> Option<bool> {
         self.state.lock().has_tls
+    }
+
+    pub(super) fn needs_tls13(&self) -> bool {
+        self.state.lock().needs_tls13
     }
 
     /// Looks for a reload. Call it about once a second: the rules can only be read until the file is edited again.
@@ -129,16 +151,23 @@ impl Admission {
         let Ok(accepted) = self.read(server, &control).await else {
             return;
         };
-        let is_edited = file_time(&control, &accepted.files)
+        // While reloads are hidden, the server may load the present rules at any time.
+        if control
+            .query_typed(HIDES_RELOADS, &[])
             .await
-            .is_ok_and(|(loaded, changed, _)| changed > loaded);
-        if is_edited
-            && control
-                .query_typed(HIDES_RELOADS, &[])
-                .await
-                .is_ok_and(|errors| !errors.is_empty())
+            .is_ok_and(|errors| !errors.is_empty())
+            && let Ok((rules, _)) = read_view(server, &control).await
+            && !(rules.is_empty()
+                || rules.iter().any(|rule| rule.kind.is_empty())
+                || accepted.rules.contains(&rules))
+            && let Some(latest) = self
+                .state
+                .lock()
+                .accepted
+                .as_mut()
+                .filter(|it| it.load_time == accepted.load_time)
         {
-            self.state.lock().accepted = None;
+            latest.rules.push(rules);
         }
     }
 
@@ -147,9 +176,10 @@ impl Admission {
         &self,
         server: &Server,
         user: &[u8],
-    ) -> Result<(Arc<Role>, Arc<[Rule]>), Failure> {
+        database: &[u8],
+    ) -> Result<(Arc<Role>, Vec<Arc<[Rule]>>), Failure> {
         let control = control(server)?;
-        let role = self.role(&control, user).await?;
+        let role = self.role(server, &control, user, database).await?;
         // A long queue of lookups must not make the server seem silent.
         server.note_contact();
         let accepted = self.state.lock().accepted.clone();
@@ -163,28 +193,37 @@ impl Admission {
     }
 
     /// Looks up a role. Logins that arrive during a lookup share the next one: the running one may have missed a change of the password.
-    async fn role(&self, control: &Arc<Client>, user: &[u8]) -> Result<Arc<Role>, Failure> {
+    async fn role(
+        &self,
+        server: &Server,
+        control: &Arc<Client>,
+        user: &[u8],
+        database: &[u8],
+    ) -> Result<Arc<Role>, Failure> {
         let arrival = self.sequence.fetch_add(1, Ordering::SeqCst);
         let lookup = {
+            let key = [user.to_vec(), database.to_vec()];
             let mut lookups = self.lookups.lock();
             lookups.retain(|_, lookup| lookup.strong_count() > 0);
             let lookup = lookups
-                .get(user)
+                .get(&key)
                 .and_then(Weak::upgrade)
                 .unwrap_or_default();
-            lookups.insert(user.to_vec(), Arc::downgrade(&lookup));
+            lookups.insert(key, Arc::downgrade(&lookup));
             lookup
         };
         let mut latest = lookup.lock().await;
         if let Some((_, role)) = latest.as_ref().filter(|(began, _)| *began > arrival) {
             return Ok(Arc::clone(role));
         }
-        let statement = self.statement(control).await?;
+        let statement = self.statement(server, control).await?;
         let began = self.sequence.fetch_add(1, Ordering::SeqCst);
-        let row = match control.query_one(&statement, &[&user]).await {
+        let row = match control.query_one(&statement, &[&user, &database]).await {
             // The name is invalid in the database's encoding, so the role counts as unknown. No role has an empty name.
             Err(error) if error.code().is_some_and(|code| code.code() == "22021") => {
-                control.query_one(&statement, &[&b"".as_slice()]).await?
+                control
+                    .query_one(&statement, &[&b"".as_slice(), &database])
+                    .await?
             }
             row => row?,
         };
@@ -192,18 +231,40 @@ impl Admission {
             load_time: row.try_get(0)?,
             verifier: row.try_get::<_, Option<&str>>(1)?.and_then(Verifier::parse),
             roles: row.try_get(2)?,
+            origin: Arc::new(Origin::new(
+                row.try_get(3)?,
+                row.try_get(4)?,
+                server.version_num,
+                &row.try_get::<_, Vec<_>>(5)?,
+            )),
+            has_login_trigger: row.try_get(6)?,
+            limit: row.try_get::<_, i32>(7)?.unsigned_abs() as usize,
         });
         *latest = Some((began, Arc::clone(&role)));
         Ok(role)
     }
 
-    async fn statement(&self, control: &Arc<Client>) -> Result<Statement, Failure> {
+    async fn statement(
+        &self,
+        server: &Server,
+        control: &Arc<Client>,
+    ) -> Result<Statement, Failure> {
         if let Some((owner, statement)) = &self.state.lock().statement
             && owner.as_ptr() == Arc::as_ptr(control)
         {
             return Ok(statement.clone());
         }
-        let statement = control.prepare_typed(ROLE, &[Type::BYTEA]).await?;
+        let column = if server.version_num >= 170_000 {
+            "dathasloginevt"
+        } else {
+            "false"
+        };
+        let statement = control
+            .prepare_typed(
+                &ROLE.replace("{has_login_trigger}", column),
+                &[Type::BYTEA, Type::BYTEA],
+            )
+            .await?;
         self.state.lock().statement = Some((Arc::downgrade(control), statement.clone()));
         Ok(statement)
     }
@@ -234,6 +295,7 @@ impl Admission {
         let settings = control.query_typed_one(SETTINGS, &[]).await?;
         let load_time: SystemTime = settings.try_get(0)?;
         self.state.lock().has_tls = Some(settings.try_get(1)?);
+        self.state.lock().needs_tls13 = settings.try_get(3)?;
         if settings.try_get(2)? {
             return Err(refuse("db_user_namespace is on. Turn it off"));
         }
@@ -250,26 +312,24 @@ impl Admission {
             return Ok(earlier.clone());
         }
 
-        let file = match server.version_num {
-            160_000.. => "file_name",
-            _ => "pg_catalog.current_setting('hba_file')",
-        };
-        let rows = control
-            .query_typed(&RULES.replace("{file}", file), &[])
-            .await?;
-        let mut files = rows
-            .iter()
-            .map(|row| text(row, 0))
-            .collect::<Result<Vec<_>, _>>()?;
-        files.retain(|file| !file.is_empty());
-        files.dedup();
-        let rules = rows.iter().map(rule).collect::<Result<Arc<[_]>, _>>()?;
+        let (rules, files) = read_view(server, control).await?;
         // The times are read last, so that they cover a change during the read of the view.
         let (loaded, changed, now) = file_time(control, &files).await?;
         if loaded != load_time {
             return Err(Failure::Retry(unknown("PostgreSQL is reloading it")));
         }
-        if changed > loaded {
+        let seconds = |time: SystemTime| {
+            time.duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_secs()
+        };
+        if changed > loaded
+            && !server
+                .report
+                .lock()
+                .hba_history
+                .is_unchanged(seconds(loaded), seconds(changed))
+        {
             let why = "the file has changed since the last successful reload. Reload PostgreSQL, and check its log for errors";
             return Err(match now.duration_since(changed) {
                 Ok(age) if age < RELOAD_TIMEOUT => Failure::Retry(unknown(why)),
@@ -281,8 +341,7 @@ impl Admission {
         match (broken, earlier) {
             (None, _) if !rules.is_empty() => Ok(Accepted {
                 load_time,
-                rules,
-                files: files.into(),
+                rules: vec![rules],
             }),
             (_, Some(earlier)) => Ok(Accepted {
                 load_time,
@@ -297,6 +356,28 @@ impl Admission {
             )),
         }
     }
+}
+
+/// Returns the rules that the files have now, and the files.
+async fn read_view(
+    server: &Server,
+    control: &Client,
+) -> Result<(Arc<[Rule]>, Vec<String>), Failure> {
+    let file = match server.version_num {
+        160_000.. => "file_name",
+        _ => "pg_catalog.current_setting('hba_file')",
+    };
+    let rows = control
+        .query_typed(&RULES.replace("{file}", file), &[])
+        .await?;
+    let mut files = rows
+        .iter()
+        .map(|row| text(row, 0))
+        .collect::<Result<Vec<_>, _>>()?;
+    files.retain(|file| !file.is_empty());
+    files.dedup();
+    let rules = rows.iter().map(rule).collect::<Result<Arc<[_]>, _>>()?;
+    Ok((rules, files))
 }
 
 /// Returns the times of the last reload, of the last change of `pg_hba.conf` or one of `files`, and of the query.

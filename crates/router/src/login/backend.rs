@@ -58,19 +58,20 @@ pub(super) async fn log_in(
     identity: &Identity,
     target: &Target,
     is_delegated: bool,
+    options: &[u8],
 ) -> Result<Outcome, Failure> {
     let stream = connect(&target.server).await?;
     // Dropping the socket resets it, so that nothing in its queue reaches a deposed primary later.
     socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
-    let (mut socket, binding) = if identity.is_encrypted {
-        let tls = logins.tls.read().1.clone();
+    let (mut socket, binding) = if logins.encrypts(identity) {
+        let tls = logins.tls.read().servers.clone();
         let encrypted = tls.request_tls(&target.server.host, stream).await?;
         (Socket::Tls(encrypted.stream), encrypted.binding)
     } else {
         (Socket::Plain(stream), None)
     };
     socket
-        .write_all(&startup_packet(identity, target.read_only))
+        .write_all(&startup_packet(identity, target.read_only, options))
         .await?;
     socket.flush().await?;
 
@@ -131,7 +132,18 @@ pub(super) async fn log_in(
     read_greeting(socket).await.map(Outcome::Ready)
 }
 
-fn startup_packet(identity: &Identity, read_only: bool) -> Vec<u8> {
+fn startup_packet(identity: &Identity, read_only: bool, options: &[u8]) -> Vec<u8> {
+    // The server reads only the last `options`, in which the client's own must come last.
+    let texts: Vec<_> = identity.parameters.split(|byte| *byte == 0).collect();
+    let own = texts
+        .chunks_exact(2)
+        .rfind(|pair| pair[0] == b"options")
+        .map_or(&b""[..], |pair| pair[1]);
+    let options = if options.is_empty() {
+        Vec::new()
+    } else {
+        [b"options\0", options, own, b"\0"].concat()
+    };
     let replication: &[u8] = match identity.replication {
         Replication::None => b"",
         Replication::Logical => b"replication\0database\0",
@@ -152,6 +164,7 @@ fn startup_packet(identity: &Identity, read_only: bool) -> Vec<u8> {
         b"\0",
         replication,
         &identity.parameters,
+        &options,
         read_only,
         b"\0",
     ];

@@ -3,7 +3,7 @@
 //! Nothing is read ahead, so no unencrypted byte can pass as encrypted, and the session gets the first byte after the login.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -60,6 +60,8 @@ pub(super) struct Client {
     socket: Option<Socket>,
     pub(super) address: SocketAddr,
     binding: Option<Vec<u8>>,
+    pub(super) has_old_tls: bool,
+    pub(super) is_local: bool,
     /// The caller adds the time for which the client waits for the router.
     pub(super) deadline: Instant,
 }
@@ -82,6 +84,12 @@ impl Client {
             // A listener for both families shows IPv4 clients as IPv6 addresses. PostgreSQL's listeners never do.
             address: (peer.ip().to_canonical(), peer.port()).into(),
             binding: None,
+            has_old_tls: false,
+            is_local: [
+                IpAddr::from(Ipv4Addr::LOCALHOST),
+                Ipv6Addr::LOCALHOST.into(),
+            ]
+            .contains(&peer.ip().to_canonical()),
             deadline: Instant::now() + LOGIN_TIMEOUT,
         }
     }
@@ -145,6 +153,7 @@ impl Client {
         }
         header.resize(16 + length, 0);
         self.fill(&mut header[16..]).await?;
+        self.is_local = false;
         self.address = startup::proxied_address(&header, self.address)?;
         Ok(true)
     }
@@ -166,12 +175,13 @@ impl Client {
         let Socket::Plain(stream) = self.take_socket()? else {
             return Err(Ended::Left);
         };
-        let acceptor = logins.tls.read().0.clone();
+        let acceptor = logins.tls.read().clients.clone();
         let handshake = within(self.deadline, acceptor.accept(stream, is_direct).map(Ok)).await?;
         let encrypted = handshake
             .map_err(|error| Refusal::protocol(format!("the TLS handshake failed: {error}")))?;
         self.socket = Some(Socket::Tls(encrypted.stream));
         self.binding = encrypted.binding;
+        self.has_old_tls = !encrypted.is_tls13;
         Ok(())
     }
 

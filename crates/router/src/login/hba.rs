@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 
 /// A row of `pg_hba_file_rules`.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Rule {
     /// The file and line, for messages.
     pub(super) place: String,
@@ -79,6 +79,28 @@ pub(super) fn select(rules: &[Rule], applicant: &Applicant<'_>) -> Selection {
     possible
         .first()
         .map_or(Selection::None, |&first| Selection::Undecidable(first))
+}
+
+/// Returns whether the rules say nothing about this address that a router could apply.
+pub(super) fn ignores(rules: &[Rule], applicant: &Applicant<'_>) -> bool {
+    match select(rules, applicant) {
+        Selection::None => true,
+        Selection::Undecidable(_) => false,
+        Selection::Line(index) => {
+            let Rule {
+                method,
+                address,
+                netmask,
+                ..
+            } = &rules[index];
+            method == "ident"
+                || method == "reject"
+                    && (address == "all"
+                        || netmask
+                            .parse()
+                            .is_ok_and(|mask: IpAddr| mask.is_unspecified()))
+        }
+    }
 }
 
 impl Rule {

@@ -10,6 +10,7 @@ mod client;
 mod fuzz;
 mod hba;
 mod opening;
+mod origin;
 mod refusal;
 mod scram;
 mod secret;
@@ -32,9 +33,11 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
 pub(crate) use self::admission::Admission;
+use self::admission::Role;
 use self::backend::Outcome;
 use self::hba::{Applicant, Rule, Selection};
 pub(crate) use self::opening::accept;
+use self::origin::Origin;
 use self::refusal::{Reason, Refusal, shown};
 use self::secret::{Secret, Verifier};
 use self::startup::Replication;
@@ -70,23 +73,30 @@ pub(crate) struct LoginOptions {
 }
 
 impl LoginOptions {
-    fn read_certificates(&self) -> Result<(RelayAcceptor, TlsClient), TlsError> {
+    fn read_certificates(&self) -> Result<Tls, TlsError> {
         let files = self
             .certfile
             .as_deref()
             .map(|cert| (cert, self.keyfile.as_deref().unwrap_or(cert)));
-        Ok((
-            RelayAcceptor::new(files)?,
-            self.server_tls.anonymous_client()?,
-        ))
+        Ok(Tls {
+            clients: RelayAcceptor::new(files)?,
+            servers: self.server_tls.anonymous_client()?,
+            is_required: self.server_tls.is_required(),
+        })
     }
+}
+
+struct Tls {
+    clients: RelayAcceptor,
+    servers: TlsClient,
+    /// Connections to servers are encrypted even if the client's is not.
+    is_required: bool,
 }
 
 /// The certificates, limits, and counters of logins.
 pub(crate) struct Logins {
     options: LoginOptions,
-    /// TLS with clients, and with servers.
-    tls: RwLock<(RelayAcceptor, TlsClient)>,
+    tls: RwLock<Tls>,
     /// The last answer to a request for TLS.
     has_tls: Mutex<Option<bool>>,
     places: Semaphore,
@@ -109,10 +119,14 @@ impl Logins {
     }
 
     /// Reads the certificates again, for new connections. After an error, the previous ones remain. Blocks.
-    pub(crate) fn reload(&self) -> Result<(), TlsError> {
-        let tls = self.options.read_certificates()?;
+    pub(crate) fn reload(&self, options: &LoginOptions) -> Result<(), TlsError> {
+        let tls = options.read_certificates()?;
         *self.tls.write() = tls;
         Ok(())
+    }
+
+    fn encrypts(&self, identity: &Identity) -> bool {
+        identity.is_encrypted || self.tls.read().is_required
     }
 
     /// Returns the number of refused logins for each reason.
@@ -157,6 +171,11 @@ pub(crate) struct Identity {
     /// The other names and values of the startup packet.
     parameters: Box<[u8]>,
     is_encrypted: bool,
+    has_old_tls: bool,
+    /// The client has connected to `localhost` on the router's host.
+    is_local: bool,
+    /// It is absent until the first login has succeeded.
+    origin: Option<Arc<Origin>>,
     port: Port,
     secret: Secret,
 }
@@ -177,6 +196,9 @@ pub(crate) enum LoginError {
     Retry(String),
     #[error("{0}")]
     Refused(String),
+    /// The session cannot have the role, database, or defaults of its first login.
+    #[error("{0}")]
+    Changed(String),
 }
 
 /// Why one attempt to log in has failed.
@@ -185,6 +207,7 @@ enum Failure {
     /// The server, the role, or the database has no free connection.
     Full(Refusal),
     Refused(Refusal),
+    Changed(String),
     /// The client has not been asked for its password yet.
     NeedsSecret(Challenge),
 }
@@ -204,7 +227,7 @@ impl From<Refusal> for Failure {
 impl std::fmt::Display for Failure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::Retry(why) => why,
+            Self::Retry(why) | Self::Changed(why) => why,
             Self::Full(refusal) | Self::Refused(refusal) => &refusal.message,
             Self::NeedsSecret(_) => {
                 "pg_hba.conf requires a password, and the client logged in without one"
@@ -220,9 +243,11 @@ impl Identity {
         router: &Router,
         target: &Target,
     ) -> Result<Backend, LoginError> {
-        self.attempt(&router.logins, target)
+        self.attempt(router, target)
             .await
+            .map(|(backend, _)| backend)
             .map_err(|failure| match failure {
+                Failure::Changed(why) => LoginError::Changed(why),
                 Failure::Retry(_) | Failure::Full(_) => LoginError::Retry(failure.to_string()),
                 Failure::Refused(_) | Failure::NeedsSecret(_) => {
                     LoginError::Refused(failure.to_string())
@@ -231,7 +256,11 @@ impl Identity {
     }
 
     /// Checks the client and logs in, unless the server is lost first.
-    async fn attempt(&self, logins: &Logins, target: &Target) -> Result<Backend, Failure> {
+    async fn attempt(
+        &self,
+        router: &Router,
+        target: &Target,
+    ) -> Result<(Backend, Arc<Origin>), Failure> {
         let mut orders = target.server.orders(self.port);
         let lost = async {
             let _ = orders.wait_for(|order| *order == Order::Gone).await;
@@ -239,25 +268,125 @@ impl Identity {
         tokio::select! {
             biased;
             () = lost => Err(Failure::Retry("the server has stopped, or is no longer the primary".into())),
-            result = self.check_and_connect(logins, target) => result,
+            result = self.connect_when_promoted(router, target) => result,
         }
     }
 
-    async fn check_and_connect(
+    /// A moving session logs in during the promotion, which shortens its pause. That login counts only if the promoted server would have
+    /// given the same. A new client waits, because it reads from its greeting whether the server is a standby.
+    async fn connect_when_promoted(
+        &self,
+        router: &Router,
+        target: &Target,
+    ) -> Result<(Backend, Arc<Origin>), Failure> {
+        let server = &*target.server;
+        let look_up = || server.admission.look_up(server, &self.user, &self.database);
+        let mut early = None;
+        if self.origin.is_some()
+            && server.order(self.port) == Order::Hold
+            && let Ok((role, rules)) = look_up().await
+            && !role.has_login_trigger
+        {
+            early = self
+                .connect(router, target, &role, &rules)
+                .await
+                .ok()
+                .zip(Some(role));
+        }
+        let order = server
+            .orders(self.port)
+            .wait_for(|order| *order != Order::Hold)
+            .await
+            .map(|order| *order);
+        if !matches!(order, Ok(Order::Relay)) {
+            return Err(Failure::Retry("the server takes no new sessions".into()));
+        }
+        let (role, rules) = look_up().await?;
+        if let Some((backend, earlier)) = early
+            && earlier.origin == role.origin
+            && !role.has_login_trigger
+        {
+            return Ok((backend, role.origin.clone()));
+        }
+        let backend = self.connect(router, target, &role, &rules).await?;
+        if look_up().await?.0.origin != role.origin {
+            return Err(Failure::Retry(
+                "the defaults of the role have changed during the login".into(),
+            ));
+        }
+        Ok((backend, role.origin.clone()))
+    }
+
+    async fn connect(
+        &self,
+        router: &Router,
+        target: &Target,
+        role: &Role,
+        versions: &[Arc<[Rule]>],
+    ) -> Result<Backend, Failure> {
+        let (logins, server) = (&router.logins, &*target.server);
+        if self.has_old_tls && server.admission.needs_tls13() {
+            return Err(Refusal::unsupported(
+                "PostgreSQL requires TLS 1.3 (ssl_min_protocol_version), and the client uses 1.2",
+            )
+            .into());
+        }
+        let (mut is_delegated, mut challenge) = (false, Challenge::Cleartext);
+        for rules in versions {
+            let (delegates, verifier) = self.check(logins, server, role, rules).await?;
+            (is_delegated, challenge) = (is_delegated || delegates, Challenge::Hashed(verifier));
+        }
+        let options = match &self.origin {
+            Some(origin) => {
+                origin
+                    .options(&role.origin, &*admission::control(server)?)
+                    .await?
+            }
+            None => {
+                router
+                    .sessions
+                    .wait_for_returns(self.port, role.limit)
+                    .await;
+                Vec::new()
+            }
+        };
+        match backend::log_in(logins, self, target, is_delegated, &options).await {
+            Ok(Outcome::Ready(backend)) => Ok(backend),
+            Ok(Outcome::NeedsPassword { is_cleartext: true }) => {
+                Err(Failure::NeedsSecret(Challenge::Cleartext))
+            }
+            Ok(Outcome::NeedsPassword { .. }) => Err(Failure::NeedsSecret(challenge)),
+            Err(Failure::Refused(refusal)) if !options.is_empty() => {
+                Err(Failure::Changed(format!(
+                    "it cannot log in with the former defaults of its role and database: {}",
+                    refusal.message
+                )))
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Applies `pg_hba.conf`. Returns whether the server must still check the password, and the role's verifier.
+    async fn check(
         &self,
         logins: &Logins,
-        target: &Target,
-    ) -> Result<Backend, Failure> {
-        let server = &*target.server;
-        let (role, rules) = server.admission.look_up(server, &self.user).await?;
-        let applicant = Applicant {
+        server: &Server,
+        role: &Role,
+        rules: &[Rule],
+    ) -> Result<(bool, Verifier), Failure> {
+        let mut applicant = Applicant {
             address: self.address.ip(),
             is_encrypted: self.is_encrypted,
             user: &self.user,
             database: (self.replication != Replication::Physical).then_some(&self.database),
             roles: &role.roles,
         };
-        let (index, rule) = self.select(&rules, &applicant)?;
+        // A direct connection from the router's host would have the router's address. A usable line for the loopback still comes first,
+        // because a local proxy may forward other hosts.
+        if self.is_local && hba::ignores(rules, &applicant) {
+            applicant.address = server.local_address().unwrap_or(applicant.address);
+        }
+        let (index, rule) = self.select(rules, &applicant)?;
         let method = rule.method.as_str();
         // An MD5 hash does not satisfy a line that requires SCRAM.
         let verifier = role
@@ -273,9 +402,10 @@ impl Identity {
                 .local_address()
                 .ok_or_else(|| Failure::Retry("the control connection is not open".into()))?;
             if hba::select(
-                &rules,
+                rules,
                 &Applicant {
                     address,
+                    is_encrypted: logins.encrypts(self),
                     ..applicant
                 },
             ) != Selection::Line(index)
@@ -306,13 +436,7 @@ impl Identity {
                 return Err(Refusal::unsupported(message).noting(&rule.place).into());
             }
         }
-        match backend::log_in(logins, self, target, is_delegated).await? {
-            Outcome::Ready(backend) => Ok(backend),
-            Outcome::NeedsPassword { is_cleartext: true } => {
-                Err(Failure::NeedsSecret(Challenge::Cleartext))
-            }
-            Outcome::NeedsPassword { .. } => Err(Failure::NeedsSecret(Challenge::Hashed(verifier))),
-        }
+        Ok((is_delegated, verifier))
     }
 
     /// Returns the client's line and its index, unless that line refuses the client. The messages are PostgreSQL's where it has one.
@@ -373,7 +497,7 @@ impl Identity {
 }
 
 /// Sends a cancel request with `key` to a server, and waits until the server has closed the connection.
-pub(crate) async fn cancel(_router: &Router, server: &Server, key: &[u8]) -> io::Result<()> {
+pub(crate) async fn cancel(server: &Server, key: &[u8]) -> io::Result<()> {
     let mut stream = backend::connect(server).await?;
     stream
         .write_all(&startup::packet(startup::CANCEL_CODE, key))

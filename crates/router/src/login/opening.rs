@@ -13,9 +13,9 @@ use super::client::{Client, Ended};
 use super::refusal::{Reason, Refusal};
 use super::secret::Secret;
 use super::startup::{self, Packet, Replication, Startup};
-use super::{Backend, Failure, Identity, Logins, MAX_OPEN_LOGINS, Opening, request, set_options};
+use super::{Failure, Identity, Logins, MAX_OPEN_LOGINS, Opening, request, set_options};
 use crate::Router;
-use crate::routes::{Order, Port, Target};
+use crate::routes::Port;
 
 /// Maximum time that a connection waits while too many logins are open. A burst of real clients passes within it.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -160,7 +160,14 @@ impl Login<'_> {
         let has_tls = match known {
             Some(has_tls) => has_tls,
             // A direct handshake has already arrived, so the client cannot be watched.
-            None => self.hold(false, ask).await?,
+            None => match self.hold(false, ask).await {
+                Ok(has_tls) => has_tls,
+                // libpq tries its next host only if the refusal follows the startup packet.
+                Err(_) => {
+                    self.hold_left = Duration::ZERO;
+                    return Ok(true);
+                }
+            },
         };
         *router.logins.has_tls.lock() = Some(has_tls);
         Ok(has_tls)
@@ -191,11 +198,15 @@ impl Login<'_> {
             is_encrypted: self.client.is_encrypted(),
             port,
             secret: Secret::None,
+            has_old_tls: self.client.has_old_tls,
+            is_local: self.client.is_local,
+            origin: None,
         };
         let (mut interval, mut full_since) = (RETRY_INTERVAL, None);
         loop {
-            let failure = match self.hold(true, attempt(router, &identity, &target)).await? {
-                Ok(backend) => {
+            let failure = match self.hold(true, identity.attempt(router, &target)).await? {
+                Ok((backend, origin)) => {
+                    identity.origin = Some(origin);
                     self.client.announce(request::OK, b"").await?;
                     let (client, server) = (self.client.take_socket()?, Arc::clone(&target.server));
                     return Ok(Opening::Session {
@@ -220,7 +231,7 @@ impl Login<'_> {
                 {
                     return Err(refusal.into());
                 }
-                Failure::Full(_) | Failure::Retry(_) => {
+                Failure::Full(_) | Failure::Retry(_) | Failure::Changed(_) => {
                     self.obstacle = Some(format!("{}: {failure}", target.server.name));
                     self.hold(true, sleep(interval)).await?;
                     interval = MAX_RETRY_INTERVAL.min(interval * 2);
@@ -243,11 +254,12 @@ impl Login<'_> {
             self.client.interruption().await
         };
         let result = tokio::select! {
-            biased;
-            result = timeout(self.hold_left, work) => result.ok(),
-            () = routes.stopping() => None,
-            ended = interruption, if watches_client => return Err(ended),
-        };
+                    biased;
+                    result = timeout(self.hold_left, work) => result.ok(),
+                    () = routes.stopping() => None,
+        () = routes.cut_off() => None,
+                    ended = interruption, if watches_client => return Err(ended),
+                };
         self.hold_left = self.hold_left.saturating_sub(began.elapsed());
         self.client.deadline += began.elapsed();
         result.ok_or_else(|| {
@@ -260,24 +272,6 @@ impl Login<'_> {
             };
             Refusal::new(Reason::NoServer, "57P03", message).into()
         })
-    }
-}
-
-/// Logs in, and waits for the end of a promotion.
-async fn attempt(
-    router: &Router,
-    identity: &Identity,
-    target: &Target,
-) -> Result<Backend, Failure> {
-    let backend = identity.attempt(&router.logins, target).await?;
-    let mut orders = target.server.orders(identity.port);
-    match orders
-        .wait_for(|order| *order != Order::Hold)
-        .await
-        .as_deref()
-    {
-        Ok(Order::Relay) => Ok(backend),
-        _ => Err(Failure::Retry("the server takes no new sessions".into())),
     }
 }
 

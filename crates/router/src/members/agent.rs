@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use primacy_config::local::Ctl;
 use primacy_config::{HostPort, Secret};
 use primacy_model::routing::{
@@ -35,9 +36,12 @@ const BUSY_REPORT_INTERVAL: Duration = Duration::from_millis(40);
 /// tries `/routing` again.
 const CLUSTER_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(super) struct Agents {
+/// Time between two tests of `router.members`, which matters only at the next start.
+const SEED_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(crate) struct Agents {
     router: Arc<Router>,
-    client: HttpClient,
+    client: RwLock<HttpClient>,
     id: String,
 }
 
@@ -52,34 +56,46 @@ struct Dialog {
 }
 
 impl Agents {
-    /// Uses the credentials and the certificate checks that agents use among themselves.
-    pub(super) fn new(router: Arc<Router>, ctl: &Ctl) -> Self {
-        let verify = match !ctl.insecure && (ctl.certfile.is_some() || ctl.cacert.is_some()) {
-            true => Verify::Chain,
-            false => Verify::None,
-        };
-        let tls = TlsClientOptions::of_files(
-            ctl.cacert.as_ref(),
-            ctl.certfile.as_ref(),
-            ctl.keyfile.as_ref(),
-            verify,
-        );
-        let mut options = ClientOptions {
-            tls: tls.with_passphrase(ctl.keyfile_password.as_ref().map(Secret::expose)),
-            ..ClientOptions::default()
-        };
-        if let Some(user) = &ctl.authentication {
-            options = options.with_basic_auth(&user.username, user.password.expose());
-        }
+    pub(crate) fn new(router: Arc<Router>) -> Self {
+        let client = RwLock::new(client(&router.config.ctl));
         Agents {
             router,
-            client: HttpClient::new(options),
+            client,
             id: format!("{:016x}", rand::random::<u64>()),
         }
     }
 
+    pub(crate) fn reload(&self, ctl: &Ctl) {
+        *self.client.write() = client(ctl);
+    }
+
+    /// Tests regularly whether an address of `router.members` still leads to the cluster. It never returns.
+    pub(super) async fn watch_seeds(&self) {
+        let routes = &self.router.routes;
+        loop {
+            routes
+                .wait_until(|state| state.directory.reaches_an_agent())
+                .await;
+            let (client, scope) = (
+                self.client.read().clone(),
+                routes.read(|state| state.directory.scope.clone()),
+            );
+            let mut has_seed = false;
+            for url in &self.router.config.members {
+                let answer = client
+                    .get(&format!("{url}/patroni"), Instant::now() + REQUEST_TIMEOUT)
+                    .await;
+                has_seed |= answer
+                    .is_ok_and(|it| it.json()["patroni"]["scope"].as_str() == scope.as_deref());
+            }
+            routes.update(|state, _| state.directory.setup.names_no_member = !has_seed);
+            sleep(SEED_INTERVAL).await;
+        }
+    }
+
     /// Asks an address of `router.members` for the members, whenever the router reaches none. The address may be a load balancer's.
-    pub(super) async fn discover(&self, url: &str) {
+    /// A remembered address counts only while it belongs to the remembered `scope`.
+    pub(super) async fn discover(&self, url: &str, scope: Option<String>) {
         let routes = &self.router.routes;
         loop {
             routes
@@ -88,6 +104,12 @@ impl Agents {
             let response = self.ask(url, &self.request(), &mut Dialog::default()).await;
             routes.update(|state, now| {
                 let result = response.and_then(|response| {
+                    if scope.as_ref().is_some_and(|scope| *scope != response.scope) {
+                        return Err(format!(
+                            "it now belongs to the cluster {:?}",
+                            response.scope
+                        ));
+                    }
                     state.directory.learn(&response, now)?;
                     match response.members.is_empty() {
                         true => {
@@ -155,6 +177,10 @@ impl Agents {
             router: self.id.clone(),
             address: self.router.routes.address().to_string(),
             sessions: self.router.sessions.summary(),
+            setup: self
+                .router
+                .routes
+                .read(|state| state.directory.setup.clone()),
             ..RoutingRequest::default()
         }
     }
@@ -184,6 +210,9 @@ impl Agents {
             if round.is_none() || is_drained || Instant::now() >= end {
                 break (server, activity, is_drained);
             }
+            if let Some(server) = server.filter(|_| notice.is_some_and(|it| it.passes)) {
+                sessions.pass_one(&server);
+            }
             sleep(BUSY_INTERVAL).await;
         };
         let error =
@@ -196,6 +225,12 @@ impl Agents {
             oldest_ms: u64::try_from(activity.oldest.as_millis()).unwrap_or(u64::MAX),
             drained: round.filter(|_| is_drained),
             busy: activity.busy as u64,
+            holding: round
+                .zip(activity.youngest)
+                .map(|(round, age)| (round, age.as_millis() as u64)),
+            list: last
+                .and_then(|last| last.listing)
+                .map(|number| (number, sessions.list())),
             problem: error.or_else(|| server?.admission.problem()),
             ..self.request()
         }
@@ -217,9 +252,8 @@ impl Agents {
         let json = HeaderValue::from_static("application/json");
         let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, json)]);
         let (route, deadline) = (format!("{url}/routing"), Instant::now() + REQUEST_TIMEOUT);
-        let answer = self
-            .client
-            .request(Method::POST, &route, headers, body.into(), deadline);
+        let client = self.client.read().clone();
+        let answer = client.request(Method::POST, &route, headers, body.into(), deadline);
         dialog.polled = None;
         let answer = answer.await;
         dialog.is_unreachable = matches!(
@@ -247,7 +281,8 @@ impl Agents {
     async fn poll(&self, url: &str, dialog: &mut Dialog) -> Result<RoutingResponse, String> {
         let get = |path: &'static str| async move {
             let (route, deadline) = (format!("{url}{path}"), Instant::now() + REQUEST_TIMEOUT);
-            let answer = self.client.get(&route, deadline).await;
+            let client = self.client.read().clone();
+            let answer = client.get(&route, deadline).await;
             answer.map_err(|error| error.to_string())
         };
         let now = Instant::now();
@@ -288,6 +323,28 @@ impl Agents {
             ..RoutingResponse::default()
         })
     }
+}
+
+/// Uses the credentials and the certificate checks that agents use among themselves.
+fn client(ctl: &Ctl) -> HttpClient {
+    let verify = match !ctl.insecure && (ctl.certfile.is_some() || ctl.cacert.is_some()) {
+        true => Verify::Chain,
+        false => Verify::None,
+    };
+    let tls = TlsClientOptions::of_files(
+        ctl.cacert.as_ref(),
+        ctl.certfile.as_ref(),
+        ctl.keyfile.as_ref(),
+        verify,
+    );
+    let mut options = ClientOptions {
+        tls: tls.with_passphrase(ctl.keyfile_password.as_ref().map(Secret::expose)),
+        ..ClientOptions::default()
+    };
+    if let Some(user) = &ctl.authentication {
+        options = options.with_basic_auth(&user.username, user.password.expose());
+    }
+    HttpClient::new(options)
 }
 
 /// Reads a member of the response of `/cluster`.

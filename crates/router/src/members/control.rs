@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use parking_lot::RwLock;
 use primacy_config::local::Credentials;
 use primacy_model::{ConnUrl, chain};
 use primacy_net::{Session, SessionError, SessionTls};
@@ -15,7 +16,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config, Error, Statement};
 
-use super::{POLL_INTERVAL, URGENT_POLL_INTERVAL, pause};
+use super::{POLL_INTERVAL, URGENT_POLL_INTERVAL, outcome, pause};
+use crate::Router;
 use crate::routes::{Order, Port, Routes, Server, State};
 use crate::topology::Observation;
 
@@ -50,7 +52,10 @@ const OPTIONS: &str = "-c search_path=pg_catalog,pg_temp -c role=none -c stateme
 /// Also turns off the settings that not every version has.
 const FACTS: &str = "SELECT current_setting('server_version_num')::int4, pg_postmaster_start_time(), inet_client_addr(), \
     (SELECT system_identifier FROM pg_control_system()), \
-    (SELECT count(set_config(name, '0', false)) FROM pg_settings WHERE name IN ('idle_session_timeout', 'transaction_timeout', 'jit'))";
+    (SELECT count(set_config(name, '0', false)) FROM pg_settings WHERE name IN ('idle_session_timeout', 'transaction_timeout', 'jit')), \
+    ARRAY(SELECT lower(name) FROM pg_settings WHERE name LIKE '%.%')";
+
+const ROLE_WITHOUT_STATISTICS: &str = "SELECT CASE WHEN NOT pg_has_role('pg_read_all_stats', 'USAGE') THEN quote_ident(current_user) END";
 
 /// The subquery reads the state of recovery once, because it can end between two calls.
 const OBSERVATION: &str = "SELECT \
@@ -64,6 +69,7 @@ pub(crate) struct Facts {
     pub(crate) port: u16,
     pub(crate) version_num: u32,
     pub(crate) local_address: Option<IpAddr>,
+    pub(crate) extension_settings: Vec<String>,
     started: SystemTime,
     system_identifier: i64,
 }
@@ -83,7 +89,7 @@ struct Control {
 }
 
 /// Why a login failed.
-struct Failure {
+pub(super) struct Failure {
     text: String,
     /// The server refused the login for another reason than a start or a shutdown.
     is_running: bool,
@@ -117,14 +123,15 @@ impl From<Error> for Failure {
 }
 
 /// Logs in with the router's own role.
-pub(crate) struct Connector {
-    role: Credentials,
-    tls: SessionTls,
-}
+pub(crate) struct Connector(RwLock<(Credentials, SessionTls)>);
 
 impl Connector {
-    pub(super) fn new(role: Credentials, tls: SessionTls) -> Self {
-        Connector { role, tls }
+    pub(crate) fn new(role: Credentials, tls: SessionTls) -> Self {
+        Connector(RwLock::new((role, tls)))
+    }
+
+    pub(crate) fn reload(&self, role: Credentials, tls: SessionTls) {
+        *self.0.write() = (role, tls);
     }
 
     /// Returns whether the server accepts a login, or refuses it for a reason that only a running server has.
@@ -140,28 +147,26 @@ impl Connector {
         result.is_ok_and(|result| result.err().is_none_or(|failure| failure.is_running))
     }
 
-    async fn log_in(&self, host: &str, port: u16) -> Result<Session, Failure> {
+    pub(super) async fn log_in(&self, host: &str, port: u16) -> Result<Session, Failure> {
+        let (role, tls) = self.0.read().clone();
         let mut config = Config::new();
         config
             .host(host)
             .port(port)
             .dbname("postgres")
-            .user(self.role.username.as_deref().unwrap_or_default())
+            .user(role.username.as_deref().unwrap_or_default())
             .application_name("primacy router")
             .options(OPTIONS)
             .keepalives_idle(HOST_TIMEOUT / 3)
             .keepalives_interval(HOST_TIMEOUT / 3)
             .tcp_user_timeout(HOST_TIMEOUT);
-        if let Some(password) = &self.role.password {
+        if let Some(password) = &role.password {
             config.password(password.expose());
         }
-        self.tls
-            .connect(&config)
-            .await
-            .map_err(|error| match error {
-                SessionError::Driver(error) => error.into(),
-                SessionError::Tls(error) => Failure::of(&chain(&error)),
-            })
+        tls.connect(&config).await.map_err(|error| match error {
+            SessionError::Driver(error) => error.into(),
+            SessionError::Tls(error) => Failure::of(&chain(&error)),
+        })
     }
 
     async fn open(&self, address: ConnUrl) -> Result<(Facts, Control), Failure> {
@@ -176,6 +181,7 @@ impl Connector {
                 started: row.try_get(1)?,
                 local_address: row.try_get(2)?,
                 system_identifier: row.try_get(3)?,
+                extension_settings: row.try_get(5)?,
             };
             let observation = client.prepare(OBSERVATION).await?;
             let first = observe(&client, &observation).await?;
@@ -209,8 +215,10 @@ async fn observe(client: &Client, statement: &Statement) -> Result<Observation, 
 }
 
 /// Keeps a control connection to a member, and creates a [`Server`] for each run of its PostgreSQL. It never returns.
-pub(super) async fn follow(routes: &Routes, connector: &Arc<Connector>, name: &str) {
+pub(super) async fn follow(router: &Router, connector: &Arc<Connector>, name: &str) {
+    let routes = &router.routes;
     let member = Member {
+        keeps_sightings: router.config.commit_outcome,
         routes,
         connector,
         name,
@@ -242,6 +250,7 @@ pub(super) async fn follow(routes: &Routes, connector: &Arc<Connector>, name: &s
                     None => Arc::new(Server::new(name, &facts, connector.clone())),
                 };
                 server.set_control(Some(control.client.clone()));
+                server.set_timeline(control.first.timeline);
                 routes.update(|state, now| {
                     if run.is_none() {
                         state
@@ -281,6 +290,7 @@ pub(super) async fn follow(routes: &Routes, connector: &Arc<Connector>, name: &s
 }
 
 struct Member<'a> {
+    keeps_sightings: bool,
     routes: &'a Routes,
     connector: &'a Connector,
     name: &'a str,
@@ -327,6 +337,13 @@ impl Member<'_> {
         let refresh = async {
             loop {
                 server.admission.refresh(server).await;
+                if server.timeline() > 0
+                    && let Ok(row) = client.query_typed_one(ROLE_WITHOUT_STATISTICS, &[]).await
+                {
+                    self.routes.update(|state, _| {
+                        state.directory.setup.role_without_statistics = row.try_get(0).ok()
+                    });
+                }
                 sleep(HBA_INTERVAL).await;
             }
         };
@@ -373,7 +390,20 @@ impl Member<'_> {
             }
             let request = async {
                 match is_due {
-                    true => observe(client, statement).await.map(Some),
+                    true => {
+                        let observation = observe(client, statement).await?;
+                        server.set_timeline(observation.timeline);
+                        // During a promotion, the further queries would add to the outage.
+                        if self.keeps_sightings
+                            && observation.timeline.is_none()
+                            && urgent_until.is_none()
+                        {
+                            server.note_contact();
+                            // Without a sighting, outcomes only stay unknown.
+                            let _ = outcome::sight(server, client).await;
+                        }
+                        Ok(Some(observation))
+                    }
                     false => client.check_connection().await.map(|()| None),
                 }
             };

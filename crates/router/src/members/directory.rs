@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use primacy_config::GlobalConfig;
 use primacy_model::ConnUrl;
-use primacy_model::routing::RoutingResponse;
+use primacy_model::routing::{RouterSetup, RoutingResponse};
+
+use crate::server::Report;
 
 /// Time after which a member that no agent lists is forgotten. It outlasts a restart of its host.
 const LISTING_MAX_AGE: Duration = Duration::from_secs(300);
@@ -48,12 +50,13 @@ pub(crate) struct Entry {
     pub(crate) agent: Link,
     pub(crate) postgresql: Link,
     listed_at: Instant,
-    is_hba_readable: bool,
+    report: Report,
     routers: Vec<SocketAddr>,
 }
 
 pub(crate) struct Directory {
-    scope: Option<String>,
+    pub(super) scope: Option<String>,
+    pub(crate) setup: RouterSetup,
     pub(crate) members: BTreeMap<String, Entry>,
     /// The addresses in `router.members`.
     pub(super) seeds: BTreeMap<String, Link>,
@@ -70,6 +73,7 @@ impl Directory {
             scope,
             members: BTreeMap::new(),
             seeds: BTreeMap::new(),
+            setup: RouterSetup::default(),
             new: Vec::new(),
             listed_at: None,
             drain_timeout: GlobalConfig::default().drain_timeout,
@@ -97,7 +101,7 @@ impl Directory {
                     agent: Link::default(),
                     postgresql: Link::default(),
                     listed_at: now,
-                    is_hba_readable: false,
+                    report: Report::default(),
                     routers: Vec::new(),
                 }
             });
@@ -116,7 +120,11 @@ impl Directory {
         }
         if let Some(entry) = self.members.get_mut(&report.name) {
             entry.listed_at = now;
-            entry.is_hba_readable = report.hba_ok;
+            entry.report = Report {
+                is_hba_readable: report.hba_ok,
+                hba_history: report.hba_history.clone(),
+                proves_outcomes: report.outcomes,
+            };
             entry.routers = report
                 .routers
                 .iter()
@@ -144,14 +152,15 @@ impl Directory {
         std::mem::take(&mut self.new)
     }
 
-    pub(super) fn reaches_an_agent(&self) -> bool {
+    pub(crate) fn reaches_an_agent(&self) -> bool {
         self.members.values().any(|entry| entry.agent.is_up)
     }
 
-    pub(crate) fn is_hba_readable(&self, name: &str) -> bool {
+    pub(crate) fn report(&self, name: &str) -> Report {
         self.members
             .get(name)
-            .is_some_and(|entry| entry.is_hba_readable)
+            .map(|entry| entry.report.clone())
+            .unwrap_or_default()
     }
 
     pub(crate) fn routers(&self) -> Vec<SocketAddr> {

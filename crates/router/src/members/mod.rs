@@ -1,20 +1,24 @@
 //! Finds the members, and keeps two connections to each: one to its agent, and one to its PostgreSQL.
 
 mod agent;
+mod barrier;
 mod control;
 mod directory;
+mod memory;
+mod outcome;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use primacy_config::RouterConfig;
-use primacy_net::SessionTls;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::sleep;
 
-use self::agent::Agents;
+pub(crate) use self::agent::Agents;
+pub(crate) use self::barrier::is_unconfirmed_commit;
 pub(crate) use self::control::{Connector, Facts};
 pub(crate) use self::directory::Directory;
+use self::memory::Memory;
+pub(crate) use self::outcome::{Commit, Outcome, Sighting};
 use crate::Router;
 use crate::routes::{Routes, State};
 
@@ -30,23 +34,38 @@ const DECISION_INTERVAL: Duration = Duration::from_millis(250);
 /// Keeps the routes current. It returns only if one of its tasks has panicked.
 pub(crate) async fn follow(
     router: Arc<Router>,
-    config: &RouterConfig,
-    tls: SessionTls,
+    agents: Arc<Agents>,
+    connector: Arc<Connector>,
 ) -> JoinError {
-    let agents = Arc::new(Agents::new(router.clone(), &config.ctl));
-    let connector = Arc::new(Connector::new(config.role.clone(), tls));
     let mut tasks = JoinSet::new();
-    for url in config.members.clone() {
-        let agents = agents.clone();
-        tasks.spawn(async move { agents.discover(&url).await });
+    let mut seeds: Vec<_> = router
+        .config
+        .members
+        .iter()
+        .map(|url| (url.clone(), None))
+        .collect();
+    if let Some(path) = router.config.members_file.clone() {
+        let (router, memory) = (router.clone(), Memory::read(&path, &router.config.members));
+        let others = memory
+            .members
+            .iter()
+            .filter(|url| !router.config.members.contains(url));
+        seeds.extend(others.map(|url| (url.clone(), Some(memory.scope.clone()))));
+        tasks.spawn(async move { memory.keep(&router, path).await });
     }
+    for (url, scope) in seeds {
+        let agents = agents.clone();
+        tasks.spawn(async move { agents.discover(&url, scope).await });
+    }
+    let watcher = agents.clone();
+    tasks.spawn(async move { watcher.watch_seeds().await });
     loop {
         for name in router.routes.update(|state, _| state.directory.take_new()) {
             let (router, agents, connector) = (router.clone(), agents.clone(), connector.clone());
             tasks.spawn(async move {
                 tokio::select! {
                     () = agents.follow(&name) => {}
-                    () = control::follow(&router.routes, &connector, &name) => {}
+                    () = control::follow(&router, &connector, &name) => {}
                 }
             });
         }

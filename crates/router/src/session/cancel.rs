@@ -1,18 +1,24 @@
 //! Cancel requests. A client's key names its session in a router, so it stays valid after a move.
 
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio_postgres::types::Type;
 
 use super::frame;
 use super::registry::Phase;
-use crate::{Router, login, wire};
+use crate::routes::Server;
+use crate::wire::{self, Status, request};
+use crate::{Router, login};
 
 /// Maximum time to deliver a cancel request. The client waits for it.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time to find out what a backend waits for. The cancel is then delivered.
+const WAIT_EVENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of unknown keys that are passed to other routers at a time. Anybody can send one.
 pub(super) const MAX_PASSED_CANCELS: usize = 64;
 
@@ -34,15 +40,40 @@ pub(super) async fn deliver(router: &Router, key: &[u8], is_passed: bool) {
         };
         let backend = entry.backend.lock().clone();
         match (entry.phase(), backend) {
+            _ if entry.ignores_cancels.load(Relaxed) => {}
             (Phase::Held, _) => entry.cancel.notify_waiters(),
-            (Phase::Busy | Phase::Opaque, Some((server, key))) => {
-                drop(login::cancel(router, &server, &key).await)
+            (Phase::Busy | Phase::InTransaction | Phase::Opaque, Some((server, key))) => {
+                if router.config.confirm_commits
+                    && awaits_standby(&server, &key).await == Some(true)
+                {
+                    router.sessions.dropped_cancels.fetch_add(1, Relaxed);
+                } else {
+                    drop(login::cancel(&server, &key).await);
+                }
             }
             // No request of the client is open, and the cancel could hit a probe.
             _ => {}
         }
     };
     let _ = tokio::time::timeout(CANCEL_TIMEOUT, delivery).await;
+}
+
+/// Returns whether the backend waits for a standby. A cancel would then make its commit visible, although a failover can still remove it.
+async fn awaits_standby(server: &Server, key: &[u8]) -> Option<bool> {
+    let (control, process) = (server.control()?, i32::from_be_bytes(*key.first_chunk()?));
+    let query = async {
+        control
+            .query_typed(
+                "SELECT FROM pg_stat_get_activity($1) WHERE wait_event = 'SyncRep'",
+                &[(&process, Type::INT4)],
+            )
+            .await
+    };
+    let rows = tokio::time::timeout(WAIT_EVENT_TIMEOUT, query)
+        .await
+        .ok()?
+        .ok()?;
+    Some(!rows.is_empty())
 }
 
 async fn pass(router: SocketAddr, key: &[u8]) -> std::io::Result<usize> {
@@ -65,14 +96,14 @@ async fn pass(router: SocketAddr, key: &[u8]) -> std::io::Result<usize> {
 pub(super) fn refuse_held(held: &[u8], out: &mut Vec<u8>) -> usize {
     let mut rest = held;
     while let Some((tag, _, after)) = frame::split(rest) {
-        if tag == b'S' || matches!(tag, b'Q' | b'F') && rest.len() == held.len() {
+        if tag == request::SYNC || request::ends_batch(tag) && rest.len() == held.len() {
             wire::put_error(
                 out,
                 "ERROR",
                 "57014",
                 "canceling statement due to user request",
             );
-            wire::put(out, b'Z', &[b"I"]);
+            Status::Idle.put(out);
             return held.len() - after.len();
         }
         rest = after;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -48,6 +48,8 @@ pub(super) struct Database {
     routines: Mutex<Arc<Routines>>,
     /// The number of times that the routines have been read.
     version: AtomicU64,
+    /// The number of successful comparisons.
+    comparisons: AtomicU64,
     /// The time of the next comparison, in the milliseconds of the registry.
     due: AtomicU64,
     /// The beginning of the last successful comparison. The lock is held during one.
@@ -57,6 +59,10 @@ pub(super) struct Database {
 impl Database {
     pub(super) fn version(&self) -> u64 {
         self.version.load(Relaxed)
+    }
+
+    pub(super) fn comparisons(&self) -> u64 {
+        self.comparisons.load(Acquire)
     }
 
     pub(super) fn routines(&self) -> Arc<Routines> {
@@ -114,13 +120,14 @@ impl Database {
             }
         }
         *verified = Some(began);
+        self.comparisons.fetch_add(1, Release);
         Ok(Ok(()))
     }
 
     fn replace(&self, routines: Routines, known: &Routines) {
         if routines.implicit != known.implicit && routines.implicit.is_stateful() {
             tracing::warn!(
-                "in database {:?}, a trigger, default, or policy can change the session through {:?}. Busy sessions will not survive the loss of a server",
+                "in database {:?}, a default, policy, or operator can change the session through {:?}. Busy sessions will not survive the loss of a server",
                 self.name,
                 routines.implicit_causes
             );

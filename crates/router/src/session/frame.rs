@@ -1,13 +1,14 @@
 //! Finds the messages in one direction of a connection, however the reads have split them.
 
-use crate::wire;
+use super::cursor::{LOOKAHEAD_BYTES, MAX_NAME_BYTES};
+use crate::wire::{self, response};
 
 /// Maximum size of a message that is inspected as a whole. Of a larger one, a reader gets only the beginning.
 pub(super) const MAX_WHOLE_BYTES: usize = 1 << 20;
 /// Minimum size of that beginning. It covers the names of a statement and a portal, and the code of an error.
 const HEAD_BYTES: usize = 4096;
-/// The bytes that two pieces of a long text share, so that no word is cut in both.
-const OVERLAP_BYTES: usize = 256;
+/// The bytes that two pieces of a long text share, so that one has each word with all that is read after it.
+const OVERLAP_BYTES: usize = LOOKAHEAD_BYTES + 64;
 pub(super) const HEADER_BYTES: usize = 5;
 
 pub(super) struct Message<'a> {
@@ -28,7 +29,7 @@ pub(super) enum Verdict {
 }
 
 pub(super) trait Reader {
-    fn needs_body(tag: u8) -> bool;
+    fn needs_body(&self, tag: u8) -> bool;
     fn message(&mut self, message: Message<'_>) -> Verdict;
     fn text(&mut self, _piece: &[u8]) {}
     /// Reports a length that no message can have.
@@ -72,7 +73,7 @@ impl Frames {
             };
             let arrived = &bytes[at + HEADER_BYTES..];
             let is_whole = length <= MAX_WHOLE_BYTES;
-            let needed = match R::needs_body(tag) {
+            let needed = match reader.needs_body(tag) {
                 true if is_whole => length,
                 true => HEAD_BYTES,
                 false => 0,
@@ -126,11 +127,23 @@ pub(super) fn values(bytes: &[u8]) -> Option<Vec<Option<&[u8]>>> {
     Some(values)
 }
 
+/// Returns the parameters from the part of a `Bind` after the names.
+pub(super) fn bound_values(bind: &[u8]) -> Option<Vec<Option<&[u8]>>> {
+    let (formats, rest) = bind.split_first_chunk()?;
+    values(rest.get(2 * usize::from(u16::from_be_bytes(*formats))..)?)
+}
+
+/// Splits off the name of a statement or portal, as far as PostgreSQL compares it.
+pub(super) fn name(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (name, rest) = wire::string(bytes)?;
+    Some((&name[..name.len().min(MAX_NAME_BYTES)], rest))
+}
+
 /// Returns whether a backend sends this message just before it exits. After a crash or an immediate shutdown, that is a warning.
 pub(super) fn ends_backend(tag: u8, body: &[u8]) -> bool {
     match tag {
-        b'E' => matches!(wire::field(body, b'V'), b"FATAL" | b"PANIC"),
-        b'N' => wire::field(body, b'C').starts_with(b"57P"),
+        response::ERROR => matches!(wire::field(body, b'V'), b"FATAL" | b"PANIC"),
+        response::NOTICE => wire::field(body, b'C').starts_with(b"57P"),
         _ => false,
     }
 }

@@ -9,12 +9,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 
 use super::frame;
+use super::parameters::Parameters;
 use super::pipe::{Outgoing, Pipe};
 use super::script::{Replies, Reply, Script};
-use super::state::Parameters;
 use crate::login::Backend;
 use crate::routes::{Order, Port, Server};
 use crate::socket::Socket;
+use crate::wire::{Status, response};
 
 /// Maximum time to wait for the peer to close a connection. Closing it first could reset it, and destroy the last message.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,7 +33,7 @@ impl Link {
     pub(super) fn new(server: Arc<Server>, backend: Backend, port: Port) -> (Self, Parameters) {
         let mut parameters = Parameters::default();
         for message in &backend.greeting {
-            if let Some((b'S', body, _)) = frame::split(message) {
+            if let Some((response::PARAMETER_STATUS, body, _)) = frame::split(message) {
                 parameters.record(body);
             }
         }
@@ -91,7 +92,7 @@ pub(super) enum Broken {
     Damaged,
 }
 
-/// The router's use of a session at a boundary.
+/// The router's use of a session while the server owes the client nothing.
 pub(super) struct Conversation<'a> {
     pub(super) link: &'a mut Link,
     /// It passes notifications on to the client, and keeps the message with which the backend ends.
@@ -101,7 +102,19 @@ pub(super) struct Conversation<'a> {
 }
 
 impl Conversation<'_> {
+    /// Runs a script that must end at a boundary.
     pub(super) async fn ask(&mut self, script: Script) -> Result<Vec<Reply>, Broken> {
+        let replies = self.run(script).await?;
+        match replies
+            .last()
+            .is_some_and(|last| last.status == Status::Idle)
+        {
+            true => Ok(replies),
+            false => Err(Broken::Damaged),
+        }
+    }
+
+    pub(super) async fn run(&mut self, script: Script) -> Result<Vec<Reply>, Broken> {
         let mut replies = Replies::new(&script);
         let mut outgoing = Outgoing::default();
         *outgoing.queue() = script.bytes;
@@ -111,10 +124,7 @@ impl Conversation<'_> {
             () = gone => return Err(Broken::Lost),
             result = poll_fn(|cx| self.poll_replies(cx, &mut outgoing, &mut replies)) => result?,
         }
-        match replies.is_in_transaction {
-            true => Err(Broken::Damaged),
-            false => Ok(replies.finish()),
-        }
+        Ok(replies.finish())
     }
 
     /// Reads while it writes: the server stops reading when its replies are not read.
@@ -132,7 +142,7 @@ impl Conversation<'_> {
                 && let Some((tag, body, after)) = frame::split(rest)
                 && !(after.is_empty() && frame::ends_backend(tag, body))
             {
-                if tag == b'S' {
+                if tag == response::PARAMETER_STATUS {
                     self.parameters.record(body);
                 } else if !replies.take(tag, body) {
                     self.responses

@@ -1,47 +1,68 @@
 //! Relays one client's session, and moves it to another server.
 //!
-//! A session continues with exactly its state, or is closed with an error. No request is written to a server twice, except for a `BEGIN`
-//! that got no response. `frame`, `tracker`, `words`, `state`, `statements`, `snapshot`, `routines`, and `script` do no I/O.
+//! A session continues with exactly its state, or is closed with an error. No request is written to a server twice, except for a lone
+//! `BEGIN`, `ROLLBACK`, or `COMMIT` that got no response. The last two then end an empty block.
+//!
+//! The tracker and everything that it uses do no I/O.
 
 mod cancel;
+mod commits;
+mod cursor;
 mod databases;
+mod effect;
 mod frame;
+mod kind;
+mod lexer;
 mod link;
+mod listing;
+mod losing;
 mod moving;
 mod obstacle;
+mod parameters;
+mod passing;
 mod pipe;
+mod preparing;
 mod probe;
+mod programs;
 mod registry;
 mod relay;
+mod returning;
 mod routines;
 mod script;
+mod signals;
 mod snapshot;
 mod state;
 mod statements;
 #[cfg(test)]
 mod tests;
 mod tracker;
+mod transaction;
+mod vocabulary;
 mod words;
 
 use std::fmt::Display;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::time::Instant;
 
 use tokio::net::TcpStream;
 
 use self::databases::Database;
-use self::link::{Broken, Link};
+use self::link::{Broken, Conversation, Link};
 use self::obstacle::Obstacle;
 use self::pipe::{Outgoing, Pipe};
-use self::registry::Entry;
 pub(crate) use self::registry::Sessions;
+use self::registry::{Entry, Phase};
 use self::relay::Stop;
-use self::tracker::{Loss, Tracker};
+use self::script::{Reply, Script};
+use self::tracker::{Errand, Tracker};
+use self::transaction::Course;
+use crate::Router;
 use crate::login::{self, Backend, Identity, Opening};
+use crate::members::Commit;
 use crate::routes::{Order, Port, Server};
 use crate::socket::Socket;
-use crate::{Router, wire};
+use crate::wire::{self, Status, response};
 
 const TERMINATE: &[u8] = b"X\0\0\0\x04";
 
@@ -61,12 +82,18 @@ pub(crate) async fn serve(router: Arc<Router>, stream: TcpStream, port: Port) {
             Box::pin(session.close(end)).await;
         }
         Opening::Cancel {
-            client,
+            mut client,
             key,
             is_passed,
         } => {
             Box::pin(cancel::deliver(&router, &key, is_passed)).await;
-            drop(client);
+            // libpq reports a failure unless TLS is shut down.
+            Box::pin(link::part(
+                &mut client,
+                &mut Outgoing::default(),
+                router.routes.hold_timeout(),
+            ))
+            .await;
         }
         Opening::Closed => {}
     }
@@ -93,8 +120,12 @@ impl End {
         }
     }
 
-    fn obstructed(place: &str, obstacle: Obstacle) -> Self {
-        Self::immovable(place, obstacle.id(), obstacle)
+    fn unknown(message: String) -> Self {
+        Self::Closed {
+            reason: "unknown_outcome",
+            code: Some("08007"),
+            message,
+        }
     }
 
     fn stopping() -> Self {
@@ -103,6 +134,18 @@ impl End {
             code: Some("57P01"),
             message: "the router is shutting down".into(),
         }
+    }
+}
+
+/// Why a session cannot stay on its server.
+enum Halt {
+    Lost,
+    End(End),
+}
+
+impl From<Broken> for Halt {
+    fn from(_: Broken) -> Self {
+        Self::Lost
     }
 }
 
@@ -119,6 +162,15 @@ struct Session {
     database: Arc<Database>,
     /// The version of the database's routines that the tracker uses. It is absent until the first request may begin.
     routines_version: Option<u64>,
+    /// The number of comparisons of the routines at which the older words of the vocabulary are no longer needed.
+    words_expire_at: u64,
+    /// The transaction whose commit is in flight.
+    commit: Option<Commit>,
+    /// The locks that the session's program had lost before the login.
+    lost_locks: usize,
+    ordered_at: Instant,
+    /// The number of the transaction that may pass a drain.
+    pass: Option<u64>,
     probed: Option<Instant>,
     /// The number of transactions at the last probe, if that has failed.
     failed_probe: Option<u64>,
@@ -128,6 +180,7 @@ struct Session {
     /// The values from which `entry` was last updated.
     transactions: u64,
     obstacle: Option<Obstacle>,
+    holds_lock: bool,
 }
 
 impl Session {
@@ -139,20 +192,20 @@ impl Session {
         server: Arc<Server>,
         backend: Backend,
     ) -> (Self, Link) {
-        let secret_bytes = if identity.minor_version == 0 { 4 } else { 32 };
-        let entry =
-            router
-                .sessions
-                .add(port, backend.key.get(..4).unwrap_or(&[0; 4]), secret_bytes);
+        let entry = router
+            .sessions
+            .add(port, &identity, backend.key.get(..4).unwrap_or(&[0; 4]));
         let mut responses = Pipe::default();
         let greeting = responses.outgoing.queue();
         greeting.extend(backend.greeting.concat());
-        wire::put(greeting, b'K', &[&entry.key]);
-        wire::put(greeting, b'Z', &[b"I"]);
+        wire::put(greeting, response::BACKEND_KEY_DATA, &[&entry.key]);
+        Status::Idle.put(greeting);
         let (link, parameters) = Link::new(server, backend, port);
         let first_user = parameters.get(b"session_authorization").map(<[u8]>::to_vec);
         let mut tracker = Tracker::default();
         tracker.exchange.state.parameters = parameters;
+        tracker.exchange.policy.confirms_commits = router.config.confirm_commits;
+        tracker.exchange.policy.replaces_transactions = router.config.replaces_transactions;
         if identity.is_replication {
             tracker.exchange.give_up(Obstacle::Replication);
         }
@@ -167,6 +220,11 @@ impl Session {
             responses,
             tracker,
             routines_version: None,
+            words_expire_at: 0,
+            commit: None,
+            lost_locks: entry.program.lost_locks(),
+            ordered_at: Instant::now(),
+            pass: None,
             probed: None,
             failed_probe: None,
             idle_since: Instant::now(),
@@ -174,13 +232,15 @@ impl Session {
             entry,
             transactions: 0,
             obstacle: None,
+            holds_lock: false,
         };
         (session, link)
     }
 
     async fn run(&mut self, mut link: Link) -> End {
         loop {
-            *self.entry.backend.lock() = Some((link.server.clone(), std::mem::take(&mut link.key)));
+            self.entry
+                .set_backend(link.server.clone(), std::mem::take(&mut link.key));
             let result = self.follow_orders(link).await;
             *self.entry.backend.lock() = None;
             if let Err(end) = result {
@@ -195,108 +255,135 @@ impl Session {
 
     /// Relays until the session ends, or has left its server and can move.
     async fn follow_orders(&mut self, mut link: Link) -> Result<(), End> {
-        let mut settled = None;
+        let (mut settled, mut previous, mut is_planned) = (None, None, false);
         let result = loop {
             let order = *link.orders.borrow_and_update();
-            settled = settled.filter(|settled| *settled == order);
+            if previous.replace(order) != Some(order) {
+                (settled, self.pass, self.ordered_at) = (None, None, Instant::now());
+                is_planned =
+                    matches!(order, Order::Drain { .. }) || is_planned && order != Order::Relay;
+                self.entry.may_pass.store(false, Release);
+            }
             self.entry.set_drained(match settled {
                 Some(Order::Drain { round }) => Some(round),
                 _ => None,
             });
-            match self.relay(&mut link, order, settled.is_some()).await {
+            let step = match self.relay(&mut link, order, settled.is_some()).await {
                 Stop::NewOrder => continue,
                 Stop::Cancel => {
                     self.cancel_held();
+                    continue;
+                }
+                Stop::Pass => {
+                    if self.entry.may_pass.load(Acquire) && matches!(order, Order::Drain { .. }) {
+                        (settled, self.pass) = (None, Some(self.transactions));
+                        // The drain must count the session as busy without a gap.
+                        self.entry.set_drained(None);
+                        self.note_busy();
+                    }
+                    self.entry.may_pass.store(false, Release);
                     continue;
                 }
                 Stop::ClientLeft => {
                     Box::pin(link.close(b"")).await;
                     return Err(End::Left);
                 }
-                Stop::ServerEnded => return Box::pin(self.survive(link)).await,
-                Stop::LostStatement => break Err(self.lost_statement(&link.server.name)),
+                Stop::ServerEnded => Err(Halt::Lost),
+                Stop::Errand(errand) => Box::pin(self.run_errand(&mut link, errand)).await,
+                Stop::Objection(objection) => Box::pin(self.correct(&link.server, objection)).await,
                 Stop::HoldTimeout => break Err(self.hold_timeout(None)),
                 Stop::Boundary if order == Order::Close => break Err(End::stopping()),
-                Stop::Boundary => {}
-            }
-            let timeout = self.router.routes.hold_timeout();
-            match Box::pin(tokio::time::timeout(
-                timeout,
-                self.examine(&mut link, order != Order::Relay),
-            ))
-            .await
-            {
-                Ok(Ok(())) => settled = Some(order).filter(|order| *order != Order::Relay),
-                Ok(Err(Broken::Lost)) => return Box::pin(self.survive(link)).await,
-                Ok(Err(Broken::Damaged)) | Err(_) => {
-                    let message = format!(
-                        "the router could not read the state of the session on {}",
-                        link.server.name
-                    );
-                    break Err(End::Closed {
-                        reason: "probe",
-                        code: Some("57P01"),
-                        message,
-                    });
+                Stop::Boundary => {
+                    settled = Some(order).filter(|order| *order != Order::Relay);
+                    match Box::pin(self.settle(&mut link, order)).await {
+                        Ok(true) => break Ok(()),
+                        other => other.map(drop),
+                    }
                 }
-            }
-            match (order, self.tracker.exchange.state.obstacle()) {
-                (Order::Leave { .. }, None) => break Ok(()),
-                (Order::Leave { lags: true }, Some(obstacle)) => {
-                    break Err(End::obstructed(
-                        &format!("from {}, which lags", link.server.name),
-                        obstacle,
-                    ));
-                }
-                _ => {}
+            };
+            match step {
+                Ok(()) => {}
+                Err(Halt::Lost) => return Box::pin(self.survive(link, is_planned)).await,
+                Err(Halt::End(end)) => break Err(end),
             }
         };
+        if result.is_err() {
+            self.entry.program.lose_lock(&self.entry.key);
+        }
         Box::pin(link.close(TERMINATE)).await;
         self.forget_server();
         result
     }
 
-    /// Decides what the end of its backend means for the session.
-    async fn survive(&mut self, link: Link) -> Result<(), End> {
-        let (server, gone) = (link.server.clone(), link.gone());
-        drop(link);
-        if self.tracker.exchange.has_terminated {
-            return Err(End::Left);
-        }
-        // `pg_terminate_backend` sends the same error as a shutdown.
-        if tokio::select! { biased; () = gone => false, is_running = server.is_running() => is_running }
-        {
-            let last_words = std::mem::take(&mut self.responses.kept);
-            self.responses.outgoing.queue().extend(last_words);
-            return Err(End::Left);
-        }
-        self.forget_server();
-        let name = &server.name;
-        let place = format!("from {name}");
-        match (
-            self.tracker.lose_server(),
-            self.tracker.exchange.state.obstacle(),
-        ) {
-            (Loss::Harmless(begin), None) => {
-                self.requests.kept.splice(..0, begin);
-                Ok(())
+    /// Does what an order demands at a boundary, and returns whether the session leaves its server.
+    async fn settle(&mut self, link: &mut Link, order: Order) -> Result<bool, Halt> {
+        let timeout = self.router.routes.hold_timeout();
+        match tokio::time::timeout(timeout, self.examine(link, order != Order::Relay)).await {
+            Ok(Ok(())) => self.publish(link, Instant::now()),
+            Ok(Err(Broken::Lost)) => return Err(Halt::Lost),
+            Ok(Err(Broken::Damaged)) | Err(_) => {
+                let message = format!(
+                    "the router could not read the state of the session on {}",
+                    link.server.name
+                );
+                return Err(Halt::End(End::Closed {
+                    reason: "probe",
+                    code: Some("57P01"),
+                    message,
+                }));
             }
-            (Loss::Harmless(_), Some(obstacle)) => Err(End::obstructed(&place, obstacle)),
-            (Loss::Transaction, _) => Err(End::immovable(
-                &place,
-                "transaction",
-                "its transaction was open, and was rolled back",
+        };
+        match (order, self.tracker.exchange.state.obstacle()) {
+            (Order::Leave { .. }, None) => Ok(true),
+            (Order::Leave { lags: true }, Some(obstacle)) => Err(Halt::End(
+                self.obstructed(&format!("from {}, which lags", link.server.name), obstacle),
             )),
-            (loss, _) => Err(End::Closed {
-                reason: if self.identity.is_replication {
-                    Obstacle::Replication.id()
-                } else {
-                    "unknown_outcome"
-                },
-                code: (loss != Loss::Unspeakable).then_some("08007"),
-                message: format!("{name} was lost during a request, whose outcome is unknown"),
-            }),
+            _ => Ok(false),
         }
+    }
+
+    async fn run_errand(&mut self, link: &mut Link, errand: Errand) -> Result<(), Halt> {
+        self.note_busy();
+        match errand {
+            Errand::Prepare(name) => self.prepare(link, &name).await,
+            Errand::Translate => self.translate(),
+            Errand::Identify => self.identify(link).await,
+            Errand::Refuse => {
+                let message = "the transaction was rolled back with its server, and the router cannot answer this request in it";
+                Err(self.abandon("transaction", message.into()))
+            }
+        }
+    }
+
+    /// Publishes that a request is open, although it has not been forwarded yet.
+    fn note_busy(&self) {
+        let now = self.router.sessions.millis(Instant::now());
+        if self.entry.age(now).is_none() {
+            self.entry.busy_since.store(now, Relaxed);
+        }
+        self.entry.set_phase(Phase::Busy);
+    }
+
+    /// Runs a script on behalf of the client's next request, and returns its last reply. Like that request, it has no time limit.
+    async fn insert(&mut self, link: &mut Link, script: Script) -> Result<Reply, Halt> {
+        let known = &mut self.tracker.exchange.state.parameters;
+        let mut conversation = Conversation {
+            link,
+            responses: &mut self.responses,
+            parameters: known.clone(),
+        };
+        let reply = conversation.run(script).await?.pop().unwrap_or_default();
+        let parameters = conversation.parameters;
+        known.update(parameters, self.responses.outgoing.queue());
+        Ok(reply)
+    }
+
+    fn obstructed(&self, place: &str, obstacle: Obstacle) -> End {
+        End::immovable(
+            place,
+            obstacle.id(),
+            self.tracker.exchange.state.explain(obstacle),
+        )
     }
 
     /// Drops what was read from the former server, and what was meant for it.
@@ -304,22 +391,6 @@ impl Session {
         self.responses.kept = Vec::new();
         self.responses.has_ended = false;
         self.requests.outgoing = Outgoing::default();
-    }
-
-    fn lost_statement(&mut self, server: &str) -> End {
-        let message = format!(
-            "a prepared statement did not survive the move to {server}: its tables or types have changed, or it is too large"
-        );
-        let code = match self.tracker.lose_server() {
-            Loss::Harmless(_) | Loss::Transaction => Some("57P01"),
-            Loss::UnknownOutcome => Some("08007"),
-            Loss::Unspeakable => None,
-        };
-        End::Closed {
-            reason: Obstacle::Statement.id(),
-            code,
-            message,
-        }
     }
 
     fn knows_routines(&self) -> bool {
@@ -330,6 +401,8 @@ impl Session {
         let length = cancel::refuse_held(&self.requests.kept, self.responses.outgoing.queue());
         self.requests.discard(length);
         self.tracker.exchange.is_blocked = false;
+        self.tracker.exchange.is_errand_done = false;
+        self.entry.may_pass.store(false, Release);
     }
 
     fn hold_deadline(&mut self, now: Instant) -> Instant {
@@ -364,24 +437,33 @@ impl Session {
             message,
         } = end
         {
-            *self
-                .router
+            self.router
                 .sessions
-                .closed
-                .lock()
-                .entry(reason)
-                .or_default() += 1;
+                .note_closed(&self.entry, reason, &message);
             let user = String::from_utf8_lossy(&self.identity.user);
+            let process = self
+                .entry
+                .process_ids
+                .lock()
+                .last()
+                .copied()
+                .unwrap_or_default();
             tracing::info!(
-                "closed the session of {user:?} from {}: {}",
+                "closed the session of {user:?} from {} (last process {process}): {}",
                 self.identity.address,
                 message.escape_debug()
             );
             if let Some(code) = code {
+                // Any other code would invite the client to repeat a transaction that has committed.
+                let code = if self.tracker.exchange.course == Course::Committed {
+                    "08007"
+                } else {
+                    code
+                };
                 wire::put_error(self.responses.outgoing.queue(), "FATAL", code, &message);
             }
         }
-        self.entry.set_phase(registry::Phase::Detached);
+        self.router.sessions.remove(&self.entry);
         link::part(
             &mut self.client,
             &mut self.responses.outgoing,

@@ -1,81 +1,110 @@
-//! Gives a session without a server a new one. That happens at its next request, so idle sessions do not compete with active ones.
+//! Gives a session without a server a new one.
 
 use std::future::poll_fn;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use super::link::{Broken, Conversation, Link};
+use super::link::{Conversation, Link};
 use super::obstacle::Obstacle;
+use super::parameters::Parameters;
 use super::pipe::{Pipe, READ_BYTES};
-use super::registry::Phase;
+use super::registry::{Entry, Phase};
 use super::script::Script;
-use super::state::Parameters;
-use super::{End, Session, TERMINATE};
+use super::statements::Statement;
+use super::transaction::Course;
+use super::{End, Halt, Session, TERMINATE};
 use crate::Router;
 use crate::login::{Identity, LoginError};
 use crate::routes::{Order, Port};
 use crate::socket::Socket;
+use crate::wire::Status;
 
 /// Time before the second login on a server that is not ready. It doubles up to [`MAX_RETRY_DELAY`].
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Maximum time for which an idle session tries to log in. It then waits for its next request.
+const IDLE_LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Session {
-    /// Waits for the client's next request, and returns a server session with the same state.
+    /// Returns a server session with the same state.
     pub(super) async fn attach(&mut self) -> Result<Link, End> {
+        debug_assert!(
+            self.tracker.is_at_boundary() || self.tracker.exchange.course != Course::Usual,
+            "a move within a transaction"
+        );
         let lost_at = Instant::now();
         let (router, entry) = (self.router.clone(), self.entry.clone());
+        entry
+            .ignores_cancels
+            .store(self.tracker.exchange.course != Course::Usual, Relaxed);
+        let mut place = Some(router.sessions.returns.reserve(self.port));
         let mut last_error = None;
         loop {
-            if self.requests.kept.is_empty() {
+            let mut _turn = None;
+            if !self.has_request() {
                 self.end_hold(Instant::now());
                 entry.set_phase(Phase::Detached);
-            }
-            tokio::select! {
-                result = attend(&mut self.client, &mut self.requests, &mut self.responses, true) => result?,
-                () = router.routes.stopping() => return Err(End::stopping()),
+                tokio::select! {
+                    result = attend(&mut self.client, &mut self.requests, &mut self.responses, &entry, true) => result?,
+                    turn = router.sessions.returns.turn(&router.routes, self.port), if place.is_some() => _turn = turn,
+                    () = router.routes.stopping() => return Err(End::stopping()),
+                }
             }
             let cancel = entry.cancel.notified();
-            entry.set_phase(Phase::Held);
-            let deadline = self.hold_deadline(Instant::now()).into();
-            let (mut link, parameters) = tokio::select! {
-                result = Box::pin(log_in(&router, &self.identity, self.port, &mut last_error)) => result?,
-                Err(end) = attend(&mut self.client, &mut self.requests, &mut self.responses, false) => return Err(end),
-                () = cancel => {
+            let is_idle = !self.has_request();
+            let deadline = match is_idle {
+                true => Instant::now() + IDLE_LOGIN_TIMEOUT,
+                false => {
+                    entry.set_phase(Phase::Held);
+                    self.hold_deadline(Instant::now())
+                }
+            };
+            let login = tokio::select! {
+                result = Box::pin(log_in(&router, &self.identity, self.port, &mut last_error)) => Some(result?),
+                Err(end) = attend(&mut self.client, &mut self.requests, &mut self.responses, &entry, false) => return Err(end),
+                () = cancel, if self.tracker.exchange.course == Course::Usual => {
                     self.cancel_held();
                     continue;
                 }
                 () = router.routes.stopping() => return Err(End::stopping()),
-                () = tokio::time::sleep_until(deadline) => return Err(self.hold_timeout(last_error)),
+                () = tokio::time::sleep_until(deadline.into()) => None,
             };
-            match tokio::time::timeout_at(
-                deadline,
-                Box::pin(self.restore(&mut link, parameters, lost_at)),
-            )
-            .await
-            {
-                Ok(Ok(Ok(()))) => {
-                    router.sessions.moves.fetch_add(1, Relaxed);
-                    return Ok(link);
+            if let Some((mut link, parameters)) = login {
+                let name = link.server.name.clone();
+                match tokio::time::timeout_at(
+                    deadline.into(),
+                    Box::pin(self.restore(&mut link, parameters, lost_at)),
+                )
+                .await
+                {
+                    Ok(Ok(())) => {
+                        router.sessions.moves.fetch_add(1, Relaxed);
+                        return Ok(link);
+                    }
+                    Ok(Err(Halt::End(end))) => {
+                        link.close(TERMINATE).await;
+                        return Err(end);
+                    }
+                    Ok(Err(Halt::Lost)) => {
+                        last_error = Some(format!("{name} ended the connection"))
+                    }
+                    Err(_) => last_error = Some(format!("{name} did not restore the session")),
                 }
-                Ok(Ok(Err(end))) => {
-                    link.close(TERMINATE).await;
-                    return Err(end);
+                self.forget_server();
+                tokio::time::sleep(FIRST_RETRY_DELAY).await;
+            }
+            if Instant::now() >= deadline {
+                if !is_idle {
+                    return Err(self.hold_timeout(last_error));
                 }
-                Ok(Err(_)) => {
-                    self.forget_server();
-                    last_error = Some(format!("{} ended the connection", link.server.name));
-                    tokio::time::sleep(FIRST_RETRY_DELAY).await;
-                }
-                Err(_) => {
-                    return Err(self.hold_timeout(Some(format!(
-                        "{} did not restore the session",
-                        link.server.name
-                    ))));
-                }
+                place = None;
             }
         }
+    }
+
+    fn has_request(&self) -> bool {
+        !self.requests.kept.is_empty() || !self.tracker.is_answered()
     }
 
     async fn restore(
@@ -83,9 +112,12 @@ impl Session {
         link: &mut Link,
         parameters: Parameters,
         lost_at: Instant,
-    ) -> Result<Result<(), End>, Broken> {
+    ) -> Result<(), Halt> {
         let place = format!("to {}", link.server.name);
-        let failed = |error: String| Ok(Err(End::immovable(&place, "restore", error)));
+        let failed = |error: String| Halt::End(End::immovable(&place, "restore", error));
+        if self.entry.program.lost_locks() > self.lost_locks {
+            return Err(Halt::End(self.obstructed(&place, Obstacle::SiblingLock)));
+        }
         let state = &mut self.tracker.exchange.state;
         let mut conversation = Conversation {
             link,
@@ -94,39 +126,74 @@ impl Session {
         };
         // The session may have called a routine that is newer than the router's list.
         if state.is_active {
-            if let Err(error) = self.database.verify(lost_at, &mut conversation).await? {
-                return failed(error);
-            }
+            self.database
+                .verify(lost_at, &mut conversation)
+                .await?
+                .map_err(failed)?;
             state.adopt(self.database.routines());
             if let Some(obstacle) = state.obstacle() {
-                return Ok(Err(End::obstructed(&place, obstacle)));
+                return Err(Halt::End(self.obstructed(&place, obstacle)));
             }
         }
         let mut script = Script::new();
         state.snapshot.restore(&mut script);
-        state.statements.prepare(&mut script);
+        state.statements.reserve(&mut script);
         state.snapshot.restore_timeout(&mut script);
         let replies = conversation.ask(script).await?;
-        let [settings, statements @ .., timeout] = &replies[..] else {
-            return Err(Broken::Damaged);
+        let [settings, prepares @ .., last] = &replies[..] else {
+            return Err(Halt::Lost);
         };
-        if let Some(error) = settings.error.clone().or(timeout.error.clone()) {
-            return failed(error);
+        if let Some(error) = settings.error_message().or(last.error_message()) {
+            return Err(failed(error));
         }
-        if state.statements.check(statements) {
+        let names = state.snapshot.take_failed_prepares(prepares);
+        if !names.is_empty() {
+            names
+                .into_iter()
+                .for_each(|name| state.statements.insert(name, Statement::default()));
             let mut script = Script::new();
-            state.statements.prepare(&mut script);
-            if state.statements.check(&conversation.ask(script).await?) {
-                return Ok(Err(End::obstructed(&place, Obstacle::Statement)));
-            }
+            state.statements.reserve(&mut script);
+            script.sync();
+            conversation.ask(script).await?;
         }
-        state.is_active = false;
-        let mut changes = Vec::new();
+        (state.is_active, state.awaits_id) = (false, false);
+        let parameters = conversation.parameters;
         state
             .parameters
-            .update(conversation.parameters, &mut changes);
-        self.responses.outgoing.queue().extend(changes);
-        Ok(Ok(()))
+            .update(parameters, self.responses.outgoing.queue());
+        self.replace_transaction(link).await
+    }
+
+    /// Opens a block in the place of the client's transaction. In a failed one, PostgreSQL itself keeps the rest of a lost transaction
+    /// from running in autocommit.
+    async fn replace_transaction(&mut self, link: &mut Link) -> Result<(), Halt> {
+        const REASON: &str = "this transaction was lost with its server";
+        let (error, status) = match &self.tracker.exchange.course {
+            Course::Lost(error) => (Some(error.clone()), Status::Failed),
+            Course::Committed => (None, Status::InBlock),
+            _ => return Ok(()),
+        };
+        let mut script = Script::new();
+        script.begin();
+        if error.is_some() {
+            script.fail(REASON);
+        }
+        script.sync();
+        if self.insert(link, script).await?.status != status {
+            return Err(Halt::Lost);
+        }
+        self.tracker.exchange.state.has_transaction_lock = false;
+        if let Some(error) = error
+            && self
+                .tracker
+                .exchange
+                .fail_open_requests(&error, self.responses.outgoing.queue())
+        {
+            let mut script = Script::inserted();
+            script.fail(REASON);
+            self.insert(link, script.flush()).await?;
+        }
+        Ok(())
     }
 }
 
@@ -135,6 +202,7 @@ async fn attend(
     client: &mut Socket,
     requests: &mut Pipe,
     responses: &mut Pipe,
+    entry: &Entry,
     until_request: bool,
 ) -> Result<(), End> {
     poll_fn(|cx| {
@@ -143,8 +211,13 @@ async fn attend(
         if requests.kept.starts_with(&TERMINATE[..1])
             || requests.has_ended && !requests.kept.ends_with(TERMINATE)
         {
-            Poll::Ready(Err(End::Left))
-        } else if until_request && !requests.kept.is_empty() {
+            return Poll::Ready(Err(End::Left));
+        }
+        if requests.kept.is_empty() {
+            return Poll::Pending;
+        }
+        entry.set_phase(Phase::Held);
+        if until_request {
             Poll::Ready(Ok(()))
         } else {
             Poll::Pending
@@ -184,6 +257,9 @@ async fn log_in(
             }
             Err(LoginError::Refused(error)) => {
                 return Err(End::immovable(&format!("to {name}"), "login", error));
+            }
+            Err(LoginError::Changed(error)) => {
+                return Err(End::immovable(&format!("to {name}"), "defaults", error));
             }
             Err(LoginError::Retry(error)) => *last_error = Some(format!("{name}: {error}")),
         }

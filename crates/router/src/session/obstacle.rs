@@ -6,15 +6,17 @@ pub(super) enum Obstacle {
     Listen,
     #[error("it holds an advisory lock")]
     AdvisoryLock,
+    #[error("another session with its address, role, and database held an advisory lock")]
+    SiblingLock,
     #[error("it has temporary objects")]
     TemporaryObject,
     #[error("it has a cursor WITH HOLD")]
     Cursor,
-    #[error("it has loaded a library")]
+    #[error("it may have loaded a library")]
     Library,
-    #[error("it has set the seed of random()")]
+    #[error("it may have set the seed of random()")]
     Seed,
-    #[error("it has opened a dblink connection")]
+    #[error("it may have opened a dblink connection")]
     Dblink,
     #[error("it may have changed a setting whose name was computed")]
     ComputedName,
@@ -38,6 +40,7 @@ impl Obstacle {
         match self {
             Self::Listen => "listen",
             Self::AdvisoryLock => "advisory_lock",
+            Self::SiblingLock => "sibling_lock",
             Self::TemporaryObject => "temporary_object",
             Self::Cursor => "cursor",
             Self::Library => "library",

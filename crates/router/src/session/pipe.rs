@@ -7,7 +7,9 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::frame;
 use crate::socket::Socket;
+use crate::wire;
 
 /// The size of one read. The router also stops reading when it holds this much.
 pub(super) const READ_BYTES: usize = 64 << 10;
@@ -68,6 +70,24 @@ impl Pipe {
             self.kept.extend_from_slice(&buffer[..read.unwrap_or(0)]);
             read.is_some()
         })
+    }
+
+    /// Replaces the first message that is kept, if it is complete.
+    pub(super) fn replace_first(&mut self, tag: u8, body: &[u8]) {
+        if let Some((_, _, rest)) = frame::split(&self.kept) {
+            let mut kept = Vec::new();
+            wire::put(&mut kept, tag, &[body]);
+            kept.extend(rest);
+            self.kept = kept;
+        }
+    }
+
+    /// Forwards the first message that is kept, if it is complete.
+    pub(super) fn pass_first(&mut self) {
+        if let Some((tag, body, rest)) = frame::split(&self.kept) {
+            wire::put(self.outgoing.queue(), tag, &[body]);
+            self.discard(self.kept.len() - rest.len());
+        }
     }
 
     pub(super) fn discard(&mut self, length: usize) {

@@ -35,9 +35,16 @@ impl Session {
         } else if is_new && self.database.version() == 0 {
             self.database.settle().await;
         }
+        let comparisons = self.database.comparisons();
         self.routines_version = Some(self.database.version());
         state.adopt(self.database.routines());
-        let attempts = if is_thorough {
+        if comparisons >= self.words_expire_at {
+            state.words.age();
+            // The next comparison may already have begun, so only the one after it covers the words until now.
+            self.words_expire_at = comparisons + 2;
+        }
+        // New routines may read a setting for which no probe has asked.
+        let attempts = if is_thorough || is_leaving && state.is_changed && !state.is_pinned() {
             PROBE_ATTEMPTS
         } else {
             usize::from(is_probe_due && !is_leaving)
@@ -47,9 +54,19 @@ impl Session {
             self.probed = Some(Instant::now());
             let is_other_user =
                 state.parameters.get(b"session_authorization") != self.first_user.as_deref();
+            // The server lists these itself, and refuses to show some of them to the client's role.
+            let mut names = state.names();
+            names.retain(|name| {
+                !conversation
+                    .link
+                    .server
+                    .extension_settings
+                    .iter()
+                    .any(|it| it == name)
+            });
             match Snapshot::read(
                 conversation
-                    .ask(Snapshot::probe(state.names(), is_other_user))
+                    .ask(Snapshot::probe(&names, is_other_user))
                     .await?,
             ) {
                 Ok((snapshot, statements)) => {

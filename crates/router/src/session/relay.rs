@@ -2,7 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -11,13 +11,20 @@ use tokio::time::Sleep;
 use super::link::Link;
 use super::pipe::READ_BYTES;
 use super::registry::Phase;
+use super::tracker::{Errand, Objection};
+use super::transaction::Course;
 use super::{Session, TERMINATE};
 use crate::routes::Order;
+use crate::wire::{self, request};
 
 /// The time for which a changed session must be idle before it is probed, so that a probe rarely delays a request.
 const PROBE_DELAY: Duration = Duration::from_millis(20);
 /// Minimum time between two such probes of a session.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of transactions without a change after which a session is probed although it is never idle.
+const PROBE_TRANSACTIONS: u32 = 8;
+/// Maximum time for which a drain waits for the request that asks for the id of an inserted row.
+const ID_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Why the relay has returned.
 pub(super) enum Stop {
@@ -26,9 +33,22 @@ pub(super) enum Stop {
     Boundary,
     ClientLeft,
     ServerEnded,
-    LostStatement,
+    Errand(Errand),
+    Objection(Objection),
+    /// The held request may pass the drain.
+    Pass,
     HoldTimeout,
     Cancel,
+}
+
+/// What an order means for the relay at the moment.
+#[derive(Clone, Copy)]
+struct Duty {
+    order: Order,
+    is_holding: bool,
+    wants_boundary: bool,
+    /// The client may still ask for the id of its last row, which only this backend knows.
+    allows_id: bool,
 }
 
 impl Session {
@@ -41,21 +61,43 @@ impl Session {
         let mut new_order = pin!(orders.changed());
         let entry = self.entry.clone();
         let mut cancel = pin!(entry.cancel.notified());
+        let mut pass = pin!(entry.pass.notified());
         let mut timer = None;
         poll_fn(|cx| {
             if new_order.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(Stop::NewOrder);
             }
             let now = Instant::now();
-            let stop = self.forward(cx, link, order, is_holding, wants_boundary, now);
-            let phase = self.publish(now);
+            let id_deadline = self.ordered_at + ID_TIMEOUT;
+            let allows_id =
+                wants_boundary && matches!(order, Order::Drain { .. }) && now < id_deadline;
+            let stop = self.forward(
+                cx,
+                link,
+                Duty {
+                    order,
+                    is_holding,
+                    wants_boundary,
+                    allows_id,
+                },
+                now,
+            );
+            let phase = self.publish(link, now);
             if let Some(stop) = stop {
                 return Poll::Ready(stop);
             }
             if phase == Phase::Held && cancel.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(Stop::Cancel);
             }
+            if phase == Phase::Held
+                && (pass.as_mut().poll(cx).is_ready() || entry.may_pass.load(Acquire))
+            {
+                return Poll::Ready(Stop::Pass);
+            }
             match phase {
+                Phase::Idle | Phase::Held if allows_id => {
+                    poll_timer(cx, &mut timer, id_deadline).map(|()| Stop::Boundary)
+                }
                 Phase::Held => {
                     poll_timer(cx, &mut timer, self.hold_deadline(now)).map(|()| Stop::HoldTimeout)
                 }
@@ -74,11 +116,17 @@ impl Session {
         &mut self,
         cx: &mut Context<'_>,
         link: &mut Link,
-        order: Order,
-        is_holding: bool,
-        wants_boundary: bool,
+        duty: Duty,
         now: Instant,
     ) -> Option<Stop> {
+        let Duty {
+            order,
+            is_holding,
+            wants_boundary,
+            allows_id,
+        } = duty;
+        self.tracker.exchange.policy.identifies_commits =
+            self.router.config.commit_outcome && link.server.proves_outcomes();
         loop {
             let tracker = &mut self.tracker;
             let has_responded =
@@ -92,6 +140,9 @@ impl Session {
             if self.responses.outgoing.has_failed {
                 return Some(Stop::ClientLeft);
             }
+            if let Some(objection) = self.tracker.exchange.objection.take() {
+                return Some(Stop::Objection(objection));
+            }
             // Responses that have already arrived are valid, even from a server that is gone.
             if self.responses.has_ended || order == Order::Gone && !has_responded {
                 return Some(Stop::ServerEnded);
@@ -102,13 +153,23 @@ impl Session {
             if link.orders.has_changed().unwrap_or(false) {
                 return Some(Stop::NewOrder);
             }
+            let exchange = &mut self.tracker.exchange;
+            let is_excused =
+                self.pass == Some(exchange.transactions) || allows_id && exchange.state.awaits_id;
+            exchange.may_begin_one = is_excused;
             if self.is_at_boundary()
-                && (wants_boundary || has_responded && !is_holding && self.has_urgent_work(now))
+                && (wants_boundary && !is_excused
+                    || has_responded && !is_holding && self.has_urgent_work(now))
             {
                 return Some(Stop::Boundary);
             }
             let tracker = &mut self.tracker;
-            let may_read = !tracker.exchange.is_blocked || self.requests.kept.len() < READ_BYTES;
+            let is_stopped = tracker.exchange.is_blocked || tracker.exchange.errand.is_some();
+            debug_assert!(
+                *link.orders.borrow() != Order::Gone || link.orders.has_changed().unwrap_or(true),
+                "a write to a server that is gone"
+            );
+            let may_read = !is_stopped || self.requests.kept.len() < READ_BYTES;
             let has_requested = self.requests.pump(
                 cx,
                 &mut self.client,
@@ -119,12 +180,18 @@ impl Session {
                     false => tracker.requests(bytes, is_holding),
                 },
             );
-            if tracker.exchange.uses_lost_statement {
-                return Some(Stop::LostStatement);
+            if tracker.exchange.errand.is_some() {
+                if tracker.is_answered() && self.requests.outgoing.is_empty() {
+                    return tracker.exchange.errand.take().map(Stop::Errand);
+                }
+                // Within a batch, the server keeps its responses until it is asked for them.
+                if tracker.exchange.take_unflushed() {
+                    wire::put(self.requests.outgoing.queue(), request::FLUSH, &[]);
+                    continue;
+                }
             }
             if !has_requested && !has_responded {
-                let has_last_request =
-                    tracker.exchange.is_blocked && self.requests.kept.ends_with(TERMINATE);
+                let has_last_request = is_stopped && self.requests.kept.ends_with(TERMINATE);
                 return (self.requests.has_ended
                     && self.requests.outgoing.is_empty()
                     && !has_last_request)
@@ -142,11 +209,17 @@ impl Session {
     /// Returns whether there is work that cannot wait until the session is idle.
     fn has_urgent_work(&self, now: Instant) -> bool {
         let state = &self.tracker.exchange.state;
-        !state.is_pinned()
-            && (self.routines_version != Some(self.database.version())
-                || self.database.is_due(self.router.sessions.millis(now))
-                // Only a probe finds out which statements `DEALLOCATE` has removed.
-                || state.statements.is_half_full() && self.earliest_probe().is_some_and(|earliest| earliest <= now))
+        let needs_routines = self.routines_version != Some(self.database.version())
+            || self.database.comparisons() >= self.words_expire_at
+            || self.database.is_due(self.router.sessions.millis(now));
+        // Only a probe finds out which statements `DEALLOCATE` has removed.
+        let needs_probe =
+            state.statements.is_half_full() || state.unchanging_transactions >= PROBE_TRANSACTIONS;
+        let may_probe = || {
+            self.earliest_probe()
+                .is_some_and(|earliest| earliest <= now)
+        };
+        !state.is_pinned() && (needs_routines || needs_probe && may_probe())
     }
 
     /// Returns when the session may be probed, if its state is not known.
@@ -160,29 +233,52 @@ impl Session {
         })
     }
 
-    fn publish(&mut self, now: Instant) -> Phase {
+    pub(super) fn publish(&mut self, link: &Link, now: Instant) -> Phase {
         let exchange = &self.tracker.exchange;
         let phase = match self.is_at_boundary() {
             _ if exchange.is_opaque => Phase::Opaque,
             true if exchange.is_blocked => Phase::Held,
             true => Phase::Idle,
-            false => Phase::Busy,
+            false if exchange.has_open_request() => Phase::Busy,
+            false => Phase::InTransaction,
         };
-        if phase != self.entry.phase() || exchange.transactions != self.transactions {
+        let is_open = |phase| matches!(phase, Phase::Busy | Phase::InTransaction | Phase::Opaque);
+        let (before, is_next) = (
+            self.entry.phase(),
+            exchange.transactions != self.transactions,
+        );
+        if phase != before || is_next {
             self.transactions = exchange.transactions;
             self.idle_since = now;
-            self.entry
-                .busy_since
-                .store(self.router.sessions.millis(now), Relaxed);
+            let micros = self.router.sessions.micros(now);
+            if is_next || !is_open(before) {
+                self.entry.busy_since.store(micros / 1000, Relaxed);
+            }
+            self.entry.phase_since.store(micros, Relaxed);
             self.entry.set_phase(phase);
         }
-        if matches!(phase, Phase::Busy | Phase::Opaque) || self.requests.kept.is_empty() {
-            self.end_hold(now);
-        }
-        let obstacle = self.tracker.exchange.state.known_obstacle();
+        self.entry.ignores_cancels.store(
+            matches!(exchange.course, Course::Lost(_) | Course::Committed),
+            Relaxed,
+        );
+        let state = &exchange.state;
+        let obstacle = state.known_obstacle();
         if obstacle != self.obstacle {
             self.obstacle = obstacle;
-            *self.entry.obstacle.lock() = obstacle;
+            *self.entry.obstacle.lock() = obstacle.map(|it| (it, state.explain(it)));
+        }
+        // A client with an open request learns of a lost transaction at once. An idle one may be working on another connection.
+        let holds_lock = state.may_hold_lock()
+            || state.has_transaction_lock
+                && phase == Phase::InTransaction
+                && self.requests.kept.is_empty();
+        if std::mem::replace(&mut self.holds_lock, holds_lock) != holds_lock {
+            self.entry
+                .program
+                .set_holder(&self.entry.key, holds_lock.then_some(&link.server));
+        }
+        if is_open(phase) || self.requests.kept.is_empty() {
+            self.end_hold(now);
         }
         phase
     }

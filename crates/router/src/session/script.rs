@@ -3,8 +3,8 @@
 //! They use the extended protocol with a random name. A `Query` would destroy the client's unnamed statement, and could run several statements.
 
 use super::frame;
-use super::statements::Shape;
-use crate::wire;
+use super::statements::digest_columns;
+use crate::wire::{self, Status, request, response};
 
 /// The columns of a row. NULL is empty.
 pub(super) type Row = Vec<Vec<u8>>;
@@ -14,18 +14,48 @@ pub(super) struct Script {
     pub(super) bytes: Vec<u8>,
     name: String,
     syncs: usize,
+    closes: usize,
+    /// The script runs within the client's batch or transaction, and ends neither.
+    is_inserted: bool,
 }
 
 impl Script {
     /// Begins with a `Sync`, because some drivers stay idle after `Parse` and `Flush`.
     pub(super) fn new() -> Self {
         let mut script = Self {
-            bytes: Vec::new(),
-            name: format!("primacy_{:016x}\0", rand::random::<u64>()),
-            syncs: 0,
+            is_inserted: false,
+            ..Self::inserted()
         };
         script.sync();
         script
+    }
+
+    /// Begins a script with one reply, which must end with [`Self::flush`]. After an error, the server skips up to the client's `Sync`.
+    pub(super) fn inserted() -> Self {
+        Self {
+            bytes: Vec::new(),
+            name: format!("primacy_{:016x}\0", rand::random::<u64>()),
+            syncs: 0,
+            closes: 0,
+            is_inserted: true,
+        }
+    }
+
+    /// Returns a script with one reply, which calls a function without arguments in the client's transaction.
+    pub(super) fn call(function: u32) -> Self {
+        let mut bytes = Vec::new();
+        wire::put(
+            &mut bytes,
+            request::FUNCTION_CALL,
+            &[&function.to_be_bytes(), &[0; 6]],
+        );
+        Self {
+            bytes,
+            name: String::new(),
+            syncs: 1,
+            closes: 0,
+            is_inserted: true,
+        }
     }
 
     pub(super) fn begin(&mut self) {
@@ -45,7 +75,11 @@ impl Script {
     pub(super) fn run(&mut self, sql: impl AsRef<[u8]>, parameters: &[&[u8]]) {
         self.close_own();
         let name = self.name.as_bytes();
-        wire::put(&mut self.bytes, b'P', &[name, sql.as_ref(), &[0; 3]]);
+        wire::put(
+            &mut self.bytes,
+            request::PARSE,
+            &[name, sql.as_ref(), &[0; 3]],
+        );
         let mut values = (parameters.len() as u16).to_be_bytes().to_vec();
         for value in parameters {
             values.extend((value.len() as u32).to_be_bytes());
@@ -53,63 +87,109 @@ impl Script {
         }
         wire::put(
             &mut self.bytes,
-            b'B',
+            request::BIND,
             &[name, name, &[0; 2], &values, &[0; 2]],
         );
-        wire::put(&mut self.bytes, b'E', &[name, &[0; 4]]);
+        wire::put(&mut self.bytes, request::EXECUTE, &[name, &[0; 4]]);
     }
 
-    /// Replaces and describes a statement of the client. `definition` is the part of a `Parse` after the name.
+    /// Replaces a statement of the client. `definition` is the part of a `Parse` after the name.
     pub(super) fn prepare(&mut self, name: &[u8], definition: &[u8]) {
-        wire::put(&mut self.bytes, b'C', &[b"S", name, &[0]]);
-        wire::put(&mut self.bytes, b'P', &[name, &[0], definition]);
-        wire::put(&mut self.bytes, b'D', &[b"S", name, &[0]]);
+        wire::put(
+            &mut self.bytes,
+            request::CLOSE,
+            &[&[request::OF_STATEMENT], name, &[0]],
+        );
+        self.closes += 1;
+        wire::put(&mut self.bytes, request::PARSE, &[name, &[0], definition]);
+    }
+
+    pub(super) fn describe(&mut self, name: &[u8]) {
+        wire::put(
+            &mut self.bytes,
+            request::DESCRIBE,
+            &[&[request::OF_STATEMENT], name, &[0]],
+        );
+    }
+
+    /// Parses and describes a definition under the router's own name.
+    pub(super) fn rehearse(&mut self, definition: &[u8]) {
+        let name = self.name.trim_end_matches('\0').to_owned();
+        self.prepare(name.as_bytes(), definition);
+        self.describe(name.as_bytes());
+    }
+
+    /// Makes the transaction fail with a syntax error, which shows `reason` in the server's log.
+    pub(super) fn fail(&mut self, reason: &'static str) {
+        self.run(format!("\"primacy router: {reason}\""), &[]);
+    }
+
+    pub(super) fn flush(mut self) -> Self {
+        self.close_own();
+        wire::put(&mut self.bytes, request::FLUSH, &[]);
+        self
     }
 
     /// Ends the requests of one [`Reply`].
     pub(super) fn sync(&mut self) {
         self.close_own();
-        wire::put(&mut self.bytes, b'S', &[]);
+        wire::put(&mut self.bytes, request::SYNC, &[]);
         self.syncs += 1;
     }
 
     fn close_own(&mut self) {
-        for kind in [b"P", b"S"] {
-            wire::put(&mut self.bytes, b'C', &[kind, self.name.as_bytes()]);
+        for kind in [request::OF_PORTAL, request::OF_STATEMENT] {
+            wire::put(
+                &mut self.bytes,
+                request::CLOSE,
+                &[&[kind], self.name.as_bytes()],
+            );
+            self.closes += 1;
         }
     }
 }
 
-/// The server's messages up to one `ReadyForQuery`.
+/// The server's messages up to one `ReadyForQuery`, or to the end of an inserted script.
 #[derive(Debug, Default)]
 pub(super) struct Reply {
     /// The rows of each completed statement.
     pub(super) results: Vec<Vec<Row>>,
-    pub(super) error: Option<String>,
-    pub(super) shape: Shape,
+    /// The body of the `ErrorResponse`.
+    pub(super) error: Option<Vec<u8>>,
+    /// The parameter types and the digest of the columns of the last statement that was described.
+    pub(super) types: Vec<u8>,
+    pub(super) columns: Option<u64>,
+    pub(super) status: Status,
 }
 
 impl Reply {
+    pub(super) fn error_message(&self) -> Option<String> {
+        Some(String::from_utf8_lossy(wire::field(self.error.as_ref()?, b'M')).into_owned())
+    }
+
     pub(super) fn into_results(self) -> Result<Vec<Vec<Row>>, String> {
-        self.error.map_or(Ok(self.results), Err)
+        self.error_message().map_or(Ok(self.results), Err)
     }
 }
 
 /// Collects the replies to a script.
 #[derive(Default)]
 pub(super) struct Replies {
-    expected: usize,
+    syncs: usize,
+    open_closes: usize,
+    is_inserted: bool,
     complete: Vec<Reply>,
     current: Reply,
     rows: Vec<Row>,
     has_begun: bool,
-    pub(super) is_in_transaction: bool,
 }
 
 impl Replies {
     pub(super) fn new(script: &Script) -> Self {
         Self {
-            expected: script.syncs,
+            syncs: script.syncs,
+            open_closes: script.closes,
+            is_inserted: script.is_inserted,
             ..Self::default()
         }
     }
@@ -117,16 +197,17 @@ impl Replies {
     /// Takes a message, or returns `false` if it is meant for the client.
     pub(super) fn take(&mut self, tag: u8, body: &[u8]) -> bool {
         match tag {
-            b'A' => return false,
+            response::NOTIFICATION => return false,
+            response::NOTICE => return true,
             // After a failed copy, the server may still answer a `Sync` of the client.
-            b'Z' if !self.has_begun => return false,
-            b'Z' => {
-                self.is_in_transaction = body != b"I";
+            response::READY_FOR_QUERY if !self.has_begun => return false,
+            response::READY_FOR_QUERY => {
+                self.current.status = Status::read(body);
                 self.rows.clear();
                 self.complete.push(std::mem::take(&mut self.current));
             }
-            b'3' => self.has_begun = true,
-            b'D' => {
+            response::CLOSE_COMPLETE => self.open_closes = self.open_closes.saturating_sub(1),
+            response::DATA_ROW => {
                 let values = frame::values(body).unwrap_or_default();
                 self.rows.push(
                     values
@@ -135,22 +216,34 @@ impl Replies {
                         .collect(),
                 );
             }
-            b'C' => self.current.results.push(std::mem::take(&mut self.rows)),
-            b'E' => {
-                self.current.error =
-                    Some(String::from_utf8_lossy(wire::field(body, b'M')).into_owned())
+            response::FUNCTION_RESULT => self
+                .current
+                .results
+                .push(vec![vec![body.get(4..).unwrap_or_default().to_vec()]]),
+            response::COMMAND_COMPLETE => self.current.results.push(std::mem::take(&mut self.rows)),
+            response::ERROR => self.current.error = Some(body.to_vec()),
+            response::PARAMETER_DESCRIPTION => self.current.types = body.to_vec(),
+            response::ROW_DESCRIPTION | response::NO_DATA => {
+                self.current.columns = Some(digest_columns(body))
             }
-            _ => self.current.shape.learn(tag, body),
+            _ => {}
+        }
+        self.has_begun = true;
+        if self.syncs == 0 && (self.open_closes == 0 || tag == response::ERROR) {
+            self.complete.push(std::mem::take(&mut self.current));
         }
         true
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.complete.len() == self.expected
+        self.complete.len() == self.syncs.max(1)
     }
 
-    /// Returns one reply for each call of [`Script::sync`].
+    /// Returns one reply for each call of [`Script::sync`], or the only reply of an inserted script.
     pub(super) fn finish(self) -> Vec<Reply> {
-        self.complete.into_iter().skip(1).collect()
+        self.complete
+            .into_iter()
+            .skip(usize::from(!self.is_inserted))
+            .collect()
     }
 }

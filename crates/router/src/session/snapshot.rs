@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::cursor::Cursor;
+use super::lexer;
 use super::obstacle::Obstacle;
 use super::script::{Reply, Row, Script};
-use super::words;
+use super::statements::has_literal;
 
 // The client's `search_path` is in effect, so every name and operator has its schema.
 const SETTINGS: &str = "WITH listed AS (SELECT name, setting, source FROM pg_catalog.pg_settings)
@@ -13,18 +15,22 @@ const SETTINGS: &str = "WITH listed AS (SELECT name, setting, source FROM pg_cat
     WHERE NOT EXISTS (SELECT FROM listed WHERE pg_catalog.lower(name) OPERATOR(pg_catalog.=) custom)
         AND pg_catalog.current_setting(custom, true) IS NOT NULL";
 const STATEMENTS: &str = "SELECT name, CASE WHEN from_sql THEN statement END FROM pg_catalog.pg_prepared_statements ORDER BY prepare_time";
-const OBSTACLES: &str = "SELECT EXISTS (SELECT FROM pg_catalog.pg_listening_channels()),
-    EXISTS (SELECT FROM pg_catalog.pg_locks
+const OBSTACLES: &str = "SELECT EXISTS (SELECT FROM pg_catalog.pg_locks
         WHERE locktype OPERATOR(pg_catalog.=) 'advisory' AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()),
+    EXISTS (SELECT FROM pg_catalog.pg_listening_channels()),
     EXISTS (SELECT FROM pg_catalog.pg_depend WHERE refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_namespace'::pg_catalog.regclass
         AND refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema()),
     EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable)";
+/// The first that applies counts. A lock comes first, because it also concerns other sessions.
 const OBSTACLE_COLUMNS: [Obstacle; 4] = [
-    Obstacle::Listen,
     Obstacle::AdvisoryLock,
+    Obstacle::Listen,
     Obstacle::TemporaryObject,
     Obstacle::Cursor,
 ];
+/// Without the condition, the rollback would bring back a role that `DISCARD ALL` has ended, in minor versions before November 2024.
+const LEAVE_ROLE: &str = "SELECT pg_catalog.set_config('role', 'none', true)
+    WHERE pg_catalog.current_setting('role') OPERATOR(pg_catalog.<>) 'none'";
 /// Settings that the probe itself changes.
 const OWN_SETTINGS: [&[u8]; 4] = [
     b"statement_timeout",
@@ -46,14 +52,14 @@ pub(super) struct Snapshot {
     settings: Vec<(Vec<u8>, Vec<u8>)>,
     /// It is restored last, because it could cancel the other requests.
     statement_timeout: Option<Vec<u8>>,
-    /// The texts of `PREPARE` commands.
-    prepares: Vec<Vec<u8>>,
+    /// The names and texts of `PREPARE` commands.
+    prepares: Vec<(Vec<u8>, Vec<u8>)>,
     pub(super) obstacle: Option<Obstacle>,
 }
 
 impl Snapshot {
     /// Returns the probe. `is_other_user` says that `SET SESSION AUTHORIZATION` is in effect.
-    pub(super) fn probe(names: &[String], is_other_user: bool) -> Script {
+    pub(super) fn probe(names: &[&str], is_other_user: bool) -> Script {
         let mut script = Script::new();
         script.begin();
         for sql in [
@@ -66,7 +72,7 @@ impl Snapshot {
             if is_other_user {
                 "SET LOCAL SESSION AUTHORIZATION DEFAULT"
             } else {
-                "SET LOCAL ROLE NONE"
+                LEAVE_ROLE
             },
         ] {
             script.run(sql, &[]);
@@ -119,10 +125,11 @@ impl Snapshot {
             .zip(roles.concat());
         let (parsed, prepared): (Vec<_>, Vec<_>) =
             pairs(statements).partition(|(_, text)| text.is_empty());
-        // The text is the whole request that contained the `PREPARE`. If that had several statements, `Parse` refuses it later.
-        let has_other_text = prepared
-            .iter()
-            .any(|(_, text)| !words::begins_with(text, "prepare"));
+        let prepares: Option<Vec<_>> = prepared
+            .into_iter()
+            .map(|(name, request)| prepare_command(&name, &request).map(|text| (name, text)))
+            .collect();
+        let has_other_text = prepares.is_none();
         let found = OBSTACLE_COLUMNS
             .into_iter()
             .zip(obstacles.concat())
@@ -130,7 +137,7 @@ impl Snapshot {
         let snapshot = Self {
             settings: encoding.into_iter().chain(settings).chain(roles).collect(),
             statement_timeout: (timeout != default_timeout).then(|| value(timeout)),
-            prepares: prepared.into_iter().map(|(_, text)| text).collect(),
+            prepares: prepares.unwrap_or_default(),
             obstacle: found
                 .map(|(obstacle, _)| obstacle)
                 .or(has_other_text.then_some(Obstacle::Statement)),
@@ -138,15 +145,33 @@ impl Snapshot {
         Ok((snapshot, parsed.into_iter().map(|(name, _)| name).collect()))
     }
 
-    /// Adds requests with one reply, which must precede the client's statements.
+    /// Adds requests with one reply for the settings, and one for each `PREPARE`.
     pub(super) fn restore(&self, script: &mut Script) {
         for (name, value) in &self.settings {
             set(script, name, value);
         }
-        for text in &self.prepares {
-            script.run(text, &[]);
-        }
         script.sync();
+        for (_, text) in &self.prepares {
+            script.run(text, &[]);
+            script.sync();
+        }
+    }
+
+    /// Reads the replies to the `PREPARE` commands. Forgets those that have failed, and returns their names.
+    pub(super) fn take_failed_prepares(&mut self, replies: &[Reply]) -> Vec<Vec<u8>> {
+        let mut replies = replies.iter();
+        let failed = self.prepares.extract_if(.., |_| {
+            replies.next().is_some_and(|reply| reply.error.is_some())
+        });
+        failed.map(|(name, _)| name).collect()
+    }
+
+    pub(super) fn has_prepares(&self) -> bool {
+        !self.prepares.is_empty()
+    }
+
+    pub(super) fn has_prepared_literal(&self) -> bool {
+        self.prepares.iter().any(|(_, text)| has_literal(text))
     }
 
     /// Adds requests with one reply, which must follow the client's statements.
@@ -158,9 +183,27 @@ impl Snapshot {
     }
 }
 
+/// Finds a `PREPARE` in the whole request that contained it.
+fn prepare_command(name: &[u8], request: &[u8]) -> Option<Vec<u8>> {
+    // If an unclear text has several statements, `Parse` refuses it later.
+    let mut texts = lexer::statements(request)
+        .map_or(vec![request], |all| all.iter().map(|it| it.text).collect());
+    texts.retain(|text| {
+        let mut cursor = Cursor::new(text);
+        cursor.keyword("prepare") && cursor.identifier() == name
+    });
+    (texts.len() == 1).then(|| texts.concat())
+}
+
 fn set(script: &mut Script, name: &[u8], value: &[u8]) {
+    // The probe cannot tell whether a custom setting comes from the server's file. If it does, later reloads must still reach the session.
+    let condition = if name.contains(&b'.') {
+        "(pg_catalog.current_setting($1, true) OPERATOR(pg_catalog.=) $2) IS NOT TRUE"
+    } else {
+        "true"
+    };
     script.run(
-        "SELECT pg_catalog.set_config($1, $2, false)",
+        format!("SELECT pg_catalog.set_config($1, $2, false) WHERE {condition}"),
         &[name, value],
     );
 }

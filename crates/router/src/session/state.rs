@@ -3,43 +3,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::effect::Effect;
 use super::frame;
+use super::kind::Kind;
 use super::obstacle::Obstacle;
+use super::parameters::{Context, Parameters};
 use super::routines::Routines;
 use super::snapshot::Snapshot;
 use super::statements::{Statement, Statements};
-use super::words::{self, Effect};
-use crate::wire;
-
-/// The values of `ParameterStatus` messages.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Parameters(Vec<Box<[u8]>>);
-
-impl Parameters {
-    pub(super) fn get(&self, name: &[u8]) -> Option<&[u8]> {
-        self.0.iter().find_map(|body| {
-            body.strip_prefix(name)?
-                .strip_prefix(b"\0")?
-                .strip_suffix(b"\0")
-        })
-    }
-
-    pub(super) fn record(&mut self, body: &[u8]) {
-        let name = |body| wire::string(body).unwrap_or_default().0;
-        match self.0.iter().position(|known| name(known) == name(body)) {
-            Some(at) => self.0[at] = body.into(),
-            None => self.0.push(body.into()),
-        }
-    }
-
-    /// Takes the values of `actual`, and appends a message for each one that differs.
-    pub(super) fn update(&mut self, actual: Self, out: &mut Vec<u8>) {
-        for body in actual.0.iter().filter(|body| !self.0.contains(body)) {
-            wire::put(out, b'S', &[body]);
-        }
-        *self = actual;
-    }
-}
+use super::vocabulary::Vocabulary;
+use super::words::{self, Place};
 
 #[derive(Debug, Default)]
 pub(super) struct State {
@@ -56,8 +29,24 @@ pub(super) struct State {
     pub(super) is_active: bool,
     /// The tag `SET` would mean a change: the open requests have more than `SET LOCAL`.
     may_set: bool,
-    /// A statement takes the name of a setting as a parameter, so the values of each `Bind` are needed.
-    pub(super) has_name_parameters: bool,
+    /// A statement takes the name of a setting as a parameter.
+    has_name_parameters: bool,
+    /// The values of each `Bind` may name a setting.
+    pub(super) needs_values: bool,
+    pub(super) words: Vocabulary,
+    /// The long text that is being searched can run its literals.
+    is_long_text_dynamic: bool,
+    /// A statement has run since the last `ReadyForQuery`, so `parameters` may be outdated.
+    has_run: bool,
+    /// The contexts of the `PREPARE` commands.
+    prepare_contexts: Vec<Option<Context>>,
+    /// The session may have taken an advisory lock since the last probe.
+    has_locked: bool,
+    pub(super) has_transaction_lock: bool,
+    /// The client has inserted a row, and is known to ask for its id in another request.
+    pub(super) awaits_id: bool,
+    /// The number of transactions since the last possible change.
+    pub(super) unchanging_transactions: u32,
 }
 
 impl State {
@@ -81,58 +70,134 @@ impl State {
         self.past.prevent(obstacle);
     }
 
-    pub(super) fn names(&self) -> &[String] {
-        &self.past.names
+    /// Describes an obstacle of this session, with the word or routine that has caused it.
+    pub(super) fn explain(&self, obstacle: Obstacle) -> String {
+        match self
+            .past
+            .cause
+            .as_ref()
+            .filter(|_| self.past.obstacle == Some(obstacle))
+        {
+            Some(cause) => format!("{obstacle}, through {cause:?}"),
+            None => obstacle.to_string(),
+        }
+    }
+
+    pub(super) fn may_hold_lock(&self) -> bool {
+        self.has_locked || self.snapshot.obstacle == Some(Obstacle::AdvisoryLock)
+    }
+
+    /// Returns the custom settings for which a probe asks. SQL that the router has not seen may have set any that something reads.
+    pub(super) fn names(&self) -> Vec<&str> {
+        let read = self
+            .past
+            .read_names
+            .iter()
+            .chain(&self.routines.names)
+            .filter(|_| self.past.runs_text);
+        self.past
+            .names
+            .iter()
+            .chain(read)
+            .map(String::as_str)
+            .collect()
+    }
+
+    /// Returns the settings under which the server would parse a statement now, if they are known.
+    pub(super) fn context(&self) -> Option<Context> {
+        (!self.has_run).then(|| self.parameters.context.clone())
+    }
+
+    pub(super) fn search(&mut self, text: &[u8]) -> Effect {
+        words::search(text, &self.routines.named, Place::Request, |word| {
+            self.words.add(word)
+        })
     }
 
     pub(super) fn note_change(&mut self) {
         self.is_changed = true;
         self.past.changes = true;
+        self.unchanging_transactions = 0;
     }
 
-    pub(super) fn query(&mut self, text: &[u8]) {
-        let mut effect = words::search(text, &self.routines.named);
+    /// Records a `Query` with this effect.
+    pub(super) fn query(&mut self, mut effect: Effect) {
         if !effect.name_parameters.is_empty() {
             effect.prevent(Obstacle::ComputedName);
+            effect.blame(b"set_config");
         }
         self.run(effect);
     }
 
-    /// Searches a piece of a text that is too long to keep. A name could be cut, so any change ends the ability to move.
+    /// Searches a piece of a text that is too long to keep. Its literals cannot be distinguished from its code.
     pub(super) fn long_text(&mut self, piece: &[u8]) {
-        let mut effect = words::search(piece, &self.routines.named);
-        if effect.changes {
-            effect.prevent(Obstacle::LongRequest);
+        let mut effect = words::scan(piece, &self.routines.named, Place::Request, |word| {
+            self.words.add(word)
+        });
+        self.is_long_text_dynamic |= effect.runs_text || words::has_do_block(piece);
+        if self.is_long_text_dynamic {
+            effect = words::scan(piece, &self.routines.named, Place::Body, |_| {});
+        }
+        if effect.obstacle.is_some() || !effect.name_parameters.is_empty() {
+            effect.obstacle = Some(Obstacle::LongRequest);
         }
         self.run(effect);
     }
 
     /// Returns the statement of a `Parse`. `definition` is empty if the message is too long to keep.
-    pub(super) fn parse(&mut self, definition: &[u8]) -> Statement {
-        let effect = words::search(
-            wire::string(definition).unwrap_or_default().0,
-            &self.routines.named,
-        );
+    pub(super) fn parse(&mut self, definition: &[u8], kind: Kind, mut effect: Effect) -> Statement {
         self.has_name_parameters |= !effect.name_parameters.is_empty();
+        self.needs_values |= self.has_name_parameters || effect.runs_text;
         // `EXECUTE` can run the statement without a `Bind`.
         self.past.changes |= effect.is_stateful();
+        effect.executes |= definition.is_empty();
         Statement {
             definition: definition.to_vec(),
+            kind,
             effect,
+            generation: self.words.generation,
             ..Statement::default()
         }
     }
 
-    /// Records a completed `Bind`. `values` is the part after the names, if [`Self::has_name_parameters`] was set.
+    /// Records a completed `Bind`. `values` is the part after the names, if [`Self::needs_values`] was set.
     pub(super) fn bind(&mut self, statement: &[u8], values: &[u8]) {
         let mut effect = match self.statements.get(statement) {
-            Some(statement) => statement.effect.clone(),
+            Some(statement) => {
+                if statement.definition.is_empty() {
+                    self.words.add_all();
+                } else if std::mem::replace(&mut statement.generation, self.words.generation)
+                    != self.words.generation
+                {
+                    words::scan(
+                        statement.text(),
+                        &self.routines.named,
+                        Place::Request,
+                        |word| self.words.add(word),
+                    );
+                }
+                statement.effect.clone()
+            }
             // `PREPARE` has created it.
             None => Effect {
                 executes: true,
                 ..Effect::default()
             },
         };
+        if effect.runs_text {
+            for text in frame::bound_values(values)
+                .unwrap_or_default()
+                .into_iter()
+                .flatten()
+            {
+                effect.include(&words::search(
+                    text,
+                    &self.routines.named,
+                    Place::Body,
+                    |_| {},
+                ));
+            }
+        }
         for number in std::mem::take(&mut effect.name_parameters) {
             match parameter(values, number) {
                 Some(name) => effect.add_name(name),
@@ -148,17 +213,29 @@ impl State {
         if effect.executes && self.has_name_parameters {
             effect.prevent(Obstacle::ComputedName);
         }
+        if effect.runs_text || effect.executes && !self.prepare_contexts.is_empty() {
+            self.words.add_all();
+        }
+        self.past.asks_id |= effect.asks_id;
+        self.awaits_id &= !effect.asks_id;
         effect.include(&self.routines.implicit);
         self.apply(&effect);
     }
 
     fn apply(&mut self, effect: &Effect) {
-        let names = self.past.names.len();
+        let (names, read_names) = (self.past.names.len(), self.past.read_names.len());
         self.past.include(effect);
+        self.has_locked |= effect.locks;
+        self.has_transaction_lock |= effect.locks_transaction;
         // Even `SET LOCAL` defines a custom setting for the rest of the session, with an empty value.
-        self.is_changed |= effect.changes
+        if effect.changes
             || self.past.names.len() > names
-            || self.past.changes && (effect.reverts || effect.executes);
+            || self.past.runs_text && self.past.read_names.len() > read_names
+            || self.past.changes && (effect.reverts || effect.executes)
+        {
+            self.is_changed = true;
+            self.unchanging_transactions = 0;
+        }
     }
 
     /// Records the tag of a `CommandComplete`.
@@ -166,7 +243,16 @@ impl State {
         let end = tag
             .iter()
             .position(|byte| *byte == 0 || byte.is_ascii_digit());
-        match tag[..end.unwrap_or(tag.len())].trim_ascii_end() {
+        let command = tag[..end.unwrap_or(tag.len())].trim_ascii_end();
+        match command {
+            b"PREPARE" if !self.prepare_contexts.contains(&self.context()) => {
+                self.prepare_contexts.push(self.context())
+            }
+            b"PREPARE" | b"BEGIN" => {}
+            _ => self.has_run = true,
+        }
+        self.awaits_id |= self.past.asks_id && command == b"INSERT";
+        match command {
             b"SELECT" | b"INSERT" | b"UPDATE" | b"DELETE" | b"MERGE" | b"COPY" | b"FETCH"
             | b"MOVE" | b"DECLARE CURSOR" | b"BEGIN" | b"START TRANSACTION" | b"COMMIT"
             | b"ROLLBACK" | b"SAVEPOINT" | b"RELEASE" | b"SHOW" | b"EXPLAIN" | b"LOCK TABLE"
@@ -183,6 +269,14 @@ impl State {
     /// Records that no request and no transaction is open.
     pub(super) fn rest(&mut self) {
         self.may_set = false;
+        self.has_transaction_lock = false;
+        self.is_long_text_dynamic = false;
+        self.unchanging_transactions = self.unchanging_transactions.saturating_add(1);
+    }
+
+    /// Records a `ReadyForQuery`, before which the server has reported its parameters.
+    pub(super) fn ready(&mut self) {
+        self.has_run = false;
     }
 
     /// Records a `ParameterStatus` that the client gets.
@@ -198,20 +292,29 @@ impl State {
     /// Takes the result of a probe.
     pub(super) fn refresh(&mut self, snapshot: Snapshot, statements: &BTreeSet<Vec<u8>>) {
         self.snapshot = snapshot;
+        if !self.snapshot.has_prepares() {
+            self.prepare_contexts.clear();
+        } else if self.snapshot.has_prepared_literal()
+            && self.prepare_contexts.iter().any(|it| *it != self.context())
+        {
+            self.snapshot.obstacle.get_or_insert(Obstacle::Statement);
+        }
+        self.has_locked = false;
         self.statements.retain(|name| statements.contains(name));
         self.is_changed = false;
     }
 
-    /// Continues with newer routines. An active session may already have called each new one.
+    /// Continues with newer routines. An active session may already have called a new one.
     pub(super) fn adopt(&mut self, routines: Arc<Routines>) {
         if Arc::ptr_eq(&routines, &self.routines) {
             return;
         }
-        let added = routines.added_since(&self.routines);
+        let added = routines.added_since(&self.routines, &self.words);
         if self.is_active {
             self.apply(&added);
         }
-        if added.is_stateful() {
+        self.is_changed |= self.past.runs_text && routines.names != self.routines.names;
+        if routines.named != self.routines.named {
             self.statements.search_again(&routines.named);
         }
         self.routines = routines;
@@ -220,7 +323,6 @@ impl State {
 
 /// Returns a parameter from the part of a `Bind` after the names.
 fn parameter(bind: &[u8], number: usize) -> Option<&[u8]> {
-    let (formats, rest) = bind.split_first_chunk()?;
-    let values = frame::values(rest.get(2 * usize::from(u16::from_be_bytes(*formats))..)?)?;
+    let values = frame::bound_values(bind)?;
     Some(values.get(number.checked_sub(1)?)?.unwrap_or_default())
 }

@@ -1,67 +1,63 @@
-//! The statements that a client has prepared with `Parse`, and their preparation on another server.
+//! The statements that a client has prepared with `Parse`.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use super::script::{Reply, Script};
-use super::words::{self, Effect, Stateful};
+use super::effect::Effect;
+use super::kind::Kind;
+use super::parameters::Context;
+use super::script::Script;
+use super::words::{self, Place, Stateful};
 use crate::wire;
 
 /// Maximum size of the definitions that a session keeps. A further statement does not survive a move.
 const MAX_KEPT_BYTES: usize = 4 << 20;
-/// Takes the name of a statement that did not survive, so that `DEALLOCATE` works and `EXECUTE` fails.
-const PLACEHOLDER: &[u8] = b"SELECT 'this statement did not survive a change of the server'::pg_catalog.text::pg_catalog.int4\0\0\0";
+/// Takes the name of a statement until it is prepared again, so that `DEALLOCATE` works, and a second `Parse` and `EXECUTE` fail.
+const PLACEHOLDER: &[u8] = b"SET \"the router prepares this statement at its next use\" = 0\0";
+/// One parameter of the type `void`, which no real statement has.
+pub(super) const PLACEHOLDER_TYPES: &[u8] = b"\0\x01\0\0\x08\xe6";
 
-/// Digests of the types of a statement, as far as the client has seen them. A driver keeps using them to decode rows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Shape {
-    parameters: Option<u64>,
-    columns: Option<u64>,
+/// Returns a digest of the body of a `RowDescription` or `NoData`.
+pub(super) fn digest_columns(body: &[u8]) -> u64 {
+    let mut digest = DefaultHasher::new();
+    let mut rest = body.get(2..).unwrap_or_default();
+    while let Some((name, after)) = wire::string(rest)
+        && let Some((column, after)) = after.split_at_checked(18)
+    {
+        // The type with its size and modifier, but neither the table nor the format.
+        (name, &column[6..16]).hash(&mut digest);
+        rest = after;
+    }
+    digest.finish()
 }
 
-impl Shape {
-    /// Records the first `ParameterDescription`, and the first `RowDescription` or `NoData`.
-    pub(super) fn learn(&mut self, tag: u8, body: &[u8]) {
-        let mut digest = DefaultHasher::new();
-        match tag {
-            b't' if self.parameters.is_none() => {
-                body.hash(&mut digest);
-                self.parameters = Some(digest.finish());
-            }
-            b'T' | b'n' if self.columns.is_none() => {
-                let mut rest = body.get(2..).unwrap_or_default();
-                while let Some((name, after)) = wire::string(rest)
-                    && let Some((column, after)) = after.split_at_checked(18)
-                {
-                    // The type with its size and modifier, but neither the table nor the format.
-                    (name, &column[6..16]).hash(&mut digest);
-                    rest = after;
-                }
-                self.columns = Some(digest.finish());
-            }
-            _ => {}
-        }
-    }
-
-    fn agrees_with(self, actual: Self) -> bool {
-        self.parameters
-            .is_none_or(|_| self.parameters == actual.parameters)
-            && self.columns.is_none_or(|_| self.columns == actual.columns)
-    }
+pub(super) fn has_literal(text: &[u8]) -> bool {
+    text.contains(&b'\'')
+        || text
+            .windows(2)
+            .any(|pair| pair[0] == b'$' && !pair[1].is_ascii_digit())
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Statement {
     /// The text and the parameter types. It is empty if the statement cannot be prepared again.
     pub(super) definition: Vec<u8>,
+    pub(super) kind: Kind,
     pub(super) effect: Effect,
-    pub(super) shape: Shape,
-    /// The server has the placeholder under this name.
-    pub(super) is_lost: bool,
+    /// The parameter types that the client has seen. PostgreSQL never changes them.
+    pub(super) types: Option<Box<[u8]>>,
+    /// A digest of the columns that the client has seen. A driver keeps using them to decode rows.
+    pub(super) columns: Option<u64>,
+    /// The settings at its `Parse`, if they are known.
+    pub(super) context: Option<Context>,
+    /// The generation of the session's vocabulary that has its words.
+    pub(super) generation: usize,
+    /// The server has only the placeholder.
+    pub(super) is_pending: bool,
 }
 
 impl Statement {
-    fn text(&self) -> &[u8] {
+    pub(super) fn text(&self) -> &[u8] {
         wire::string(&self.definition).unwrap_or_default().0
     }
 }
@@ -122,42 +118,32 @@ impl Statements {
         for statement in self.by_name.values_mut() {
             match statement.definition.is_empty() {
                 true => routines
+                    .used
                     .values()
+                    .chain(routines.written.values())
                     .for_each(|effect| statement.effect.include(effect)),
-                false => statement.effect = words::search(statement.text(), routines),
+                false => {
+                    statement.effect =
+                        words::search(statement.text(), routines, Place::Request, |_| {})
+                }
             }
         }
     }
 
-    /// Adds requests with one reply for each statement.
-    pub(super) fn prepare(&self, script: &mut Script) {
-        for (name, statement) in &self.by_name {
-            script.prepare(
-                name,
-                if statement.definition.is_empty() {
-                    PLACEHOLDER
-                } else {
-                    &statement.definition
-                },
-            );
-            script.sync();
+    /// Adds requests that reserve the names on a new server.
+    pub(super) fn reserve(&mut self, script: &mut Script) {
+        for (name, statement) in &mut self.by_name {
+            statement.is_pending = true;
+            if !name.is_empty() {
+                script.prepare(name, &[PLACEHOLDER, PLACEHOLDER_TYPES].concat());
+            }
         }
     }
 
-    /// Reads the replies to [`Self::prepare`], and returns whether it must be repeated because a statement has failed or has other types.
-    pub(super) fn check(&mut self, replies: &[Reply]) -> bool {
-        let mut has_failed = false;
-        for (statement, reply) in self.by_name.values_mut().zip(replies) {
-            if reply.error.is_some()
-                || !statement.definition.is_empty() && !statement.shape.agrees_with(reply.shape)
-            {
-                statement.definition = Vec::new();
-                has_failed = true;
-            }
-            statement.is_lost = statement.definition.is_empty();
-        }
-        self.count_bytes();
-        has_failed
+    pub(super) fn is_pending(&self, name: &[u8]) -> bool {
+        self.by_name
+            .get(name)
+            .is_some_and(|statement| statement.is_pending)
     }
 
     fn count_bytes(&mut self) {

@@ -2,14 +2,24 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::cancel::refuse_held;
+use super::effect::Effect;
 use super::frame::{self, MAX_WHOLE_BYTES};
+use super::kind::Kind;
 use super::obstacle::Obstacle;
+use super::registry::Phase;
 use super::routines::Routines;
 use super::script::{Replies, Script};
 use super::snapshot::Snapshot;
-use super::tracker::{Loss, Tracker};
-use super::words::{Effect, Stateful, search};
+use super::tracker::{Errand, Objection, Tracker};
+use super::transaction::{Course, Loss};
+use super::vocabulary::Vocabulary;
+use super::words::{self, Place, Stateful};
+use super::{passing, signals};
 use crate::wire;
+
+fn search(text: &[u8], routines: &Stateful) -> Effect {
+    words::search(text, routines, Place::Request, |_| {})
+}
 
 fn summary(effect: &Effect) -> String {
     let flags = [(effect.changes, "changes"), (effect.reverts, "reverts")];
@@ -75,11 +85,11 @@ const TEXTS: &[(&str, &str)] = &[
     ),
     (
         "DO $$BEGIN EXECUTE format('SET %I = 1', name); END$$",
-        "computed_name",
+        "changes computed_name",
     ),
     (
         "DO $$BEGIN EXECUTE 'SET app.' || name || ' = 1'; END$$",
-        "computed_name",
+        "changes computed_name",
     ),
     (
         "DO $$BEGIN EXECUTE 'UPDATE ' || t || ' SET ' || c || ' = 1'; END$$",
@@ -95,23 +105,55 @@ const TEXTS: &[(&str, &str)] = &[
     ("CREATE TABLE pg_temp.t AS SELECT 1", "changes"),
     ("DECLARE c CURSOR WITH HOLD FOR SELECT 1", "changes"),
     ("SELECT dblink_connect ('x')", "dblink"),
+    ("SELECT 1 FROM t WHERE a LIKE 'load %' -- setseed(1)", ""),
+    (
+        "INSERT INTO t VALUES ('Set ''debug'' and execute it', $a$setseed(1)$a$, E'it\\'s; load ''x'' now')",
+        "",
+    ),
+    ("SELECT 'a\\', setseed(1), '--'", "seed"),
+    ("SELECT a$b$, setseed(1), c$b$", "seed"),
+    (
+        "DO $$BEGIN RAISE 'Load ''%'' failed', a; EXECUTE s; END$$",
+        "changes",
+    ),
+    (
+        "DO $$BEGIN s := 'UPDATE t'; s := s || ' SET ' || c; EXECUTE s; END$$",
+        "changes",
+    ),
+    (
+        "DO $$BEGIN EXECUTE format('SET \"%s\" TO 1', n); END$$",
+        "changes computed_name",
+    ),
+    (
+        "DO $$BEGIN EXECUTE 'SET \"' || n || '\" TO 1'; END$$",
+        "changes computed_name",
+    ),
+    (
+        "DO $$BEGIN EXECUTE format('-- tenant\n SET %s = 1', n); END$$",
+        "changes computed_name",
+    ),
+    ("DO $$BEGIN EXECUTE 'SELECT setseed(1)'; END$$", "seed"),
+    ("DO 'BEGIN PERFORM setseed(1); END'", "seed"),
 ];
 
 #[test]
 fn texts_show_their_effects() {
     for (text, expected) in TEXTS {
         assert_eq!(
-            summary(&search(text.as_bytes(), &Stateful::new())),
+            summary(&search(text.as_bytes(), &Stateful::default())),
             *expected,
             "{text}"
         );
     }
     let quoted = format!("SELECT '\"tea set\" {}'", "a ".repeat(1000));
-    assert_eq!(summary(&search(quoted.as_bytes(), &Stateful::new())), "");
+    assert_eq!(
+        summary(&search(quoted.as_bytes(), &Stateful::default())),
+        ""
+    );
     let distant = format!("SET /* {} */ app.x = 1", "-".repeat(2000));
     assert_eq!(
-        search(distant.as_bytes(), &Stateful::new()).obstacle,
-        Some(Obstacle::ComputedName)
+        summary(&search(distant.as_bytes(), &Stateful::default())),
+        "changes app.x"
     );
 }
 
@@ -119,7 +161,14 @@ fn texts_show_their_effects() {
 fn effects_pass_through_routines_to_their_callers() {
     let rows = |rows: &[[&str; 2]]| {
         rows.iter()
-            .map(|row| row.map(Vec::from).to_vec())
+            .map(|row| {
+                match row[0].strip_prefix("write ") {
+                    Some(table) => ["write", table, row[1]],
+                    None => ["sql", row[0], row[1]],
+                }
+                .map(Vec::from)
+                .to_vec()
+            })
             .collect::<Vec<_>>()
     };
     let mut definitions = rows(&[
@@ -131,20 +180,38 @@ fn effects_pass_through_routines_to_their_callers() {
         ["by_name", "SELECT set_config($1, '1', false)"],
         ["plain", "BEGIN UPDATE t SET a = 1; END"],
         ["", "plain"],
+        ["write child", "by_name"],
+        ["write parent", "insert child"],
+        ["run", "BEGIN EXECUTE $1; END"],
+        ["", "current_setting('app.read')"],
     ]);
     let first = Routines::analyze(Vec::new(), &definitions);
     let call = |text: &str| summary(&search(text.as_bytes(), &first.named));
     assert_eq!(call("SELECT OUTER()"), "changes app.x");
     assert_eq!(call("SELECT by_name('a.b')"), "changes computed_name");
     assert_eq!(call("SELECT plain()"), "");
+    assert_eq!(call("SELECT FROM child"), "");
+    assert_eq!(call("SELECT 'by_name'"), "changes");
+    assert_eq!(call("SELECT run('SELECT 1')"), "changes computed_name");
+    assert_eq!(
+        search(b"DELETE FROM parent", &first.named).cause.as_deref(),
+        Some("by_name")
+    );
+    assert!(first.names.iter().eq(["app.read", "app.x"]));
     assert!(!first.implicit.is_stateful());
 
     definitions.extend(rows(&[
         ["locker", "SELECT pg_advisory_lock(1)"],
         ["", "locker"],
+        ["sample", "SELECT setseed(1)"],
     ]));
     let second = Routines::analyze(Vec::new(), &definitions);
-    assert_eq!(summary(&second.added_since(&first)), "changes");
+    let mut sent = Vocabulary::default();
+    sent.add(b"sample");
+    for expected in ["changes seed", "changes seed", "changes"] {
+        assert_eq!(summary(&second.added_since(&first, &sent)), expected);
+        sent.age();
+    }
     assert_eq!(second.implicit_causes, ["locker"]);
 }
 
@@ -194,11 +261,53 @@ const EXCHANGES: &[(&[&str], &str)] = &[
     (&["QBEGIN; INSERT|"], "unknown"),
     (&["QBEGIN|", "CBEGIN|,ZT"], "transaction"),
     (&["Ps|SELECT|||,DSs|,H", "1,t||,n"], "movable"),
-    (&["P|INSERT|||,B||,E|,H", "1,2,CINSERT 0 1|"], "transaction"),
+    (&["P|INSERT|||,B||,E|,H", "1,2,CINSERT 0 1|"], "unknown"),
+    (&["P|BEGIN|||,B||,E|,P|INSERT|||,B||,E|,S"], "transaction"),
+    (&["P|BEGIN|||,B||,E|,S,P|INSERT|||,B||,E|,S"], "unknown"),
+    (
+        &["QBEGIN|", "CBEGIN|,ZT", "QINSERT|,QUPDATE|"],
+        "transaction",
+    ),
+    (&["QBEGIN|", "CBEGIN|,ZT", "QROLLBACK|"], "transaction"),
+    (&["QBEGIN|", "CBEGIN|,ZT", "QROLLBACK|,QINSERT|"], "unknown"),
+    (
+        &[
+            "QBEGIN|",
+            "CBEGIN|,ZT",
+            "QINSERT|,QCOMMIT|",
+            "CINSERT 0 1|,ZT",
+        ],
+        "unknown",
+    ),
+    (
+        &[
+            "QBEGIN|",
+            "CBEGIN|,ZT",
+            "P|COMMIT|||,B||,E|,H",
+            "1,2,CCOMMIT|",
+        ],
+        "unknown",
+    ),
+    (
+        &[
+            "Ps|COMMIT|||,S,QBEGIN|",
+            "1,ZI,CBEGIN|,ZT",
+            "Ps|SELECT|||,S,B|s|,E|,S",
+        ],
+        "unknown",
+    ),
+    (
+        &[
+            "QBEGIN|",
+            "CBEGIN|,ZT",
+            "P|COMMIT|||,Bp||,P|SELECT|||,B||,Ep|,S",
+        ],
+        "unknown",
+    ),
     (&["P|bad|||,QSELECT|,B||,S", "EVERROR||,ZI"], "movable"),
     (&["P|bad|||,H", "EVERROR||", "QSELECT|,S", "ZI"], "movable"),
     (&[COPY, "1,2,G", "d1,c,S", "CCOPY 1|,ZI"], "movable"),
-    (&[COPY, "1,2,G", "d1,c", "CCOPY 1|"], "transaction"),
+    (&[COPY, "1,2,G", "d1,c", "CCOPY 1|"], "unknown"),
     (&[COPY, "1,2,G", "d1,c,S", "EVERROR||,ZI"], "movable"),
     (
         &[COPY, "1,2,G", "d1,c,S", "EVERROR||,ZI", "QINSERT|", "ZI"],
@@ -246,8 +355,8 @@ fn the_loss_of_a_server_is_judged_alike_in_any_split() {
                     "movable after BEGIN"
                 }
                 (Loss::Harmless(_), None) => "repeats another request",
-                (Loss::Transaction, _) => "transaction",
-                (Loss::UnknownOutcome, _) => "unknown",
+                (Loss::Replaceable(_) | Loss::RolledBack, _) => "transaction",
+                (Loss::UnknownOutcome | Loss::Commit(_), _) => "unknown",
                 (Loss::Unspeakable, _) => "unspeakable",
             };
             assert_eq!(actual, *expected, "{turns:?} in pieces of {size}");
@@ -283,7 +392,9 @@ fn a_hold_forwards_only_what_ends_the_open_transaction() {
 fn a_long_text_is_searched_across_its_pieces() {
     for (tail, expected) in [
         ("", None),
-        ("; SET app.tenant = 1", Some(Obstacle::LongRequest)),
+        ("; SET app.tenant = 1", Some(Obstacle::Changed)),
+        ("'nice to listen to'", Some(Obstacle::Changed)),
+        ("; SELECT setseed(1)", Some(Obstacle::LongRequest)),
     ] {
         for shift in [2, 9, 16] {
             let bytes = messages(&format!(
@@ -295,9 +406,138 @@ fn a_long_text_is_searched_across_its_pieces() {
                 feed(&bytes, 65536, |bytes| tracker.requests(bytes, false)),
                 0
             );
-            assert_eq!(tracker.exchange.state.known_obstacle(), expected);
+            assert_eq!(tracker.exchange.state.obstacle(), expected);
+            assert_eq!(
+                tracker.exchange.state.names().contains(&"app.tenant"),
+                tail.contains("tenant")
+            );
         }
     }
+}
+
+#[test]
+fn only_a_text_that_cannot_commit_is_plain() {
+    for (kind, texts) in [
+        (
+            Kind::Plain,
+            &[
+                "",
+                "/* a */ select 1; -- b\n UPDATE t SET a = 1;",
+                "ROLLBACK TO a",
+            ][..],
+        ),
+        (Kind::Commit, &["COMMIT", "-- a\n end work ; "]),
+        (Kind::Rollback, &["ROLLBACK;", "abort transaction"]),
+        (
+            Kind::Other,
+            &[
+                "INSERT; COMMIT",
+                "ROLLBACK; INSERT",
+                "COMMIT AND CHAIN",
+                "PREPARE TRANSACTION 'a'",
+                "EXECUTE s",
+                "SELECT 'a; b'",
+                "/* /* */ SELECT */ COMMIT; SELECT",
+                "SELECT;; COMMIT",
+            ],
+        ),
+        (
+            Kind::Other,
+            &[&format!("SELECT; /* {} */ COMMIT", "a".repeat(2000))],
+        ),
+    ] {
+        texts
+            .iter()
+            .for_each(|text| assert_eq!(Kind::of(text.as_bytes()), kind, "{text}"));
+    }
+}
+
+#[test]
+fn a_lost_transaction_never_seems_to_commit() {
+    let lost = |open: &str| {
+        let mut tracker = play(&["QBEGIN|", "CBEGIN|,ZT", open], 100);
+        assert_eq!(tracker.lose_server(), Loss::Replaceable(Vec::new()));
+        tracker.exchange.course = Course::Lost(b"lost".into());
+        let mut answers = Vec::new();
+        let must_skip = tracker.exchange.fail_open_requests(b"lost", &mut answers);
+        (tracker, answers, must_skip)
+    };
+    for (open, expected, skips) in [
+        ("", "", false),
+        ("QINSERT|,P|SELECT|||,B||,E|,S", "Elost,ZE,Elost,ZE", false),
+        ("P|SELECT|||,H", "Elost", true),
+    ] {
+        let (_, answers, must_skip) = lost(open);
+        assert_eq!((answers, must_skip), (messages(expected), skips), "{open}");
+    }
+    for requests in [
+        "QROLLBACK; INSERT|",
+        "P|SELECT|||,B||,E|,P|COMMIT|||,B||,E|,S",
+        "P|ROLLBACK|||,B||,E|,P|INSERT|||",
+    ] {
+        let mut tracker = lost("").0;
+        tracker.requests(&messages(requests), false);
+        assert_eq!(tracker.exchange.errand, Some(Errand::Refuse), "{requests}");
+    }
+    let mut tracker = lost("").0;
+    assert_eq!(
+        tracker.requests(&messages("QCOMMIT|,QINSERT|"), false),
+        messages("QCOMMIT|").len()
+    );
+    assert_eq!(tracker.responses(&messages("CROLLBACK|,ZI")), 0);
+    assert_eq!(tracker.exchange.objection, Some(Objection::Misleading));
+}
+
+#[test]
+fn process_ids_are_translated_in_texts_and_parameters() {
+    let is_translated = |text: &str| search(text.as_bytes(), &Stateful::default()).signals;
+    assert!(is_translated(
+        "SELECT pg_catalog.pg_cancel_backend($1::int);"
+    ));
+    assert!(!is_translated(
+        "INSERT INTO log VALUES ('pg_cancel_backend(7)')"
+    ));
+    assert!(!is_translated(
+        "SELECT pg_cancel_backend(pid) FROM jobs WHERE id = 7"
+    ));
+    let translate = |tag, body: &[u8]| {
+        signals::translate(tag, body, |id| if id == 7 { 1234 } else { id }).unwrap()
+    };
+    assert_eq!(
+        translate(b'Q', b"f(7, '7', 77, a7, $7, 0.7, 007)\0"),
+        b"f(1234, '1234', 77, a7, $7, 0.7, 007)\0"
+    );
+    assert_eq!(
+        translate(b'B', b"\0\0\0\0\0\x02\0\0\0\x017\xff\xff\xff\xff\0\0"),
+        b"\0\0\0\0\0\x02\0\0\0\x041234\xff\xff\xff\xff\0\0"
+    );
+    assert_eq!(
+        translate(b'B', b"\0s\0\0\x01\0\x01\0\x01\0\0\0\x04\0\0\0\x07\0\0"),
+        b"\0s\0\0\x01\0\x01\0\x01\0\0\0\x04\0\0\x04\xd2\0\0"
+    );
+}
+
+#[test]
+fn the_request_after_the_last_idle_transaction_passes() {
+    use Phase::{Busy, Held, InTransaction};
+    let waiting = [
+        (InTransaction, 1),
+        (Held, 2),
+        (InTransaction, 3),
+        (Held, 4),
+        (Held, 5),
+    ];
+    assert_eq!(passing::choose(&waiting, 6), Some(3));
+    assert_eq!(passing::choose(&waiting[..3], 6), None);
+    assert_eq!(passing::choose(&waiting[..3], 100_000), Some(1));
+    assert_eq!(
+        passing::choose(&[(Busy, 0), (InTransaction, 1), (Held, 2)], 100_000),
+        None
+    );
+    assert_eq!(
+        passing::choose(&[(Held, 1), (InTransaction, 2)], 100_000),
+        None
+    );
 }
 
 proptest! {
@@ -350,7 +590,8 @@ mod fuzz {
     fn words() {
         let samples: Vec<&[u8]> = TEXTS.iter().map(|(text, _)| text.as_bytes()).collect();
         primacy_fuzz::bytes(&samples, |text| {
-            search(text, &Stateful::new()).is_stateful()
+            signals::translate(wire::request::BIND, text, |id| id / 2);
+            search(text, &Stateful::default()).is_stateful() || Kind::of(text) == Kind::Plain
         });
     }
 

@@ -1,80 +1,33 @@
 //! Searches SQL for words that can change a session's state. Command tags are not enough: `set_config` has the tag `SELECT`.
 //!
-//! Words in literals and comments count too. They may be dynamic SQL, and where a literal ends depends on settings and on the encoding.
-//! A wrong guess costs a probe or a session, but must never hide a change.
+//! A word in a literal or a comment may cause a probe. It is an obstacle only where it can be executed, or where that is unclear.
 
 use std::collections::HashMap;
 
+use super::cursor::{Cursor, LOOKAHEAD_BYTES, MAX_NAME_BYTES, begins_with, is_word, word_length};
+use super::effect::Effect;
+use super::lexer::{self, Lexed, Span};
 use super::obstacle::Obstacle;
 
-/// PostgreSQL cuts names to this length.
-pub(super) const MAX_NAME_BYTES: usize = 63;
-/// Maximum distance that is read after a word. It keeps the search linear.
-const LOOKAHEAD_BYTES: usize = 1024;
-/// Maximum number of custom settings in a text or a session.
-const MAX_NAMES: usize = 256;
-
-/// The effects of routines and views, by a word of their name.
-pub(super) type Stateful = HashMap<Vec<u8>, Effect>;
-
-/// What a text may do to its session.
+/// The effects of a database's objects, by a word of their name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Effect {
-    pub(super) changes: bool,
-    /// It may undo earlier changes, as `RESET` does.
-    pub(super) reverts: bool,
-    /// It may run a prepared statement by name.
-    pub(super) executes: bool,
-    /// It has a `SET` that is not limited to the transaction, possibly that of an `UPDATE`.
-    pub(super) mentions_set: bool,
-    /// An obstacle that no probe can see.
-    pub(super) obstacle: Option<Obstacle>,
-    /// The names of custom settings, sorted. PostgreSQL cannot list them.
-    pub(super) names: Vec<String>,
-    /// The parameters whose values are names of settings, counted from 1.
-    pub(super) name_parameters: Vec<usize>,
+pub(super) struct Stateful {
+    /// Routines and views.
+    pub(super) used: HashMap<Vec<u8>, Effect>,
+    /// Tables, through their triggers.
+    pub(super) written: HashMap<Vec<u8>, Effect>,
+}
+
+/// Where a text stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Place {
+    /// `EXECUTE` names a prepared statement here, and `LOAD` has a command tag.
+    Request,
+    /// The body of a routine or a `DO` block.
+    Body,
 }
 
 impl Effect {
-    /// Adds what lasts of the effect of a routine or a request.
-    pub(super) fn include(&mut self, other: &Effect) {
-        self.changes |= other.changes;
-        self.reverts |= other.reverts;
-        self.obstacle = self.obstacle.or(other.obstacle);
-        for name in &other.names {
-            self.add_name(name.as_bytes());
-        }
-    }
-
-    pub(super) fn is_stateful(&self) -> bool {
-        self.changes || self.reverts || self.obstacle.is_some()
-    }
-
-    pub(super) fn prevent(&mut self, obstacle: Obstacle) {
-        self.obstacle.get_or_insert(obstacle);
-    }
-
-    pub(super) fn add_name(&mut self, name: &[u8]) {
-        if name.eq_ignore_ascii_case(b"seed") {
-            self.prevent(Obstacle::Seed);
-        }
-        if !name.contains(&b'.') {
-            return;
-        }
-        if !name
-            .iter()
-            .all(|byte| is_word(*byte) || b".$".contains(byte))
-        {
-            return self.prevent(Obstacle::ComputedName);
-        }
-        let name = String::from_utf8_lossy(name).to_ascii_lowercase();
-        match self.names.binary_search(&name) {
-            Ok(_) => {}
-            Err(_) if self.names.len() == MAX_NAMES => self.prevent(Obstacle::ManyNames),
-            Err(at) => self.names.insert(at, name),
-        }
-    }
-
     /// Reads what follows the word `set`, and returns whether the name may be completed at run time.
     fn read_set(&mut self, mut after: Cursor<'_>, is_in_update: bool) -> bool {
         let is_local = after.keyword("local");
@@ -84,6 +37,9 @@ impl Effect {
         after.keyword("session");
         self.mentions_set |= !is_local;
         let name = after.name();
+        if name.iter().any(|byte| b"%'".contains(byte)) || name.ends_with(b"$") {
+            return !is_local && !is_in_update;
+        }
         let assigns = after.symbol(b"=") || after.keyword("to") || after.keyword("from");
         if assigns && (!is_in_update || name.contains(&b'.')) {
             self.add_name(&name);
@@ -126,15 +82,180 @@ impl Effect {
     }
 }
 
-/// Returns the effect of `text`, including those of the routines that it names.
-pub(super) fn search(text: &[u8], routines: &Stateful) -> Effect {
+/// Returns the effect of `text`, including those of the routines that it names. `note` gets each word.
+pub(super) fn search(
+    text: &[u8],
+    routines: &Stateful,
+    place: Place,
+    note: impl FnMut(&[u8]),
+) -> Effect {
+    let mut effect = scan(text, routines, Place::Body, note);
+    if (effect.obstacle.is_some() || effect.runs_text || !effect.name_parameters.is_empty())
+        && let Some(executed) = executed_effect(text, routines, place)
+    {
+        effect.obstacle = None;
+        effect.runs_text = false;
+        effect.include(&executed);
+        effect.name_parameters = executed.name_parameters;
+    }
+    effect.changes |= effect.runs_text;
+    effect.signals = effect.signals && only_signals(text);
+    effect
+}
+
+/// Returns whether a text only signals a backend. In any other text, a number may be something else than a process id.
+fn only_signals(text: &[u8]) -> bool {
+    const WORDS: &str = "pg_catalog int int4 integer from pg_stat_activity where pid";
+    let is_known = |word: &[u8]| {
+        WORDS
+            .split(' ')
+            .any(|known| word.eq_ignore_ascii_case(known.as_bytes()))
+    };
+    let mut cursor = Cursor::new(text);
+    cursor.keyword("select")
+        && cursor.name().ends_with(b"_backend")
+        && cursor
+            .rest
+            .split(|byte| !is_word(*byte))
+            .all(|word| word.iter().all(u8::is_ascii_digit) || is_known(word))
+        && text.len() <= LOOKAHEAD_BYTES
+}
+
+/// Returns the effect of those parts of a text that can be executed.
+fn executed_effect(text: &[u8], routines: &Stateful, place: Place) -> Option<Effect> {
+    let statements = lexer::statements(text)?;
+    let mut effect = scan(&mask(&statements, |_| false), routines, place, |_| {});
+    // Without its literals, each `EXECUTE` of a body counts as unknown text.
+    if effect.runs_text {
+        let is_no_message = |code: &[u8]| !has_word(code, "raise");
+        return Some(scan(
+            &mask(&statements, is_no_message),
+            routines,
+            Place::Body,
+            |_| {},
+        ));
+    }
+    let is_block = |it: &&Lexed<'_>| {
+        begins_with(it.text, "do") || place == Place::Body && has_do_block(it.text)
+    };
+    for block in statements.iter().filter(is_block) {
+        let code = mask(std::slice::from_ref(block), |_| false);
+        if place == Place::Body || has_word(&code, "language") && !has_word(&code, "plpgsql") {
+            return None;
+        }
+        for span in &block.spans {
+            if let Span::Literal(body) = span {
+                effect.include(&executed_effect(
+                    lexer::dollar_content(body)?,
+                    routines,
+                    Place::Body,
+                )?);
+            }
+        }
+    }
+    Some(effect)
+}
+
+/// Returns the statements without comments. A statement's literals are emptied from the first piece of code for which `keeps` fails.
+fn mask(statements: &[Lexed<'_>], keeps: impl Fn(&[u8]) -> bool) -> Vec<u8> {
+    let mut masked = Vec::new();
+    for statement in statements {
+        let mut is_kept = true;
+        for span in &statement.spans {
+            let piece: &[u8] = match *span {
+                Span::Code(code) => {
+                    is_kept &= keeps(code);
+                    code
+                }
+                Span::Comment => b" ",
+                Span::Literal(literal) if is_kept || ends_with_set_config(&masked) => literal,
+                Span::Literal(_) => b"''",
+            };
+            masked.extend(piece);
+        }
+        masked.push(b';');
+    }
+    masked
+}
+
+fn ends_with_set_config(code: &[u8]) -> bool {
+    let letters = code
+        .iter()
+        .rev()
+        .filter(|byte| !byte.is_ascii_whitespace() && **byte != b'"');
+    let call = b"set_config(";
+    letters
+        .take(call.len())
+        .map(u8::to_ascii_lowercase)
+        .eq(call.iter().rev().copied())
+}
+
+/// Returns the names of the prepared statements that a request runs with `EXECUTE`.
+pub(super) fn executed_statements(text: &[u8]) -> Vec<Vec<u8>> {
+    let code = lexer::statements(text)
+        .map_or_else(|| text.to_vec(), |statements| mask(&statements, |_| false));
+    after_each(&code, "execute")
+        .map(|mut after| after.identifier())
+        .filter(|name| !name.is_empty())
+        .collect()
+}
+
+/// Returns the text after each occurrence of a word.
+fn after_each<'a>(text: &'a [u8], word: &'a str) -> impl Iterator<Item = Cursor<'a>> {
+    let mut end = 0;
+    text.split(|byte| !is_word(*byte)).filter_map(move |found| {
+        end += found.len() + 1;
+        found
+            .eq_ignore_ascii_case(word.as_bytes())
+            .then(|| Cursor::new(&text[end - 1..]))
+    })
+}
+
+fn has_word(text: &[u8], word: &str) -> bool {
+    after_each(text, word).next().is_some()
+}
+
+pub(super) fn has_do_block(text: &[u8]) -> bool {
+    after_each(text, "do").any(|mut after| {
+        after.symbol(b"$")
+            || after.keyword("language")
+            || after.symbol(b"'") && after.any_keyword(&["begin", "declare"])
+    })
+}
+
+/// Returns whether the dynamic SQL after `EXECUTE` begins with a statement that changes no setting by itself.
+fn is_known_statement(mut after: Cursor<'_>) -> bool {
+    if after.any_keyword(&["on", "function", "procedure"]) {
+        return true;
+    }
+    after.keyword("format");
+    after.symbol(b"(");
+    if after.symbol(b"$") {
+        after.rest = &after.rest[word_length(after.rest)..];
+    }
+    (after.symbol(b"'") || after.symbol(b"$"))
+        && after.any_keyword(&[
+            "select", "insert", "update", "delete", "merge", "with", "create", "alter", "drop",
+            "truncate", "notify",
+        ])
+}
+
+/// Returns the effect of all words, also of those in literals and comments.
+pub(super) fn scan(
+    text: &[u8],
+    routines: &Stateful,
+    place: Place,
+    mut note: impl FnMut(&[u8]),
+) -> Effect {
     let mut effect = Effect::default();
     let (mut is_in_update, mut has_partial_set) = (false, false);
+    let (mut writes, mut has_set_clause) = (false, false);
+    let is_body = place == Place::Body;
     let mut comment_end: Option<&[u8]> = None;
     let mut previous: &[u8] = b"";
     let mut lower = [0; MAX_NAME_BYTES];
     let mut at = 0;
-    while at < text.len() && effect.obstacle.is_none() {
+    while at < text.len() {
         let (before, rest) = text.split_at(at);
         if !is_word(rest[0]) {
             match (rest, comment_end) {
@@ -163,9 +284,32 @@ pub(super) fn search(text: &[u8], routines: &Stateful) -> Effect {
             ) || ["begin", "then", "else", "loop"].into_iter().any(follows)
         };
         match &*word {
-            b"update" => is_in_update |= comment_end.is_none(),
+            b"update" => {
+                is_in_update |= comment_end.is_none();
+                (writes, has_set_clause) = (true, true);
+            }
+            b"alter" => has_set_clause = true,
+            b"insert" | b"delete" | b"merge" | b"copy" | b"truncate" => writes = true,
             b"begin" | b"then" | b"else" | b"loop" => is_in_update = false,
-            b"set" => has_partial_set |= effect.read_set(after, is_in_update) && begins_statement(),
+            b"set" if effect.read_set(Cursor::new(rest), is_in_update) => {
+                let quote = before.trim_ascii_end().strip_suffix(b"'");
+                let is_appended =
+                    quote.is_some_and(|before| before.trim_ascii_end().ends_with(b"||"));
+                let blanks = &before[before.trim_ascii_end().len()..];
+                let begins_line = blanks.contains(&b'\n')
+                    || [b"*/", b"\\n"]
+                        .iter()
+                        .any(|end| before.trim_ascii_end().ends_with(*end));
+                has_partial_set |= match has_set_clause {
+                    true => begins_statement() && !is_appended,
+                    false => begins_statement() || begins_line,
+                };
+            }
+            b"current_setting" if after.call() => {
+                effect.add_read_name(after.literal().unwrap_or_default())
+            }
+            b"show" if begins_statement() => effect.add_read_name(&after.name()),
+            b"lastval" | b"currval" => effect.asks_id = true,
             b"set_config" if after.call() => effect.read_set_config(after),
             b"reset" => {
                 effect.reverts = true;
@@ -176,7 +320,10 @@ pub(super) fn search(text: &[u8], routines: &Stateful) -> Effect {
                     effect.add_name(&name);
                 }
             }
-            b"execute" => effect.executes = true,
+            b"execute" => {
+                effect.executes = true;
+                effect.runs_text |= is_body && !is_known_statement(after);
+            }
             b"listen" | b"prepare" | b"deallocate" | b"discard" => effect.changes = true,
             b"hold" => effect.changes |= follows("with"),
             b"pg_settings" => effect.changes |= is_in_update,
@@ -186,7 +333,15 @@ pub(super) fn search(text: &[u8], routines: &Stateful) -> Effect {
                         .into_iter()
                         .any(|kind| after.keyword(kind));
             }
-            b"load" if matches!(rest, [b' ', b'\'' | b'%', ..]) && begins_statement() => {
+            b"load"
+                if is_body
+                    && matches!(
+                        rest.trim_ascii_start(),
+                        [b'\'' | b'$', ..] | [b'%', b'L' | b's' | b'1', ..]
+                    )
+                    && !rest.starts_with(b"'")
+                    && begins_statement() =>
+            {
                 effect.prevent(Obstacle::Library)
             }
             b"setseed" if after.call() => effect.prevent(Obstacle::Seed),
@@ -194,20 +349,37 @@ pub(super) fn search(text: &[u8], routines: &Stateful) -> Effect {
                 effect.prevent(Obstacle::Dblink)
             }
             [b'p', b'g', b'_', name @ ..] => {
-                effect.changes |= name.starts_with(b"temp")
-                    || name.starts_with(b"advisory_lock")
-                    || name.starts_with(b"try_advisory_lock");
+                let name = name.strip_prefix(b"try_").unwrap_or(name);
+                effect.locks |= name.starts_with(b"advisory_lock");
+                effect.locks_transaction |= name.starts_with(b"advisory_xact_lock");
+                effect.signals |= matches!(name, b"cancel_backend" | b"terminate_backend");
+                effect.changes |= effect.locks || name.starts_with(b"temp");
                 effect.reverts |= name.starts_with(b"advisory_unlock");
             }
             _ => {}
         }
-        if let Some(routine) = routines.get(&*word) {
+        if let Some(routine) = routines.used.get(&*word) {
             effect.include(routine);
+        }
+        if writes && let Some(triggers) = routines.written.get(&*word) {
+            effect.include(triggers);
+        }
+        effect.blame(word);
+        if !word[0].is_ascii_digit() {
+            note(word);
         }
         previous = original;
     }
-    if has_partial_set && effect.executes {
+    if is_body && has_partial_set && (effect.executes || effect.runs_text) {
         effect.prevent(Obstacle::ComputedName);
+        effect.blame(b"set");
+    }
+    // Dynamic SQL may compute the name of its table.
+    if is_body && effect.executes && (writes || effect.runs_text) {
+        routines
+            .written
+            .values()
+            .for_each(|triggers| effect.include(triggers));
     }
     effect
 }
@@ -216,32 +388,9 @@ pub(super) fn search(text: &[u8], routines: &Stateful) -> Effect {
 pub(super) fn key(name: &[u8]) -> Option<Vec<u8>> {
     let word = name
         .split(|byte| !is_word(*byte))
+        .filter(|word| word.first().is_some_and(|first| !first.is_ascii_digit()))
         .max_by_key(|word| word.len())?;
-    (!word.is_empty()).then(|| word.to_ascii_lowercase())
-}
-
-/// Returns whether `text` only begins a transaction.
-pub(super) fn is_begin(text: &[u8]) -> bool {
-    let text = text.trim_ascii();
-    let text = text.strip_suffix(b";").unwrap_or(text);
-    text.len() < 128
-        && (begins_with(text, "begin") || begins_with(text, "start"))
-        && text
-            .iter()
-            .all(|byte| byte.is_ascii_alphabetic() || b" ,".contains(byte))
-}
-
-pub(super) fn begins_with(text: &[u8], keyword: &str) -> bool {
-    Cursor::new(text).keyword(keyword)
-}
-
-/// Bytes outside ASCII separate words, because they depend on the client's encoding.
-fn is_word(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || byte == b'_'
-}
-
-fn word_length(text: &[u8]) -> usize {
-    text.iter().take_while(|byte| is_word(**byte)).count()
+    Some(word.to_ascii_lowercase())
 }
 
 /// Returns whether the last of the arguments is certainly `true`.
@@ -265,116 +414,4 @@ fn ends_with_true(arguments: &[u8]) -> bool {
         }
     }
     false
-}
-
-/// The text after a word. Each method skips blanks and comments, and consumes only what it recognizes.
-struct Cursor<'a> {
-    rest: &'a [u8],
-    is_cut: bool,
-}
-
-impl<'a> Cursor<'a> {
-    fn new(text: &'a [u8]) -> Self {
-        Self {
-            rest: &text[..text.len().min(LOOKAHEAD_BYTES)],
-            is_cut: text.len() > LOOKAHEAD_BYTES,
-        }
-    }
-
-    fn is_exhausted(&self) -> bool {
-        self.is_cut && self.rest.is_empty()
-    }
-
-    fn skip_blanks(&mut self) {
-        let mut depth = 0;
-        loop {
-            self.rest = match self.rest {
-                [b'/', b'*', rest @ ..] => {
-                    depth += 1;
-                    rest
-                }
-                [b'*', b'/', rest @ ..] if depth > 0 => {
-                    depth -= 1;
-                    rest
-                }
-                [byte, rest @ ..] if depth > 0 || byte.is_ascii_whitespace() => rest,
-                [b'-', b'-', rest @ ..] => {
-                    &rest[rest
-                        .iter()
-                        .take_while(|byte| !b"\r\n".contains(byte))
-                        .count()..]
-                }
-                _ => return,
-            };
-        }
-    }
-
-    fn symbol(&mut self, symbol: &[u8]) -> bool {
-        self.skip_blanks();
-        self.rest
-            .strip_prefix(symbol)
-            .map(|rest| self.rest = rest)
-            .is_some()
-    }
-
-    fn call(&mut self) -> bool {
-        self.symbol(b"\"");
-        self.symbol(b"(")
-    }
-
-    fn keyword(&mut self, keyword: &str) -> bool {
-        self.skip_blanks();
-        let (word, rest) = self.rest.split_at(word_length(self.rest));
-        let is_found = word.eq_ignore_ascii_case(keyword.as_bytes()) && !rest.starts_with(b".");
-        if is_found {
-            self.rest = rest;
-        }
-        is_found
-    }
-
-    /// Returns a name with its dots, in lower case and without quotes.
-    fn name(&mut self) -> Vec<u8> {
-        let mut name = Vec::new();
-        loop {
-            let is_quoted = self.symbol(b"\"");
-            let is_part = |byte: &&u8| match is_quoted {
-                true => **byte != b'"',
-                false => is_word(**byte) || !byte.is_ascii() || **byte == b'$',
-            };
-            if !is_quoted && self.rest.starts_with(b"$") {
-                return name;
-            }
-            let (part, rest) = self.rest.split_at(
-                self.rest
-                    .iter()
-                    .take(2 * MAX_NAME_BYTES + 1)
-                    .take_while(is_part)
-                    .count(),
-            );
-            name.extend(part.to_ascii_lowercase());
-            self.rest = rest;
-            if is_quoted {
-                self.symbol(b"\"");
-            }
-            if !self.symbol(b".") {
-                return name;
-            }
-            name.push(b'.');
-        }
-    }
-
-    fn literal(&mut self) -> Option<&'a [u8]> {
-        self.symbol(b"'").then_some(())?;
-        let end = self.rest.iter().position(|byte| b"'\\".contains(byte))?;
-        let text = self.rest.split_off(..end)?;
-        self.symbol(b"'").then_some(text)
-    }
-
-    fn parameter(&mut self) -> Option<usize> {
-        self.symbol(b"$").then_some(())?;
-        str::from_utf8(self.rest.split_off(..word_length(self.rest))?)
-            .ok()?
-            .parse()
-            .ok()
-    }
 }

@@ -88,6 +88,7 @@ impl World {
             Drains(name, phase) => {
                 let mut response = response(name, name == "a");
                 response.drain = Some(DrainNotice {
+                    passes: false,
                     round: 7,
                     phase,
                     max_ms: 1500,

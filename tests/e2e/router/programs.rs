@@ -1,0 +1,128 @@
+//! Programs that use several sessions, or several requests, for one task.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use anyhow::Result;
+use futures_util::future::try_join_all;
+use serde_json::json;
+
+use super::wire::{Wire, expect};
+use super::{restart, start_alone, wait_true};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_lock_closes_the_other_sessions_of_its_program() -> Result<()> {
+    let (cluster, router, _) =
+        start_alone("CREATE USER other PASSWORD 'super secret'", json!({})).await?;
+    let (mut lock, mut work) = (
+        Wire::connect(router.port).await?,
+        Wire::connect(router.port).await?,
+    );
+    let mut other = Wire::connect_as(router.port, "other", "postgres").await?;
+    lock.check(
+        "SELECT pg_try_advisory_lock(7), pg_advisory_unlock(7)",
+        "t t",
+    )
+    .await?;
+    restart(&cluster).await?;
+    work.check("SELECT 1", "1").await?;
+    lock.check("LISTEN news; SELECT pg_try_advisory_lock(7)", "t")
+        .await?;
+    restart(&cluster).await?;
+    work.check("SELECT 1", "!another session").await?;
+    let mut later = Wire::connect(router.port).await?;
+    restart(&cluster).await?;
+    later.check("SELECT 1", "1").await?;
+    other.check("SELECT 1", "1").await?;
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_process_id_from_the_login_still_cancels() -> Result<()> {
+    let (cluster, router, direct) = start_alone("", json!({})).await?;
+    let (mut slow, mut watcher) = (
+        Wire::connect(router.port).await?,
+        Wire::connect(router.port).await?,
+    );
+    let pid = slow.query("SELECT pg_backend_pid()").await?;
+    restart(&cluster).await?;
+    let (query, bind) = (
+        format!("QSELECT pg_cancel_backend({pid})|"),
+        format!("B|||||\x01|||{}{pid}||", char::from(pid.len() as u8)),
+    );
+    for cancel in [
+        &[&query[..]][..],
+        &["P|SELECT pg_cancel_backend($1)|||", &bind, "E|||||", "S"],
+    ] {
+        slow.send(&["QSELECT pg_sleep(600)|"]).await?;
+        wait_true(
+            direct,
+            "true FROM pg_stat_activity WHERE wait_event = 'PgSleep'",
+        )
+        .await?;
+        expect("the cancel", &watcher.ask(cancel).await?, "t")?;
+        expect("the request", &slow.read(b'Z').await?, "?C57014")?;
+    }
+    cluster.pass();
+    Ok(())
+}
+
+/// Repeats `task` in each of several threads with two connections, through two planned stops.
+async fn repeat(
+    threads: usize,
+    task: impl AsyncFn(&mut Wire, &mut Wire) -> Result<()>,
+) -> Result<()> {
+    let (cluster, router, direct) = start_alone("CREATE TABLE work (id serial)", json!({})).await?;
+    let is_done = Cell::new(false);
+    let thread = async |_| {
+        let (mut first, mut second) = (
+            Wire::connect(router.port).await?,
+            Wire::connect(router.port).await?,
+        );
+        while !is_done.get() {
+            task(&mut first, &mut second).await?;
+        }
+        anyhow::Ok(())
+    };
+    let stops = async {
+        for _ in 0..2 {
+            let before =
+                primacy_testkit::sql::text(direct, "SELECT count(*)::text FROM work").await?;
+            wait_true(
+                direct,
+                &format!("count(*) > {before} + 10 * {threads} FROM work"),
+            )
+            .await?;
+            restart(&cluster).await?;
+        }
+        is_done.set(true);
+        Ok(())
+    };
+    tokio::try_join!(try_join_all((0..threads).map(thread)), stops)?;
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transactions_that_use_a_second_connection_end_in_a_drain() -> Result<()> {
+    repeat(8, async |first, second| {
+        first.check("BEGIN; INSERT INTO work SELECT", "").await?;
+        // The application computes.
+        tokio::time::sleep(Duration::from_millis(30)).await;
+        second.check("INSERT INTO work SELECT", "").await?;
+        first.check("COMMIT", "").await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drain_waits_for_the_question_about_the_last_id() -> Result<()> {
+    repeat(2, async |session, _| {
+        let id = session
+            .query("INSERT INTO work SELECT FROM pg_sleep(0.02) RETURNING id")
+            .await?;
+        session.check("SELECT LASTVAL()", &id).await
+    })
+    .await
+}
