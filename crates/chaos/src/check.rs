@@ -6,6 +6,7 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use primacy_testkit::transactions::Audit;
 use primacy_testkit::{Ledger, TestCluster, Writer, wait_until};
 
 use crate::{clock, log};
@@ -27,6 +28,7 @@ pub(crate) struct Summary {
     longest_healing: Duration,
     late_acknowledgements: usize,
     new_copies: usize,
+    routed: Audit,
 }
 
 /// Waits until one member leads, all others stream, and the leader acknowledges commits. Returns how long that took.
@@ -43,17 +45,17 @@ pub(crate) async fn healed(cluster: &TestCluster, writers: &[Writer]) -> Result<
     Ok(start.elapsed())
 }
 
-/// Checks the commits of a round. `longest_healing` is an error if the round has failed already.
+/// Checks the commits of a round. `outcome` is an error if the round has failed already.
 pub(crate) async fn commits(
     cluster: &TestCluster,
     writers: Vec<Writer>,
     faults: usize,
-    longest_healing: Result<Duration>,
+    outcome: Result<(Duration, Audit)>,
 ) -> Result<Summary> {
     let mut ledger = TestCluster::collect(writers).await?;
     // A cluster that has not healed may have lost commits as well.
     let durable = verify_rows(cluster, &ledger).await;
-    let longest_healing = longest_healing?;
+    let (longest_healing, routed) = outcome?;
     durable?;
 
     let (rows, longest_outage) = (ledger.acknowledged.len(), ledger.longest_outage());
@@ -63,6 +65,7 @@ pub(crate) async fn commits(
     let copies = logs.matches("replica has been created using").count();
     let pairs = ledger.acknowledged.windows(2);
     Ok(Summary {
+        routed,
         faults,
         leader_changes: pairs.filter(|pair| pair[0].port != pair[1].port).count(),
         takeovers: logs.matches("taking over from").count(),
@@ -119,6 +122,7 @@ impl Summary {
         self.longest_healing = self.longest_healing.max(other.longest_healing);
         self.late_acknowledgements += other.late_acknowledgements;
         self.new_copies += other.new_copies;
+        self.routed += other.routed;
     }
 }
 
@@ -128,7 +132,8 @@ impl fmt::Display for Summary {
             f,
             "{} faults, {} changes of the leader, {} attempts at a fast failover, {} acknowledged rows, none lost, \
              longest outage {:.1} s, longest healing {:.1} s. \
-             Allowed by the manual: {} late acknowledgements of a deposed primary, {} new copies of a member",
+             Allowed by the manual: {} late acknowledgements of a deposed primary, {} new copies of a member. \
+             Through the router: {} commits, {} errors 40001, {} other rollbacks, {} unknown outcomes, no wrong answer",
             self.faults,
             self.leader_changes,
             self.takeovers,
@@ -137,6 +142,10 @@ impl fmt::Display for Summary {
             self.longest_healing.as_secs_f64(),
             self.late_acknowledgements,
             self.new_copies,
+            self.routed.committed,
+            self.routed.retried,
+            self.routed.closed,
+            self.routed.unknown,
         )
     }
 }

@@ -121,7 +121,7 @@ impl Injector {
                     }
                 });
             }
-            Kind::Loss { .. } | Kind::Delay(_) | Kind::Freeze(_) => {}
+            Kind::Loss { .. } | Kind::CutRouter { .. } | Kind::Delay(_) | Kind::Freeze(_) => {}
         }
         if ends_agent(kind) {
             self.down.insert(member);
@@ -169,6 +169,12 @@ impl Injector {
         let network = cluster.network()?;
         let (mut losses, mut delays) = (Vec::new(), BTreeMap::new());
         for &Active { kind, member, .. } in &self.active {
+            let from_router = |to, traffic| Loss {
+                from: None,
+                to,
+                ports: ports(cluster, traffic),
+                percent: 100,
+            };
             let (percent, direction, peer, traffic) = match kind {
                 Kind::Loss {
                     percent,
@@ -176,7 +182,18 @@ impl Injector {
                     peer,
                     traffic,
                 } => (percent, direction, peer, traffic),
-                Kind::PowerOff => (100, Direction::Both, None, Traffic::All),
+                Kind::PowerOff => {
+                    losses.push(from_router(member, Traffic::All));
+                    (100, Direction::Both, None, Traffic::All)
+                }
+                Kind::CutRouter { is_total, traffic } => {
+                    losses.extend(
+                        (0..cluster.agents.len())
+                            .filter(|to| is_total || *to == member)
+                            .map(|to| from_router(to, traffic)),
+                    );
+                    continue;
+                }
                 Kind::Delay(delay) => {
                     delays.insert(member, delay);
                     continue;
@@ -194,7 +211,7 @@ impl Injector {
                         && [way, Direction::Both].contains(&direction)
                     {
                         losses.push(Loss {
-                            from,
+                            from: Some(from),
                             to,
                             ports: ports(cluster, traffic),
                             percent,

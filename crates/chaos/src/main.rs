@@ -4,13 +4,14 @@ mod check;
 mod inject;
 mod schedule;
 
-use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
-use primacy_testkit::{ClusterBuilder, StoreKind, Target, TestCluster, Writer, account, programs};
+use primacy_testkit::router::NETWORK_RULES;
+use primacy_testkit::transactions::{Audit, Transactions};
+use primacy_testkit::{ClusterBuilder, Router, StoreKind, Target, TestCluster, Writer, account};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
@@ -24,6 +25,9 @@ const BURSTS: usize = 5;
 const WRITE_INTERVAL: Duration = Duration::from_millis(45);
 /// Time before a writer tries a standby again. It limits the precision of the longest outage.
 const STANDBY_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The clients of the router, and the time that each spends in a transaction.
+const ROUTED_CLIENTS: usize = 4;
+const TRANSACTION_DELAY: Duration = Duration::from_millis(100);
 
 /// Inject overlapping faults into real clusters. The seed chooses each setting that is not given. Needs root
 #[derive(Debug, Parser)]
@@ -93,9 +97,9 @@ async fn round(options: &Options, seed: u64) -> Result<Summary> {
         Writer::paced(number, target, WRITE_INTERVAL, STANDBY_RETRY_DELAY)
     });
     let writers: Vec<Writer> = writers.collect();
-    let longest_healing = disturb(&mut cluster, &writers, &schedule).await;
+    let outcome = disturb(&mut cluster, &writers, &schedule).await;
     let faults = schedule.iter().map(Vec::len).sum();
-    let result = check::commits(&cluster, writers, faults, longest_healing).await;
+    let result = check::commits(&cluster, writers, faults, outcome).await;
     if result.is_err() {
         log(&format!("seed {seed} FAILED: {settings}"));
         keep_evidence(&cluster, seed, &schedule).await;
@@ -105,16 +109,18 @@ async fn round(options: &Options, seed: u64) -> Result<Summary> {
     result
 }
 
-/// Starts the cluster, injects each burst, and returns the longest time that the cluster needed to heal.
+/// Starts the cluster, and injects each burst. Returns the longest time that the cluster needed to heal, and the router's answers.
 async fn disturb(
     cluster: &mut TestCluster,
     writers: &[Writer],
     schedule: &[Vec<Fault>],
-) -> Result<Duration> {
+) -> Result<(Duration, Audit)> {
     cluster.start_all()?;
     check::healed(cluster, writers)
         .await
         .context("the new cluster does not start")?;
+    let router = Router::start_with(cluster, json!({"commit_outcome": true})).await?;
+    let mut clients = Transactions::start(router.port, ROUTED_CLIENTS, TRANSACTION_DELAY).await?;
     let mut longest = Duration::ZERO;
     for (number, burst) in (1..).zip(schedule) {
         inject::run(cluster, writers, burst).await?;
@@ -124,8 +130,11 @@ async fn disturb(
             healing.as_secs_f64()
         ));
         longest = longest.max(healing);
+        clients.wait_progress(2).await?;
     }
-    Ok(longest)
+    let audit = clients.audit().await?;
+    router.pass()?;
+    Ok((longest, audit))
 }
 
 /// Returns the cluster's builder and a description. Draws the same numbers whatever the options are, so they do not shift the schedule.
@@ -170,12 +179,14 @@ fn configure(options: &Options, dice: &mut impl Rng) -> Result<(ClusterBuilder, 
 
     // Each commit that waits beyond its writer's timeout keeps a connection.
     let parameters = json!({"parameters": {"max_connections": 100}});
-    let mut builder = TestCluster::builder(store, executable()?)
-        .on_network()
-        .members(members.into())
-        .merge_dynamic("postgresql", &parameters)
-        // Without this setting, an interrupted pg_rewind needs an operator.
-        .postgresql("remove_data_directory_on_rewind_failure", Value::Bool(true));
+    let mut builder =
+        TestCluster::builder(store, std::env::current_exe()?.with_file_name("primacy"))
+            .on_network()
+            .postgresql("pg_hba", json!(NETWORK_RULES))
+            .members(members.into())
+            .merge_dynamic("postgresql", &parameters)
+            // Without this setting, an interrupted pg_rewind needs an operator.
+            .postgresql("remove_data_directory_on_rewind_failure", Value::Bool(true));
     if members == 2 && store == Etcd3 {
         builder = builder.store_apart();
     }
@@ -185,15 +196,6 @@ fn configure(options: &Options, dice: &mut impl Rng) -> Result<(ClusterBuilder, 
         builder = builder.dynamic(key, value);
     }
     Ok((builder, description))
-}
-
-/// Returns the `primacy` beside this program. If another command is set, the test kit still installs a file, but never runs it.
-fn executable() -> Result<PathBuf> {
-    let own = std::env::current_exe()?;
-    Ok(match std::env::var_os(programs::AGENT_COMMAND) {
-        Some(_) => own,
-        None => own.with_file_name("primacy"),
-    })
 }
 
 /// Prints the schedule and the members' states, and copies their directories with logs, journals, and data.

@@ -24,6 +24,11 @@ pub(crate) enum Kind {
         peer: Option<usize>,
         traffic: Traffic,
     },
+    /// Drops the router's packets to the member, or to all members.
+    CutRouter {
+        is_total: bool,
+        traffic: Traffic,
+    },
     Delay(Duration),
     Freeze(Part),
     /// Sends SIGKILL. A killed agent starts again when the fault ends.
@@ -98,7 +103,7 @@ fn kind(dice: &mut impl Rng) -> Kind {
     let backend = Backend(dice.random_range(0..100));
     let part = pick(dice, &[Agent, Postmaster, backend, Server, Host, Host]);
     let direction = pick(dice, &[Both, Both, Incoming, Outgoing]);
-    match dice.random_range(0..26) {
+    match dice.random_range(0..30) {
         // An isolated primary still has its clients, so this fault is the most likely to lose commits.
         0..6 => Kind::Loss {
             percent: 100,
@@ -117,6 +122,10 @@ fn kind(dice: &mut impl Rng) -> Kind {
         18..22 => Kind::Kill(part),
         22 | 23 => Kind::PowerOff,
         24 => Kind::StopAgent,
+        25..29 => Kind::CutRouter {
+            is_total: dice.random_ratio(1, 3),
+            traffic: pick(dice, &[All, All, Postgres, Rest]),
+        },
         _ => Kind::Switchover,
     }
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::unistd::Pid;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinSet;
 
 use crate::ports;
@@ -25,6 +25,8 @@ use crate::ports;
 const LEASES: &str = "/tmp/primacy-test-networks";
 /// Joins two interfaces in the place of the bridge. Not every kernel can delay packets itself.
 const DELAY: &str = include_str!("delay.py");
+/// Marks the test's own packets, which have the same address as those of a router.
+const OWN_DSCP: u8 = 8;
 /// Where `ip netns` keeps its names.
 const NAMESPACES: &str = "/run/netns";
 
@@ -52,7 +54,8 @@ pub struct Machine {
 /// Packets that one machine drops from another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Loss {
-    pub from: usize,
+    /// `None` for the programs beside the test, such as a router.
+    pub from: Option<usize>,
     pub to: usize,
     /// Limits the loss to TCP packets from or to these ports.
     pub ports: Option<Vec<u16>>,
@@ -127,7 +130,7 @@ impl Network {
         format!("198.18.{}.0/24", self.number)
     }
 
-    /// The address of the test's own machine, which no cut affects.
+    /// The address of the test's own machine.
     pub(crate) fn own_address(&self) -> Ipv4Addr {
         Ipv4Addr::new(198, 18, self.number, 254)
     }
@@ -139,7 +142,7 @@ impl Network {
 
     /// Drops packets from `from` to `to`. If `ports` is given, drops only TCP packets from or to those ports.
     pub fn cut(&self, from: usize, to: usize, ports: Option<&[u16]>) -> Result<()> {
-        self.machines[to].filter(&self.rules(from, ports, 100))
+        self.machines[to].filter(&self.rules(Some(from), ports, 100))
     }
 
     /// Replaces all cuts with `losses`. Each machine changes its rules in one step, so a cut that stays lets no packet through.
@@ -154,8 +157,11 @@ impl Network {
     }
 
     /// Returns the firewall rules with which a receiver drops packets of `from`.
-    fn rules(&self, from: usize, ports: Option<&[u16]>, percent: u8) -> String {
-        let sender = self.machines[from].address;
+    fn rules(&self, from: Option<usize>, ports: Option<&[u16]>, percent: u8) -> String {
+        let sender = match from {
+            Some(from) => self.machines[from].address.to_string(),
+            None => format!("{} ip dscp != {OWN_DSCP}", self.own_address()),
+        };
         let share = match percent {
             100.. => String::new(),
             _ => format!("numgen random mod 100 < {percent}"),
@@ -298,7 +304,10 @@ impl Machine {
             while let Ok((mut client, _)) = listener.accept().await {
                 while connections.try_join_next().is_some() {}
                 connections.spawn(async move {
-                    if let Ok(mut server) = TcpStream::connect((address, port)).await {
+                    if let Ok(socket) = TcpSocket::new_v4()
+                        && rustix::net::sockopt::set_ip_tos(&socket, OWN_DSCP << 2).is_ok()
+                        && let Ok(mut server) = socket.connect((address, port).into()).await
+                    {
                         let _ = client.set_nodelay(true);
                         let _ = server.set_nodelay(true);
                         let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;

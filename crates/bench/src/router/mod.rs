@@ -1,5 +1,6 @@
 //! The router beside HAProxy and PgBouncer: what a request costs, and what clients see of a change of primary.
 
+mod answers;
 mod cost;
 mod disturbance;
 mod peers;
@@ -10,7 +11,8 @@ use crate::Options;
 
 pub(crate) async fn measure(options: &Options) -> Result<()> {
     cost::measure(options).await?;
-    disturbance::measure(options).await
+    disturbance::measure(options).await?;
+    answers::measure(options).await
 }
 
 /// Returns whether `--only` selects a row.
