@@ -43,6 +43,8 @@ pub struct StatusSnapshot {
     pub lease_until: Option<Instant>,
     /// The time at which failsafe mode expires.
     pub failsafe_until: Option<Instant>,
+    /// The member leads, and its last renewal has succeeded.
+    pub is_lease_renewed: bool,
     /// The effective tags.
     pub tags: Tags,
     /// The tags without temporary overrides, such as `nosync` before a restart.

@@ -53,6 +53,7 @@ impl SharedContact {
             "leader": view.and_then(|view| view.leader_name()).filter(|_| silence.is_some()),
             "sync": view.and_then(|view| view.sync.version).map(|version| version.0),
             "timeline": wal.and_then(|wal| wal.timeline),
+            "renewed": published.is_lease_renewed,
             "silence": u64::try_from(silence.unwrap_or_default().as_millis()).unwrap_or(u64::MAX),
         })
     }
@@ -95,8 +96,11 @@ pub(crate) async fn watch(
         };
         let responded = {
             let (contact, events, name) = (contact.clone(), events.clone(), leader.name.clone());
-            move || {
+            move |is_renewed: bool| {
                 report(&contact, &events, |contact| {
+                    if is_renewed {
+                        contact.record_renewal(&name);
+                    }
                     contact.record_response(&name, sent, clock::now());
                     contact.end_of_silence(&timeout, clock::now())
                 });
@@ -107,14 +111,14 @@ pub(crate) async fn watch(
             let responded = responded.clone();
             tokio::spawn(async move {
                 if responds_to_connections(&address.host, address.port, deadline).await {
-                    responded();
+                    responded(false);
                 }
             });
         }
         let client = client.clone();
         tokio::spawn(async move {
-            if agent_responds(&client, &url, deadline).await {
-                responded();
+            if let Some(is_renewed) = ask_agent(&client, &url, deadline).await {
+                responded(is_renewed);
             }
         });
         if is_overdue
@@ -162,10 +166,13 @@ fn pulse_url(me: &MemberName, leader: &Member) -> Option<String> {
     is_known.then_some(url)
 }
 
+/// Returns whether the leader's lease is renewed, or `None` without a response.
+///
 /// An error of TLS counts, because the certificates may have changed. A proxy's report that it cannot reach the agent does not.
-async fn agent_responds(client: &HttpClient, url: &str, deadline: Instant) -> bool {
+async fn ask_agent(client: &HttpClient, url: &str, deadline: Instant) -> Option<bool> {
     match client.get(url, deadline).await {
-        Ok(response) => !(502..=504).contains(&response.status.as_u16()),
-        Err(error) => matches!(error, HttpError::Tls { .. }),
+        Ok(response) => (!(502..=504).contains(&response.status.as_u16()))
+            .then(|| response.json()["renewed"] == true),
+        Err(error) => matches!(error, HttpError::Tls { .. }).then_some(false),
     }
 }

@@ -484,6 +484,7 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         observed_at: now,
         lease_until: None,
         failsafe_until: None,
+        is_lease_renewed: false,
         tags: effective.local.tags.published(),
         configured_tags: effective.local.tags.published(),
         dcs_last_seen: 0,

@@ -149,7 +149,11 @@ impl World {
             self.pulse_late_at = now;
         }
         let task = round.task;
+        let is_renewed = self.machine(leader)?.is_lease_renewed();
         let arrives = move |world: &mut World| {
+            if is_renewed && let Some(agent) = &mut world.nodes[node].agent {
+                agent.contact.record_renewal(&round.name);
+            }
             let now = world.now();
             if now < round.deadline
                 && let Some(client) = world.pulse_client(node)

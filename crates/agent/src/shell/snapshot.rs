@@ -50,6 +50,7 @@ impl Shell {
                     Lease::Held { until, .. } => Some(clock::instant(until)),
                     Lease::None => None,
                 },
+                is_lease_renewed: machine.is_lease_renewed(),
                 failsafe_until: machine.failsafe_until().map(clock::instant),
                 tags: machine.effective_tags(),
                 configured_tags: effective.local.tags.published(),

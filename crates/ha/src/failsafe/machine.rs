@@ -47,6 +47,17 @@ impl Machine {
         }
     }
 
+    /// Returns whether this member leads by its lease in the store, so that it needs no earlier promise.
+    pub fn is_lease_renewed(&self) -> bool {
+        matches!(
+            self.lease,
+            Lease::Held {
+                failing_since: None,
+                ..
+            }
+        )
+    }
+
     pub(crate) fn saw_failsafe_map(&mut self, cluster: &Cluster, now: Moment) {
         let asking = &mut self.asking;
         let arrived = asking.last_written.as_ref().is_none_or(|(map, sent)| {

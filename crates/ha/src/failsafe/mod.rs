@@ -13,7 +13,7 @@
 //! 4. A member does not promise if it leads, or if the outcome of its lock request is unknown.
 //! 5. Promises are kept in memory, so an agent that started less than `ttl` ago may have lost one. It takes the lock only if every
 //!    member of `/failsafe` reports that it is no primary and has not promised. A member outside `/failsafe` that an operator has
-//!    chosen needs one such report.
+//!    chosen needs one such report. A new agent begins a fast failover only if the leader has reported a renewed lease to it.
 //! 6. A leader without the store may not know that the mode was turned off. Members in `/failsafe` then refuse it, so they apply
 //!    rule 5 for one more `ttl`. Other members apply it until a leader empties the key. That leader relies on no promises before it
 //!    has read the key again.
@@ -255,6 +255,14 @@ pub(crate) fn with_promised_leader(
 fn may_be_relied_on(s: &Situation<'_>) -> bool {
     let off_since = s.memory.failsafe.off_since.unwrap_or(s.memory.began);
     s.global.failsafe_mode || s.global.bridges_outages || s.now.since(off_since) < s.global.ttl
+}
+
+/// Returns whether the previous agent of this member may have given a promise on which the leader still relies.
+pub(crate) fn may_have_forgotten(s: &Situation<'_>, cluster: &Cluster) -> bool {
+    let silence = s.memory.seal.silence.as_ref();
+    s.now.since(s.memory.began) < s.global.ttl
+        && cluster.failsafe.contains_key(s.me())
+        && !silence.is_some_and(|it| it.was_renewed)
 }
 
 /// Returns whether a leader may rely on promises that this member does not know (rule 5). An operator cannot overrule it.

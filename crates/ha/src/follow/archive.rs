@@ -169,6 +169,7 @@ mod tests {
             assert_eq!(machine.memory.follow.archive_hold, None);
             machine.global.primary_silence_timeout = Duration::from_secs(1);
             machine.memory.seal.silence = Some(Silence {
+                was_renewed: false,
                 leader: "pg1".into(),
                 since: now,
                 is_suspicious: false,

@@ -30,6 +30,8 @@ pub struct Contact {
     /// Doubled by each suspicion that ends with a response, so that a member with a bad connection does not interrupt its stream again.
     factor: u32,
     suspected_at: Option<Moment>,
+    /// The last leader that has reported a renewed lease.
+    renewed: Option<MemberName>,
 }
 
 impl Contact {
@@ -72,6 +74,10 @@ impl Contact {
         }
     }
 
+    pub fn record_renewal(&mut self, leader: &MemberName) {
+        self.renewed = Some(leader.clone());
+    }
+
     /// Records when the WAL receiver got its last message from the leader.
     pub fn record_wal(&mut self, leader: &MemberName, arrived: Moment) {
         if self.leader.as_ref() == Some(leader) {
@@ -108,6 +114,7 @@ impl Contact {
             leader: leader.clone(),
             since: self.heard,
             is_suspicious,
+            was_renewed: self.renewed.as_ref() == Some(leader),
         };
         if self.reported.as_ref() == Some(&silence) {
             return None;

@@ -97,6 +97,8 @@ pub struct Silence {
     pub since: Moment,
     /// The silence has reached the timeout of this member.
     pub is_suspicious: bool,
+    /// The leader has reported a renewed lease since this agent started.
+    pub was_renewed: bool,
 }
 
 /// The promise to receive no WAL from any server before `/sync` has a later version.

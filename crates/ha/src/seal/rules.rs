@@ -12,7 +12,7 @@ use crate::decision::{Job, LocalStep, Step, StoreStep, Upstream};
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::{Situation, StoreView};
-use crate::{eligibility, switchover};
+use crate::{eligibility, failsafe, switchover};
 
 /// Maximum time of a seal while the member can write `/sync`. A takeover needs a tenth of it.
 pub(super) const SEAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -141,6 +141,8 @@ fn why_fast_failover_is_off(s: &Situation<'_>, cluster: &Cluster) -> Option<Stri
             "{leader} became the leader less than {} s ago",
             s.global.ttl.as_secs()
         ));
+    } else if !is_requested && failsafe::may_have_forgotten(s, cluster) {
+        "this agent has just started, and the previous one may have promised not to take over"
     } else {
         return None;
     };

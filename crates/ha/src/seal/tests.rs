@@ -30,6 +30,7 @@ fn silent(me: &str, millis: u64) -> World {
         }
         w.memory.seal.leader_since = Some(("pg1".into(), NOW - Duration::from_secs(3600)));
         w.memory.seal.silence = Some(Silence {
+            was_renewed: false,
             leader: "pg1".into(),
             since: NOW - Duration::from_millis(millis),
             is_suspicious: millis >= 1000,
@@ -120,7 +121,7 @@ fn seal_unconfirmed_while_members_disagree_or_do_not_respond() {
 #[test]
 fn seal_closed_where_seals_cannot_depose_the_leader() {
     type Change = fn(&mut World);
-    let changes: [(&str, Change); 9] = [
+    let changes: [(&str, Change); 10] = [
         (
             "a leader that would not ask this member in failsafe mode",
             |w| {
@@ -145,6 +146,10 @@ fn seal_closed_where_seals_cannot_depose_the_leader() {
         }),
         ("/sync of another leader", |w| {
             w.cluster.sync.leader = Some("pg3".into());
+        }),
+        ("a promise that a new agent may have forgotten", |w| {
+            w.cluster.failsafe = [("pg2".into(), "http://pg2:8008/patroni".into())].into();
+            w.memory.began = NOW - Duration::from_secs(29);
         }),
         ("a promise in failsafe mode", |w| {
             w.memory.failsafe.promise = Some(FailsafePromise {
@@ -308,6 +313,7 @@ fn no_pass_tries_a_cached_view_while_the_leader_is_silent() {
     let is_cached = |action: &Action| matches!(action, Action::ReadCluster { followed_within, .. } if followed_within.is_some());
     assert!(driver.pass_time(TTL, is_cached));
     let actions = driver.step(Event::LeaderSilent(Silence {
+        was_renewed: false,
         leader: "pg1".into(),
         since: driver.now,
         is_suspicious: true,
@@ -323,6 +329,9 @@ fn seal_silence_after_a_restart_of_this_agent() {
         .with(|w| {
             w.memory.seal.leader_since = Some(("pg1".into(), NOW));
             w.cluster.members[0].data.is_settled = true;
+            w.memory.began = NOW;
+            w.cluster.failsafe = [("pg2".into(), "http://pg2:8008/patroni".into())].into();
+            w.memory.seal.silence.as_mut().unwrap().was_renewed = true;
         });
     assert_eq!(restarted.step(), Step::Local(LocalStep::Seal(SYNC)));
 }

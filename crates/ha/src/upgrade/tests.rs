@@ -261,6 +261,7 @@ fn upgrade_stage_gives_way_to_a_failover() {
     assert_eq!(standby().job(job.clone()).step(), Step::Wait);
     let silent = standby().with(|w| {
         w.memory.seal.silence = Some(Silence {
+            was_renewed: false,
             leader: "pg1".into(),
             since: NOW,
             is_suspicious: true,

@@ -46,6 +46,7 @@ pub(super) fn replica() -> StatusSnapshot {
         observed_at: now,
         lease_until: None,
         failsafe_until: None,
+        is_lease_renewed: false,
         tags: Default::default(),
         configured_tags: Default::default(),
         may_have_diverged: false,
