@@ -10,6 +10,9 @@ name: pg1
 restapi:
   listen: 10.0.0.11:8008
   connect_address: 10.0.0.11:8008
+  # Without a password, anyone who reaches this port can run commands as postgres.
+  authentication: {username: admin, password: CHANGE-ME-the-same-on-all-members}
+  router_password: CHANGE-ME-for-routers
 
 # The third member may be a witness without PostgreSQL: see witness.sample.yml. To use etcd instead, write `etcd3: {hosts: [...]}`.
 raft:

@@ -93,12 +93,12 @@ def stop(unit):
 
 def systemctl(arguments):
     command, *units = [argument for argument in arguments if not argument.startswith("-")]
-    for unit in (f"{unit}.service" for unit in units):
+    for unit in (f"{unit}.service" for unit in units if not unit.endswith(".timer")):
         if command in ("stop", "restart") or (command == "disable" and "--now" in arguments):
             stop(unit)
         if command in ("start", "restart") or (command == "enable" and "--now" in arguments):
             start(unit)
-        if command == "reload":
+        if command.startswith("reload"):
             os.kill(running(unit), signal.SIGHUP)
 
 

@@ -3,20 +3,23 @@
 
     scripts/manual.py --executable target/debug/primacy docs/operate/quickstart.md
 
-Each host is a set of namespaces on this machine: pg1, pg2, and pg3 at 10.0.0.11 to 10.0.0.13, and `client` at 10.0.0.14. A page marks a
-block of commands with the host that runs it:
+Each host is a set of namespaces on this machine: pg1, pg2, and pg3 at 10.0.0.11 to 10.0.0.13, and the others in HOSTS. They share
+/mnt. A page marks a block of commands with the host that runs it:
 
     ```sh pg1               on pg1
+    ```sh workstation       on a machine whose `ssh` reaches all hosts
     ```sh each              on pg1, pg2, and pg3
     ```sh leader            on the host of the leader
     ```sh replicas          on the other hosts, one after the other
     ```sh former            on the host that was the leader when the last block marked `leader` ran
     ```sh leader off        the commands turn the host off
     ```sh pg1 until         again and again, until the output is as printed
+    ```follow PAGE#ANCHOR   in a test: the blocks of that page or section
 
 A following block marked `text` is the expected output. Numbers, the order of lines, and which host has which role may differ. Packages
 and services are stand-ins: `apt install` copies the files of a package, and `systemctl` runs the command of a unit.
-`make test-deb` tests the real ones.
+`make test-deb` tests the real ones. In an output, a line `...` stands for any other lines. The content of /mnt/moment replaces the
+example of a time, and the commands can use tests/manual/functions.sh.
 """
 
 import argparse
@@ -31,10 +34,13 @@ import time
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-HOSTS = {"pg1": "10.0.0.11", "pg2": "10.0.0.12", "pg3": "10.0.0.13", "client": "10.0.0.14"}
+HOSTS = {"pg1": "10.0.0.11", "pg2": "10.0.0.12", "pg3": "10.0.0.13", "client": "10.0.0.14", "pg4": "10.0.0.15",
+         "app": "10.0.0.20"}
 MEMBERS = ["pg1", "pg2", "pg3"]
 # Maximum time in seconds to wait for a condition or an output.
 TIMEOUT = 90
+
+EXAMPLE_TIME = "2026-01-31 14:30+01"
 
 # Holds the files of all hosts, in memory.
 WORK = Path("/mnt")
@@ -70,6 +76,8 @@ class Hosts:
         subprocess.run(["mount", "-t", "tmpfs", "tmpfs", WORK], check=True)
         self.installed.mkdir(parents=True)
         self.package(executable, patroni)
+        shutil.copy(ROOT / "tests/manual/functions.sh", WORK)
+        run(f"install -d -o postgres -g postgres {WORK}/backups")
         run("ip link add name hosts type bridge")
         run("ip link set hosts up")
 
@@ -98,6 +106,7 @@ class Hosts:
         wait_for(f"{name} to start", lambda: children(process.pid))
         inner = children(process.pid)[0]
         self.processes[name] = (process, inner)
+        (files / "pid").write_text(inner)
         run(f"ip link add name {name} type veth peer name eth0 netns {inner}")
         run(f"ip link set {name} master hosts up")
         enter = f"nsenter --target {inner} --net --uts"
@@ -111,16 +120,21 @@ class Hosts:
 
     def execute(self, name, commands):
         environment = {"PATH": "/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", "LC_ALL": "C.UTF-8"}
-        return subprocess.run(self.command(name) + ["bash", "-ec", commands], cwd="/", env=environment, stdin=subprocess.DEVNULL,
+        environment |= {key: value for key, value in os.environ.items() if key.startswith("PRIMACY_TEST_")}
+        environment["BASH_ENV"] = str(WORK / "functions.sh")
+        if (WORK / "moment").exists():
+            commands = commands.replace(EXAMPLE_TIME, (WORK / "moment").read_text().strip())
+        enter = [] if name == "workstation" else self.command(name)
+        return subprocess.run(enter + ["bash", "-ec", f"cd {WORK}\n{commands}"], env=environment, stdin=subprocess.DEVNULL,
                               stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
     def leader(self):
         found = []
 
         def lists_one():
-            for name in MEMBERS:
+            for name in MEMBERS + ["pg4"]:
                 if self.processes[name][0].poll() is None:
-                    answer = self.execute(name, "curl -fs http://$(hostname -I | cut -d' ' -f1):8008/cluster")
+                    answer = self.execute(name, f"curl -fs http://{HOSTS[name]}:8008/cluster || curl -fsk https://{HOSTS[name]}:8008/cluster")
                     if answer.returncode == 0:
                         members = json.loads(answer.stdout)["members"]
                         found[:] = [member["name"] for member in members if member["role"] == "leader"]
@@ -164,21 +178,39 @@ def normal(text):
     """What must be the same: everything but numbers, widths, the order of lines, and who has which role."""
     lines = []
     for line in text.strip().splitlines():
-        line = re.sub(r"\bpg[123]\b", "pgN", line)
+        if re.match(r"  after \d+ s: ", line):
+            continue
+        line = re.sub(r"\bpg[1-4]\b", "pgN", line)
+        line = re.sub(r"(?<=:\d\d)\.\d+|(?<=F)_[\d-]+D", "", line)
         line = re.sub(r"\b[0-9A-F]+/[0-9A-F]+\b|\d+", "0", line)
         line = re.sub(r"-{2,}", "-", line)
         lines.append(re.sub(r"\s+", " ", line).strip())
     return sorted(lines)
 
 
-def blocks(page):
+def matches(output, expected):
+    if "..." in normal(expected):
+        return set(normal(expected)) - {"..."} <= set(normal(output))
+    return normal(output) == normal(expected)
+
+
+def section(text, anchor):
+    parts = re.split(r"^(?=##+ )", text, flags=re.MULTILINE)
+    return next(part for part in parts if "-".join(re.findall(r"[\w-]+", part.partition("\n")[0].lower())) == anchor)
+
+
+def blocks(page, anchor=""):
     """The commands of a page, each with its marks and the output that follows."""
     found = []
-    for block in re.finditer(r"^( *)```(\S+)([^\n]*)\n(.*?)^\1```$", page.read_text(), re.MULTILINE | re.DOTALL):
+    source = section(page.read_text(), anchor) if anchor else page.read_text()
+    for block in re.finditer(r"^( *)```(\S+)([^\n]*)\n(.*?)^\1```$", source, re.MULTILINE | re.DOTALL):
         _, kind, marks, text = block.groups()
         text = textwrap.dedent(text)
         if kind == "sh" and marks.split():
             found.append((marks.split(), text, []))
+        elif kind == "follow":
+            other, _, part = marks.strip().partition("#")
+            found += blocks(ROOT / other, part) or sys.exit(f"{marks} has no commands")
         elif kind == "text" and found:
             found[-1][2].append(text)
     return found
@@ -209,14 +241,14 @@ def perform(hosts, host, marks, commands, expected):
     while True:
         result = hosts.execute(host, commands)
         right = result.returncode == 0 or "off" in marks
-        right = right and (not expected or normal(result.stdout) == normal(expected))
+        right = right and (not expected or matches(result.stdout, expected))
         if right or "until" not in marks or time.monotonic() > started + TIMEOUT:
             break
         time.sleep(0.5)
-    print(result.stdout, end="", flush=True)
+    print(f"{result.stdout}({time.monotonic() - started:.0f} s)", flush=True)
     if not right:
         for log in sorted(WORK.glob("*/var/log/*.service.log")):
-            print(f"--- {log}:", *log.read_text(errors="replace").splitlines()[-15:], sep="\n")
+            print(f"--- {log}:", *log.read_text(errors="replace").splitlines()[-60:], sep="\n")
         sys.exit(f"FAILED with status {result.returncode}; the page has:\n{expected}")
 
 

@@ -75,13 +75,14 @@ def needs(major: int) -> list[Need]:
     drivers = "scripts/setup.sh pgbouncer drivers frameworks && scripts/venv.sh sqlalchemy && scripts/program.sh node-postgres"
     return [
         Need("root", "as_root", root, among="all()"),
-        Need("a newer PostgreSQL", "^(major_upgrade|upgrading)::|kept_member", upgrade, variable="PRIMACY_TEST_NEWER_PG_BIN"),
+        Need("a newer PostgreSQL", "^(major_upgrade|upgrading)::|kept_member|life_of", upgrade, variable="PRIMACY_TEST_NEWER_PG_BIN"),
         Need("Consul", "consul", "scripts/program.sh consul"),
         Need("ZooKeeper", "zookeeper", "scripts/setup.sh zookeeper"),
         Need("Kubernetes", "kubernetes", "scripts/program.sh kube-apiserver"),
         Need("PgBouncer", "pgbouncer", "scripts/setup.sh pgbouncer"),
         Need("PostgreSQL 17 or later", "^slots::.*failover_slot", only_if(major >= 17, "add PG=17"), "full"),
-        Need("pgBackRest", "pgbackrest", "scripts/setup.sh pgbackrest", "full"),
+        Need("pgBackRest", "pgbackrest", "scripts/setup.sh pgbackrest"),
+        Need("an S3 server", "object_store", "scripts/conda.sh seaweedfs", "full", variable="PRIMACY_TEST_SEAWEEDFS"),
         Need("Prometheus", "prometheus", "scripts/setup.sh prometheus", "full"),
         Need("keepalived", "keepalived", "scripts/setup.sh keepalived", "full"),
         Need("vip-manager", "vip_manager", "scripts/program.sh vip-manager", "full"),

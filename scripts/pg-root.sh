@@ -5,6 +5,7 @@
 #
 # Downloads the packages and their dependencies, including the C library, into DIRECTORY, and patches the programs to use those libraries.
 # Prints the directory for PRIMACY_TEST_PG_BIN. Later runs reuse DIRECTORY. An installed version needs no download.
+# DIRECTORY/usr/bin also has that release's pgBackRest, because an older one does not know the version.
 # No current Debian release has 12, 14, or 16, so they come from conda-forge.
 set -euo pipefail
 
@@ -45,7 +46,7 @@ apt=(apt-get -q -o "Dir::State::Lists=$work/lists" -o "Dir::State::Status=$work/
     -o APT::Sandbox::User=root -o Debug::NoLocking=1)
 {
     "${apt[@]}" update
-    "${apt[@]}" --yes --no-install-recommends --download-only install "postgresql-$major"
+    "${apt[@]}" --yes --no-install-recommends --download-only install "postgresql-$major" pgbackrest
     # patchelf must run on this system, so it comes from this system's release.
     (cd "$work/own" && apt-get -q -o APT::Sandbox::User=root download patchelf)
 } >&2
@@ -65,7 +66,7 @@ if [[ ! -e $work/root/usr/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2 ]]; then
     rm "$work/root/usr/lib/postgresql/$major/lib/llvmjit.so"
 fi
 libraries=$root/usr/lib/x86_64-linux-gnu
-for program in "$work/root/usr/lib/postgresql/$major/bin"/*; do
+for program in "$work/root/usr/lib/postgresql/$major/bin"/* "$work/root/usr/bin/pgbackrest"; do
     if "$work/own/usr/bin/patchelf" --print-interpreter "$program" >/dev/null 2>&1; then
         "$work/own/usr/bin/patchelf" --set-interpreter "$libraries/ld-linux-x86-64.so.2" \
             --force-rpath --set-rpath "$libraries" "$program"

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Installs the package into an isolated Debian 12 with systemd, and runs two agents and a witness from the packaged samples.
+# Installs the package into an isolated Debian 12 with systemd, and runs two clusters: one of `primacy init`, and one from the samples.
 #
 #     scripts/test-deb.sh "$(scripts/deb.sh)"
 #
@@ -103,6 +103,9 @@ fail() {
     exit 1
 }
 
+chroot "$root" env DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends pgbackrest > "$work/seen" 2>&1 ||
+    fail "pgBackRest was not installed: $(cat "$work/seen")"
+
 say "a machine with systemd"
 boot /lib/systemd/systemd
 wait_for 60 "the system to run" inside systemctl is-system-running
@@ -119,6 +122,40 @@ inside sh -ec 'for name in primacy patroni patronictl; do
 done
 systemd-analyze verify --man=no /usr/lib/systemd/system/pri*.service /usr/lib/systemd/system/patroni*.service
 test -z "$(systemctl list-units --all --plain --no-legend "primacy*" "patroni*")"'
+
+say "primacy init and join start the services: a member, a witness, and a router. The second member has a directory"
+inside bash -ec 'echo repo1-retention-full=2 >> /etc/pgbackrest.conf
+primacy init shop --address 10.0.0.11 --clients 10.0.0.0/24 --name one
+second() { primacy invite --address 10.0.0.12 | primacy join --directory /srv/two --name two; }
+second
+systemd-run --unit two --uid postgres -p Type=notify -p KillMode=process -E PGBACKREST_CONFIG_PATH=/srv/two/pgbackrest primacy agent /srv/two/primacy.yml
+second
+primacy invite --address 10.0.0.13 --witness | primacy join
+primacy invite --address 10.0.0.13 --router | primacy join
+primacy backup enable --daily 03:00
+systemctl is-active primacy-backup.timer
+psql -U postgres -c "CREATE USER app PASSWORD \$\$secret\$\$"
+primacy restore --to now --replace --force
+systemctl start primacy-backup
+[[ $(primacy backup list | grep -c full) == 2 ]]'
+wait_for 60 "check to pass" inside primacy check
+
+say "the router is replaced by a new process, and all keys are changed"
+router=$(inside systemctl show --property MainPID --value primacy-router)
+inside systemctl kill --kill-who=main -s USR2 primacy-router
+wait_for 30 "the old router to end" inside test ! -e "/proc/$router"
+[[ $(inside systemctl show --property NRestarts --value primacy-router) == 0 ]] || fail "systemd has restarted the router"
+inside bash -ec 'systemctl is-active primacy-router
+primacy pause --wait
+primacy rekey --directory /srv/two
+systemctl restart --no-block two
+for host in "10.0.0.13 --witness" 10.0.0.11 "10.0.0.13 --router"; do
+    primacy invite --directory /srv/two --address $host | primacy join --rekey
+done'
+wait_for 60 "the end of the pause" inside primacy resume --wait
+wait_for 60 "check to pass" inside primacy check
+inside psql -c SELECT "host=10.0.0.13 port=5000 user=app password=secret dbname=postgres sslmode=verify-full sslrootcert=/etc/primacy/tls/all.pem"
+inside bash -ec 'systemctl stop two; systemctl disable --now primacy{,-router,-witness,-backup.timer}; rm -r /etc/primacy/* /var/lib/primacy-witness'
 
 say "a cluster is started: one member by Patroni's names, one by ours"
 # member NUMBER FILE PARTNERS

@@ -2,7 +2,7 @@
 # pgBackRest needs this line in pg_hba: local all postgres peer
 #
 # `bootstrap` applies only to a new cluster. In a running one, set these three values with `primacy edit-config`.
-# docs/operate/runbook.md, "Take backups", has that command, the creation of the stanza, and a schedule.
+# `primacy backup enable` creates the stanza, and sets a schedule: docs/reference/backups.md.
 bootstrap:
   dcs:
     postgresql:

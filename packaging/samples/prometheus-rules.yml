@@ -12,6 +12,11 @@ groups:
     for: 10m
     labels: {severity: warning}
     annotations: {summary: '{{ $labels.name }} of {{ $labels.scope }} reports {{ $labels.id }}; `primacy list` prints the remedy'}
+  # `Problem` fires after 36 hours, and for a missing backup.
+  - alert: BackupIsOld
+    expr: time() - max by (scope) (primacy_last_backup_timestamp_seconds) > 3 * 86400
+    labels: {severity: critical}
+    annotations: {summary: 'The last backup of {{ $labels.scope }} is {{ $value | humanizeDuration }} old'}
   # `Problem` fires up to 14 days earlier. The second condition excludes short-lived certificates that are renewed in time.
   - alert: CredentialExpires
     expr: >

@@ -29,8 +29,33 @@ async fn follow(pages: &[&str], with_patroni: bool) -> Result<()> {
 }
 
 #[tokio::test]
-async fn quickstart_as_root() -> Result<()> {
-    follow(&["docs/operate/quickstart.md"], false).await
+async fn life_of_a_cluster_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/life.md"], false).await
+}
+
+#[tokio::test]
+async fn refusals_and_rights_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/setup.md"], false).await
+}
+
+#[tokio::test]
+async fn loss_of_the_first_hosts_as_root() -> Result<()> {
+    follow(&["tests/manual/first-hosts.md"], false).await
+}
+
+#[tokio::test]
+async fn restores_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/restores.md"], false).await
+}
+
+#[tokio::test]
+async fn pgbackrest_in_an_object_store_as_root() -> Result<()> {
+    follow(&["tests/manual/object-store.md"], false).await
+}
+
+#[tokio::test]
+async fn own_files_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/own-files.md"], false).await
 }
 
 mod long {
@@ -94,6 +119,18 @@ fn links(text: &str) -> impl Iterator<Item = &str> {
 
 mod quick {
     use super::*;
+
+    #[tokio::test]
+    async fn quickstart_with_pgbackrest_as_root() -> Result<()> {
+        follow(
+            &[
+                "docs/operate/quickstart.md",
+                "tests/manual/dropped-table.md",
+            ],
+            false,
+        )
+        .await
+    }
 
     #[test]
     fn links_lead_somewhere() -> Result<()> {

@@ -80,7 +80,10 @@ fn check_as_agent(tree: &Value) -> (Vec<Warning>, anyhow::Result<()>) {
     match Effective::build_with_warnings(tree, &dynamic, limits, &mut warnings) {
         Ok(effective) => {
             let problems = primacy_config::problems::of_new_cluster(&effective);
-            let problems = problems.iter().map(|it| Warning(it.to_string()));
+            let problems = problems
+                .iter()
+                .map(|it| Warning(it.to_string()))
+                .chain(unverifiable_name(&effective.local.postgresql));
             (
                 effective.warnings.into_iter().chain(problems).collect(),
                 Ok(()),
@@ -88,6 +91,22 @@ fn check_as_agent(tree: &Value) -> (Vec<Warning>, anyhow::Result<()>) {
         }
         Err(error) => (warnings, Err(error.into())),
     }
+}
+
+/// Returns a warning if the other members would refuse the certificate of this one.
+fn unverifiable_name(section: &primacy_config::local::Postgresql) -> Option<Warning> {
+    let roles = &section.authentication;
+    let mut modes = [&roles.superuser, &roles.replication]
+        .into_iter()
+        .chain(&roles.rewind)
+        .filter_map(|it| it.settings.get("sslmode"));
+    let file = section
+        .data_dir
+        .join(section.parameters.get("ssl_cert_file")?.as_str()?);
+    let host = &section.connect_address.host;
+    let is_refused = modes.any(|it| it.expose() == "verify-full")
+        && !primacy_net::CertificateNames::read(&file)?.covers(host);
+    is_refused.then(|| Warning(format!("{} is not valid for {host} of postgresql.connect_address, which sslmode verify-full requires", file.display())))
 }
 
 /// `--generate-sample-config`.

@@ -23,6 +23,8 @@ pub struct Diagnosis {
     pub problems: Vec<Problem>,
     pub survey: Option<Survey>,
     pub free_bytes: Option<u64>,
+    /// The end of the last backup, if the agent watches the repository.
+    pub last_backup: Option<Timestamp>,
     /// Known to the leader only.
     pub candidates: Option<usize>,
     /// Seconds by which this member's clock is ahead of the leader's.

@@ -86,6 +86,21 @@ pub struct StatusSnapshot {
 }
 
 impl StatusSnapshot {
+    /// Returns whether a restore is replacing the data that this member has.
+    pub(crate) fn is_discarded(&self) -> bool {
+        let own = self
+            .observation
+            .wal
+            .as_ref()
+            .and_then(|it| it.timeline_in_use());
+        self.global.pause
+            && self
+                .global
+                .backup
+                .discarded_timeline
+                .is_some_and(|it| own <= Some(it))
+    }
+
     /// Returns whether this member holds the leader lock. The lease deadline decides, not the cluster view.
     pub fn holds_lock(&self, now: Instant) -> bool {
         self.lease_until.is_some_and(|until| now < until)

@@ -1,6 +1,9 @@
 //! The routers that poll this agent, and their drain before a planned stop. Nothing is stored, and nothing runs without a router.
 
+mod absence;
+
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +13,7 @@ use primacy_model::routing::{
     DrainNotice, DrainPhase, HbaHistory, RouterSessions, RouterStatus, RoutingRequest,
 };
 use primacy_model::{MemberName, Problem, ProblemKind, Severity, State};
-use primacy_postgres::{HbaCheck, Server};
+use primacy_postgres::{HbaCheck, Server, Survey};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -40,6 +43,7 @@ struct Shared {
     known: Mutex<BTreeMap<String, Router>>,
     /// Wakes its waiters after each request.
     requested: Notify,
+    attendance: Mutex<absence::Attendance>,
     notices: watch::Sender<Notices>,
     /// Held while the routers are asked for their sessions.
     listing: tokio::sync::Mutex<()>,
@@ -92,11 +96,15 @@ impl Drop for Poll<'_> {
 
 impl Routers {
     /// Records a request. Returns `None` if too many are open.
-    pub(crate) fn poll(&self, request: RoutingRequest) -> Option<Poll<'_>> {
+    pub(crate) fn poll(&self, request: RoutingRequest, caller: IpAddr) -> Option<Poll<'_>> {
         let mut known = self.known();
         if known.values().map(|it| it.open_polls).sum::<usize>() >= MAX_POLLS {
             return None;
         }
+        self.0
+            .attendance
+            .lock()
+            .record(caller, &request, Instant::now());
         let id = request.router.clone();
         let router = known.entry(id.clone()).or_default();
         let confirmed = router.sent.filter(|(seq, _)| request.seen == Some(*seq));
@@ -177,7 +185,11 @@ impl Routers {
     }
 
     /// Returns why routers cannot use this member. A server that does not run has a problem of its own.
-    pub(crate) fn problems(&self, status: &StatusSnapshot) -> Vec<Problem> {
+    pub(crate) fn problems(
+        &self,
+        status: &StatusSnapshot,
+        survey: Option<&Survey>,
+    ) -> Vec<Problem> {
         if status.state != State::Running {
             return Vec::new();
         }
@@ -191,7 +203,17 @@ impl Routers {
             }
             Some(problem)
         };
-        self.each(problem).into_iter().flatten().collect()
+        let logged_in = survey.map_or(&[][..], |it| &it.router_hosts);
+        let lost = self
+            .0
+            .attendance
+            .lock()
+            .problem(&status.scope, name, logged_in, Instant::now());
+        self.each(problem)
+            .into_iter()
+            .flatten()
+            .chain(lost)
+            .collect()
     }
 
     /// Starts the task that keeps `hba_ok` current while routers are known.

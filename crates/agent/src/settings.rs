@@ -105,7 +105,13 @@ pub(crate) fn server(
     settings.config_base_name = section.config_base_name.clone();
     settings.bin_dir = section.bin_dir.clone();
     settings.bin_dirs = section.bin_dirs.clone();
-    settings.after_upgrade = section.after_upgrade.clone();
+    settings.after_upgrade = section.after_upgrade.clone().or_else(|| {
+        effective
+            .global
+            .backup
+            .daily
+            .map(|_| repository(config).upgrade_command())
+    });
     settings.bin_names = section.bin_name.clone().into_iter().collect();
     settings.local = address(section, section.use_unix_socket, &conf);
     settings.local_replication = address(section, section.use_unix_socket_repl, &conf);
@@ -170,6 +176,10 @@ pub(crate) fn server(
         }
     });
     (settings, warnings)
+}
+
+pub(crate) fn repository(config: &LocalConfig) -> postgres::backup::Repository {
+    postgres::backup::Repository::new(&config.scope, config.postgresql.archive_command())
 }
 
 fn replica_method(name: &str, section: &local::Postgresql) -> ReplicaMethod {

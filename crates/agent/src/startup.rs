@@ -86,6 +86,9 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         tracing::warn!("{warning}");
     }
 
+    if let Some(problem) = primacy_config::problems::open_api(&config) {
+        tracing::warn!("{problem}");
+    }
     let (server, version) = check_host(&mut configuration).await?;
 
     let effective = configuration.effective();
@@ -168,6 +171,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let routers = Routers::default();
     routers.watch_hba(server.clone());
     let monitor = Monitor {
+        node: opened.node.as_ref().map(primacy_raft::RaftNode::observer),
         routers: routers.clone(),
         server: server.clone(),
         store: store.store().clone(),

@@ -52,6 +52,7 @@ pub struct GlobalConfig {
     pub has_primary_silence_timeout: bool,
     /// Maximum time for which a planned stop waits for the transactions of routers. Zero turns draining off.
     pub drain_timeout: Duration,
+    pub backup: crate::BackupConfig,
     /// Time by which the leader race is delayed while WAL still arrives. Zero disables the delay.
     pub primary_race_backoff: Duration,
     /// Off in a standby cluster, whatever is configured.
@@ -222,6 +223,7 @@ impl GlobalConfig {
             has_primary_silence_timeout: dynamic
                 .get("primary_silence_timeout")
                 .is_some_and(|it| !it.is_null()),
+            backup: crate::BackupConfig::parse(&dynamic, &mut read.warnings),
             drain_timeout: read.seconds("drain_timeout").min(DRAIN_TIMEOUT_MAX),
             primary_race_backoff: read.whole_seconds("primary_race_backoff"),
             synchronous_mode: match read.synchronous_mode() {

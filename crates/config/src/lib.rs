@@ -7,6 +7,7 @@
 //! [`GlobalConfig`]. [`parameters::server_parameters`] computes the parameters for PostgreSQL.
 
 mod address;
+mod backup;
 mod command_line;
 mod console;
 mod effective;
@@ -37,6 +38,7 @@ pub mod validate;
 pub mod yaml;
 
 pub use address::{HostPort, Listen};
+pub use backup::BackupConfig;
 pub use console::ConsoleConfig;
 pub use effective::{ClientConfig, Effective};
 pub use environment::{Environment, from_environment};

@@ -117,7 +117,10 @@ pub fn of_new_cluster(effective: &Effective) -> Vec<Problem> {
         object(&effective.tree, "postgresql"),
         has_checksums,
     ));
-    if let DcsSection::Raft(raft) = &effective.local.dcs {
+    problems.extend(open_api(&effective.local));
+    if let DcsSection::Raft(raft) = &effective.local.dcs
+        && raft.create
+    {
         let own = raft
             .self_addr
             .iter()
@@ -125,6 +128,18 @@ pub fn of_new_cluster(effective: &Effective) -> Vec<Problem> {
         problems.extend(of_store_size(own.count() + raft.partner_addrs.len(), true));
     }
     problems
+}
+
+/// Returns the problem of a REST API that other hosts can use without any proof. Patroni's default is the same, so it causes no alert.
+pub fn open_api(config: &crate::LocalConfig) -> Option<Problem> {
+    let host = &config.restapi.listen.host;
+    let is_local = host == "localhost"
+        || host
+            .parse()
+            .is_ok_and(|it: std::net::IpAddr| it.is_loopback());
+    let text = "anyone who reaches the REST API can change settings, and so run commands as PostgreSQL's user. Set restapi.authentication";
+    (!is_local && !config.restapi.is_guarded())
+        .then(|| Problem::new(ProblemKind::OpenApi, &config.name, text))
 }
 
 /// Returns the problem of a store with an even number of members.

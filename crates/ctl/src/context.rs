@@ -113,6 +113,7 @@ impl Context {
         let url = given("dcs-url", "DCS_URL");
         let needs_store = match command.as_str() {
             "version" => options.cluster().is_some(),
+            "init" | "invite" | "join" | "rekey" => false,
             "why" => options.text("file").is_none(),
             _ => true,
         };
@@ -150,7 +151,7 @@ impl Context {
         Ok((self.connect_by(&tree)?, scope.map(str::to_owned)))
     }
 
-    fn connect_by(&self, tree: &Map) -> Result<Remote, Failure> {
+    pub(crate) fn connect_by(&self, tree: &Map) -> Result<Remote, Failure> {
         let config = ClientConfig::from_local(&Value::Object(tree.clone()))?;
         Ok(Remote {
             namespace: config.namespace.clone(),
@@ -167,6 +168,15 @@ impl Context {
     /// Returns a top-level value of the configuration.
     pub(crate) fn section(&self, name: &str) -> Option<&Value> {
         self.tree.get(name)
+    }
+
+    /// Returns whether the file is like those of `primacy init`, whose roles log in with certificates.
+    pub(crate) fn has_own_authorities(&self) -> bool {
+        self.section("restapi")
+            .is_some_and(|it| it["router_cafile"].is_string())
+            && self
+                .section("postgresql")
+                .is_some_and(|it| it["authentication"]["superuser"]["sslcert"].is_string())
     }
 
     /// The cluster name of the configuration.

@@ -36,6 +36,14 @@ pub enum Failure {
 }
 
 impl Failure {
+    /// Returns a function that describes the error of a file.
+    pub(crate) fn file<E: std::fmt::Display>(
+        verb: &str,
+        path: &std::path::Path,
+    ) -> impl FnOnce(E) -> Self {
+        move |error| Failure::Refused(format!("cannot {verb} {}: {error}", path.display()))
+    }
+
     pub fn refused(text: impl Into<String>) -> Self {
         Failure::Refused(text.into())
     }
@@ -49,6 +57,18 @@ pub(crate) use refuse;
 
 impl From<ConfigError> for Failure {
     fn from(error: ConfigError) -> Self {
+        Failure::Refused(chain(&error))
+    }
+}
+
+impl From<primacy_postgres::Error> for Failure {
+    fn from(error: primacy_postgres::Error) -> Self {
+        Failure::Refused(chain(&error))
+    }
+}
+
+impl From<primacy_net::TlsError> for Failure {
+    fn from(error: primacy_net::TlsError) -> Self {
         Failure::Refused(chain(&error))
     }
 }

@@ -18,6 +18,7 @@ mod error;
 mod escape;
 #[cfg(test)]
 mod fuzz;
+mod host;
 mod http;
 mod members;
 pub mod render;

@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 /// Version 2 only adds fields. Either side works without them.
 pub const VERSION: u32 = 2;
 
+/// The `application_name` of a router's own sessions.
+pub const APPLICATION_NAME: &str = "primacy router";
+
 /// The age from which a transaction counts as long: it has outlasted the time of a drain's last hold.
 pub const LONG_TRANSACTION_AGE: Duration = Duration::from_secs(3);
 
@@ -43,6 +46,8 @@ pub struct RoutingRequest {
     pub setup: RouterSetup,
     /// The response to [`RoutingResponse::listing`], with its number.
     pub list: Option<(u64, SessionList)>,
+    /// The router stops on request.
+    pub stopping: bool,
 }
 
 /// What an operator should correct in a router that works.
@@ -142,6 +147,11 @@ pub struct RoutingResponse {
     /// The time for which `leader` holds, from the sending of the request. It is absent in a pause.
     pub lease_ms: Option<u64>,
     pub standby_cluster: bool,
+    pub paused: bool,
+    /// `backup.restored_at`, if the member has the data from after that restore. Otherwise it is 0.
+    pub restored_at: i64,
+    /// A restore is replacing the member's data.
+    pub discarded: bool,
     /// Whether this standby refuses the WAL of a silent leader.
     pub sealed: bool,
     /// The result of the health check `/replica`.

@@ -28,7 +28,8 @@ pub use server::{
 };
 pub use srv::{SrvError, SrvResolver};
 pub use tls::{
-    CertificateNames, CertificateSource, Ciphers, ClientCertificate, ClientVerification, Duplex,
-    Encrypted, Passphrase, RelayAcceptor, Roots, TlsClient, TlsClientOptions, TlsError, TlsServer,
-    TlsServerOptions, Validity, Verify, install_crypto_provider,
+    Authority, CertificateNames, CertificateSource, Certified, Ciphers, ClientCertificate,
+    ClientVerification, Duplex, Encrypted, Passphrase, RelayAcceptor, Roots, TlsClient,
+    TlsClientOptions, TlsError, TlsServer, TlsServerOptions, Validity, Verify,
+    install_crypto_provider,
 };

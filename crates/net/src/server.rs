@@ -20,7 +20,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::body::{CollectError, collect};
 use crate::connect::set_options;
-use crate::{KeepAlive, Place, Places, TlsServer};
+use crate::{Certified, KeepAlive, Place, Places, TlsServer};
 
 /// Maximum size of the request line and headers.
 const MAX_HEAD_BYTES: usize = 64 * 1024;
@@ -81,8 +81,7 @@ pub struct Peer {
     pub address: SocketAddr,
     /// The connection is encrypted.
     pub tls: bool,
-    /// The client presented a valid certificate.
-    pub client_certificate: bool,
+    pub client_certificate: Certified,
 }
 
 /// The body of a request, not read yet.
@@ -231,7 +230,7 @@ async fn connection<H: Handler>(
         let peer = Peer {
             address,
             tls: false,
-            client_certificate: false,
+            client_certificate: Certified::No,
         };
         return requests(stream, peer, place, limits, handler, shutdown, || true).await;
     };
@@ -242,7 +241,7 @@ async fn connection<H: Handler>(
     };
     match handshake {
         Ok(Ok((stream, config))) => {
-            let client_certificate = stream.get_ref().1.peer_certificates().is_some();
+            let client_certificate = config.certified(&stream);
             let peer = Peer {
                 address,
                 tls: true,

@@ -250,7 +250,7 @@ impl Server {
             && let Some(name) = &router.username
             && router.username != settings.superuser.username
         {
-            let target = crate::Conninfo::new(&settings.local.host(), settings.port, "postgres");
+            let target = settings.own_server(&settings.local, &settings.superuser, "postgres");
             let connection = self.open_session(&target, "Patroni", false, deadline);
             let connection = connection.await?;
             connection.query(QUIET, deadline).await?;

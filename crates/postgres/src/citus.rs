@@ -162,7 +162,7 @@ impl CitusSession {
 }
 
 fn in_database(settings: &Settings, database: &str) -> Conninfo {
-    Conninfo::new(&settings.local.host(), settings.port, database)
+    settings.own_server(&settings.local, &settings.superuser, database)
 }
 
 /// Returns the superuser's credentials for connections between groups, or `None` if there is only a user name.

@@ -118,8 +118,16 @@ impl Conninfo {
 
     /// Adds user and TLS keywords, without the password.
     pub(crate) fn with_credentials(mut self, credentials: &Credentials) -> Self {
+        // The local server's name is not verified, but libpq insists on that with the system's authorities.
+        let keeps_mode = self.get("sslmode") == Some("verify-ca")
+            && credentials
+                .options
+                .get("sslrootcert")
+                .is_none_or(|it| it != "system");
         for (keyword, value) in &credentials.options {
-            self.set(keyword, value);
+            if !(keeps_mode && keyword == "sslmode") {
+                self.set(keyword, value);
+            }
         }
         self.set("user", credentials.username.as_deref().unwrap_or_default());
         self

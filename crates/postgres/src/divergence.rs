@@ -199,9 +199,9 @@ impl Server {
     /// IDENTIFY_SYSTEM of the local server: the timeline that a standby is on.
     pub async fn local_identity(&self, deadline: Instant) -> Result<crate::SystemIdentity, Error> {
         let settings = self.settings();
-        let local = Conninfo::new(
-            &settings.local_replication.host(),
-            settings.port,
+        let local = settings.own_server(
+            &settings.local_replication,
+            &settings.replication,
             &settings.database,
         );
         let mut client = WalsenderClient::connect(&local, &settings.replication, deadline).await?;

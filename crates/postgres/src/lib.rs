@@ -7,6 +7,7 @@
 
 mod archive;
 mod arguments;
+pub mod backup;
 mod backup_label;
 mod bootstrap;
 mod callbacks;
@@ -89,6 +90,7 @@ pub use postmaster::{kill_leftovers, kill_now, postmaster_death};
 pub use probe::responds_to_connections;
 pub use profile::MissingFile;
 pub use recovery::{RecoveryTarget, is_recovery_guc};
+pub use replace_file::replace as replace_file;
 pub use replica::{BackupProgress, ReplicaRequest};
 pub use rewind::{RewindOutcome, RewindSource};
 pub use server::Server;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 /// Replaces a file, or the target of a symbolic link. A mount point, and a file in a directory where the agent may create
 /// nothing, cannot be replaced: they are overwritten.
-pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let target = link_target(path);
     let directory = target
         .parent()

@@ -11,9 +11,9 @@ use tokio_postgres::SimpleQueryRow;
 
 pub use self::logins::{LoginError, LoginFailure};
 use crate::command::Run;
-use crate::connection::{Connection, SessionOptions, dial, user};
+use crate::connection::{Connection, SessionOptions, dial, session_tls, user};
 use crate::conninfo::Conninfo;
-use crate::settings::{LoginRole, Settings};
+use crate::settings::{Credentials, LocalAddress, LoginRole, Settings};
 use crate::{Error, MIN_MAJOR, OperationLimit, Server};
 
 /// Maximum time for a query. It exceeds the statement timeout of 2 s, so that a responsive server reports its error first.
@@ -28,7 +28,22 @@ const HEARTBEAT: &str = "Patroni heartbeat";
 impl Settings {
     /// Returns the connection target for local superuser sessions.
     pub(crate) fn local_conninfo(&self) -> Conninfo {
-        Conninfo::new(&self.local.host(), self.port, &self.database)
+        self.own_server(&self.local, &self.superuser, &self.database)
+    }
+
+    /// Returns the target for a session with the local server. Its name is not verified: a certificate has the name under which other
+    /// hosts know the server, and the session does not leave the host.
+    pub(crate) fn own_server(
+        &self,
+        address: &LocalAddress,
+        role: &Credentials,
+        database: &str,
+    ) -> Conninfo {
+        let target = Conninfo::new(&address.host(), self.port, database);
+        match matches!(address, LocalAddress::Tcp(_)) && session_tls(&target, role).verifies() {
+            true => target.with("sslmode", "verify-ca"),
+            false => target,
+        }
     }
 }
 
@@ -47,7 +62,7 @@ pub(crate) async fn readiness(settings: &Settings, deadline: Instant) -> primacy
         postgres_protocol::message::frontend::startup_message(parameters, &mut packet)?;
         let mut answer = [0; 1024];
         let mut length = 0;
-        let mut stream = dial(&settings.local.host(), settings.port).await?;
+        let mut stream = dial_as_superuser(settings).await?;
         stream.write_all(&packet).await?;
         while length < answer.len() && !is_complete(&answer[..length]) {
             match stream.read(&mut answer[length..]).await? {
@@ -61,6 +76,23 @@ pub(crate) async fn readiness(settings: &Settings, deadline: Instant) -> primacy
         Ok(Ok(readiness)) => readiness,
         Ok(Err(_)) | Err(_) => Readiness::NoAnswer,
     }
+}
+
+/// Connects with TLS if the superuser must use it. With only `hostssl` rules, PostgreSQL would otherwise log a misleading refusal.
+async fn dial_as_superuser(settings: &Settings) -> std::io::Result<Box<dyn primacy_net::Duplex>> {
+    let (host, tls) = (
+        settings.local.host(),
+        session_tls(&settings.local_conninfo(), &settings.superuser),
+    );
+    if tls.is_required()
+        && let Ok([way]) = tls.ways(&host).await.as_deref()
+        && let Ok(stream) = way
+            .negotiate(&host, dial(&host, settings.port).await?)
+            .await
+    {
+        return Ok(stream);
+    }
+    dial(&host, settings.port).await
 }
 
 pub(crate) fn is_complete(answer: &[u8]) -> bool {

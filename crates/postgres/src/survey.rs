@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use jiff::Timestamp;
+use primacy_model::routing::APPLICATION_NAME;
 use serde::Deserialize;
 use tokio::time::Instant;
 
@@ -30,6 +31,8 @@ pub struct Survey {
     pub max_wal_size: u64,
     /// Sessions that wait for a synchronous standby.
     pub commits_waiting: u64,
+    /// The addresses from which routers are logged in.
+    pub router_hosts: Vec<String>,
     /// The oldest session for which replay waits.
     pub replay_blocker: Option<ReplayBlocker>,
     /// `None` if this server does not archive.
@@ -223,7 +226,9 @@ fn survey_query(settings: &Settings) -> String {
          'slots', (SELECT coalesce(json_agg(s), '[]') FROM ( \
             SELECT slot_name AS slot, active, greatest(lsn - restart_lsn, 0) AS bytes FROM pg_replication_slots WHERE NOT temporary) s), \
          'max_wal_size', pg_size_bytes(current_setting('max_wal_size')), \
-         'commits_waiting', (SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'IPC' AND wait_event = 'SyncRep'), \
+         'router_hosts', ARRAY(SELECT DISTINCT host(client_addr) FROM pg_stat_activity
+                WHERE application_name = '{APPLICATION_NAME}' AND client_addr IS NOT NULL),
+            'commits_waiting', (SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'IPC' AND wait_event = 'SyncRep'), \
          'replay_blocker', CASE WHEN pg_last_wal_receive_lsn() > lsn THEN (SELECT row_to_json(b) FROM ({blockers} ORDER BY xact_start LIMIT 1) b) END, \
          'ssl_ca_file', CASE WHEN current_setting('ssl') = 'on' THEN current_setting('ssl_ca_file') END, \
          'password_ends', (SELECT coalesce(json_object_agg(rolname, \

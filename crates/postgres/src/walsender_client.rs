@@ -274,6 +274,14 @@ impl WalsenderClient {
             let mut packet = BytesMut::new();
             let written = match message {
                 Message::AuthenticationOk => return Ok(()),
+                Message::AuthenticationCleartextPassword
+                    if credentials
+                        .options
+                        .get("require_auth")
+                        .is_some_and(|it| it == "!password") =>
+                {
+                    return Err(self.unexpected("it asks for the password in clear text, which this test sends only if the REST API is protected"));
+                }
                 Message::AuthenticationCleartextPassword => {
                     frontend::password_message(password.ok_or_else(needed)?, &mut packet)
                 }

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use itertools::Itertools;
 use parking_lot::Mutex;
 use primacy_dcs::watch::{self, Events};
 use primacy_dcs::{Store, StoreMember, WatchEvent};
@@ -15,13 +16,14 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::command::Answer;
+use crate::config::canonical;
+use crate::contacts::Contacts;
 use crate::disk::PersistentState;
 use crate::faults::Faults;
 use crate::handshake::{Identity, Link};
-use crate::join::without_replaced;
-use crate::members::{MemberChange, Membership, everyone, votes};
+use crate::members::{MemberChange, Membership, everyone};
 use crate::message::{Body, Call, Question, Reply, Request, Response};
-use crate::overview::Overview;
+use crate::overview::{Overview, of_newest_group};
 use crate::peers::{AskError, Lane, Peers};
 use crate::recovery::{self, Remains};
 use crate::server::KEEPALIVE_INTERVAL;
@@ -48,6 +50,8 @@ pub struct RaftClient {
 struct Outside {
     peers: Peers,
     members: Vec<String>,
+    /// The host that `store recover` may give an empty store.
+    heir: Option<String>,
     /// Index of the member that receives the next request.
     current: AtomicUsize,
     /// For each member, the reason why it rejected this client.
@@ -58,12 +62,17 @@ struct Outside {
 }
 
 impl RaftClient {
-    /// Creates a client for the configured members, including `self_addr`. It connects on the first request.
+    /// Creates a client for `self_addr`, the members that its agent has saved, and the configured ones. It connects on the first request.
     ///
     /// # Errors
     /// [`RaftError::Config`] if no member is configured, or the certificates cannot be used.
     pub fn new(config: &RaftConfig) -> Result<RaftClient, RaftError> {
-        let members = config.members();
+        let own = config.self_addr.as_deref().map(canonical);
+        let known = own
+            .iter()
+            .cloned()
+            .chain(Contacts::read(config).addresses());
+        let members: Vec<String> = known.chain(config.members()).unique().collect();
         if members.is_empty() {
             return Err(RaftError::Config {
                 what: "neither self_addr nor partner_addrs is set".into(),
@@ -82,6 +91,7 @@ impl RaftClient {
                 peers,
                 members,
                 current,
+                heir: own.filter(|_| !config.create),
                 rejections,
                 faults,
                 _stop,
@@ -152,7 +162,13 @@ impl RaftClient {
     pub async fn remains(&self, deadline: Instant) -> Result<Remains, String> {
         let (standings, membership) = self.outside.standings(deadline).await;
         let Some(membership) = membership else {
-            return Err("no member of the store responds that knows its members".into());
+            let remains = self
+                .outside
+                .heir
+                .as_ref()
+                .and_then(|own| recovery::without_data(own, &standings));
+            return remains
+                .ok_or_else(|| "no member of the store responds that knows its members".into());
         };
         recovery::assess(&membership, &standings)
     }
@@ -275,40 +291,36 @@ impl Outside {
         &self,
         deadline: Instant,
     ) -> (Vec<(String, Option<PersistentState>)>, Option<Membership>) {
-        let ask = async |member: &String| {
+        let ask = |member: String| async move {
             let asked = self
                 .peers
-                .ask(member, Lane::Calls, &Request::Probe, deadline);
+                .ask(&member, Lane::Calls, &Request::Probe, deadline);
             let standing = match timeout_at(deadline, asked).await {
                 Ok(Ok(Reply::Standing(standing))) => Some(*standing),
                 _ => None,
             };
-            (member.clone(), standing)
+            (member, standing)
         };
-        let answers = join_all(self.members.iter().map(&ask)).await;
-        let mut standings = without_replaced(&answers);
-        let known = standings
-            .iter()
-            .filter_map(|(_, standing)| standing.as_ref()?.membership.as_ref());
-        let newest = known.max_by_key(|membership| *membership.log_id()).cloned();
-        if let Some(newest) = &newest {
-            // The configuration may list other members than the group has.
-            let group = everyone(newest);
-            standings.retain(|(member, _)| group.contains(member));
-            let is_asked = |member: &&String| standings.iter().any(|(asked, _)| asked == *member);
-            let others: Vec<&String> = group.iter().filter(|member| !is_asked(member)).collect();
-            standings.extend(join_all(others.into_iter().map(&ask)).await);
-            standings.sort_by(|(one, _), (other, _)| one.cmp(other));
-            for (member, standing) in &mut standings {
-                if let Some(standing) = standing
-                    && !votes(newest, member)
-                {
-                    // A learner cannot vote until it has copied the data.
-                    standing.recovering = standing.recovering.or(*newest.log_id());
+        let mut asked = self.members.clone();
+        let mut pending: FuturesUnordered<_> = asked.iter().cloned().map(ask).collect();
+        let mut answers = Vec::new();
+        // The address of a former member must neither use up the time of a new one, nor delay the result.
+        while let Some(answer) = pending.next().await {
+            answers.push(answer);
+            let (standings, Some(newest)) = of_newest_group(&answers) else {
+                continue;
+            };
+            if standings.iter().all(|it| it.1.is_some()) {
+                break;
+            }
+            for member in everyone(&newest) {
+                if !asked.contains(&member) {
+                    asked.push(member.clone());
+                    pending.push(ask(member));
                 }
             }
         }
-        (standings, newest)
+        of_newest_group(&answers)
     }
 }
 

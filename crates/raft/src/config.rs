@@ -16,6 +16,8 @@ pub struct RaftConfig {
     pub bind_addr: Option<String>,
     /// The other members, each `host:port`.
     pub partner_addrs: Vec<String>,
+    /// Whether members without files create a store.
+    pub create: bool,
     /// The directory of the member's file.
     pub data_dir: PathBuf,
     /// The shared secret that authenticates members and clients.
@@ -34,6 +36,7 @@ impl From<&RaftSection> for RaftConfig {
             self_addr: section.self_addr.as_ref().map(ToString::to_string),
             bind_addr: section.bind_addr.as_ref().map(ToString::to_string),
             partner_addrs: partners.map(ToString::to_string).collect(),
+            create: section.create,
             data_dir: section.data_dir.clone(),
             password: section.password.clone(),
             timings: section.timings,

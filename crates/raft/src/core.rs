@@ -1,6 +1,6 @@
 //! A member's shared state and request handling.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -15,6 +15,7 @@ use tokio_util::task::TaskTracker;
 use crate::clock::LeaderEpoch;
 use crate::command::{Action, Answer, Command};
 use crate::config::node_id;
+use crate::contacts::Contacts;
 use crate::disk::{Disk, DiskError, PersistentState};
 use crate::faults::Faults;
 use crate::handshake::Identity;
@@ -37,7 +38,11 @@ pub(crate) struct Core {
     /// The configured members, including this one. They form the initial group, and later serve as contacts.
     pub(crate) configured: Vec<String>,
     /// Member addresses learned from other members.
-    pub(crate) learned: Mutex<BTreeSet<String>>,
+    pub(crate) learned: Mutex<Contacts>,
+    /// `raft.create`.
+    pub(crate) may_create: bool,
+    /// The last response of each host to a probe.
+    pub(crate) responses: Mutex<BTreeMap<String, (Instant, PersistentState)>>,
     /// The members of the group, if it runs without this host. This host then forwards its requests to them.
     pub(crate) outside: Mutex<Option<Vec<String>>>,
     pub(crate) identity: Arc<Identity>,
@@ -110,7 +115,10 @@ impl Core {
                 unavailable(format!("{} is not a member of the store", self.addr))
             }
             Request::Probe => match self.standing() {
-                Ok(standing) => Reply::Standing(Box::new(standing)),
+                Ok(standing) => {
+                    self.note_caller(from);
+                    Reply::Standing(Box::new(standing))
+                }
                 Err(error) => unavailable(error),
             },
             Request::Call(call) => self.call(call, deadline).await,
@@ -206,7 +214,7 @@ impl Core {
 
     /// The addresses at which the other members may be found.
     pub(crate) fn contacts(&self) -> Vec<String> {
-        let mut all = self.learned.lock().clone();
+        let mut all = self.learned.lock().addresses();
         all.extend(self.configured.iter().cloned());
         all.extend(self.membership().iter().flat_map(everyone));
         all.remove(&self.addr);
@@ -214,9 +222,25 @@ impl Core {
     }
 
     /// Records the addresses in the newest of these memberships.
-    pub(crate) fn learn_contacts<'a>(&self, known: impl Iterator<Item = &'a Membership>) {
-        if let Some(newest) = known.max_by_key(|membership| *membership.log_id()) {
-            *self.learned.lock() = everyone(newest).into_iter().collect();
+    pub(crate) fn learn_contacts<'a>(&self, known: impl Iterator<Item = &'a PersistentState>) {
+        let known = known.filter_map(|it| Some((it, it.membership.as_ref()?)));
+        // The log of a group that has replaced another one may be shorter.
+        if let Some((state, newest)) =
+            known.max_by_key(|(state, membership)| (state.replaced.len(), *membership.log_id()))
+        {
+            let mut learned = self.learned.lock();
+            learned.members = everyone(newest).into_iter().collect();
+            learned.group.clone_from(&state.group);
+            if learned.members.len() > 1 {
+                learned.callers.clear();
+            }
+        }
+    }
+
+    fn note_caller(&self, caller: Option<&str>) {
+        let mut learned = self.learned.lock();
+        if !self.may_create && learned.members.iter().all(|it| *it == self.addr) {
+            learned.callers.extend(caller.map(str::to_owned));
         }
     }
 

@@ -315,7 +315,8 @@ impl Disk {
     }
 
     /// Makes this member the only one of a new group, which keeps everything in this file ([`crate::recovery`]).
-    pub(crate) fn create_group(&self, group: &str) -> Result<(), DiskError> {
+    /// `former` names the group that it replaces, if the file does not.
+    pub(crate) fn create_group(&self, group: &str, former: Option<&str>) -> Result<(), DiskError> {
         let (vote, last) = (self.vote()?, self.last_log()?);
         let id = node_id(&self.member);
         let terms = [
@@ -324,7 +325,7 @@ impl Disk {
         ];
         let term = terms.into_iter().flatten().max().unwrap_or_default() + 1;
         let next = last.map_or(0, |log| log.index + 1);
-        let replace = Command {
+        let replace = |group: &str| Command {
             reign: 0,
             at: 0,
             action: Action::Replace {
@@ -334,10 +335,11 @@ impl Disk {
         };
         let node = BasicNode::new(&self.member);
         let alone = openraft::Membership::new(vec![[id].into()], BTreeMap::from([(id, node)]));
-        let payloads = [
-            EntryPayload::Normal(replace),
-            EntryPayload::Membership(alone),
-        ];
+        let names = former.filter(|_| last.is_none()).into_iter().chain([group]);
+        let payloads = names
+            .map(replace)
+            .map(EntryPayload::Normal)
+            .chain([EntryPayload::Membership(alone)]);
         self.write(|txn| {
             raise_format(txn, LEVEL)?;
             let mut log = txn.open_table(LOG)?;
@@ -581,7 +583,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
 }
 
 /// `10.0.0.1_5010.raft`: several members may share a directory, and an address names at most one file.
-fn file_name(member: &str) -> String {
+pub(crate) fn file_name(member: &str) -> String {
     let plain = |c: char| {
         if c.is_ascii_alphanumeric() || c == '.' || c == '-' {
             c

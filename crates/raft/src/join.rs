@@ -13,6 +13,7 @@
 //! A member with a new file therefore requests the votes and log positions of all others ([`PersistentState`]):
 //!
 //! - If no member knows an established group and a majority is reachable, the members create the group. Each writes the same first entry.
+//!   With `raft.create: false`, they wait instead.
 //! - If the group is established, the member waits until *every* other member has responded. It adopts the highest reported vote, because
 //!   it shared any forgotten vote with one of them. Until it has applied the highest reported entry, it does not stand for election, and
 //!   votes only for candidates that have this entry. That covers all entries it acknowledged, because another member acknowledged them too.
@@ -77,6 +78,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time between exchanges of change counts. It bounds the lost writes that can go undetected.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
+
+const NO_STORE: &str = "this host has no data of the store, and reaches no host that has. Start one. If all are lost permanently, \
+    run `primacy store recover`";
 
 /// Whether and how the member may join.
 #[derive(Debug, PartialEq, Eq)]
@@ -289,14 +293,27 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
     };
     let mut may_create = true;
     loop {
-        let others = ask_all(core).await;
+        let mut others = ask_all(core).await;
         let own = core.standing().map_err(disk_error)?;
+        let finds_store = others
+            .iter()
+            .flat_map(|it| &it.1)
+            .chain([&own])
+            .any(|it| !it.is_fresh());
+        if !finds_store {
+            // A remembered address must not count for the majority of a new group.
+            others.retain(|(address, _)| core.configured.contains(address));
+        }
         let remembered = || {
             let answers = others.iter().filter_map(|(_, answer)| answer.as_ref());
             let changes = answers.filter_map(|answer| answer.changes.get(&core.addr));
             changes.max().copied().unwrap_or_default()
         };
-        match decide(&core.addr, &own, &others) {
+        let decision = match finds_store || core.may_create {
+            true => decide(&core.addr, &own, &others),
+            false => JoinDecision::Wait(NO_STORE.into()),
+        };
+        match decision {
             JoinDecision::TakePart => {
                 core.recovering
                     .store(own.recovering.is_some(), Ordering::Relaxed);
@@ -393,7 +410,7 @@ async fn ask_all(core: &Core) -> Vec<(String, Option<PersistentState>)> {
     core.announce_group();
     let answers = ask(core, core.contacts()).await;
     let standings = answers.iter().filter_map(|(_, answer)| answer.as_ref());
-    core.learn_contacts(standings.filter_map(|standing| standing.membership.as_ref()));
+    core.learn_contacts(standings);
     answers
 }
 
@@ -410,7 +427,12 @@ pub(crate) async fn ask(
             .ask(&member, Lane::Calls, &Request::Probe, deadline)
             .await;
         let standing = match answer {
-            Ok(Reply::Standing(standing)) => Some(*standing),
+            Ok(Reply::Standing(standing)) => {
+                core.responses
+                    .lock()
+                    .insert(member.clone(), (Instant::now(), (*standing).clone()));
+                Some(*standing)
+            }
             _ => None,
         };
         (member, standing)

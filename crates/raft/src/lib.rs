@@ -39,6 +39,7 @@ mod client;
 mod clock;
 mod command;
 mod config;
+mod contacts;
 mod core;
 mod detour;
 mod disk;
@@ -72,7 +73,7 @@ pub use config::{RaftConfig, node_id};
 pub use error::RaftError;
 pub use members::MemberChange;
 pub use node::{NodeStatus, RaftNode};
-pub use overview::Overview;
+pub use overview::{Observer, Overview};
 pub use recovery::Remains;
 
 #[cfg(test)]

@@ -82,7 +82,7 @@ impl Core {
         known.filter(|membership| membership.log_id().is_some())
     }
 
-    /// Warns if the configuration lists other members than the group has.
+    /// Warns if this host would not find the store after the loss of its disk, and so might create another one.
     pub(crate) fn compare_configuration(&self) {
         let Some(membership) = self.membership() else {
             return;
@@ -91,7 +91,8 @@ impl Core {
             return;
         }
         let group = everyone(&membership);
-        if group == self.configured {
+        let is_partner = |it: &String| *it != self.addr && self.configured.contains(it);
+        if !self.may_create || group == self.configured || group.iter().any(is_partner) {
             self.problems.resolve("configuration", || {
                 "raft: the configuration lists the members of the store".into()
             });

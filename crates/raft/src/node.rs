@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::{canonical, node_id};
+use crate::contacts::{self, Contacts};
 use crate::core::{Core, Incarnation};
 use crate::disk::{Disk, DiskError};
 use crate::faults::Faults;
@@ -24,6 +25,7 @@ use crate::join;
 use crate::log::Log;
 use crate::members::everyone;
 use crate::network::Network;
+use crate::overview::Observer;
 use crate::peers::Peers;
 use crate::reign;
 use crate::replica::Replica;
@@ -81,12 +83,9 @@ impl RaftNode {
     /// # Errors
     /// The configuration, the data directory, or the listen address cannot be used.
     pub async fn start(config: RaftConfig) -> Result<RaftNode, RaftError> {
-        let Some(addr) = config.self_addr.as_deref().map(canonical) else {
-            return Err(RaftError::Config {
-                what: "a member needs self_addr".into(),
-            });
-        };
-        if config.password().is_empty() && !config.partner_addrs.is_empty() {
+        let addr = own_address(&config)?;
+        let needs_certificate = config.tls.as_ref().is_some_and(|it| !it.allow_unencrypted);
+        if config.password().is_empty() && !needs_certificate && !config.partner_addrs.is_empty() {
             tracing::warn!(
                 "raft: no password is set: anyone who can connect to {addr} can read and change the cluster state"
             );
@@ -104,10 +103,13 @@ impl RaftNode {
         let stop = CancellationToken::new();
         let identity = Arc::new(Identity::new(&config, Some(&addr)).with_tls(tls.clone()));
         let faults = Arc::new(Faults::default());
+        let contacts = Contacts::read(&config);
         let core = Arc::new(Core {
             addr,
             configured: members,
-            learned: Mutex::default(),
+            learned: Mutex::new(contacts.clone()),
+            may_create: config.create,
+            responses: Mutex::default(),
             outside: Mutex::default(),
             identity: identity.clone(),
             incarnation: RwLock::new(incarnation),
@@ -129,8 +131,27 @@ impl RaftNode {
         if let Some(tls) = tls {
             core.tasks.spawn(renew_certificates(core.clone(), tls));
         }
+        core.tasks
+            .spawn(contacts::keep(core.clone(), config.clone(), contacts));
         core.tasks.spawn(run(core.clone(), config));
         Ok(RaftNode { core })
+    }
+
+    /// Writes the file of a new store whose only member is this one. A file with data stays as it is. Blocks.
+    ///
+    /// # Errors
+    /// The configuration or the data directory cannot be used.
+    pub fn create_store(config: &RaftConfig) -> Result<(), RaftError> {
+        let disk = Disk::open(&config.data_dir, &own_address(config)?, &config.members())?;
+        let create = || match disk.standing()?.is_fresh() {
+            true => disk.create_group(&crate::recovery::new_group_name(), None),
+            false => Ok(()),
+        };
+        create().map_err(|error| unreadable(&disk, &error))
+    }
+
+    pub fn observer(&self) -> Observer {
+        Observer(self.core.clone())
     }
 
     /// The store, as seen from this member.
@@ -297,10 +318,11 @@ async fn reopen(core: &Core, config: &RaftConfig) {
         let (config, addr, members) = (config.clone(), core.addr.clone(), core.configured.clone());
         let former = core.incarnation().replica.clone();
         let successor = core.lock_successor().clone();
+        let replaced = core.learned.lock().group.clone();
         let opened = spawn_blocking(move || {
             let disk = Arc::new(Disk::open(&config.data_dir, &addr, &members)?);
             if let Some(group) = successor {
-                let founded = disk.create_group(&group);
+                let founded = disk.create_group(&group, replaced.as_deref());
                 founded.map_err(|error| unreadable(&disk, &error))?;
             }
             let replica = former.load_again(disk.clone());
@@ -322,6 +344,16 @@ async fn reopen(core: &Core, config: &RaftConfig) {
             Err(error) => core.set_obstacle(Some(error.to_string())),
         }
     }
+}
+
+fn own_address(config: &RaftConfig) -> Result<String, RaftError> {
+    config
+        .self_addr
+        .as_deref()
+        .map(canonical)
+        .ok_or_else(|| RaftError::Config {
+            what: "a member needs self_addr".into(),
+        })
 }
 
 fn unreadable(disk: &Disk, error: &DiskError) -> RaftError {

@@ -1,15 +1,86 @@
 //! The members of the group as a client sees them: their roles and releases.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use primacy_dcs::{Majority, StoreMember, StoreMemberState};
 use primacy_model::{Problem, ProblemKind};
 
 use crate::config::node_id;
+use crate::core::Core;
 use crate::disk::PersistentState;
+use crate::join::{ask, without_replaced};
+use crate::members::{Membership, everyone, votes};
 
 /// The only release whose members do not report their release.
 const FIRST_RELEASE: &str = "0.1.0";
+
+/// Maximum age of a response that still counts. It allows for one late exchange.
+const RESPONSE_MAX_AGE: Duration = Duration::from_secs(4);
+
+/// The response of a host to a probe, if there was one.
+type Standing = (String, Option<PersistentState>);
+
+/// Returns the newest membership that any host knows, and the response of each of its members.
+pub(crate) fn of_newest_group(answers: &[Standing]) -> (Vec<Standing>, Option<Membership>) {
+    let mut answers = without_replaced(answers);
+    answers.sort_by(|one, other| one.0.cmp(&other.0));
+    let known = answers
+        .iter()
+        .filter_map(|it| it.1.as_ref()?.membership.as_ref());
+    let Some(newest) = known.max_by_key(|it| *it.log_id()).cloned() else {
+        return (answers, None);
+    };
+    let standing = |member: String| {
+        let mut standing = answers
+            .iter()
+            .find(|it| it.0 == member)
+            .and_then(|it| it.1.clone());
+        // A learner cannot vote until it has copied the data, and neither can a member without its file.
+        if let Some(it) = standing
+            .as_mut()
+            .filter(|it| it.is_fresh() || !votes(&newest, &member))
+        {
+            it.recovering = it.recovering.or(*newest.log_id());
+        }
+        (member, standing)
+    };
+    (
+        everyone(&newest).into_iter().map(standing).collect(),
+        Some(newest),
+    )
+}
+
+/// Shows the members as a running host of the store sees them.
+#[derive(Clone)]
+pub struct Observer(pub(crate) Arc<Core>);
+
+impl Observer {
+    /// Uses the responses of the regular exchange, and asks only the members that have missed it.
+    pub async fn overview(&self) -> Overview {
+        let recent = || {
+            let responses = self.0.responses.lock().clone().into_iter();
+            let responses = responses.filter(|(_, (at, _))| at.elapsed() < RESPONSE_MAX_AGE);
+            let mut answers: Vec<Standing> = responses
+                .map(|(address, (_, state))| (address, Some(state)))
+                .collect();
+            answers.push((self.0.addr.clone(), self.0.standing().ok()));
+            of_newest_group(&answers).0
+        };
+        let is_missing = |it: &Standing| it.1.as_ref().is_none_or(|it| it.recovering.is_some());
+        ask(
+            &self.0,
+            recent()
+                .into_iter()
+                .filter(is_missing)
+                .map(|it| it.0)
+                .collect(),
+        )
+        .await;
+        Overview::of(recent())
+    }
+}
 
 /// The members of a store at one time.
 #[derive(Clone, Debug)]

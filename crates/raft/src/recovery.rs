@@ -28,7 +28,41 @@ pub struct Remains {
     pub others: Vec<String>,
     /// Members that do not respond, or have lost their files.
     pub lost: Vec<String>,
+    /// Empty if no host has data.
     pub(crate) group: String,
+}
+
+impl Remains {
+    pub fn has_data(&self) -> bool {
+        !self.group.is_empty()
+    }
+}
+
+pub(crate) fn new_group_name() -> String {
+    format!("{:032x}", rand::random::<u128>())
+}
+
+/// Returns the remains of a store of which no responding host has data, if `own` responds.
+pub(crate) fn without_data(
+    own: &str,
+    standings: &[(String, Option<PersistentState>)],
+) -> Option<Remains> {
+    let addresses = |responds: bool| {
+        standings
+            .iter()
+            .filter(move |it| it.1.is_some() == responds)
+            .map(|it| it.0.clone())
+    };
+    let is_empty = standings
+        .iter()
+        .flat_map(|it| &it.1)
+        .all(PersistentState::is_fresh);
+    (is_empty && addresses(true).any(|it| it == own)).then(|| Remains {
+        survivor: own.to_owned(),
+        others: Vec::new(),
+        lost: addresses(false).collect(),
+        group: String::new(),
+    })
 }
 
 /// Finds out what is left of the group with these voters.
@@ -97,21 +131,25 @@ pub(crate) async fn recover(core: &Core, group: &str, lost: &[String]) -> Reply 
         Ok(own) => own,
         Err(error) => return unavailable(error),
     };
-    if own.replaced.contains(group) && core.lock_epoch().is_some() {
+    if (group.is_empty() || own.replaced.contains(group)) && core.lock_epoch().is_some() {
         return Reply::Answer(Answer::Noted);
     }
-    if core.lock_successor().is_some() || own.group.as_deref() != Some(group) {
+    if core.lock_successor().is_some() || own.group.as_deref().unwrap_or_default() != group {
         return unavailable("the new group does not work yet");
     }
-    let Some(membership) = core.membership() else {
-        return refused(format!(
-            "{} does not know the members of the store",
-            core.addr
-        ));
-    };
-    let mut standings = ask(core, voters(&membership)).await;
+    let membership = core.membership();
+    let mut standings = ask(
+        core,
+        membership.as_ref().map_or_else(|| core.contacts(), voters),
+    )
+    .await;
     standings.push((core.addr.clone(), Some(own)));
-    match assess(&membership, &standings) {
+    let remains = match &membership {
+        Some(membership) => assess(membership, &standings),
+        None => without_data(&core.addr, &standings)
+            .ok_or_else(|| "a member with data responds now: run the command again".into()),
+    };
+    match remains {
         Err(reason) => return refused(reason),
         Ok(remains) if remains.survivor != core.addr => {
             return refused(format!(
@@ -124,7 +162,7 @@ pub(crate) async fn recover(core: &Core, group: &str, lost: &[String]) -> Reply 
         }
         Ok(_) => {}
     }
-    let new = format!("{:032x}", rand::random::<u128>());
+    let new = new_group_name();
     tracing::warn!(
         "raft: an operator gives up {}; {} founds the new group {new} with its data",
         lost.join(", "),

@@ -85,6 +85,7 @@ fn server_options(settings: &RaftTls) -> TlsServerOptions {
         cert: settings.cert.clone(),
         key: Some(settings.key.clone()),
         passphrase: None,
+        guest_ca: None,
         client_ca: Some(settings.cacert.clone()),
         client_verification: ClientVerification::Required,
         ciphers: None,

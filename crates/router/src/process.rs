@@ -31,7 +31,7 @@ use crate::{Router, handover, session, status};
 
 /// Time for which a replaced router serves as before, so that its last logins and their first requests succeed.
 const REPLACED_DELAY: Duration = Duration::from_secs(3);
-/// Maximum time for the last sessions to send their clients an error.
+/// Maximum time for the last sessions to send their clients an error, and for the last report to the agents.
 const FAREWELL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs a router, configured from `path` and the environment, until it is stopped.
@@ -164,6 +164,7 @@ async fn route(path: Option<&Path>) -> Result<(), String> {
             notify_systemd("STOPPING=1");
         }
         stop(&router, &workers).await;
+        let _ = tokio::time::timeout(FAREWELL_TIMEOUT, agents.take_leave()).await;
         Ok(())
     };
     tokio::select! {

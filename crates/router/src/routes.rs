@@ -31,7 +31,7 @@ pub(crate) enum Order {
     Leave { lags: bool },
     /// Write nothing more: the server has stopped or was deposed. This order is final.
     Gone,
-    /// Close at the next boundary: the router is stopping.
+    /// Close at the next boundary: the router is stopping, or a restore replaces the data.
     Close,
 }
 
@@ -155,6 +155,9 @@ impl Routes {
             _ if self.is_stopping() => Some("stopping"),
             _ if !state.has_had_primary => Some("it has not reached a primary yet"),
             _ if *self.is_cut_off.borrow() => Some("it reaches no member"),
+            _ if state.directory.is_uninformed(CUT_OFF_DELAY) => {
+                Some("it can use no agent, and would not follow a failover")
+            }
             Some((server, member))
                 if server.order(Port::Primary) == Order::Relay
                     && !(member.postgresql.is_up && server.admission.admits()) =>
@@ -273,12 +276,13 @@ impl Routes {
             server.publish(match self.is_stopping() {
                 true if state.is_abandoning => [Order::Gone; 2],
                 true => [Order::Close; 2],
+                false if server.report.lock().is_discarded => [Order::Close; 2],
                 false => plan.orders[name],
             });
         }
         for (sender, names) in self.targets.iter().zip(&plan.targets) {
             let servers = names.iter().filter_map(|name| state.servers.get(name));
-            let servers = servers.filter(|_| !self.is_stopping());
+            let servers = servers.filter(|it| it.order(Port::Primary) != Order::Close);
             sender.send_if_modified(|targets| {
                 let differs = !targets
                     .iter()

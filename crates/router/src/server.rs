@@ -23,6 +23,10 @@ pub(crate) struct Report {
     pub(crate) hba_history: HbaHistory,
     /// Every later primary has what this server has confirmed.
     pub(crate) proves_outcomes: bool,
+    /// The time of the restore from which its data comes, or 0.
+    pub(crate) restored_at: i64,
+    /// A restore is replacing its data.
+    pub(crate) is_discarded: bool,
 }
 
 /// One run of a member's PostgreSQL. After [`Order::Gone`], the same member gets a new value.

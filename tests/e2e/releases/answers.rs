@@ -294,6 +294,7 @@ fn open_store(cluster: &TestCluster) -> Result<Arc<dyn Store>> {
         })?));
     }
     let client = RaftClient::new(&RaftConfig {
+        create: true,
         self_addr: None,
         bind_addr: None,
         partner_addrs: hosts,

@@ -8,11 +8,16 @@ use base64::engine::general_purpose::STANDARD;
 use ipnet::IpNet;
 use primacy_config::local::{RestApi, VerifyClient};
 use primacy_model::Secret;
+use primacy_net::Certified;
+use tokio::time::Instant;
 
 use super::answer::Answer;
 
 /// Maximum time to resolve one host name, so that an unresponsive resolver cannot block a request.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time for which routers may use a replaced password. An operator reloads them within it.
+const OLD_PASSWORD_MAX_AGE: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 pub(crate) struct Access {
@@ -22,12 +27,18 @@ pub(crate) struct Access {
     include_members: bool,
     certificate: bool,
     authorization: Option<Expected>,
+    router: Option<Expected>,
+    /// The passwords from before the last reloads, each with the end of its use.
+    replaced: Vec<(Expected, Instant)>,
+    pub(crate) is_guarded: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Caller<'a> {
     pub(crate) address: IpAddr,
-    pub(crate) certificate: bool,
+    pub(crate) certificate: Certified,
+    /// The request is one that a router may send.
+    pub(crate) is_routing: bool,
     pub(crate) authorization: Option<&'a [u8]>,
 }
 
@@ -50,6 +61,12 @@ impl Access {
         }
         Access {
             listed: !section.allowlist.is_empty(),
+            router: section
+                .router_password
+                .as_ref()
+                .map(|it| Expected::new("router", it.expose())),
+            replaced: Vec::new(),
+            is_guarded: section.is_guarded(),
             networks,
             include_members: section.allowlist_include_members,
             certificate: section.certfile.is_some() && section.verify_client != VerifyClient::None,
@@ -58,6 +75,31 @@ impl Access {
                 .as_ref()
                 .map(|auth| Expected::new(&auth.username, auth.password.expose())),
         }
+    }
+
+    /// Lets routers continue with the passwords of the `former` rules for a time.
+    pub(crate) fn succeed(&mut self, former: &Access) {
+        let now = Instant::now();
+        let last = former
+            .authorization
+            .iter()
+            .chain(&former.router)
+            .map(|it| (it.clone(), now + OLD_PASSWORD_MAX_AGE));
+        self.replaced = former
+            .replaced
+            .iter()
+            .filter(|it| now < it.1)
+            .cloned()
+            .chain(last)
+            .collect();
+    }
+
+    fn is_routers(&self, given: &[u8]) -> bool {
+        let replaced = self.replaced.iter().filter(|it| Instant::now() < it.1);
+        self.router
+            .iter()
+            .chain(replaced.map(|it| &it.0))
+            .any(|it| it.is(given))
     }
 
     /// Returns whether [`Access::check`] needs the members' addresses, which must be resolved for each request.
@@ -70,13 +112,25 @@ impl Access {
         if !self.admits(caller.address, members) {
             return Err(Answer::text(403, "Access is denied"));
         }
-        if self.certificate && !caller.certificate {
+        if caller.certificate == Certified::Guest {
+            return caller.is_routing.then_some(()).ok_or_else(|| {
+                Answer::text(
+                    403,
+                    "the certificate of a router does not permit this request",
+                )
+            });
+        }
+        if self.certificate && caller.certificate == Certified::No {
             return Err(Answer::text(403, "client certificate required"));
         }
         let refusal = match (&self.authorization, caller.authorization) {
             (None, _) => return Ok(()),
             (Some(_), None) => "no auth header received",
-            (Some(expected), Some(given)) if expected.is(given) => return Ok(()),
+            (Some(expected), Some(given))
+                if expected.is(given) || caller.is_routing && self.is_routers(given) =>
+            {
+                return Ok(());
+            }
             (Some(_), Some(_)) => "not authenticated",
         };
         Err(Answer::text(401, refusal).with_header("WWW-Authenticate", "Basic realm=\"Patroni\""))
@@ -108,7 +162,7 @@ pub(super) async fn lookup(host: &str) -> Result<Vec<IpAddr>, String> {
     if let Some(address) = literal(host) {
         return Ok(vec![address]);
     }
-    let deadline = tokio::time::Instant::now() + RESOLVE_TIMEOUT;
+    let deadline = Instant::now() + RESOLVE_TIMEOUT;
     match primacy_net::resolve(host.trim(), 0, deadline).await {
         Ok(found) => Ok(found.iter().map(std::net::SocketAddr::ip).collect()),
         Err(error) => Err(error.to_string()),
@@ -131,7 +185,7 @@ fn network(text: &str) -> Option<IpNet> {
 }
 
 /// The only `Authorization` header that is accepted.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Expected(Secret);
 
 impl Expected {
@@ -213,7 +267,12 @@ mod tests {
             let authorization = authorization.map(str::as_bytes);
             let caller = Caller {
                 address: address(client),
-                certificate,
+                certificate: if certificate {
+                    Certified::Fully
+                } else {
+                    Certified::No
+                },
+                is_routing: false,
                 authorization,
             };
             match access.check(caller, &members) {
@@ -256,7 +315,8 @@ mod tests {
     fn nothing_configured_lets_everybody_in() {
         let caller = Caller {
             address: address("192.0.2.1"),
-            certificate: false,
+            certificate: Certified::No,
+            is_routing: false,
             authorization: None,
         };
         assert_eq!(Access::default().check(caller, &[]), Ok(()));

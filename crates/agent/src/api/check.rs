@@ -18,9 +18,28 @@ use crate::request::Request;
 const TIMEOUT: Duration = Duration::from_secs(25);
 
 impl Api {
-    pub(super) async fn check(&self, body: Map<String, Value>) -> Result<Answer, Answer> {
+    pub(super) async fn check(
+        &self,
+        body: Map<String, Value>,
+        caller: std::net::IpAddr,
+    ) -> Result<Answer, Answer> {
         if let Some(upstreams) = body.get("upstreams") {
-            return self.check_upstreams(upstreams).await;
+            return self.check_upstreams(upstreams, caller).await;
+        }
+        if let Some(configuration) = self
+            .configuration
+            .as_ref()
+            .filter(|_| body.contains_key("repository"))
+        {
+            let repository = crate::settings::repository(&configuration.borrow().local);
+            let found = match repository.existing_catalog().await {
+                Ok(catalog) => json!({"system": catalog.system()}),
+                Err(error) => json!({"error": error.to_string()}),
+            };
+            return Ok(Answer::json(
+                200,
+                json!({"problems": [], "repository": found}),
+            ));
         }
         let parameters = match body.get("parameters") {
             None => None,
@@ -77,7 +96,13 @@ impl Api {
         // The monitor's text of a problem has the better remedy.
         let others = Problem::joined([of_logins, of_profile.unwrap_or_default()].concat());
         let problems = Problem::distinct([problems?, others].concat());
-        let mut document = json!({"problems": problems, "peers": peers});
+        let advice = Vec::from_iter(primacy_config::problems::open_api(&effective.local));
+        // The shell takes requests in order, so it has published the monitor's figures when it replies.
+        self.ask(|reply| Request::Observe { reply }).await.ok()?;
+        let mut document = json!({"problems": problems, "peers": peers, "advice": advice});
+        if let Some(end) = self.published().diagnosis.last_backup {
+            document["last_backup"] = json!(end);
+        }
         match profile {
             Some(Ok(profile)) => document["profile"] = json!(profile),
             Some(Err(error)) => document["profile_error"] = error.into(),

@@ -133,6 +133,7 @@ fn replica_passes(query: &Query, status: &Status<'_>) -> bool {
     });
     !status.tags.noloadbalance()
         && !status.published.may_have_diverged
+        && !status.published.is_discarded()
         && !lagging
         && status.role == Role::Replica
         && status.is_running()

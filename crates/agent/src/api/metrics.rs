@@ -280,6 +280,13 @@ impl Page {
             "Epoch seconds at which a certificate, one of its authorities, or a password expires.",
             expiries.collect(),
         );
+        if let Some(end) = diagnosis.last_backup {
+            self.gauge(
+                "primacy_last_backup_timestamp_seconds",
+                "Epoch seconds at which the last backup of the present data ended.",
+                end.as_second(),
+            );
+        }
         if let Some(candidates) = diagnosis.candidates {
             self.gauge(
                 "primacy_failover_candidates",

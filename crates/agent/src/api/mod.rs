@@ -209,10 +209,7 @@ impl Api {
         let method = head.method.as_str();
         let route = Route::find(method, path);
         let answer = match self.permit(route, &query, &head.headers, &peer).await {
-            Ok(()) => {
-                self.handle(route, method, path, &query, &head.headers, body)
-                    .await
-            }
+            Ok(()) => self.handle(route, &head, &query, &peer, body).await,
             Err(refusal) => Err(refusal),
         };
         let answer = answer.unwrap_or_else(|other| other);
@@ -236,12 +233,13 @@ impl Api {
     async fn handle(
         &self,
         route: Route,
-        method: &str,
-        path: &str,
+        head: &hyper::http::request::Parts,
         query: &Query,
-        headers: &HeaderMap,
+        peer: &Peer,
         body: RequestBody,
     ) -> Result<Answer, Answer> {
+        let (method, path, headers) = (head.method.as_str(), head.uri.path(), &head.headers);
+        let caller = peer.address.ip().to_canonical();
         let required = |body| body::required(headers, body);
         let optional = |body| body::optional(headers, body);
         self.refuse_during_upgrade(route)?;
@@ -259,11 +257,11 @@ impl Api {
             Route::Metrics => Ok(self.metrics().await),
             Route::Failsafe => self.failsafe(),
             Route::Journal => self.journal(query),
-            Route::Check => self.check(optional(body).await?).await,
+            Route::Check => self.check(optional(body).await?, caller).await,
             Route::Checkpoint => self.checkpoint().await,
             Route::Lease => Ok(self.lease()),
             Route::Routers => Ok(self.routers()),
-            Route::Routing => self.routing(required(body).await?).await,
+            Route::Routing => self.routing(required(body).await?, caller).await,
             Route::Sessions => Ok(self.sessions().await),
             Route::Kill => self.kill(required(body).await?).await,
             Route::Upgrade => self.start_upgrade(required(body).await?).await,
@@ -308,6 +306,7 @@ impl Api {
         let caller = Caller {
             address,
             certificate: peer.client_certificate,
+            is_routing: route == Route::Routing,
             authorization: headers
                 .get(header::AUTHORIZATION)
                 .map(|value| value.as_bytes()),

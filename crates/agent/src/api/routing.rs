@@ -21,21 +21,32 @@ const SHORT_POLL_TIMEOUT: Duration = Duration::from_millis(50);
 
 impl Api {
     pub(super) fn routers(&self) -> Answer {
-        Answer::json(200, json!({"routers": self.routers.statuses()}))
+        let status = self.published();
+        let problems = self
+            .routers
+            .problems(&status, status.diagnosis.survey.as_ref());
+        Answer::json(
+            200,
+            json!({"routers": self.routers.statuses(), "problems": problems}),
+        )
     }
 
     pub(super) async fn sessions(&self) -> Answer {
         Answer::json(200, json!({"routers": self.routers.sessions().await}))
     }
 
-    pub(super) async fn routing(&self, body: Map<String, Value>) -> Result<Answer, Answer> {
+    pub(super) async fn routing(
+        &self,
+        body: Map<String, Value>,
+        caller: std::net::IpAddr,
+    ) -> Result<Answer, Answer> {
         let arrived = Instant::now();
         let request = serde_json::from_value::<RoutingRequest>(body.into()).ok();
         let request = request
             .filter(|it| !it.router.is_empty())
             .ok_or(Answer::Page(ErrorPage::BadRequest))?;
         let seen = request.seen;
-        let poll = self.routers.poll(request).ok_or_else(|| {
+        let poll = self.routers.poll(request, caller).ok_or_else(|| {
             Answer::text(503, format!("an agent serves at most {MAX_POLLS} routers"))
         })?;
         // `readable` never waits for the observation, which would delay a change of `leader`.
@@ -90,6 +101,7 @@ impl Api {
             api_url: published.api_url.clone(),
             conn_url: published.conn_url.clone(),
         };
+        let discarded = published.is_discarded() && !passes("/leader");
         let mut response = RoutingResponse {
             v: VERSION,
             seq: 0,
@@ -97,6 +109,13 @@ impl Api {
             name: published.name.to_string(),
             leader: passes("/leader"),
             lease_ms: None,
+            paused: published.global.pause,
+            discarded,
+            restored_at: if discarded {
+                0
+            } else {
+                published.global.backup.restored_at
+            },
             standby_cluster: published.global.standby_cluster.is_some(),
             // A new agent also keeps a seal that the previous one may have promised, although the leader responds.
             sealed: published.sealed.is_some() && published.leader_silent_since.is_some(),

@@ -122,7 +122,9 @@ impl ApiServer {
             self.exchange(tls)
                 .map_err(|reason| bind_error(section, reason))?;
         }
-        let settings = Arc::new(Settings::new(section).await);
+        let mut settings = Settings::new(section).await;
+        settings.access.succeed(&self.api.settings().access);
+        let settings = Arc::new(settings);
         self.api.change(|reloadable| {
             reloadable.settings = settings;
             reloadable.peers = peers;
@@ -328,6 +330,7 @@ fn tls_options(section: &RestApi) -> Result<Option<TlsServerOptions>, TlsError> 
             .as_ref()
             .map(|password| Passphrase::new(password.expose())),
         client_ca: section.cafile.as_ref().map(PathBuf::from),
+        guest_ca: section.router_cafile.as_ref().map(PathBuf::from),
         client_verification: match (section.verify_client, &section.cafile) {
             (VerifyClient::None, _) => ClientVerification::None,
             (VerifyClient::Optional, None) => {

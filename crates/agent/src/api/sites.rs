@@ -1,5 +1,6 @@
 //! The requests with which a command prepares a change of the primary site.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -21,7 +22,11 @@ const MAX_UPSTREAMS: usize = 64;
 
 impl Api {
     /// `POST /check` with `upstreams`: logs in to each server with the replication role.
-    pub(super) async fn check_upstreams(&self, upstreams: &Value) -> Result<Answer, Answer> {
+    pub(super) async fn check_upstreams(
+        &self,
+        upstreams: &Value,
+        caller: IpAddr,
+    ) -> Result<Answer, Answer> {
         let address = |it: &Value| {
             Some(ConnUrl {
                 host: it["host"].as_str()?.to_owned(),
@@ -38,7 +43,19 @@ impl Api {
             return Err(Answer::text(400, text));
         };
         let server = self.server()?;
-        let results = join_all(addresses.into_iter().map(|it| test(server, it))).await;
+        for ConnUrl { host, port, .. } in &addresses {
+            tracing::info!(
+                "{caller} requests a test of the replication login at {}:{port}",
+                host.escape_debug()
+            );
+        }
+        let trusts_caller = self.settings().access.is_guarded;
+        let results = join_all(
+            addresses
+                .into_iter()
+                .map(|it| test(server, it, trusts_caller)),
+        )
+        .await;
         Ok(Answer::json(
             200,
             json!({"problems": [], "upstreams": results}),
@@ -60,11 +77,11 @@ impl Api {
     }
 }
 
-async fn test(server: &Server, upstream: ConnUrl) -> Value {
+async fn test(server: &Server, upstream: ConnUrl, trusts_caller: bool) -> Value {
     let address = format!("{}:{}", upstream.host, upstream.port);
     let deadline = Instant::now() + UPSTREAM_TIMEOUT;
     match server
-        .upstream_position(&conninfo(&upstream.into()), deadline)
+        .upstream_position(&conninfo(&upstream.into()), trusts_caller, deadline)
         .await
     {
         Ok((location, accepts_writes)) => {

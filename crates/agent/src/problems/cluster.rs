@@ -62,7 +62,9 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
             report(ProblemKind::Address, name, shared.text);
         }
     }
-    if cluster.is_unlocked() && status.role != Role::Uninitialized && !status.global.pause {
+    let exists =
+        status.role != Role::Uninitialized || cluster.initialize.system_identifier().is_some();
+    if cluster.is_unlocked() && exists && !status.global.pause {
         report(
             ProblemKind::NoLeader,
             scope,

@@ -57,7 +57,7 @@ impl Certificates {
         if !is_forced
             && self.read_at.is_some_and(|at| now < at + READ_INTERVAL)
             && self.known.iter().map(|(it, _)| it).eq(&uses)
-            && chains.all(|it| stage(Some(it.start), it.end, wall).is_none())
+            && chains.all(|it| stage_of(it, wall).is_none())
         {
             return;
         }
@@ -83,10 +83,16 @@ impl Certificates {
         let uses = || self.known.iter();
         let all = uses().flat_map(|(_, chain)| chain);
         let finding = |certificate: &Validity| {
-            let (kind, verb) = stage(Some(certificate.start), certificate.end, now)?;
+            let (kind, verb) = stage_of(certificate, now)?;
+            let remedy = match is_of_init(certificate) {
+                true => "Replace all keys with `primacy rekey`".into(),
+                false => format!(
+                    "Renew it, then run `primacy reload {scope}` or send SIGHUP to the agent"
+                ),
+            };
             let users = uses().filter(|(_, chain)| chain.contains(certificate));
             let text = format!(
-                "the {} {} ({}) {verb}. Renew it, then run `primacy reload {scope}` or send SIGHUP to the agent",
+                "the {} {} ({}) {verb}. {remedy}",
                 if certificate.is_authority {
                     "authority"
                 } else {
@@ -124,6 +130,21 @@ pub(super) fn of_passwords(scope: &str, survey: &Survey, now: Timestamp) -> Vec<
     survey.password_ends.iter().filter_map(finding).collect()
 }
 
+fn is_of_init(certificate: &Validity) -> bool {
+    certificate
+        .subject
+        .strip_prefix("CN=")
+        .is_some_and(|it| it.starts_with(primacy_net::Authority::PREFIX))
+}
+
+/// New keys from `primacy rekey` also concern the applications, so their end is announced early: half a year ahead with ten years.
+fn stage_of(certificate: &Validity, now: Timestamp) -> Option<(ProblemKind, String)> {
+    let Validity { start, end, .. } = *certificate;
+    stage(Some(start), end, now).or_else(|| {
+        stage_within(end.duration_since(start) / 20, end, now).filter(|_| is_of_init(certificate))
+    })
+}
+
 /// Returns the problem of a period that has ended or will end soon, and the words for that.
 ///
 /// A certificate that a program renews must not warn in between. Such programs usually act after two thirds of a long lifetime.
@@ -137,6 +158,14 @@ fn stage(
         Some(lifetime) if lifetime <= SHORT_LIFETIME => MIN_WARNING_MARGIN.max(lifetime / 20),
         Some(lifetime) => WARNING_MARGIN.min(lifetime / 4),
     };
+    stage_within(margin, end, now)
+}
+
+fn stage_within(
+    margin: SignedDuration,
+    end: Timestamp,
+    now: Timestamp,
+) -> Option<(ProblemKind, String)> {
     let date = end.strftime("%F %H:%M UTC");
     match end.duration_since(now) {
         left if left > margin => None,

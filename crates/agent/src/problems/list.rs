@@ -10,7 +10,8 @@ use tokio::time::Instant;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Conditions that every switchover, restart, or busy minute causes for a moment. They are problems only if they last.
-const TRANSIENT: [ProblemKind; 13] = [
+const TRANSIENT: [ProblemKind; 14] = [
+    ProblemKind::RouterLost,
     ProblemKind::NoLeader,
     ProblemKind::NoCandidate,
     ProblemKind::NotPromoted,

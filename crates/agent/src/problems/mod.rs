@@ -3,6 +3,7 @@
 //! [`monitor`] collects facts. [`cluster`] and [`server`] turn them into findings, without I/O. [`list`] decides when a finding has lasted
 //! long enough to be a problem. The shell publishes the result in the member key and in the REST API.
 
+mod backups;
 mod cluster;
 mod expiry;
 mod ignored;

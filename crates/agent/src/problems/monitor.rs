@@ -47,6 +47,7 @@ pub(crate) struct CheckRequest {
 
 pub(crate) struct Monitor {
     pub(crate) routers: Routers,
+    pub(crate) node: Option<primacy_raft::Observer>,
     pub(crate) server: Server,
     pub(crate) store: Arc<dyn Store>,
     pub(crate) journal: Arc<Journal>,
@@ -62,6 +63,7 @@ struct Memory {
     expired_slots: ExpiredSlots,
     survey: Option<Survey>,
     certificates: Certificates,
+    backups: super::backups::Backups,
     /// The last cluster view. Acknowledgements must outlast an outage of the store.
     cluster: Arc<Cluster>,
     has_new_configuration: bool,
@@ -137,10 +139,19 @@ impl Monitor {
         let delay = 2 * status.global.loop_wait;
         let is_thorough = std::mem::take(&mut memory.has_new_configuration) || is_check;
         let ((of_store, majority), disk, ()) = tokio::join!(
-            store::problems(&status, &effective.local.dcs, self.store.as_ref()),
+            store::problems(
+                &status,
+                &effective.local.dcs,
+                self.store.as_ref(),
+                self.node.as_ref()
+            ),
             self.server.disk_space(deadline()),
             self.examine_server(memory, &status, &effective, is_check),
         );
+        memory
+            .backups
+            .update(&status, &effective.local, &self.server, is_thorough)
+            .await;
         let (settings, survey) = (self.server.settings(), memory.survey.as_ref());
         let certificates = &mut memory.certificates;
         (certificates.update(&effective.local, &settings, survey, is_thorough)).await;
@@ -155,7 +166,8 @@ impl Monitor {
             super::ignored::problems(&status, &self.server),
             configured::of_member(&effective),
             memory.expired_slots.problems(&status),
-            self.routers.problems(&status),
+            self.routers.problems(&status, survey),
+            Vec::from_iter(memory.backups.problem(&status)),
         ]
         .concat();
         findings.extend(memory.costly.iter().flat_map(|it| it.findings.clone()));
@@ -196,6 +208,7 @@ impl Monitor {
         let problems = memory.list.problems();
         let is_critical = problems.iter().any(|it| it.severity == Severity::Critical);
         let diagnosis = Diagnosis {
+            last_backup: memory.backups.last_backup(),
             problems,
             survey: memory.survey.clone(),
             free_bytes: disk.map(|it| it.free),

@@ -6,7 +6,7 @@ use primacy_config::DcsSection;
 use primacy_config::local::RaftSection;
 use primacy_dcs::{Majority, Store};
 use primacy_model::{Problem, ProblemKind, Role};
-use primacy_raft::{Overview, RaftClient};
+use primacy_raft::{Observer, Overview, RaftClient};
 use tokio::time::Instant;
 
 use crate::published::StatusSnapshot;
@@ -19,6 +19,7 @@ pub(super) async fn problems(
     status: &StatusSnapshot,
     section: &DcsSection,
     store: &dyn Store,
+    node: Option<&Observer>,
 ) -> (Vec<Problem>, Option<Majority>) {
     let mut found = store.problems();
     found.extend(
@@ -28,13 +29,11 @@ pub(super) async fn problems(
             .as_deref()
             .map(Problem::of_refused_write),
     );
-    let overview = match status.failures.store.is_some() || matches!(section, DcsSection::Raft(_)) {
-        true => overview(section, store).await,
-        false => None,
+    let overview = match (&status.failures.store, node) {
+        (Some(_), _) => overview(section, store).await,
+        (None, Some(node)) => Some(node.overview().await),
+        (None, None) => None,
     };
-    // If no member of a working store responds in time, this host is too busy to tell.
-    let overview =
-        overview.filter(|it| status.failures.store.is_some() || it.majority.responding() > 0);
     match &status.failures.store {
         None => found.extend(overview.iter().flat_map(Overview::problems)),
         Some((since, error)) => {

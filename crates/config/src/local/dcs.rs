@@ -55,6 +55,8 @@ pub struct RaftSection {
     pub bind_addr: Option<HostPort>,
     /// The other voters.
     pub partner_addrs: Vec<HostPort>,
+    /// Whether members without files create a store.
+    pub create: bool,
     /// Shared secret with which nodes authenticate each other.
     pub password: Option<Secret>,
     /// Where the log is kept.
@@ -280,6 +282,9 @@ impl RaftSection {
                 .collect::<Result<_, _>>()?,
             password: section.secret("password")?,
             data_dir: PathBuf::from(section.or_default("data_dir", Section::text)?),
+            create: section.or_default("create", |section, key| {
+                section.parsed(key, "true or false", crate::scalar::parse_bool)
+            })?,
             timings: RaftTimings::parse(section)?,
             tls: RaftTls::parse(section)?,
         })

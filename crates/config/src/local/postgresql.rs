@@ -119,6 +119,14 @@ pub struct Credentials {
 }
 
 impl Postgresql {
+    /// Returns the `archive_command` that this member has as the primary, or an empty text.
+    pub fn archive_command(&self) -> &str {
+        let value = [&self.on_primary.parameters, &self.parameters]
+            .into_iter()
+            .find_map(|it| it.get("archive_command"));
+        value.and_then(|it| it.as_str()).unwrap_or_default()
+    }
+
     /// `root` is the effective tree.
     pub(crate) fn parse(root: &Map) -> Result<Postgresql, ConfigError> {
         let section = Section::of("postgresql", root, "postgresql")?.ok_or_else(|| {

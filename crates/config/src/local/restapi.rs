@@ -20,6 +20,9 @@ pub struct RestApi {
     pub keyfile_password: Option<Secret>,
     /// CA certificate for verifying clients.
     pub cafile: Option<String>,
+    /// The authority and the password that permit only the requests of a router.
+    pub router_cafile: Option<String>,
+    pub router_password: Option<Secret>,
     /// OpenSSL cipher list.
     pub ciphers: Option<String>,
     /// Whether callers need a certificate.
@@ -91,6 +94,14 @@ const NO_LISTEN: &str =
     "Can not find \"restapi.listen\" config: set it to <host>:<port>, such as 0.0.0.0:8008";
 
 impl RestApi {
+    /// Returns whether requests with side effects need a password, a certificate, or a listed address.
+    pub fn is_guarded(&self) -> bool {
+        self.authentication.is_some()
+            || !self.allowlist.is_empty()
+            || self.allowlist_include_members
+            || self.certfile.is_some() && self.verify_client != VerifyClient::None
+    }
+
     /// Returns the URL published in the member key, such as `http://10.0.0.11:8008/patroni`.
     pub fn api_url(&self) -> String {
         let scheme = match self.certfile {
@@ -125,6 +136,8 @@ impl RestApi {
             keyfile: section.text("keyfile")?,
             keyfile_password: section.secret("keyfile_password")?,
             cafile: section.text("cafile")?,
+            router_cafile: section.text("router_cafile")?,
+            router_password: section.secret("router_password")?,
             ciphers: section.text("ciphers")?,
             verify_client: match word("verify_client")?.as_deref() {
                 Some("optional") => VerifyClient::Optional,

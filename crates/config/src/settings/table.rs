@@ -328,7 +328,7 @@ pub(super) static GROUPS: &[Group] = &[
         settings: settings! {
             "bin_dirs" Unchecked(&Map), Like("`bin_dir` with the other major version in it"), Live =>
                 "Directory of PostgreSQL's programs for each major version, such as `{18: /usr/pgsql-18/bin}`. The agent uses it for `primacy upgrade`, and if `bin_dir` does not match the data.";
-            "after_upgrade" Unchecked(&Command), Unset, Live =>
+            "after_upgrade" Unchecked(&Command), Like("with `backup.daily`, pgBackRest's `stanza-upgrade`"), Live =>
                 "Command that runs on the leader after `primacy upgrade`, with the arguments `OLD NEW SCOPE`, for example to prepare the archive. It is repeated until it succeeds.";
         },
     },
@@ -429,6 +429,18 @@ pub(super) static GROUPS: &[Group] = &[
                 "Number of connections that may wait to be accepted. Bursts of health checks from load balancers need more than Patroni's 5.";
             "server_tokens" AnyCase(&["minimal", "productonly", "original"]), Is("original"), Live, Env =>
                 "Content of the header `Server`: name and version, the name only, or the default of the HTTP server.";
+        },
+    },
+    Group {
+        title: "REST API: routers",
+        layer: Member,
+        origin: Primacy,
+        sections: &[("restapi", "RESTAPI_")],
+        settings: settings! {
+            "router_cafile" Path, Unset, Live, Env =>
+                "Authority of the routers' certificates, which permit only reading and `POST /routing`. It needs `cafile` and `verify_client`, and `cafile` must not have signed it.";
+            "router_password" Text, Unset, Live, Env =>
+                "Password of the user `router`, which permits only reading and `POST /routing`.";
         },
     },
     Group {
@@ -541,6 +553,20 @@ pub(super) static GROUPS: &[Group] = &[
         },
     },
     Group {
+        title: "Backups",
+        layer: Cluster,
+        origin: Primacy,
+        sections: &[("backup", "")],
+        settings: settings! {
+            "daily" Unchecked(&Text), Unset, Live =>
+                "Time of the daily backup in UTC, such as `'03:00'`. `primacy backup enable` sets it. While it is set, the agents watch the repository.";
+            "restored_at" Unchecked(&Integer), Unset, Live =>
+                "Unix time of the last `primacy restore --replace`, which sets it. Routers close the sessions from before.";
+            "discarded_timeline" Unchecked(&Integer), Unset, Live =>
+                "`primacy restore --replace` sets it while it runs. In the pause, standbys on this timeline or an earlier one serve no reads.";
+        },
+    },
+    Group {
         title: "Draining of routers",
         layer: Cluster,
         origin: Primacy,
@@ -622,11 +648,13 @@ pub(super) static GROUPS: &[Group] = &[
         },
     },
     Group {
-        title: "Store: embedded, TLS between the members",
+        title: "Store: embedded, creation and TLS",
         layer: Member,
         origin: Primacy,
         sections: &[("raft", "RAFT_")],
         settings: settings! {
+            "create" Bool, Is("true"), AgentRestart, Env =>
+                "Members without files create a store. With `false`, only `primacy init` and `primacy store recover` do, so a host that has lost its disk cannot begin a second cluster.";
             "cacert" Path, Unset, AgentRestart, Env => "Authority of all members' certificates.";
             "cert" Path, Unset, AgentRestart, Env => "Certificate for the host in `self_addr`.";
             "key" Path, Unset, AgentRestart, Env => "Key of the certificate, if `cert` does not contain it.";

@@ -30,7 +30,7 @@ use crate::render::distinct_routers;
 
 pub(crate) use change::settle_time;
 use report::Doubt;
-pub(crate) use report::{Failover, Report};
+pub(crate) use report::{Backups, Failover, Report};
 
 /// Time after which a failover counts as untested.
 const UNTESTED_AGE: SignedDuration = SignedDuration::from_hours(180 * 24);
@@ -66,6 +66,9 @@ pub(crate) struct MemberFacts {
     /// The results of its requests to the other agents.
     pub(crate) peers: BTreeMap<MemberName, PeerContact>,
     pub(crate) routers: Vec<RouterStatus>,
+    /// Its warnings that change no exit status.
+    pub(crate) advice: Vec<Problem>,
+    pub(crate) last_backup: Option<Timestamp>,
 }
 
 #[derive(Default)]
@@ -134,6 +137,15 @@ pub(crate) fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
     let mut report = Report {
         failover: facts.failover(&forecast, &problems, is_switchover, is_lossless),
         doubt: None,
+        backups: facts.backups(),
+        advice: cluster.triage(
+            facts
+                .members
+                .values()
+                .flatten()
+                .flat_map(|it| it.advice.clone())
+                .collect(),
+        ),
         is_switchover,
         awaits_repair: !is_switchover
             && facts.is_fast()
@@ -177,6 +189,33 @@ pub(crate) fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
 impl Facts<'_> {
     fn profile(&self, name: &MemberName) -> Option<&Profile> {
         self.of(name)?.profile.as_ref()?.as_ref().ok()
+    }
+
+    fn backups(&self) -> Backups {
+        let section = self
+            .cluster
+            .config
+            .as_ref()
+            .and_then(|it| it.value.get("postgresql"));
+        match self
+            .members
+            .values()
+            .flatten()
+            .filter_map(|it| it.last_backup)
+            .max()
+        {
+            Some(end) => Backups::Last {
+                end,
+                age: self.now.duration_since(end),
+            },
+            None if section.is_some_and(|it| {
+                it["parameters"]["archive_command"] == primacy_postgres::backup::NO_ARCHIVE
+            }) =>
+            {
+                Backups::NotEnabled
+            }
+            None => Backups::Unknown,
+        }
     }
 
     fn leaders_profile(&self) -> Option<&Profile> {
@@ -443,15 +482,24 @@ impl Facts<'_> {
         found
     }
 
-    /// Returns the problem of a store that needs its member on the leader's host. Each agent is a member of the embedded store.
+    /// Returns the problem of a store that needs its member on the leader's host.
     fn majority_lost_with_leader(&self) -> Option<Problem> {
         let majority = self.store.majority.as_ref().filter(|it| it.is_minimal())?;
         let leader = self.cluster.leader_member()?;
         let host = leader.data.connection()?.host;
-        let shares_host = majority.is_embedded
-            || majority
-                .voters()
-                .any(|it| endpoint(&it.address).is_some_and(|it| it.host == host));
+        let mut hosts = majority
+            .voters()
+            .filter_map(|it| endpoint(&it.address))
+            .map(|it| it.host);
+        let is_member = |host: &str| {
+            self.cluster
+                .members
+                .iter()
+                .filter_map(|it| it.data.connection())
+                .any(|it| it.host == host)
+        };
+        // The leader's agent may take part in the embedded store under another address.
+        let shares_host = hosts.any(|it| it == host || majority.is_embedded && !is_member(&it));
         let text = format!(
             "without the host of {}, {} of {} members of the store would respond, and {} are needed. Start or add another one",
             leader.name,

@@ -1,6 +1,7 @@
 //! The result of `check`, as text and JSON.
 
 use itertools::Itertools;
+use jiff::{SignedDuration, Timestamp};
 use primacy_model::routing::RouterStatus;
 use primacy_model::{Cluster, MemberName, Problem, ProblemKind, Severity};
 use serde_json::{Value, json};
@@ -28,6 +29,39 @@ pub(crate) struct Report {
     /// Everything that the verdict does not cover.
     pub(crate) not_tested: Vec<String>,
     pub(crate) routers: Vec<RouterStatus>,
+    /// Warnings that change no exit status.
+    pub(crate) advice: Vec<Problem>,
+    pub(crate) backups: Backups,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Backups {
+    /// Another tool may take them, or a problem names the obstacle.
+    #[default]
+    Unknown,
+    NotEnabled,
+    Last {
+        end: Timestamp,
+        age: SignedDuration,
+    },
+}
+
+impl Backups {
+    pub(crate) fn sentence(self) -> Option<String> {
+        match self {
+            Backups::Unknown => None,
+            Backups::NotEnabled => Some(
+                "There are no backups, and no WAL is archived: run `primacy backup enable`.".into(),
+            ),
+            Backups::Last { age, .. } if age.as_hours() < 2 => Some(format!(
+                "The last backup ended {} min ago.",
+                age.as_mins().max(0)
+            )),
+            Backups::Last { age, .. } => {
+                Some(format!("The last backup ended {} h ago.", age.as_hours()))
+            }
+        }
+    }
 }
 
 /// What would happen if the primary's host were lost now.
@@ -66,6 +100,8 @@ impl Report {
             untested: Vec::new(),
             not_tested: Vec::new(),
             routers: Vec::new(),
+            advice: Vec::new(),
+            backups: Backups::Unknown,
         }
     }
 
@@ -169,10 +205,12 @@ impl Report {
             text += &format!("Router {}.\n", router_line(router));
             text += &router_advice(router);
         }
-        if !self.problems.is_empty() {
+        text.extend(self.backups.sentence().map(|it| it + "\n"));
+        let problems = [&self.problems[..], &self.advice].concat();
+        if !problems.is_empty() {
             text += &format!(
                 "\n{}\n",
-                problem_lines(&causes::merged(&self.problems)).join("\n")
+                problem_lines(&causes::merged(&problems)).join("\n")
             );
         }
         if !self.not_tested.is_empty() {
@@ -212,6 +250,8 @@ impl Report {
         json!({
             "failover": failover, "problems": problems, "untested": self.untested, "not_tested": self.not_tested,
             "routers": self.routers,
+            "advice": self.advice,
+            "last_backup": match self.backups { Backups::Last { end, .. } => Some(end), _ => None },
         })
     }
 }

@@ -29,7 +29,12 @@ const ONE: &str = "[OPTIONS] [CLUSTER_NAME]";
 const MANY: &str = "[OPTIONS] [CLUSTER_NAMES]...";
 const MEMBERS: &str = "[OPTIONS] CLUSTER_NAME [MEMBER_NAMES]...";
 
-const SUMMARIES: [Summary; 28] = [
+const SUMMARIES: [Summary; 34] = [
+    Summary(
+        "backup",
+        "[OPTIONS] enable | list | run [-- COMMAND]",
+        "Turn on daily backups with pgBackRest, list them, or take one",
+    ),
     Summary(
         CHECK,
         ONE,
@@ -59,6 +64,21 @@ const SUMMARIES: [Summary; 28] = [
         "Discard scheduled events",
     ),
     Summary("history", ONE, "Show the history of failovers/switchovers"),
+    Summary(
+        "init",
+        "[OPTIONS] --address HOST --clients NETWORK CLUSTER_NAME",
+        "Create a cluster with TLS and without passwords, with this host as its first member",
+    ),
+    Summary(
+        "invite",
+        "[OPTIONS] --address HOST",
+        "Write the invitation with which another host joins a cluster of `init`",
+    ),
+    Summary(
+        "join",
+        "[OPTIONS] [FILE]",
+        "Make this host a member, router, or witness, with an invitation on the standard input",
+    ),
     Summary("list", MANY, "List the cluster members"),
     Summary("pause", ONE, "Disable auto failover"),
     Summary(
@@ -68,6 +88,11 @@ const SUMMARIES: [Summary; 28] = [
     ),
     Summary("query", ONE, "Send SQL to a member's server"),
     Summary("reinit", MEMBERS, "Reinitialize cluster member"),
+    Summary(
+        "rekey",
+        "[OPTIONS]",
+        "Replace the authorities and certificates of a cluster of `init`",
+    ),
     Summary("reload", MEMBERS, "Reload cluster member configuration"),
     Summary(
         "remove",
@@ -75,6 +100,11 @@ const SUMMARIES: [Summary; 28] = [
         "Remove cluster from DCS",
     ),
     Summary("restart", MEMBERS, "Restart cluster member"),
+    Summary(
+        "restore",
+        "[OPTIONS] --to TIME (--beside [-- COMMAND] | --replace)",
+        "Restore the data of an earlier time from the backups, beside the cluster or in its place",
+    ),
     Summary("resume", ONE, "Resume auto failover"),
     Summary(
         SESSIONS,
@@ -132,6 +162,8 @@ const SWITCHOVER_SITE: &str = "switchover-site";
 const TOP: &str = "top";
 const UPGRADE: &str = "upgrade";
 const WHY: &str = "why";
+/// These commands write the configuration, and read none.
+const SETUP: [&str; 4] = ["init", "invite", "join", "rekey"];
 
 pub(super) const ROLES: [&str; 6] = [
     "leader",
@@ -176,8 +208,7 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
         .iter()
         .filter(|Summary(name, ..)| {
             program == Program::Primacy
-                || ![
-                    CHECK,
+                || !SETUP.contains(name) && !["backup", "restore", CHECK,
                     CONSOLE,
                     DRILL,
                     SESSIONS,
@@ -206,6 +237,7 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
                 .arg(help_option());
             match program {
                 Program::Patronictl => command,
+                Program::Primacy if SETUP.contains(name) => command,
                 // `query` uses these short options for other purposes.
                 Program::Primacy if *name == QUERY => {
                     command.args(configuration_options().map(|option| option.short(None::<char>)))
@@ -277,7 +309,7 @@ fn help_option() -> Arg {
         .help("Show this message and exit.")
 }
 
-fn option(name: &'static str, short: Option<char>, help: &'static str) -> Arg {
+pub(super) fn option(name: &'static str, short: Option<char>, help: &'static str) -> Arg {
     let option = Arg::new(name)
         .long(name)
         .help(help)
@@ -292,7 +324,7 @@ fn option(name: &'static str, short: Option<char>, help: &'static str) -> Arg {
 }
 
 /// Suggests values for an option. Invalid values are rejected later, with patronictl's error text.
-fn choice(option: Arg, words: &'static [&'static str]) -> Arg {
+pub(super) fn choice(option: Arg, words: &'static [&'static str]) -> Arg {
     option.value_parser(Suggested(words))
 }
 
@@ -317,13 +349,13 @@ impl TypedValueParser for Suggested {
     }
 }
 
-fn file(name: &'static str, short: Option<char>, help: &'static str) -> Arg {
+pub(super) fn file(name: &'static str, short: Option<char>, help: &'static str) -> Arg {
     option(name, short, help)
         .value_name("FILE")
         .value_hint(ValueHint::FilePath)
 }
 
-fn flag(name: &'static str, help: &'static str) -> Arg {
+pub(super) fn flag(name: &'static str, help: &'static str) -> Arg {
     Arg::new(name)
         .long(name)
         .help(help)
@@ -545,7 +577,7 @@ fn arguments(command: &str) -> Vec<Arg> {
             format(),
             group(),
         ],
-        _ => Vec::new(),
+        other => super::host_options::arguments(other),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Command-line parsing. [`grammar`] defines the commands and options.
 
 mod grammar;
+mod host_options;
 
 use std::ffi::OsString;
 use std::time::Duration;

@@ -54,22 +54,14 @@ async fn failover_report(context: &Context) -> Result<Report, Failure> {
     let files = context.options.texts("haproxy");
     let proxy = haproxy::Configuration::read(&files, &context.variables)?;
     let (target, remote) = (context.target_of_own_group()?, context.connect()?);
-    let began = Instant::now();
-    let (cluster, mut report) = loop {
-        let cluster = match read(&remote, &target).await {
-            Err(Failure::NoMajority(problem)) => {
-                return Ok(Report {
-                    problems: vec![*problem],
-                    ..Report::new(Failover::Fails("the store has no majority".into()))
-                });
-            }
-            cluster => cluster?,
-        };
-        let report = examine(&remote, &target, &cluster, None).await;
-        if !report.is_changing() || began.elapsed() > settle_time(&global_config(&cluster)) {
-            break (cluster, report.settled());
+    let (cluster, mut report) = match failover_report_of(&remote, &target).await {
+        Err(Failure::NoMajority(problem)) => {
+            return Ok(Report {
+                problems: vec![*problem],
+                ..Report::new(Failover::Fails("the store has no majority".into()))
+            });
         }
-        sleep(RETRY_INTERVAL).await;
+        result => result?,
     };
     match proxy {
         Some(proxy) => report.add_haproxy(proxy.examine(&remote, &cluster).await, &cluster),
@@ -80,6 +72,22 @@ async fn failover_report(context: &Context) -> Result<Report, Failure> {
         None => {}
     }
     Ok(report)
+}
+
+/// Tests a failover, after a change that is in progress has ended.
+pub(super) async fn failover_report_of(
+    remote: &Remote,
+    target: &Target,
+) -> Result<(Cluster, Report), Failure> {
+    let began = Instant::now();
+    loop {
+        let cluster = read(remote, target).await?;
+        let report = examine(remote, target, &cluster, None).await;
+        if !report.is_changing() || began.elapsed() > settle_time(&global_config(&cluster)) {
+            return Ok((cluster, report.settled()));
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
 }
 
 async fn switchover_report(context: &Context) -> Result<Report, Failure> {
@@ -227,6 +235,8 @@ async fn ask(remote: &Remote, member: &Member) -> Result<MemberFacts, String> {
     let routing = remote.get(member, "routing", RESPONSE_TIMEOUT).await.ok();
     let routing = routing.and_then(|it| serde_json::from_str(&it.body).ok());
     Ok(MemberFacts {
+        advice: Problem::list_from_json(&tests["advice"]),
+        last_backup: Deserialize::deserialize(&tests["last_backup"]).ok(),
         status,
         clock_offset,
         problems,
@@ -256,7 +266,7 @@ pub(super) async fn overridden(
 }
 
 /// Sends `POST /check`. Returns `None` if the agent does not know that request.
-async fn request_tests(
+pub(super) async fn request_tests(
     remote: &Remote,
     member: &Member,
     body: &Value,

@@ -1,5 +1,6 @@
 //! The commands, one per module.
 
+mod backup;
 pub(crate) mod check;
 mod drill;
 mod dsn;
@@ -11,12 +12,14 @@ mod make_synchronous;
 mod migrate;
 mod pause;
 mod planned;
-mod query;
+pub(crate) mod query;
 mod reinit;
 mod reload;
 mod remove;
 mod restart;
+mod restore;
 mod sessions;
+mod setup;
 mod show_config;
 mod standby_cluster;
 mod store;
@@ -132,6 +135,12 @@ async fn carry_out(
     let mut context = Context::new(program, parsed, surroundings)?;
     let context = &mut context;
     match command {
+        "backup" => backup::run(context).await,
+        "restore" => restore::run(context).await,
+        "init" => setup::init::run(context).await,
+        "invite" => setup::invite::run(context).await,
+        "join" => setup::join::run(context).await,
+        "rekey" => setup::rekey::run(context).await,
         "check" => check::run(context).await,
         "console" => crate::web::run(context).await,
         "demote-cluster" => standby_cluster::run(context, standby_cluster::Kind::Demote).await,

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use itertools::Itertools;
-use primacy_model::Cluster;
 use primacy_model::routing::{LONG_TRANSACTION_AGE, ListedSession, RouterSessions, RouterStatus};
+use primacy_model::{Cluster, Problem, ProblemKind};
 use primacy_net::Method;
 
 use crate::Failure;
@@ -61,9 +61,25 @@ pub(super) async fn announce(
     let answer = remote.get(&leader, "routing", ROUTERS_TIMEOUT).await;
     let known = answer
         .ok()
-        .and_then(|it| serde_json::from_str(&it.body).ok())
-        .map(|it| RouterStatus::list_from_json(&it));
-    if known.unwrap_or_default().is_empty() && !must_keep {
+        .and_then(|it| serde_json::from_str::<serde_json::Value>(&it.body).ok())
+        .unwrap_or_default();
+    let mut problems = Problem::distinct(
+        [
+            Problem::list_from_json(&known["problems"]),
+            cluster.problems(),
+        ]
+        .concat(),
+    );
+    problems.retain(|it| it.is(ProblemKind::RouterLost) || it.is(ProblemKind::RouterCannotUse));
+    for line in crate::render::problem_lines(&problems) {
+        context.print(line)?;
+    }
+    if must_keep && !problems.is_empty() {
+        refuse!(
+            "No switchover was requested. Repair the router, or run the command without --keep-sessions"
+        );
+    }
+    if RouterStatus::list_from_json(&known).is_empty() && !must_keep {
         return Ok(false);
     }
     let deadline = Instant::now() + global_config(cluster).drain_timeout;

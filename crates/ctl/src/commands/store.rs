@@ -18,10 +18,10 @@ use crate::error::refuse;
 use crate::render::{self, Format};
 
 /// Maximum time for all members to respond.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum time to change the members: a new one copies the data of the store, which are a few megabytes.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let action = context
@@ -49,7 +49,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
 }
 
 /// A client of the embedded store.
-fn embedded(context: &Context) -> Result<RaftClient, Failure> {
+pub(super) fn embedded(context: &Context) -> Result<RaftClient, Failure> {
     let DcsSection::Raft(section) = context.store_section()? else {
         refuse!(
             "this command is for the embedded store (section raft): other stores have tools of their own for it"
@@ -119,11 +119,19 @@ async fn recover(context: &mut Context) -> Result<(), Failure> {
         lost,
         ..
     } = &remains;
-    let lost = lost.join(", ");
-    context.print(format!(
+    let lost = match lost.is_empty() {
+        true => "all other hosts".into(),
+        false => lost.join(", "),
+    };
+    if remains.has_data() {
+        context.print(format!(
         "The store has lost its majority: {lost} cannot decide. {survivor} can continue alone with its own data. Given up are all \
          changes that it has not received, also if they were acknowledged, and the data of all other members."
     ))?;
+    } else {
+        context.print(format!("No host that responds has data of the store. {survivor} can create an empty one. A standby then leads only after \
+            `primacy failover --candidate`."))?;
+    }
     context.print(format!(
         "First make sure that the agents on {lost} and their PostgreSQL servers are stopped. If they only cannot be reached, they may \
          continue as a second cluster, with a primary of their own, until they reach {survivor}."
@@ -177,9 +185,7 @@ async fn change_members(
         .change_members(&change, deadline)
         .await
         .map_err(Failure::refused)?;
-    status(context).await?;
-    context.print("Now set raft.partner_addrs to the other members in the configuration of every host, and of every client. No restart \
-         is necessary.",)
+    status(context).await
 }
 
 /// `store status`: shows the members of the store. Fails if too few of them respond.

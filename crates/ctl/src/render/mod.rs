@@ -1,5 +1,6 @@
 //! Output formatting. This module does no I/O.
 
+mod backups;
 mod format;
 mod history;
 pub(crate) mod journal;
@@ -12,6 +13,7 @@ mod store;
 mod table;
 pub(crate) mod topology;
 
+pub(crate) use backups::backup_table;
 pub use format::Format;
 pub use history::history;
 pub use journal::MergedJournal;

@@ -49,6 +49,7 @@ impl Listener {
                 cert,
                 key: config.keyfile.clone(),
                 passphrase: None,
+                guest_ca: None,
                 client_ca: None,
                 client_verification: ClientVerification::None,
                 ciphers: None,

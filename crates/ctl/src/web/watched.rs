@@ -65,6 +65,7 @@ pub(super) struct Verdict {
     /// The rest of the report, without its problems.
     pub(super) notes: String,
     pub(super) at: Timestamp,
+    pub(super) backups: crate::check::Backups,
     /// The problems that no member publishes.
     findings: Vec<Finding>,
 }
@@ -216,6 +217,7 @@ impl Watched {
                     _ => RECHECK_INTERVAL,
                 };
             let mut problems = std::mem::take(&mut report.problems);
+            problems.append(&mut report.advice);
             let is_silent = |name: &str| {
                 overview
                     .members
@@ -230,6 +232,7 @@ impl Watched {
             });
             report.routers.clear();
             let verdict = Verdict {
+                backups: std::mem::take(&mut report.backups),
                 sentence,
                 notes: report.text().lines().skip(1).join("\n").trim().to_owned(),
                 at: Timestamp::now(),

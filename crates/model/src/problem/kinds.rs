@@ -169,6 +169,15 @@ kinds! {
     ForeignTimeline "archive.foreign-timeline" Warning: "The archive has a later timeline than the cluster, such as that of a test restore. Standbys avoid it, but restart after each failover, and a restore would follow it."
         => "Move the files of that timeline out of the archive and out of each `pg_wal`, then restart the standbys. Turn `archive_mode` off for test restores.";
 
+    BackupMissing "backup.missing" Warning:
+        "`backup.daily` is set, and the repository has no backup of the present data, as after a major upgrade or a restore."
+        => "Run `primacy backup run` on the leader's host, or wait for the timer.";
+    BackupOld "backup.old" Warning:
+        "The last backup ended more than 36 hours ago."
+        => "On the leader's host, check `systemctl status primacy-backup.timer primacy-backup`.";
+    BackupUnreachable "backup.unreachable" Warning:
+        "A member does not find the cluster's stanza in pgBackRest's repository. As the leader, it could neither archive nor take backups."
+        => "Compare its `pgbackrest.conf` and its mounts with those of the other members.";
     UpgradeKept "upgrade.kept" Warning: "A member stays stopped with the data from before a major upgrade. It cannot lead, and its slot retains WAL."
         => "Run `primacy upgrade --finish`. `primacy upgrade --revert` returns to its data, and loses every write since the upgrade.";
     UpgradeArchive "upgrade.archive" Warning: "After a major upgrade, `after_upgrade` fails, or the archive does not work with the new version. Standbys do not read the archive, and the old files stay."
@@ -190,6 +199,12 @@ kinds! {
     RouterCannotUse "router.cannot-use" Warning: "A router cannot use a member whose PostgreSQL runs. New clients of that router cannot log in there, also after a failover. On the leader, this is critical."
         => "The text contains the router's reason. Check `postgresql.authentication.router` and `pg_hba` of that member.";
 
+    RouterLost "router.lost" Critical:
+        "A router uses PostgreSQL but does not reach the member's agent, so its clients cannot follow a failover. Or a router has vanished without a clean stop, which is reported for five minutes."
+        => "Start the router, or read its log. Check its section `ctl`, `restapi.allowlist`, and the firewall, then reload it.";
+    OpenApi "api.open" Warning:
+        "Other hosts can use the REST API without a password, a certificate, or an allowlist. The log, `check`, and the console report it. It changes no exit status."
+        => "Set `restapi.authentication` on all members and routers.";
     ProxyRouting "haproxy.routing" Critical: "HAProxy would not send clients to a new primary. Only `check --haproxy` reports it."
         => "Correct the section that the text names. It needs a `bind`, `mode tcp`, `option httpchk OPTIONS /primary`, and a `server` with `check port` for each member that may lead.";
     ProxySessions "haproxy.sessions" Warning: "HAProxy would keep sessions with a lost primary open. Only `check --haproxy` reports it."

@@ -1,5 +1,6 @@
 //! TLS on both ends of a connection.
 
+mod authority;
 mod ciphers;
 mod client;
 mod current;
@@ -15,6 +16,7 @@ use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
 
+pub use authority::Authority;
 pub use ciphers::Ciphers;
 pub(crate) use client::refused_by_peer;
 pub use client::{ClientCertificate, Duplex, Roots, TlsClient, TlsClientOptions, Verify};
@@ -23,7 +25,7 @@ pub use expiry::{CertificateSource, Validity};
 pub use names::CertificateNames;
 pub use pem::Passphrase;
 pub use relay::{Encrypted, RelayAcceptor};
-pub use server::{ClientVerification, TlsServer, TlsServerOptions};
+pub use server::{Certified, ClientVerification, TlsServer, TlsServerOptions};
 
 /// Installs the process-wide crypto provider, for libraries that set up TLS themselves. Call it at the start of `main`; further calls have
 /// no effect. This crate's own TLS does not depend on it.

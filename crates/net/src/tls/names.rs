@@ -17,6 +17,16 @@ pub struct CertificateNames {
 }
 
 impl CertificateNames {
+    pub fn covers(&self, host: &str) -> bool {
+        let host = host
+            .parse()
+            .map_or_else(|_| host.to_lowercase(), |it: IpAddr| it.to_string());
+        self.names.contains(&host)
+            || host
+                .split_once('.')
+                .is_some_and(|(_, domain)| self.names.contains(&format!("*.{domain}")))
+    }
+
     /// Reads the first certificate of a PEM file. As in libpq, the common name counts only without an alternative host name.
     pub fn read(path: &Path) -> Option<Self> {
         let chain = pem::certificates("certificate", path).ok()?;

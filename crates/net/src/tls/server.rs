@@ -7,6 +7,8 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use rustls::ServerConfig;
+use rustls::pki_types::UnixTime;
+use rustls::server::danger::ClientCertVerifier;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -26,6 +28,8 @@ pub struct TlsServerOptions {
     pub passphrase: Option<Passphrase>,
     /// PEM: the CAs for client certificates. Needed unless the verification is `None`.
     pub client_ca: Option<PathBuf>,
+    /// PEM: further CAs, whose clients are [`Certified::Guest`].
+    pub guest_ca: Option<PathBuf>,
     pub client_verification: ClientVerification,
     /// The cipher suites in order of preference. `None`: all supported suites, in the client's order.
     pub ciphers: Option<Ciphers>,
@@ -42,10 +46,46 @@ pub enum ClientVerification {
     Required,
 }
 
+/// The authority of a client's certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Certified {
+    /// The client has presented no certificate.
+    No,
+    /// Only `guest_ca` has signed it.
+    Guest,
+    Fully,
+}
+
+/// The certificates of one reading of the files.
+pub(crate) struct Loaded {
+    config: Arc<ServerConfig>,
+    /// The checks of `client_ca` alone, if guests are admitted too.
+    full: Option<ClientChecks>,
+}
+
+impl Loaded {
+    pub(crate) fn certified(&self, stream: &TlsStream<TcpStream>) -> Certified {
+        match (
+            stream.get_ref().1.peer_certificates().unwrap_or_default(),
+            &self.full,
+        ) {
+            ([], _) => Certified::No,
+            ([own, chain @ ..], Some(full))
+                if full
+                    .verify_client_cert(own, chain, UnixTime::now())
+                    .is_err() =>
+            {
+                Certified::Guest
+            }
+            _ => Certified::Fully,
+        }
+    }
+}
+
 /// The TLS end of a server. Clones share their certificates.
 #[derive(Clone)]
 pub struct TlsServer {
-    config: Arc<RwLock<Arc<ServerConfig>>>,
+    config: Arc<RwLock<Arc<Loaded>>>,
 }
 
 impl TlsServer {
@@ -83,20 +123,20 @@ impl TlsServer {
     pub(crate) async fn accept(
         &self,
         stream: TcpStream,
-    ) -> io::Result<(TlsStream<TcpStream>, Arc<ServerConfig>)> {
+    ) -> io::Result<(TlsStream<TcpStream>, Arc<Loaded>)> {
         let config = self.config();
-        let stream = TlsAcceptor::from(Arc::clone(&config))
+        let stream = TlsAcceptor::from(Arc::clone(&config.config))
             .accept(stream)
             .await?;
         Ok((stream, config))
     }
 
     /// Returns true if this configuration has not been replaced.
-    pub(crate) fn is_current(&self, config: &Arc<ServerConfig>) -> bool {
+    pub(crate) fn is_current(&self, config: &Arc<Loaded>) -> bool {
         Arc::ptr_eq(&self.config(), config)
     }
 
-    fn config(&self) -> Arc<ServerConfig> {
+    fn config(&self) -> Arc<Loaded> {
         Arc::clone(&self.config.read())
     }
 }
@@ -107,7 +147,7 @@ impl fmt::Debug for TlsServer {
     }
 }
 
-fn server_config(options: &TlsServerOptions) -> Result<ServerConfig, TlsError> {
+fn server_config(options: &TlsServerOptions) -> Result<Loaded, TlsError> {
     let mut provider = provider();
     if let Some(ciphers) = &options.ciphers {
         Arc::make_mut(&mut provider).cipher_suites = ciphers.suites().to_vec();
@@ -115,6 +155,7 @@ fn server_config(options: &TlsServerOptions) -> Result<ServerConfig, TlsError> {
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(|error| TlsError::Settings(error.to_string()))?;
+    let mut full = None;
     let builder = match (options.client_verification, &options.client_ca) {
         (ClientVerification::None, _) => builder.with_no_client_auth(),
         (_, None) => {
@@ -124,10 +165,22 @@ fn server_config(options: &TlsServerOptions) -> Result<ServerConfig, TlsError> {
         }
         (verification, Some(path)) => {
             let optional = verification == ClientVerification::Optional;
-            let checks =
-                ClientChecks::new(pem::authorities(path)?, optional, Arc::clone(&provider))
-                    .map_err(|error| pem::unusable("certificate authority", path, error))?;
-            builder.with_client_cert_verifier(Arc::new(checks))
+            let checks = |trusted| {
+                ClientChecks::new(trusted, optional, Arc::clone(&provider))
+                    .map_err(|error| pem::unusable("certificate authority", path, error))
+            };
+            let mut trusted = pem::authorities(path)?;
+            if let Some(guests) = options
+                .guest_ca
+                .as_deref()
+                .map(pem::authorities)
+                .transpose()?
+            {
+                full = Some(checks(trusted.clone())?);
+                Arc::make_mut(&mut trusted.anchors).extend(guests.anchors.roots.iter().cloned());
+                trusted.certificates.extend(guests.certificates);
+            }
+            builder.with_client_cert_verifier(Arc::new(checks(trusted)?))
         }
     };
     let chain = pem::certificates("server certificate", &options.cert)?;
@@ -138,5 +191,8 @@ fn server_config(options: &TlsServerOptions) -> Result<ServerConfig, TlsError> {
     let mut config = builder.with_cert_resolver(own);
     config.ignore_client_order = options.ciphers.is_some();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(config)
+    Ok(Loaded {
+        config: Arc::new(config),
+        full,
+    })
 }

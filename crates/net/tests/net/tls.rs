@@ -108,12 +108,17 @@ impl Authority {
 }
 
 async fn who(_: Request<RequestBody>, peer: Peer) -> Response<Full<Bytes>> {
-    let text = format!("tls={} certificate={}", peer.tls, peer.client_certificate);
+    let text = format!(
+        "tls={} certificate={}",
+        peer.tls,
+        peer.client_certificate == primacy_net::Certified::Fully
+    );
     Response::new(Full::new(text.into()))
 }
 
 fn options(authority: &Authority, name: &str) -> TlsServerOptions {
     TlsServerOptions {
+        guest_ca: None,
         cert: authority.path(&format!("{name}.pem")),
         key: Some(authority.path(&format!("{name}-key.pem"))),
         passphrase: None,

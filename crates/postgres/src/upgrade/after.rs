@@ -215,7 +215,7 @@ impl Server {
         let major = self.binaries_version(deadline).await?;
         let selected = self.memory(|memory| memory.programs.clone());
         if let Some(directory) = selected
-            .filter(|it| it.directory != it.configured)
+            .filter(|it| it.configured.is_some() && it.directory != it.configured)
             .and_then(|it| it.directory)
             && !settings.bin_dirs.contains_key(&major)
         {

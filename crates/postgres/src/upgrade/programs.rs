@@ -35,6 +35,28 @@ impl Server {
         })
     }
 
+    /// Returns the settings with the programs of `major`, or with those for a new cluster, and the major version of the programs.
+    pub async fn find_programs(
+        &self,
+        major: Option<u32>,
+        deadline: Instant,
+    ) -> Result<(Settings, u32), Error> {
+        let settings = self.settings();
+        let major = match major.or_else(|| default_major(&settings)) {
+            Some(major) => major,
+            None => self.binaries_version(deadline).await?,
+        };
+        let mut found = Settings::clone(
+            &self
+                .with_programs(&settings, major, deadline)
+                .await?
+                .0
+                .settings(),
+        );
+        found.bin_dir = found.bin_dir.or_else(|| directory_in_path(&settings));
+        Ok((found, major))
+    }
+
     /// Returns a separate handle with these settings and the programs of `major`, and the release of the programs.
     pub(super) async fn with_programs(
         &self,

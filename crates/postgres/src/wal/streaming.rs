@@ -48,13 +48,20 @@ impl Server {
     }
 
     /// Logs in to another server for replication. Returns the end of its WAL, and whether it accepts writes.
+    /// A server that is not trusted gets no password in clear text.
     pub async fn upstream_position(
         &self,
         upstream: &Conninfo,
+        is_trusted: bool,
         deadline: Instant,
     ) -> Result<(Lsn, bool), Error> {
-        let replication = &self.settings().replication;
-        let mut client = WalsenderClient::connect(upstream, replication, deadline).await?;
+        let mut replication = self.settings().replication.clone();
+        if !is_trusted {
+            replication
+                .options
+                .insert("require_auth".into(), "!password".into());
+        }
+        let mut client = WalsenderClient::connect(upstream, &replication, deadline).await?;
         let identity = client.identify_system(deadline).await?;
         let read_only = client.show("transaction_read_only", deadline).await?;
         Ok((identity.lsn, read_only == "off"))

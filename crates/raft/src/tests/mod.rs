@@ -68,6 +68,7 @@ impl TestGroup {
             .enumerate()
             .filter(|(other, _)| *other != number);
         RaftConfig {
+            create: true,
             self_addr: Some(self.addrs[number].clone()),
             bind_addr: None,
             partner_addrs: others.map(|(_, addr)| addr.clone()).collect(),

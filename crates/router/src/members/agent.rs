@@ -69,6 +69,21 @@ impl Agents {
         *self.client.write() = client(ctl);
     }
 
+    /// Reports the stop of this router, so that no agent misses it. The caller limits the wait.
+    pub(crate) async fn take_leave(&self) {
+        let urls: Vec<_> = self.router.routes.read(|state| {
+            state
+                .directory
+                .members
+                .values()
+                .filter_map(|it| it.api_url.clone())
+                .collect()
+        });
+        let report =
+            async |url: &String| self.ask(url, &self.request(), &mut Dialog::default()).await;
+        futures_util::future::join_all(urls.iter().map(report)).await;
+    }
+
     /// Tests regularly whether an address of `router.members` still leads to the cluster. It never returns.
     pub(super) async fn watch_seeds(&self) {
         let routes = &self.router.routes;
@@ -174,6 +189,7 @@ impl Agents {
     fn request(&self) -> RoutingRequest {
         RoutingRequest {
             v: VERSION,
+            stopping: self.router.routes.is_stopping(),
             router: self.id.clone(),
             address: self.router.routes.address().to_string(),
             sessions: self.router.sessions.summary(),
@@ -215,8 +231,10 @@ impl Agents {
             }
             sleep(BUSY_INTERVAL).await;
         };
-        let error =
-            routes.read(|state| state.directory.members.get(name)?.postgresql.error.clone());
+        let error = routes.read(|state| {
+            let member = state.directory.members.get(name)?;
+            member.refusal.clone().or(member.postgresql.error.clone())
+        });
         RoutingRequest {
             // A long poll would delay the report that the last session has stopped.
             seen: last
@@ -260,7 +278,12 @@ impl Agents {
             answer,
             Err(HttpError::Connect { .. } | HttpError::NoAnswer { .. })
         );
-        let answer = answer.map_err(|error| error.to_string())?;
+        let answer = answer.map_err(|error| match error {
+            HttpError::NoAnswer { .. } if url.starts_with("http:") => {
+                format!("{error} (if the agent uses HTTPS, set ctl.cacert in the router's file)")
+            }
+            _ => error.to_string(),
+        })?;
         match answer.status {
             StatusCode::OK => serde_json::from_slice::<RoutingResponse>(&answer.body)
                 .ok()
@@ -369,6 +392,7 @@ fn record(
     sent: std::time::Instant,
     now: std::time::Instant,
 ) -> Option<RoutingResponse> {
+    let has_responded = response.is_ok();
     let response = response.and_then(|mut response| {
         // Old versions of Patroni do not report their name.
         if response.name.is_empty() {
@@ -387,8 +411,9 @@ fn record(
         Ok(response) => state.topology.report(response, sent, now),
         Err(_) => state.topology.miss_report(name),
     }
-    let link = &mut state.directory.members.get_mut(name)?.agent;
-    link.record(
+    let member = state.directory.members.get_mut(name)?;
+    member.refusal = response.as_ref().err().filter(|_| has_responded).cloned();
+    member.agent.record(
         format_args!("the agent of {name}"),
         response.as_ref().err().cloned(),
     );

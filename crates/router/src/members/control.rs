@@ -155,7 +155,7 @@ impl Connector {
             .port(port)
             .dbname("postgres")
             .user(role.username.as_deref().unwrap_or_default())
-            .application_name("primacy router")
+            .application_name(primacy_model::routing::APPLICATION_NAME)
             .options(OPTIONS)
             .keepalives_idle(HOST_TIMEOUT / 3)
             .keepalives_interval(HOST_TIMEOUT / 3)

@@ -49,6 +49,8 @@ pub(crate) struct Entry {
     pub(super) conn_url: Option<ConnUrl>,
     pub(crate) agent: Link,
     pub(crate) postgresql: Link,
+    /// Why the router ignores the responses of the agent.
+    pub(super) refusal: Option<String>,
     listed_at: Instant,
     report: Report,
     routers: Vec<SocketAddr>,
@@ -65,6 +67,8 @@ pub(crate) struct Directory {
     /// The time of the last response that listed members.
     listed_at: Option<Instant>,
     pub(crate) drain_timeout: Duration,
+    /// In a pause, all agents may be stopped on purpose.
+    is_paused: bool,
 }
 
 impl Directory {
@@ -76,6 +80,7 @@ impl Directory {
             setup: RouterSetup::default(),
             new: Vec::new(),
             listed_at: None,
+            is_paused: false,
             drain_timeout: GlobalConfig::default().drain_timeout,
         }
     }
@@ -100,6 +105,7 @@ impl Directory {
                     conn_url: None,
                     agent: Link::default(),
                     postgresql: Link::default(),
+                    refusal: None,
                     listed_at: now,
                     report: Report::default(),
                     routers: Vec::new(),
@@ -124,6 +130,8 @@ impl Directory {
                 is_hba_readable: report.hba_ok,
                 hba_history: report.hba_history.clone(),
                 proves_outcomes: report.outcomes,
+                restored_at: report.restored_at,
+                is_discarded: report.discarded,
             };
             entry.routers = report
                 .routers
@@ -133,6 +141,7 @@ impl Directory {
         }
         // An agent without `/routing` reports no version and no settings.
         if report.v > 0 {
+            self.is_paused = report.paused;
             self.drain_timeout = Duration::from_millis(report.drain_timeout_ms);
         }
         Ok(())
@@ -150,6 +159,16 @@ impl Directory {
 
     pub(super) fn take_new(&mut self) -> Vec<String> {
         std::mem::take(&mut self.new)
+    }
+
+    /// Returns whether the router would not learn of a failover, and has not for `delay`.
+    pub(crate) fn is_uninformed(&self, delay: Duration) -> bool {
+        !self.is_paused
+            && !self.reaches_an_agent()
+            && self
+                .members
+                .values()
+                .all(|it| it.listed_at.elapsed() > delay)
     }
 
     pub(crate) fn reaches_an_agent(&self) -> bool {

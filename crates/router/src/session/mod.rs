@@ -128,6 +128,14 @@ impl End {
         }
     }
 
+    fn restored() -> Self {
+        Self::Closed {
+            reason: "backup_restored",
+            code: Some("57P01"),
+            message: "the cluster returns to an earlier state from a backup".into(),
+        }
+    }
+
     fn stopping() -> Self {
         Self::Closed {
             reason: "router_stopped",
@@ -168,6 +176,8 @@ struct Session {
     commit: Option<Commit>,
     /// The locks that the session's program had lost before the login.
     lost_locks: usize,
+    /// The last restore before the login. The session must not continue in the data of a later one.
+    restored_at: i64,
     ordered_at: Instant,
     /// The number of the transaction that may pass a drain.
     pass: Option<u64>,
@@ -200,6 +210,7 @@ impl Session {
         greeting.extend(backend.greeting.concat());
         wire::put(greeting, response::BACKEND_KEY_DATA, &[&entry.key]);
         Status::Idle.put(greeting);
+        let restored_at = server.report.lock().restored_at;
         let (link, parameters) = Link::new(server, backend, port);
         let first_user = parameters.get(b"session_authorization").map(<[u8]>::to_vec);
         let mut tracker = Tracker::default();
@@ -222,6 +233,7 @@ impl Session {
             routines_version: None,
             words_expire_at: 0,
             commit: None,
+            restored_at,
             lost_locks: entry.program.lost_locks(),
             ordered_at: Instant::now(),
             pass: None,
@@ -292,7 +304,13 @@ impl Session {
                 Stop::Errand(errand) => Box::pin(self.run_errand(&mut link, errand)).await,
                 Stop::Objection(objection) => Box::pin(self.correct(&link.server, objection)).await,
                 Stop::HoldTimeout => break Err(self.hold_timeout(None)),
-                Stop::Boundary if order == Order::Close => break Err(End::stopping()),
+                Stop::Boundary if order == Order::Close => {
+                    break Err(if self.router.routes.is_stopping() {
+                        End::stopping()
+                    } else {
+                        End::restored()
+                    });
+                }
                 Stop::Boundary => {
                     settled = Some(order).filter(|order| *order != Order::Relay);
                     match Box::pin(self.settle(&mut link, order)).await {

@@ -115,6 +115,9 @@ impl Session {
     ) -> Result<(), Halt> {
         let place = format!("to {}", link.server.name);
         let failed = |error: String| Halt::End(End::immovable(&place, "restore", error));
+        if link.server.report.lock().restored_at > self.restored_at {
+            return Err(Halt::End(End::restored()));
+        }
         if self.entry.program.lost_locks() > self.lost_locks {
             return Err(Halt::End(self.obstructed(&place, Obstacle::SiblingLock)));
         }

@@ -9,7 +9,6 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use primacy_model::{Cluster, ConnUrl};
 use primacy_net::SessionTls;
-use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::error::SqlState;
 
@@ -50,7 +49,15 @@ impl Database {
 
     /// Tests the login, and that a kill would lose no commit unless the operator allows that.
     pub(super) async fn test(&self, options: &DrillOptions) -> Result<(), String> {
-        let session = self.connect(Duration::ZERO).await?;
+        let hint = if options.via.is_some() {
+            ". Name a role that applications use with -U, and its password with PGPASSWORD"
+        } else {
+            ""
+        };
+        let session = self
+            .connect(Duration::ZERO)
+            .await
+            .map_err(|error| error + hint)?;
         let level = session
             .values("SHOW synchronous_commit")
             .await
@@ -169,20 +176,31 @@ fn login(context: &Context) -> Login {
             .cloned()
     };
     let option = |name| context.options.text(name).map(str::to_owned);
-    let user = option("username").or_else(|| variable("PGUSER"));
-    let section = context.section("postgresql").filter(|_| user.is_none());
-    let superuser = |key: &str| match &section?["authentication"]["superuser"][key] {
-        Value::Null => None,
-        value => Some(primacy_config::scalar::python_str(value)),
+    let mut login = match option("username").or_else(|| variable("PGUSER")) {
+        None => Login::of_role(&context.tree, "superuser", &context.variables),
+        user => {
+            let mut login = Login::new(user, None, None, &context.variables);
+            let authorities = context
+                .section("postgresql")
+                .and_then(|it| it["parameters"]["ssl_ca_file"].as_str());
+            if let Some(file) = authorities
+                .filter(|_| context.has_own_authorities() && variable("PGSSLMODE").is_none())
+            {
+                login.tls = SessionTls::new(
+                    |key| match key {
+                        "sslmode" => Some("verify-ca".into()),
+                        "sslrootcert" => Some(file.into()),
+                        _ => None,
+                    },
+                    variable,
+                );
+            }
+            login
+        }
     };
-    let database = option("dbname").or_else(|| variable("PGDATABASE"));
-    let mut login = Login::new(
-        user.or_else(|| superuser("username")),
-        superuser("password"),
-        database.or_else(|| Some("postgres".into())),
-        &context.variables,
-    );
-    login.tls = SessionTls::new(superuser, variable);
+    login.database = option("dbname")
+        .or_else(|| variable("PGDATABASE"))
+        .unwrap_or_else(|| "postgres".into());
     login.application_name = "primacy drill".into();
     login
 }

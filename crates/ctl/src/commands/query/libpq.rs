@@ -54,6 +54,30 @@ impl Login {
         }
     }
 
+    /// Returns the login of a role below `postgresql.authentication` of an agent's file, to the database `postgres`.
+    pub(crate) fn of_role(
+        tree: &primacy_config::Map,
+        role: &str,
+        variables: &BTreeMap<String, String>,
+    ) -> Self {
+        let setting = |key: &str| {
+            Some(&tree.get("postgresql")?["authentication"][role][key])
+                .filter(|it| !it.is_null())
+                .map(primacy_config::scalar::python_str)
+        };
+        Login {
+            tls: SessionTls::new(setting, |name| {
+                variables.get(name).filter(|it| !it.is_empty()).cloned()
+            }),
+            ..Login::new(
+                setting("username"),
+                setting("password"),
+                Some("postgres".into()),
+                variables,
+            )
+        }
+    }
+
     /// The password for a server: given, or from the password file.
     pub(super) fn password(&self, server: &ConnUrl) -> Option<String> {
         if let Some(password) = &self.password {

@@ -1,5 +1,5 @@
-pub(super) mod connection;
-pub(super) mod libpq;
+pub(crate) mod connection;
+pub(crate) mod libpq;
 mod value;
 
 use std::time::Duration;
@@ -39,12 +39,24 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         false => None,
     };
     let text = |option: &str| context.options.text(option).map(str::to_owned);
-    let login = Login::new(
+    let mut login = Login::new(
         text("username"),
         password,
         text("dbname"),
         &context.variables,
     );
+    // In a cluster of `primacy init`, the superuser has no password.
+    let superuser = Login::of_role(&context.tree, "superuser", &context.variables);
+    let is_named = text("username").is_some() || context.variables.contains_key("PGUSER");
+    if context.has_own_authorities() && (!is_named || login.user == superuser.user) {
+        login = Login::new(
+            Some(superuser.user),
+            None,
+            text("dbname"),
+            &context.variables,
+        );
+        login.tls = superuser.tls;
+    }
     if question.role.is_some() && question.member.is_some() {
         refuse!("--role and --member are mutually exclusive options");
     }

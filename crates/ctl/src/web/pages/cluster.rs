@@ -5,7 +5,7 @@ use maud::{Markup, html};
 use primacy_config::yaml;
 use primacy_model::readable_size;
 
-use super::parts::{age, clock, findings, jobs, verdict};
+use super::parts::{age, clock, findings, jobs, prose, verdict};
 use super::{diagram, progress};
 use crate::top::overview::MemberOverview;
 use crate::web::App;
@@ -33,6 +33,9 @@ pub(super) fn content(app: &App, picture: &Picture, _: &Address) -> Markup {
                 section.card {
                     h2 { "Largest lag" }
                     @if let Some(listed) = listed { (lag_chart(&listed.lag)) }
+                }
+                @if let Some(sentence) = picture.verdict.as_ref().and_then(|it| it.backups.sentence()) {
+                    section.card { h2 { "Backups" } p { (prose(&sentence)) } }
                 }
                 section.card {
                     h2 { "Last change of leader" }

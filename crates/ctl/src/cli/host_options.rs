@@ -1,0 +1,181 @@
+//! The options of the commands that work on this host's files.
+
+use clap::{Arg, ArgAction, ValueHint};
+
+use super::grammar::{choice, file, flag, option};
+
+pub(super) fn arguments(command: &str) -> Vec<Arg> {
+    let value = |name, kind: &'static str, help| option(name, None, help).value_name(kind);
+    let path = |name, help| value(name, "DIRECTORY", help).value_hint(ValueHint::DirPath);
+    let directory = || {
+        path(
+            "directory",
+            "Keep all files below this directory, for any user, and use no service",
+        )
+    };
+    let address = || {
+        value(
+            "address",
+            "HOST",
+            "The IP address or name under which other hosts reach the new one",
+        )
+        .required(true)
+    };
+    let valid_for = || {
+        value(
+            "valid-for",
+            "DAYS",
+            "The lifetime of the certificates (default: 3650)",
+        )
+    };
+    let to = || {
+        value(
+            "to",
+            "TIME",
+            "The time to restore, with its zone, such as '2026-01-31 14:30+01'; or now",
+        )
+    };
+    let timeline = || {
+        value(
+            "timeline",
+            "NUMBER",
+            "The timeline of that time, if an earlier restore has discarded it",
+        )
+    };
+    let force = || flag("force", "Do not ask for confirmation at any point");
+    let program = || {
+        Arg::new("COMMAND")
+            .num_args(1..)
+            .last(true)
+            .action(ArgAction::Append)
+    };
+    let new_host = || {
+        vec![
+            value(
+                "name",
+                "NAME",
+                "The name of the member (default: the host's)",
+            ),
+            path(
+                "bin-dir",
+                "PostgreSQL's programs, if they are not those of the newest package",
+            ),
+            flag("no-start", "Write the files, and do not start the service"),
+            directory(),
+        ]
+    };
+    match command {
+        "init" => [
+            vec![
+                Arg::new("CLUSTER_NAME")
+                    .required(true)
+                    .value_hint(ValueHint::Other),
+                address(),
+                value(
+                    "clients",
+                    "NETWORK",
+                    "The applications and routers, such as 10.0.0.0/24; may be repeated",
+                )
+                .required(true)
+                .action(ArgAction::Append),
+                path(
+                    "data-dir",
+                    "The data on all members (default: /var/lib/postgresql/CLUSTER_NAME/data)",
+                ),
+                value(
+                    "port",
+                    "PORT",
+                    "PostgreSQL's port on all members (default: 5432)",
+                ),
+                value(
+                    "api-port",
+                    "PORT",
+                    "That of the REST API (default: 8008). Routers use the next one",
+                ),
+                value("store-port", "PORT", "That of the store (default: 2380)"),
+                value(
+                    "router-port",
+                    "PORT",
+                    "That of routers (default: 5000). The next one is for reading",
+                ),
+                valid_for(),
+                flag(
+                    "restore",
+                    "Take the data and the settings from the stanza CLUSTER_NAME of pgBackRest",
+                ),
+                to(),
+                timeline(),
+            ],
+            new_host(),
+        ]
+        .concat(),
+        "invite" => vec![
+            address(),
+            flag("router", "Invite a router"),
+            flag("witness", "Invite a witness"),
+            file(
+                "output",
+                Some('o'),
+                "Write to this new file instead of a pipe",
+            ),
+            directory(),
+        ],
+        "join" => [
+            vec![
+                Arg::new("FILE").value_hint(ValueHint::FilePath),
+                flag(
+                    "rekey",
+                    "Replace this host's keys with those of `primacy rekey`",
+                ),
+            ],
+            new_host(),
+        ]
+        .concat(),
+        "rekey" => vec![valid_for(), directory()],
+        "backup" => vec![
+            choice(
+                Arg::new("ACTION").required(true),
+                &["enable", "list", "run"],
+            ),
+            program(),
+            value(
+                "daily",
+                "HH:MM",
+                "enable: the time of the daily backup, in UTC",
+            ),
+            flag(
+                "if-due",
+                "run: succeed without a backup on a standby, or if none is due",
+            ),
+            flag(
+                "full",
+                "run: take a full backup, also if a differential one is possible",
+            ),
+            choice(
+                option("format", Some('f'), "list: output format").value_name("FORMAT"),
+                &crate::render::Format::NAMES,
+            ),
+            force(),
+        ],
+        "restore" => vec![
+            program(),
+            to(),
+            timeline(),
+            flag(
+                "beside",
+                "Start a temporary server with that data. COMMAND runs against it",
+            ),
+            path(
+                "into",
+                "With --beside: put the copy there instead of beside the data directory",
+            ),
+            flag(
+                "replace",
+                "Replace the cluster's data. Later commits are lost",
+            ),
+            flag("abort", "Undo an interrupted --replace"),
+            force(),
+        ],
+        _ => Vec::new(),
+    }
+}

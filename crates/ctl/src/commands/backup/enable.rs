@@ -1,0 +1,216 @@
+//! `backup enable`. Each step can be repeated.
+
+use primacy_config::BackupConfig;
+use primacy_model::{Cluster, Timeline};
+use primacy_postgres::backup::{self, BackupKind, Catalog, NO_ARCHIVE, Repository};
+use serde_json::json;
+
+use super::{Primary, not_primary, take};
+use crate::Failure;
+use crate::commands::check::request_tests;
+use crate::context::Context;
+use crate::error::refuse;
+use crate::host::{self, AGENT_TIMEOUT, LocalMember, Progress, value};
+use crate::http::REQUEST_TIMEOUT;
+
+pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Result<(), Failure> {
+    let daily = context.options.parsed(
+        "daily",
+        "a time of day in UTC, such as 03:00",
+        BackupConfig::minute_of_day,
+    )?;
+    let daily = daily.ok_or_else(|| context.options.invalid("Missing option '--daily'."))?;
+    let time = format!("{:02}:{:02}", daily / 60, daily % 60);
+    let (_lock, progress) = (host::lock(member.parent())?, Progress::of(context));
+    let cluster = member.refresh().await?;
+    let primary = Primary::find(member, &cluster)
+        .await?
+        .ok_or_else(|| not_primary(&cluster))?;
+    let (repository, session) = (
+        member.repository(),
+        member.session(member.key(&cluster)?).await?,
+    );
+
+    if value(&session, "SHOW archive_mode").await? == "off" {
+        refuse!(
+            "archive_mode is off. Run `primacy edit-config -p archive_mode=on -p archive_command={NO_ARCHIVE}`, then `primacy restart {} --rolling`",
+            member.config.scope
+        );
+    }
+    let present = value(&session, "SELECT concat(current_setting('archive_library', true), current_setting('archive_command'))").await?;
+    if !repository.is_archive
+        && !["", "true", NO_ARCHIVE, "/usr/bin/true"].contains(&present.as_str())
+    {
+        refuse!(
+            "the cluster already has another archive. To give it up, run `primacy edit-config -p archive_command={NO_ARCHIVE}`"
+        );
+    }
+    if repository.has_option("repo-host").await? {
+        refuse!(
+            "with repo1-host, pgBackRest takes backups only on that host. Schedule them there, or use a shared directory or an object store"
+        );
+    }
+    if !repository.has_option("repo-retention-full").await? {
+        refuse!(
+            "pgbackrest.conf has no retention, so the repository would grow forever. Add a line such as repo1-retention-full=2"
+        );
+    }
+    match repository.catalog().await? {
+        Some(catalog) => take_over(context, &repository, &catalog, &primary).await?,
+        None => drop(backup::run(repository.command(&["stanza-create"])).await?),
+    }
+    require_on_all_members(member, &cluster, &primary).await?;
+    progress.step(format!(
+        "Every member finds the stanza {}.",
+        repository.stanza
+    ));
+
+    let mut patch = json!({"backup": {"daily": time}});
+    if !repository.is_archive {
+        patch["postgresql"]["parameters"]["archive_command"] = repository.archive_command().into();
+    }
+    if !repository.is_archive
+        || !member
+            .config
+            .postgresql
+            .recovery_conf
+            .contains("restore_command")
+    {
+        patch["postgresql"]["recovery_conf"]["restore_command"] =
+            repository.restore_command(&[]).into();
+    }
+    archive_histories(member, &repository, &primary).await?;
+    member.patch_config(patch).await?;
+    progress.wait(Some(AGENT_TIMEOUT), async || {
+        let is_in_effect = Repository::new("", &value(&session, "SHOW archive_command").await?).is_archive;
+        Ok(is_in_effect.then_some(()).ok_or("the new archive_command is not in effect: remove it from the members' files, and from ALTER SYSTEM".into()))
+    }).await?;
+    drop(session);
+
+    // Earlier backups do not lead across a time without archiving.
+    if !repository.is_archive
+        || repository
+            .existing_catalog()
+            .await?
+            .current(&primary.system, &primary.lineage)
+            .is_empty()
+    {
+        take(context, member, &cluster, BackupKind::Full).await?;
+    }
+    context.print(format!(
+        "WAL is archived, and the leader takes a backup each day at {time} UTC."
+    ))?;
+    if !context.has_own_authorities() {
+        context.print(
+            "For that, run `systemctl enable --now primacy-backup.timer` on every member.",
+        )?;
+    }
+    context.print(
+        "Keep a copy of pgbackrest.conf outside the cluster: no restore is possible without it.",
+    )
+}
+
+/// Decides whether this cluster may write to a stanza that exists.
+async fn take_over(
+    context: &mut Context,
+    repository: &Repository,
+    catalog: &Catalog,
+    primary: &Primary,
+) -> Result<(), Failure> {
+    let stanza = &repository.stanza;
+    if catalog.system() != primary.system {
+        refuse!(
+            "the stanza {stanza} belongs to another cluster, or to another major version. Set another repo1-path on all members"
+        );
+    }
+    if repository.is_archive || catalog.backups.is_empty() {
+        return Ok(());
+    }
+    let archived = repository
+        .timeline(catalog, &catalog.archive, None)
+        .await?
+        .lineage;
+    // A restore takes the first number that the archive lacks.
+    let own = &primary.lineage;
+    let is_own = archived.timeline == own.timeline
+        || own
+            .history
+            .iter()
+            .any(|it| it.timeline == archived.timeline);
+    if archived.timeline > own.timeline || is_own && !own.history.starts_with(&archived.history) {
+        refuse!(
+            "another copy of this cluster has written timeline {} to the stanza {stanza}. Set another repo1-path on all members",
+            archived.timeline
+        );
+    }
+    let question = format!(
+        "The stanza {stanza} has backups, and two clusters must never write to it. Is the cluster that took them gone?"
+    );
+    context
+        .confirm(
+            &question,
+            "Nothing was changed. Set another repo1-path on all members",
+        )
+        .await
+}
+
+/// A directory that is not shared looks like an empty repository, so each member must find the stanza itself.
+async fn require_on_all_members(
+    member: &LocalMember,
+    cluster: &Cluster,
+    primary: &Primary,
+) -> Result<(), Failure> {
+    for other in &cluster.members {
+        let reason = match request_tests(
+            &member.remote,
+            other,
+            &json!({"repository": true}),
+            REQUEST_TIMEOUT,
+        )
+        .await
+        {
+            Err(error) => error,
+            Ok(tests) => match &tests.unwrap_or_default()["repository"] {
+                found if found["system"] == *primary.system => continue,
+                found if found.is_null() => "it runs Patroni or an older release".into(),
+                found => found["error"]
+                    .as_str()
+                    .unwrap_or("it finds the stanza of another cluster")
+                    .into(),
+            },
+        };
+        refuse!(
+            "{} cannot use the repository: {reason}. Every member needs this host's pgbackrest.conf, and the same storage behind it",
+            other.name
+        );
+    }
+    Ok(())
+}
+
+/// Without these files, a restore could not follow the timelines, and would use their numbers again.
+async fn archive_histories(
+    member: &LocalMember,
+    repository: &Repository,
+    primary: &Primary,
+) -> Result<(), Failure> {
+    let catalog = repository.existing_catalog().await?;
+    let stored = repository
+        .timeline(&catalog, &catalog.archive, None)
+        .await?
+        .stored_at;
+    for number in (2..=primary.lineage.timeline.0).filter(|it| !stored.contains_key(&Timeline(*it)))
+    {
+        let file = member
+            .data_dir()
+            .join(format!("pg_wal/{number:08X}.history"));
+        if file.exists() {
+            backup::run(repository.command(&[
+                "--no-archive-async",
+                "archive-push",
+                &file.to_string_lossy(),
+            ]))
+            .await?;
+        }
+    }
+    Ok(())
+}

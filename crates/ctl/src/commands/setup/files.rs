@@ -1,0 +1,214 @@
+//! The content of the generated files. This module does no I/O.
+
+use ipnet::IpNet;
+use itertools::Itertools;
+use primacy_config::{Map, yaml};
+use primacy_postgres::backup::NO_ARCHIVE;
+use serde_json::{Value, json};
+
+use super::invitation::{Invitation, Role, endpoint};
+use super::layout::Layout;
+use super::record::Record;
+
+const BOOTSTRAP_HEADING: &str =
+    "\n# `primacy init` removes the rest of this file when the cluster exists.\n";
+
+pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
+    let Invitation {
+        cluster,
+        address,
+        role,
+        ..
+    } = &record.invitation;
+    let [host, members, routers, all] =
+        ["host.pem", "members.pem", "routers.pem", "all.pem"].map(|it| layout.tls.join(it));
+    let own = |port| endpoint(address, port);
+    let login = |name| json!({"username": name, "sslmode": "verify-full", "sslrootcert": members, "sslcert": host, "sslkey": host});
+    let mut tree = json!({"scope": cluster.scope, "name": record.name, "ctl": {"cacert": members, "certfile": host}});
+    if *role == Role::Router {
+        let listen = |port| endpoint(if layout.root.is_some() { address } else { "*" }, port);
+        tree["router"] = json!({
+            "members": contacts(&record.invitation).1,
+            "members_file": layout.state(cluster).join("members.json"),
+            "listen": listen(cluster.router_port),
+            "read_listen": listen(cluster.router_port.saturating_add(1)),
+            "http_listen": listen(cluster.api_port.saturating_add(1)),
+            "certfile": host,
+            "lost_transaction": "error",
+        });
+        tree["postgresql"] = json!({"authentication": {"router": login("router")}});
+    } else {
+        tree["raft"] = json!({
+            "self_addr": own(cluster.store_port),
+            "partner_addrs": contacts(&record.invitation).1,
+            "create": false,
+            "data_dir": layout.store(cluster),
+            "cacert": members,
+            "cert": host,
+        });
+    }
+    if *role == Role::Member {
+        tree["restapi"] = json!({
+            "listen": own(cluster.api_port),
+            "connect_address": own(cluster.api_port),
+            "certfile": host,
+            "cafile": members,
+            "router_cafile": routers,
+            "verify_client": "optional",
+        });
+        tree["postgresql"] = json!({
+            "listen": own(cluster.port),
+            "connect_address": own(cluster.port),
+            "data_dir": layout.data(cluster),
+            "pgpass": layout.state(cluster).join("pgpass"),
+            "use_unix_socket": true,
+            "use_unix_socket_repl": true,
+            "basebackup": [{"checkpoint": "fast"}],
+            "parameters": {
+                "unix_socket_directories": layout.sockets(),
+                "ssl": "on",
+                "ssl_cert_file": host,
+                "ssl_key_file": host,
+                "ssl_ca_file": all,
+            },
+            "authentication": {"superuser": login("postgres"), "replication": login("replicator"), "router": {"username": "router"}},
+        });
+        if let Some(directory) = &record.bin_dir {
+            tree["postgresql"]["bin_dir"] = json!(directory);
+        }
+    }
+    tree.as_object().cloned().unwrap_or_default()
+}
+
+/// Returns the key and the value of the setting that lists other hosts.
+fn contacts(
+    Invitation {
+        cluster,
+        role,
+        contacts,
+        ..
+    }: &Invitation,
+) -> (&'static str, Value) {
+    let (key, port) = if *role == Role::Router {
+        ("members", cluster.api_port)
+    } else {
+        ("partner_addrs", cluster.store_port)
+    };
+    (key, contacts.iter().map(|it| endpoint(it, port)).collect())
+}
+
+pub(super) fn text(tree: &Map, bootstrap: Option<Value>) -> String {
+    let bootstrap = bootstrap.map(|it| {
+        format!(
+            "{BOOTSTRAP_HEADING}{}",
+            yaml::to_file(&json!({"bootstrap": it}))
+        )
+    });
+    format!(
+        "# You may edit this file. `primacy edit-config` changes the settings of the whole cluster.\n{}{}",
+        block(tree, ""),
+        bootstrap.unwrap_or_default()
+    )
+}
+
+/// Keeps each list on one line, so that [`with_contacts`] can replace it.
+fn block(tree: &Map, indent: &str) -> String {
+    let line = |(key, value): (&String, &Value)| match value {
+        Value::Object(below) => format!("{indent}{key}:\n{}", block(below, &format!("{indent}  "))),
+        value => format!("{indent}{key}: {value}\n"),
+    };
+    tree.iter().map(line).collect()
+}
+
+pub(super) fn without_bootstrap(text: &str) -> &str {
+    text.split_once(BOOTSTRAP_HEADING).map_or(text, |it| it.0)
+}
+
+/// Replaces the list of other hosts, and keeps the operator's edits.
+pub(super) fn with_contacts(text: &str, invitation: &Invitation) -> String {
+    let (key, value) = contacts(invitation);
+    let is_list =
+        |line: &str| line.starts_with(&format!("  {key}: [")) && line.trim_end().ends_with(']');
+    text.split_inclusive('\n')
+        .map(|it| {
+            if is_list(it) {
+                format!("  {key}: {value}\n")
+            } else {
+                it.into()
+            }
+        })
+        .collect()
+}
+
+pub(super) fn stanza(layout: &Layout, Invitation { cluster, .. }: &Invitation) -> String {
+    let (data, sockets) = (layout.data(cluster), layout.sockets());
+    format!(
+        "[{}]\npg1-path={}\npg1-port={}\npg1-socket-path={}\npg1-user=postgres\n",
+        cluster.scope,
+        data.display(),
+        cluster.port,
+        sockets.display()
+    )
+}
+
+/// Returns the settings of a new cluster. `former` has those of a backup, or none. The rules name no host, so no join changes them.
+pub(super) fn cluster_settings(former: Map, clients: &[IpNet], user: &str) -> Map {
+    let mut settings = match former.is_empty() {
+        false => former.into(),
+        true => json!({
+            "ttl": 10, "loop_wait": 2, "retry_timeout": 3, "synchronous_mode": true,
+            "postgresql": {"use_pg_rewind": true, "parameters": {"password_encryption": "scram-sha-256", "archive_timeout": "1min"}},
+        }),
+    };
+    let lines = |key: &str, first: &[&str], last: Vec<String>| {
+        let kept = settings["postgresql"][key]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str);
+        first
+            .iter()
+            .copied()
+            .chain(kept)
+            .map(String::from)
+            .chain(last)
+            .unique()
+            .collect_vec()
+    };
+    let pg_hba = lines(
+        "pg_hba",
+        &[
+            "local all postgres peer map=primacy-local",
+            "local replication replicator peer map=primacy-local",
+            "hostssl all postgres,replicator,router all cert map=primacy",
+            "hostssl replication replicator all cert map=primacy",
+        ],
+        clients
+            .iter()
+            .map(|it| format!("hostssl all all {it} scram-sha-256"))
+            .collect(),
+    );
+    let pg_ident = lines(
+        "pg_ident",
+        &[
+            "primacy primacy-member postgres",
+            "primacy primacy-member replicator",
+            "primacy primacy-router router",
+            "primacy-local root postgres",
+        ],
+        ["postgres", "replicator"]
+            .map(|it| format!("primacy-local \"{user}\" {it}"))
+            .into(),
+    );
+    // The cluster of a backup may still run, so this one neither writes nor reads its archive.
+    let patch = json!({"pause": null, "backup": null, "standby_cluster": null, "postgresql": {
+        "pg_hba": pg_hba,
+        "pg_ident": pg_ident,
+        "recovery_conf": null,
+        "parameters": {"archive_mode": "on", "archive_command": NO_ARCHIVE},
+    }});
+    let [mut settings, patch] =
+        [settings.take(), patch].map(|it| it.as_object().cloned().unwrap_or_default());
+    primacy_config::scalar::patch(&mut settings, &patch);
+    settings
+}

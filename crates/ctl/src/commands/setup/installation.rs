@@ -1,0 +1,140 @@
+//! Writes a host's files, and starts its service. Each step can be repeated.
+
+use std::fs;
+
+use primacy_postgres::read_lossy;
+use serde_json::Value;
+
+use super::invitation::{Invitation, Keys, Role};
+use super::layout::Layout;
+use super::record::{Record, Stage};
+use super::{files, requirements};
+use crate::Failure;
+use crate::context::{Context, load};
+use crate::host::{self, Account};
+
+impl Layout {
+    pub(super) fn lock(&self) -> Result<fs::File, Failure> {
+        if !self.etc.exists() {
+            Account::current()?.provide(&self.etc)?;
+        }
+        host::lock(&self.etc)
+    }
+
+    pub(super) fn write_keys(&self, keys: &Keys) -> Result<(), Failure> {
+        for (name, text) in [
+            ("members.pem", &keys.members),
+            ("routers.pem", &keys.routers),
+            ("all.pem", &(keys.members.clone() + &keys.routers)),
+        ] {
+            Account::current()?.write(&self.tls.join(name), text, 0o644)?;
+        }
+        self.account
+            .write(&self.tls.join("host.pem"), &keys.host, 0o600)
+    }
+
+    pub(super) fn write_backup_files(&self, invitation: &Invitation) -> Result<(), Failure> {
+        if self.role != Role::Member {
+            return Ok(());
+        }
+        let stanza = self
+            .pgbackrest()
+            .join(format!("conf.d/{}.conf", invitation.cluster.scope));
+        if !stanza.exists() {
+            self.account
+                .write(&stanza, &files::stanza(self, invitation), 0o644)?;
+        }
+        let path = self.backup_config();
+        let present = read_lossy(&path).ok();
+        if let Some(text) = invitation
+            .backup_config
+            .as_ref()
+            .filter(|it| present.as_ref() != Some(it))
+        {
+            // The former file may have the only copy of a passphrase.
+            let mut copies = (1..).map(|it: u32| path.with_added_extension(format!("before-{it}")));
+            if let Some((present, copy)) = present.zip(copies.find(|it| !it.exists())) {
+                self.account.write(&copy, &present, 0o600)?;
+            }
+            self.account.write(&path, text, 0o600)?;
+        }
+        Ok(())
+    }
+
+    /// Writes everything but the configuration.
+    pub(super) fn prepare(&self, record: &mut Record) -> Result<(), Failure> {
+        record.save(self, Stage::New)?;
+        let invitation = &record.invitation;
+        self.write_keys(&invitation.keys)?;
+        self.account.provide(&self.state(&invitation.cluster))?;
+        let data = self.data(&invitation.cluster);
+        for directory in data
+            .ancestors()
+            .take(2)
+            .filter(|it| self.role == Role::Member && (*it != data || data.exists()))
+        {
+            self.account.provide(directory)?;
+        }
+        self.write_backup_files(invitation)
+    }
+
+    /// From here on, a service may run.
+    pub(super) fn write_config(
+        &self,
+        record: &mut Record,
+        bootstrap: Option<Value>,
+    ) -> Result<(), Failure> {
+        record.save(self, record.stage.max(Stage::Installed))?;
+        self.account.write(
+            &self.config(),
+            &files::text(&files::tree(self, record), bootstrap),
+            0o600,
+        )
+    }
+
+    pub(super) fn edit_config(&self, edit: impl Fn(&str) -> String) -> Result<(), Failure> {
+        let path = self.config();
+        let text = fs::read_to_string(&path).map_err(Failure::file("read", &path))?;
+        if edit(&text) == text {
+            Ok(())
+        } else {
+            self.account.write(&path, &edit(&text), 0o600)
+        }
+    }
+
+    /// Makes the host's configuration that of the command.
+    pub(super) fn load(&self, context: &mut Context) -> Result<(), Failure> {
+        context.tree = load(
+            Some(self.config().display().to_string()),
+            &Default::default(),
+        )?;
+        Ok(())
+    }
+
+    /// Returns whether the service runs. Otherwise, it has printed how to start it.
+    pub(super) async fn start(
+        &self,
+        context: &mut Context,
+        invitation: &Invitation,
+    ) -> Result<bool, Failure> {
+        self.load(context)?;
+        if self.root.is_none() && !context.options.is_set("no-start") {
+            let timer = (self.role == Role::Member).then_some("primacy-backup.timer");
+            self.systemctl(&[&["enable", "--now"], timer.as_slice()].concat())
+                .await?;
+            return Ok(true);
+        }
+        let runs = self.root.is_some()
+            && std::net::TcpListener::bind((
+                invitation.address.as_str(),
+                requirements::ports(invitation)[0],
+            ))
+            .is_err();
+        match &self.root {
+            _ if runs => {}
+            None => context.print("The files are written. To start the service and finish, run this command again without --no-start.")?,
+            Some(_) => context.print(format!("The files are written. Start this as {}, then run the command again to finish:\n\n    {}", self.account.name(), self.start_command()))?,
+        }
+        Ok(runs)
+    }
+}

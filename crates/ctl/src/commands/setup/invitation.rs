@@ -1,0 +1,159 @@
+//! Everything that a host needs to join. It is a lasting credential, so no type here has `Debug`, and no error quotes it.
+
+use std::path::PathBuf;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use itertools::Itertools;
+use jiff::{SignedDuration, Timestamp};
+use primacy_config::HostPort;
+use primacy_net::Authority;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::Failure;
+use crate::cli::Options;
+use crate::error::refuse;
+
+const MAGIC: &str = "primacy-invitation";
+const FORMAT: u32 = 1;
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Role {
+    Member,
+    Router,
+    Witness,
+}
+
+impl Role {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Role::Member => "member",
+            Role::Router => "router",
+            Role::Witness => "witness",
+        }
+    }
+}
+
+/// What `init` fixes for all hosts.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Blueprint {
+    pub(super) scope: String,
+    /// Tells apart two clusters of one name.
+    pub(super) id: String,
+    pub(super) data_dir: Option<PathBuf>,
+    pub(super) port: u16,
+    pub(super) api_port: u16,
+    pub(super) store_port: u16,
+    pub(super) router_port: u16,
+}
+
+/// With one authority, the store would admit routers.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Authorities {
+    pub(super) members: Authority,
+    pub(super) routers: Authority,
+    generation: u32,
+}
+
+/// The PEM texts of one host.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Keys {
+    /// The number of times that `rekey` has run.
+    pub(super) generation: u32,
+    pub(super) members: String,
+    pub(super) routers: String,
+    pub(super) host: String,
+    /// Only members have them.
+    pub(super) authorities: Option<Authorities>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Invitation {
+    pub(super) cluster: Blueprint,
+    pub(super) role: Role,
+    pub(super) address: String,
+    pub(super) major: u32,
+    /// The addresses of other hosts.
+    pub(super) contacts: Vec<String>,
+    pub(super) keys: Keys,
+    /// The content of `pgbackrest.conf`.
+    pub(super) backup_config: Option<String>,
+}
+
+impl Authorities {
+    pub(super) fn new(options: &Options, generation: u32) -> Result<Self, Failure> {
+        let days = options.parsed("valid-for", "days, from 1 to 36500", |it| {
+            it.parse::<i64>()
+                .ok()
+                .filter(|it| (1..=36_500).contains(it))
+        })?;
+        let end = Timestamp::now() + SignedDuration::from_hours(24 * days.unwrap_or(3650));
+        Ok(Authorities {
+            members: Authority::new("members", end)?,
+            routers: Authority::new("routers", end)?,
+            generation,
+        })
+    }
+
+    pub(super) fn issue(&self, role: Role, address: &str) -> Result<Keys, Failure> {
+        Ok(Keys {
+            generation: self.generation,
+            members: self.members.certificate.clone(),
+            routers: self.routers.certificate.clone(),
+            host: match role {
+                // Applications often have a router on their own host.
+                Role::Router => self
+                    .routers
+                    .issue(role.name(), &[address, "localhost", "127.0.0.1"])?,
+                _ => self.members.issue(role.name(), &[address])?,
+            },
+            authorities: (role == Role::Member).then(|| self.clone()),
+        })
+    }
+}
+
+impl Invitation {
+    pub(super) fn text(&self) -> String {
+        let json = serde_json::json!(self).to_string();
+        let lines = json
+            .as_bytes()
+            .chunks(57)
+            .map(|it| STANDARD.encode(it))
+            .join("\n");
+        format!("{MAGIC} {FORMAT} {:x}\n{lines}\n", Sha256::digest(&json))
+    }
+
+    pub(super) fn parse(text: &str) -> Result<Self, Failure> {
+        // A login script may have printed a greeting before it.
+        let Some((_, rest)) = text.split_once(MAGIC) else {
+            refuse!(
+                "the input is not an invitation. Pipe the output of `primacy invite` into this command"
+            );
+        };
+        let mut words = rest.split_whitespace();
+        if words.next().and_then(|it| it.parse().ok()) > Some(FORMAT) {
+            refuse!("the invitation is from a later release. Upgrade Primacy on this host");
+        }
+        let checksum = words.next().unwrap_or_default();
+        let json = STANDARD
+            .decode(words.join(""))
+            .ok()
+            .filter(|it| format!("{:x}", Sha256::digest(it)) == checksum);
+        let invitation: Option<Self> = json.and_then(|it| serde_json::from_slice(&it).ok());
+        let invitation = invitation.ok_or_else(|| {
+            Failure::refused("the invitation is damaged. Run `primacy invite` again")
+        })?;
+        super::requirements::name("cluster", &invitation.cluster.scope)?;
+        Ok(invitation)
+    }
+}
+
+pub(super) fn endpoint(host: &str, port: u16) -> String {
+    HostPort {
+        host: host.into(),
+        port,
+    }
+    .to_string()
+}

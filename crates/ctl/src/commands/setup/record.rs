@@ -1,0 +1,76 @@
+//! A host's own invitation, and how far its set-up has come. Only root can read it, because a member's has the authorities' keys.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::invitation::Invitation;
+use super::layout::Layout;
+use crate::Failure;
+use crate::error::refuse;
+use crate::host::Account;
+
+pub(super) const FORMAT: u32 = 1;
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) format: u32,
+    pub(super) stage: Stage,
+    pub(super) name: String,
+    /// `None` if the agent finds the programs itself.
+    pub(super) bin_dir: Option<PathBuf>,
+    /// The options of `init` that the invitation does not show. `None` after `join`.
+    pub(super) init: Option<Vec<String>>,
+    pub(super) invitation: Invitation,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Stage {
+    /// No service has run. Only in this stage does `init` create a store.
+    New,
+    /// All files exist, except perhaps the configuration.
+    Installed,
+    /// The keys are new, and the old ones may still be in use.
+    Rekeying,
+    Finished,
+}
+
+impl Record {
+    pub(super) fn read(layout: &Layout) -> Result<Option<Self>, Failure> {
+        let path = path(layout);
+        if !path.exists() {
+            return Ok(None);
+        }
+        match serde_json::from_slice(&std::fs::read(&path).map_err(Failure::file("read", &path))?) {
+            Ok(record @ Record { format: FORMAT, .. }) => Ok(Some(record)),
+            _ => refuse!(
+                "{} is damaged, or from a later release. Upgrade Primacy, or replace this host",
+                path.display()
+            ),
+        }
+    }
+
+    /// Reads the record of a member that is set up.
+    pub(super) fn of_member(layout: &Layout) -> Result<Self, Failure> {
+        match Self::read(layout)? {
+            Some(record) if record.stage > Stage::Installed => Ok(record),
+            Some(_) => refuse!(
+                "the set-up of this host is not finished. Run `primacy init` or `primacy join` again"
+            ),
+            None => refuse!(
+                "{} does not exist. Run this command on a member that `primacy init` or `primacy join` has set up",
+                path(layout).display()
+            ),
+        }
+    }
+
+    pub(super) fn save(&mut self, layout: &Layout, stage: Stage) -> Result<(), Failure> {
+        self.stage = stage;
+        Account::current()?.write(&path(layout), &serde_json::json!(self).to_string(), 0o600)
+    }
+}
+
+fn path(layout: &Layout) -> PathBuf {
+    layout.tls.join("setup.json")
+}

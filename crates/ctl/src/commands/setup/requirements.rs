@@ -1,0 +1,194 @@
+//! The checks of a new host. They change nothing.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, TcpListener, ToSocketAddrs};
+use std::path::{Path, PathBuf};
+
+use primacy_postgres::{Server, Settings};
+use rustix::fs::{Access, access};
+use tokio::time::Instant;
+
+use super::invitation::{Invitation, Role};
+use super::layout::Layout;
+use crate::Failure;
+use crate::cli::Options;
+use crate::error::refuse;
+use crate::host::{AGENT_TIMEOUT, Account};
+
+/// A name becomes part of paths, of slots, and of a stanza.
+pub(super) fn name(of: &str, text: &str) -> Result<String, Failure> {
+    if !is_word(text, "-_") || text.len() > 63 || text == "global" {
+        refuse!(
+            "{text:?} cannot be the name of a {of}. Use up to 63 letters, digits, `-`, and `_`"
+        );
+    }
+    Ok(text.into())
+}
+
+fn is_word(text: &str, more: &str) -> bool {
+    text.starts_with(|it: char| it.is_ascii_alphanumeric())
+        && text
+            .chars()
+            .all(|it| it.is_ascii_alphanumeric() || more.contains(it))
+}
+
+pub(super) fn member_name(options: &Options) -> Result<String, Failure> {
+    let host = nix::unistd::gethostname().unwrap_or_default();
+    name(
+        "member (--name)",
+        options
+            .text("name")
+            .or(host.to_string_lossy().split('.').next())
+            .unwrap_or_default(),
+    )
+}
+
+/// Returns `--address` in the spelling that all hosts use.
+pub(super) fn address(options: &Options) -> Result<String, Failure> {
+    let text = options.text("address").unwrap_or_default();
+    match text.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(address) if !address.is_unspecified() => Ok(address.to_string()),
+        Err(_) if is_word(text, "-.") && text.contains(|it: char| it.is_ascii_alphabetic()) => {
+            Ok(text.to_lowercase())
+        }
+        _ => refuse!("--address needs the IP address or the name of one host, without a port"),
+    }
+}
+
+pub(super) fn path(options: &Options, option: &str) -> Result<Option<PathBuf>, Failure> {
+    let Some(text) = options.text(option) else {
+        return Ok(None);
+    };
+    if text.contains(|it: char| it.is_control() || it == ',') {
+        refuse!("--{option} must not contain a comma or a control character");
+    }
+    Ok(Some(
+        std::path::absolute(text)
+            .map_err(Failure::file("use", Path::new(text)))?
+            .components()
+            .collect(),
+    ))
+}
+
+/// Returns PostgreSQL's programs, their major version, and the `bin_dir` that the agent needs for them.
+pub(super) async fn programs(
+    options: &Options,
+    major: Option<u32>,
+) -> Result<(Settings, u32, Option<PathBuf>), Failure> {
+    let given = path(options, "bin-dir")?;
+    let server = Server::new(Settings {
+        bin_dir: given.clone(),
+        ..Settings::new("", "", "/")
+    });
+    let Ok((settings, major)) = server
+        .find_programs(major, Instant::now() + AGENT_TIMEOUT)
+        .await
+    else {
+        let version = major.map_or(
+            format!(
+                "{} to {}",
+                primacy_postgres::MIN_MAJOR,
+                primacy_postgres::MAX_MAJOR
+            ),
+            |it| it.to_string(),
+        );
+        refuse!(
+            "PostgreSQL {version} was not found. Install its server, or name its programs with --bin-dir"
+        );
+    };
+    // The service has another PATH than the operator.
+    let is_in_path = |it: &PathBuf| {
+        std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).any(|path| {
+            path.join("postgres")
+                .canonicalize()
+                .is_ok_and(|found| found.starts_with(it))
+        })
+    };
+    let bin_dir = settings
+        .bin_dir
+        .clone()
+        .filter(|it| given.is_some() || is_in_path(it));
+    Ok((settings, major, bin_dir))
+}
+
+/// Fails unless the role can run here without touching anything that exists.
+pub(super) fn unused_host(layout: &Layout, invitation: &Invitation) -> Result<(), Failure> {
+    let Invitation {
+        cluster,
+        address,
+        role,
+        ..
+    } = invitation;
+    if layout.config().exists() {
+        refuse!(
+            "{} exists, and neither `primacy init` nor `primacy join` wrote it. Move it away if it is not in use",
+            layout.config().display()
+        );
+    }
+    let data = (*role == Role::Member).then(|| layout.data(cluster));
+    if let Some(used) = data.iter().chain([&layout.store(cluster)]).find(|it| {
+        it.read_dir()
+            .map_or(it.exists(), |mut it| it.next().is_some())
+    }) {
+        refuse!(
+            "{} is not empty. Move it away if its data is not needed",
+            used.display()
+        );
+    }
+    if let Some(parent) = data
+        .as_deref()
+        .and_then(Path::parent)
+        .filter(|it| !Account::is_unused(it))
+    {
+        let _owner = layout.account.assume()?;
+        if access(parent, Access::WRITE_OK).is_err() {
+            refuse!(
+                "{} cannot write in {}, where upgrades and restores put their files. Change its owner, or use a deeper --data-dir",
+                layout.account.name(),
+                parent.display()
+            );
+        }
+    }
+    let mut resolved = (address.as_str(), 0)
+        .to_socket_addrs()
+        .into_iter()
+        .flatten();
+    if layout.root.is_none() && resolved.any(|it| it.ip().is_loopback()) {
+        refuse!(
+            "{address} is a loopback address on this host, which other hosts cannot reach. Use another address, or correct /etc/hosts"
+        );
+    }
+    for port in ports(invitation) {
+        match TcpListener::bind((address.as_str(), port)) {
+            Ok(_) => {}
+            Err(error) if error.kind() == ErrorKind::AddrInUse => {
+                refuse!("port {port} of {address} is in use. Stop the program that has it")
+            }
+            Err(error) => refuse!(
+                "{address} is not an address of this host ({error}). `hostname -I` prints them"
+            ),
+        }
+    }
+    // Debian's own server listens only on the loopback, but has the same socket.
+    let socket = layout.sockets().join(format!(".s.PGSQL.{}", cluster.port));
+    if data.is_some() && std::os::unix::net::UnixStream::connect(&socket).is_ok() {
+        refuse!(
+            "another PostgreSQL uses {}. Stop and disable it; on Debian, `pg_lsclusters` lists it",
+            socket.display()
+        );
+    }
+    Ok(())
+}
+
+/// Returns the ports of a role. It opens the first one first.
+pub(super) fn ports(Invitation { cluster, role, .. }: &Invitation) -> Vec<u16> {
+    match role {
+        Role::Member => vec![cluster.store_port, cluster.api_port, cluster.port],
+        Role::Router => vec![
+            cluster.router_port,
+            cluster.router_port.saturating_add(1),
+            cluster.api_port.saturating_add(1),
+        ],
+        Role::Witness => vec![cluster.store_port],
+    }
+}

@@ -1,0 +1,66 @@
+//! This host, for the commands that work on its files: its users, its member, and the progress of long steps.
+
+mod account;
+mod member;
+mod progress;
+
+use std::fs::{File, TryLockError};
+use std::path::Path;
+
+pub(crate) use account::Account;
+pub(crate) use member::{LocalMember, cached_settings, value};
+pub(crate) use progress::{AGENT_TIMEOUT, Progress, size_of};
+
+use crate::Failure;
+use crate::error::refuse;
+
+/// Admits one command for a directory, until the result is dropped or the process ends.
+pub(crate) fn lock(directory: &Path) -> Result<File, Failure> {
+    let file = File::open(directory).map_err(Failure::file("open", directory))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => refuse!(
+            "another primacy command is working in {}. Wait for it, or end it",
+            directory.display()
+        ),
+        Err(error) => Err(Failure::file("lock", directory)(error)),
+    }
+}
+
+/// Runs the operator's command. Its exit status becomes that of this process.
+pub(crate) async fn run_command(
+    words: &[String],
+    variables: &[(&str, String)],
+) -> Result<(), Failure> {
+    let [program, arguments @ ..] = words else {
+        return Ok(());
+    };
+    let mut command = tokio::process::Command::new(program);
+    command
+        .args(arguments)
+        .envs(variables.iter().cloned())
+        .env("HOME", Account::current()?.home())
+        .kill_on_drop(true);
+    if !variables.is_empty() {
+        // These would lead a client to another server.
+        command
+            .env_remove("PGHOSTADDR")
+            .env_remove("PGSERVICE")
+            .env_remove("PGCLUSTER");
+    }
+    if std::env::current_dir()
+        .and_then(|it| it.join(".").metadata())
+        .is_err()
+    {
+        command.current_dir("/");
+    }
+    match command
+        .status()
+        .await
+        .map_err(Failure::file("run", Path::new(program)))?
+        .code()
+    {
+        Some(0) => Ok(()),
+        code => Err(Failure::Reported(code.unwrap_or(1) as u8)),
+    }
+}

@@ -1,0 +1,44 @@
+use primacy_model::readable_size;
+use primacy_postgres::backup::{Backup, utc};
+use serde_json::json;
+
+use super::format::{Column, Format, write_rows};
+
+const COLUMNS: [Column; 7] = [
+    Column::left("Backup"),
+    Column::left("Type"),
+    Column::left("Ended"),
+    Column::right("Version"),
+    Column::right("TL"),
+    Column::right("Data"),
+    Column::right("Stored"),
+];
+
+/// Returns a row for each backup. Ends with a newline.
+pub(crate) fn backup_table(backups: &[Backup], format: Format) -> String {
+    let size = |bytes| {
+        if format == Format::Pretty {
+            json!(readable_size(bytes))
+        } else {
+            json!(bytes)
+        }
+    };
+    let row = |it: &Backup| {
+        vec![
+            json!(it.label),
+            json!(it.kind),
+            json!(utc(it.end)),
+            json!(it.major),
+            json!(it.timeline),
+            size(it.database_bytes),
+            size(it.stored_bytes),
+        ]
+    };
+    write_rows(
+        &COLUMNS,
+        &Vec::from_iter(backups.iter().map(row)),
+        format,
+        None,
+        true,
+    )
+}

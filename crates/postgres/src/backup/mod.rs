@@ -1,0 +1,25 @@
+//! Backups with pgBackRest: its repository, the choice of the next backup and of the one to restore, and the replay of a copy.
+//!
+//! The repository is the only state. [`catalog`] and [`lineage`] decide from its content, without I/O.
+
+mod catalog;
+mod copy;
+mod lineage;
+mod replay;
+mod repository;
+#[cfg(test)]
+mod tests;
+
+pub use catalog::{Backup, BackupKind, Catalog};
+pub use copy::{RestoredCopy, tablespaces};
+pub use lineage::{ArchivedTimeline, Lineage, RestorePlan};
+pub use replay::{Replay, ReplayState};
+pub use repository::{Repository, run};
+
+/// The `archive_command` of a cluster without backups. With it, `archive_mode` is already on, so backups need no restart.
+pub const NO_ARCHIVE: &str = "/bin/true";
+
+/// Formats a time for messages and for PostgreSQL.
+pub fn utc(time: jiff::Timestamp) -> String {
+    time.strftime("%F %T%.f+00").to_string()
+}

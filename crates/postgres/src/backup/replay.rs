@@ -1,0 +1,193 @@
+//! Runs PostgreSQL on a restored copy, in isolation.
+//!
+//! The copy has the settings, subscriptions, and jobs of production. It must not archive, accept clients, or start background workers.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+use super::{RestorePlan, RestoredCopy};
+use crate::{Error, Settings, read_lossy};
+
+/// The command line takes precedence over every file.
+const ISOLATION: &[&str] = &[
+    "listen_addresses=",
+    "port=5432",
+    "unix_socket_group=",
+    "ssl=off",
+    "archive_mode=off",
+    "hot_standby=off",
+    "max_worker_processes=0",
+    "synchronous_standby_names=",
+    "primary_conninfo=",
+    "archive_cleanup_command=",
+    "recovery_end_command=",
+    "recovery_min_apply_delay=0",
+    "autovacuum=off",
+    "cluster_name=restore",
+    // The running server needs the memory.
+    "shared_buffers=256MB",
+    "huge_pages=off",
+    // The log shows the progress and the result.
+    "logging_collector=off",
+    "log_destination=stderr",
+    "log_min_messages=warning",
+    "log_error_verbosity=default",
+    "log_line_prefix=",
+    "lc_messages=C",
+    "log_checkpoints=off",
+];
+
+/// A running postmaster. Dropping it stops the server at once.
+pub struct Replay {
+    postmaster: Child,
+    data: PathBuf,
+    /// Only its owner can reach the socket in it. The path of the copy may be too long for one.
+    private: TempDir,
+    log: BufReader<File>,
+    lacks_target: bool,
+    errors: Vec<String>,
+    /// The WAL file that is being replayed.
+    pub file: Option<String>,
+    /// The time of the last replayed commit, once replay has ended.
+    pub last_commit: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplayState {
+    Replaying,
+    Promoted,
+    Stopped,
+}
+
+impl Replay {
+    pub fn start(
+        copy: &RestoredCopy,
+        plan: &RestorePlan,
+        settings: &Settings,
+    ) -> Result<Self, Error> {
+        let start = || {
+            let private = tempfile::Builder::new()
+                .prefix("primacy-")
+                .permissions(PermissionsExt::from_mode(0o700))
+                .tempdir_in("/tmp")?;
+            let [hba, ident, pid, log] = ["pg_hba.conf", "pg_ident.conf", "pid", "postgresql.log"]
+                .map(|it| copy.directory.join(it));
+            std::fs::write(&hba, "local all all trust\n")?;
+            std::fs::write(&ident, "")?;
+            // A backup lacks the configuration if that is outside the data directory.
+            let files = [copy.data().join("postgresql.conf"), settings.config_file()];
+            let config = files
+                .into_iter()
+                .find(|it| it.exists())
+                .unwrap_or(ident.clone());
+            let paths = [
+                ("config_file", config),
+                ("data_directory", copy.data()),
+                ("hba_file", hba),
+                ("ident_file", ident),
+                ("external_pid_file", pid),
+                ("unix_socket_directories", private.path().into()),
+            ];
+            let mut command = Command::new(settings.binary("postgres"));
+            command
+                .arg("-D")
+                .arg(copy.data())
+                .args(ISOLATION.iter().map(|it| format!("--{it}")));
+            command.args(paths.map(|(name, path)| format!("--{name}={}", path.display())));
+            command.args((plan.backup.major < 15).then_some("--stats_temp_directory=pg_stat_tmp"));
+            let output = File::create(&log)?;
+            command
+                .current_dir("/")
+                .process_group(0)
+                .stdin(Stdio::null())
+                .stdout(output.try_clone()?)
+                .stderr(output);
+            Ok(Replay {
+                log: BufReader::new(File::open(log)?),
+                postmaster: command.spawn()?,
+                data: copy.data(),
+                private,
+                lacks_target: plan.time.is_some(),
+                errors: Vec::new(),
+                file: None,
+                last_commit: None,
+            })
+        };
+        start().map_err(Error::file("start PostgreSQL in", &copy.directory))
+    }
+
+    pub fn socket_directory(&self) -> &Path {
+        self.private.path()
+    }
+
+    /// Fails if replay has ended before the target. PostgreSQL 12 would silently promote the copy there.
+    pub fn state(&mut self) -> Result<ReplayState, Error> {
+        let exit = self
+            .postmaster
+            .try_wait()
+            .map_err(Error::file("watch PostgreSQL in", &self.data))?;
+        let lock = read_lossy(self.data.join("postmaster.pid")).unwrap_or_default();
+        let is_promoted = lock.lines().nth(7).is_some_and(|it| it.trim() == "ready")
+            && !self.data.join("recovery.signal").exists();
+        self.read_log();
+        match exit {
+            None if !is_promoted => Ok(ReplayState::Replaying),
+            None if !self.lacks_target => Ok(ReplayState::Promoted),
+            Some(status) if status.success() && !self.lacks_target => Ok(ReplayState::Stopped),
+            _ => Err(Error::NotPossible(
+                match self.last_commit.as_ref().filter(|_| self.lacks_target) {
+                    Some(time) => format!(
+                        "the archived WAL of this timeline ends with a commit at {time}. Choose an earlier time, or repair the archive"
+                    ),
+                    None => format!(
+                        "replay has not reached its target: {}",
+                        self.errors.join("; ")
+                    ),
+                },
+            )),
+        }
+    }
+
+    fn read_log(&mut self) {
+        for line in (&mut self.log).split(b'\n').map_while(Result::ok) {
+            let line = String::from_utf8_lossy(&line);
+            let after = |text| line.split_once(text).map(|it| it.1.to_owned());
+            self.lacks_target &= after("LOG:  recovery stopping ").is_none();
+            self.last_commit = after("LOG:  last completed transaction was at log time ")
+                .or(self.last_commit.take());
+            self.file = after("LOG:  restored log file \"")
+                .and_then(|it| Some(it.split_once('"')?.0.into()))
+                .or(self.file.take());
+            self.errors.extend(
+                ["ERROR: ", "FATAL:  ", "PANIC:  "]
+                    .into_iter()
+                    .find_map(after),
+            );
+        }
+    }
+
+    /// Requests a clean shutdown.
+    pub fn stop(&mut self) {
+        self.signal(Signal::INT);
+    }
+
+    fn signal(&mut self, signal: Signal) {
+        if let Ok(None) = self.postmaster.try_wait() {
+            let _ = kill_process(Pid::from_child(&self.postmaster), signal);
+        }
+    }
+}
+
+impl Drop for Replay {
+    fn drop(&mut self) {
+        self.signal(Signal::QUIT);
+        let _ = self.postmaster.wait();
+    }
+}

@@ -1,0 +1,291 @@
+//! Runs pgBackRest. Its own files name the repository and the credentials, which therefore never reach the store.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use itertools::Itertools;
+use jiff::Timestamp;
+use primacy_model::Timeline;
+use serde_json::Value;
+use tokio::process::Command;
+
+use super::{ArchivedTimeline, Catalog, Lineage};
+use crate::command::{is_withheld, spawn};
+use crate::foreign_timeline::history_file;
+use crate::{Error, parse_history};
+
+/// Maximum time to read a small file of the repository. It is shorter than that of a command's request to an agent.
+const READ_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// The options that select the stanza and its configuration.
+const SELECTORS: [&str; 4] = [
+    "--stanza",
+    "--config",
+    "--config-path",
+    "--config-include-path",
+];
+
+/// One stanza of pgBackRest.
+#[derive(Clone, Debug)]
+pub struct Repository {
+    program: String,
+    options: Vec<String>,
+    pub stanza: String,
+    /// `archive_command` writes to this stanza.
+    pub is_archive: bool,
+}
+
+impl Repository {
+    /// Returns the stanza of `archive_command`, or else the one with the name of the cluster.
+    pub fn new(scope: &str, archive_command: &str) -> Self {
+        Self::of_command(archive_command).unwrap_or_else(|| Repository {
+            program: "pgbackrest".into(),
+            options: vec![format!("--stanza={scope}")],
+            stanza: scope.into(),
+            is_archive: false,
+        })
+    }
+
+    fn of_command(command: &str) -> Option<Self> {
+        let mut words = shell_words::split(&command.replace("%%", "%"))
+            .ok()?
+            .into_iter();
+        let program = words
+            .next()
+            .filter(|it| Path::new(it).ends_with("pgbackrest"))?;
+        let mut options = Vec::new();
+        while let Some(word) = words.next() {
+            match word.split_once('=') {
+                Some((name, _)) if SELECTORS.contains(&name) => options.push(word),
+                None if SELECTORS.contains(&word.as_str()) => {
+                    options.push(format!("{word}={}", words.next()?))
+                }
+                _ => {}
+            }
+        }
+        let stanza = options
+            .iter()
+            .find_map(|it| it.strip_prefix("--stanza="))?
+            .to_owned();
+        Some(Repository {
+            program,
+            options,
+            stanza,
+            is_archive: true,
+        })
+    }
+
+    pub fn archive_command(&self) -> String {
+        self.shell_line(&["archive-push"]).replace('%', "%%") + " %p"
+    }
+
+    pub fn restore_command(&self, options: &[&str]) -> String {
+        self.shell_line(options).replace('%', "%%") + " archive-get %f \"%p\""
+    }
+
+    /// Returns an `after_upgrade`, which ignores its arguments.
+    pub fn upgrade_command(&self) -> String {
+        shell_words::join(["sh", "-c", &self.shell_line(&["stanza-upgrade"])])
+    }
+
+    fn shell_line(&self, more: &[&str]) -> String {
+        let words = [&self.program]
+            .into_iter()
+            .chain(&self.options)
+            .map(String::as_str);
+        let is_plain = |word: &str| {
+            word.chars()
+                .all(|it| it.is_ascii_alphanumeric() || "-_=/.".contains(it))
+        };
+        words
+            .chain(more.iter().copied())
+            .map(|it| {
+                if is_plain(it) {
+                    Cow::from(it)
+                } else {
+                    shell_words::quote(it)
+                }
+            })
+            .join(" ")
+    }
+
+    /// Prepares a command for [`run`].
+    pub fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(&self.program);
+        for (name, _) in std::env::vars_os().filter(|(name, value)| is_withheld(name, value)) {
+            command.env_remove(name);
+        }
+        command
+            .args(&self.options)
+            .args(["--log-level-console=off", "--log-level-stderr=warn"])
+            .args(arguments)
+            .stdin(Stdio::null());
+        command
+    }
+
+    async fn read(&self, arguments: &[&str]) -> Result<String, Error> {
+        let output = tokio::time::timeout(READ_TIMEOUT, run(self.command(arguments))).await;
+        output
+            .map_err(|_| Error::deadline(format!("pgbackrest {}", arguments[0])))?
+            .map(|it| it.0)
+    }
+
+    /// Returns whether the configuration sets this option of `backup`, such as `repo-retention-full`.
+    pub async fn has_option(&self, name: &str) -> Result<bool, Error> {
+        Ok(self
+            .read(&["help", "backup", name])
+            .await?
+            .lines()
+            .any(|it| it.starts_with("current:")))
+    }
+
+    /// Describes the backup that runs, with its percentage if pgBackRest reports one.
+    pub async fn activity(&self) -> String {
+        let text = self.read(&["info"]).await.unwrap_or_default();
+        text.lines()
+            .find_map(|it| it.split_once("backup/expire running"))
+            .map_or("waiting for pgBackRest".into(), |it| {
+                format!("copying{}", it.1.trim_end_matches(')'))
+            })
+    }
+
+    /// Returns `None` if the stanza does not exist.
+    pub async fn catalog(&self) -> Result<Option<Catalog>, Error> {
+        let stanzas: Value =
+            serde_json::from_str(&self.read(&["info", "--output=json"]).await?).unwrap_or_default();
+        let status = &stanzas[0]["repo"][0]["status"];
+        match (Catalog::parse(&stanzas[0]), status["code"].as_u64()) {
+            (Some(catalog), _) => Ok(Some(catalog)),
+            // The stanza has no directory, or an empty one.
+            (None, Some(1 | 3)) => Ok(None),
+            _ => {
+                let reason = status["message"]
+                    .as_str()
+                    .unwrap_or("its output cannot be read: version 2.33 or later is needed");
+                Err(Error::NotPossible(format!(
+                    "pgbackrest: {}",
+                    summary(reason)
+                )))
+            }
+        }
+    }
+
+    pub async fn existing_catalog(&self) -> Result<Catalog, Error> {
+        let missing = || {
+            Error::NotPossible(format!(
+                "the repository in pgbackrest.conf has no stanza {}",
+                self.stanza
+            ))
+        };
+        self.catalog().await?.ok_or_else(missing)
+    }
+
+    /// Returns a timeline in the directory `archive`, by default the highest one.
+    pub async fn timeline(
+        &self,
+        catalog: &Catalog,
+        archive: &str,
+        wanted: Option<Timeline>,
+    ) -> Result<ArchivedTimeline, Error> {
+        let (directory, repository) = (
+            format!("archive/{}/{archive}", self.stanza),
+            format!("--repo={}", catalog.repository),
+        );
+        let files = self
+            .read(&[
+                "repo-ls",
+                &repository,
+                "--output=json",
+                "--filter=history$",
+                &directory,
+            ])
+            .await?;
+        let unreadable = |error: String| {
+            Error::NotPossible(format!(
+                "cannot read the timelines in {directory} of the repository: {error}"
+            ))
+        };
+        let files: BTreeMap<String, Value> =
+            serde_json::from_str(&files).map_err(|it| unreadable(it.to_string()))?;
+        let stored = |(name, file): (&String, &Value)| {
+            let number = u32::from_str_radix(name.strip_suffix(".history")?, 16).ok()?;
+            Some((
+                Timeline(number),
+                Timestamp::from_second(file["time"].as_i64()? + 1).ok()?,
+            ))
+        };
+        let stored_at: BTreeMap<_, _> = files.iter().filter_map(stored).collect();
+        let of_backups = catalog
+            .backups
+            .iter()
+            .filter(|it| it.archive == archive)
+            .map(|it| it.timeline);
+        let timeline = wanted
+            .or(stored_at.keys().copied().chain(of_backups).max())
+            .unwrap_or(Timeline(1));
+        let text = match stored_at.contains_key(&timeline) {
+            true => {
+                self.read(&[
+                    "repo-get",
+                    &repository,
+                    &format!("{directory}/{}", history_file(timeline)),
+                ])
+                .await?
+            }
+            false => String::new(),
+        };
+        let history = parse_history(&text).map_err(|it| unreadable(it.to_string()))?;
+        Ok(ArchivedTimeline {
+            lineage: Lineage { timeline, history },
+            stored_at,
+        })
+    }
+}
+
+/// Runs a program, and returns its output and its warnings. Dropping the future kills the program.
+pub async fn run(mut command: Command) -> Result<(String, String), Error> {
+    let program = command.as_std().get_program().display().to_string();
+    // The user who runs it may have no access to the operator's directory.
+    command
+        .current_dir("/")
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
+    let output = async { spawn(command).await?.wait_with_output().await }.await;
+    let output = output.map_err(|error| {
+        Error::NotPossible(format!("cannot run {program}: {error}. Install it"))
+    })?;
+    let [printed, errors] =
+        [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+    if output.status.success() {
+        return Ok((printed, errors));
+    }
+    // pgBackRest reports an error in its configuration before it has read the levels of its log.
+    let text = errors + &printed;
+    let error = text.split_once("ERROR: ").map_or(text.as_str(), |it| it.1);
+    Err(Error::NotPossible(format!(
+        "{program} has failed ({}): {}",
+        output.status,
+        summary(error)
+    )))
+}
+
+/// Omits the requests and responses that pgBackRest quotes, and the line of its file that it cannot parse: they may contain secrets.
+fn summary(error: &str) -> String {
+    let lines = error
+        .lines()
+        .map(str::trim)
+        .take_while(|it| !it.starts_with("***"))
+        .take(3);
+    let without_content = |line: &'_ str| match line.split_once(" at line ") {
+        Some((before, after)) => format!(
+            "{before} at line {}",
+            after.split(':').next().unwrap_or_default()
+        ),
+        None => line.to_owned(),
+    };
+    lines.map(without_content).join(" ")
+}

@@ -1,0 +1,125 @@
+# shellcheck shell=bash
+# For the pages that scripts/manual.py runs. Most functions work on the workstation, and expect the cluster of the quickstart.
+
+declare -A ADDRESS=([pg1]=10.0.0.11 [pg2]=10.0.0.12 [pg3]=10.0.0.13 [client]=10.0.0.14 [pg4]=10.0.0.15 [app]=10.0.0.20)
+APP="host=10.0.0.20 port=5000 user=app password=secret dbname=shop sslmode=verify-full sslrootcert=/etc/primacy/router-tls/all.pem"
+
+ssh() {
+    nsenter --target "$(< "/mnt/$1/pid")" --mount --net --uts --pid --ipc bash -ec "${*:2}"
+}
+
+fail() {
+    echo "FAILED: $*" >&2
+    exit 1
+}
+
+eventually() {
+    local end=$((SECONDS + 90)) output
+    until output=$("$@" 2>&1); do
+        ((SECONDS < end)) || fail "waited in vain for: $*"$'\n'"$output"
+        sleep 0.5
+    done
+    [[ ! $output ]] || echo "$output"
+}
+
+# prints PATTERN COMMAND...
+prints() {
+    local output
+    output=$("${@:2}" 2>&1) || true
+    grep -E -m 1 -- "$1" <<< "$output" || fail "no '$1' from: ${*:2}"$'\n'"$output"
+}
+
+# refused PATTERN COMMAND...: the command exits with 1, and shows no key.
+refused() {
+    local output code=0
+    output=$("${@:2}" 2>&1) || code=$?
+    [[ $code == 1 && $output != *"PRIVATE KEY"* ]] || fail "status $code from: ${*:2}"$'\n'"$output"
+    prints "$1" echo "$output"
+}
+
+# stutter COMMAND...: kills the command later each time, until it ends by itself.
+stutter() {
+    local ms=10 code
+    while code=0 && { timeout --foreground -s KILL "${ms}e-3" "$@" || code=$?; } && [[ $code == 137 || $code == 124 ]]; do
+        ms=$((ms * 3 / 2))
+    done
+    return "$code"
+}
+
+# interrupt SIGNAL PATTERN COMMAND...: sends the signal when the command has printed a matching line.
+interrupt() {
+    : > /tmp/interrupted
+    "${@:3}" &>> /tmp/interrupted &
+    until grep -q -- "$2" /tmp/interrupted; do
+        kill -0 $! || fail "no '$2' from: ${*:3}"$'\n'"$(< /tmp/interrupted)"
+        sleep 0.02
+    done
+    kill "-$1" $!
+    wait $! || true
+    cat /tmp/interrupted
+}
+
+# with PATH: prints the hosts that pass this health check.
+with() {
+    for host in pg1 pg2 pg3 pg4; do
+        if ssh "$host" curl -fskm 3 -o /dev/null "https://${ADDRESS[$host]}:8008/$1"; then echo "$host"; fi
+    done | grep .
+}
+
+on_leader() {
+    local leader
+    leader=$(with primary) && ssh "$leader" "$@"
+}
+
+sql() {
+    ssh app "psql '$APP' -qAt -v ON_ERROR_STOP=1" <<< "$1"
+}
+
+# Turns a host off, so that it does not even refuse connections.
+lose() {
+    ssh "$1" 'ip link set eth0 down; poweroff -ff' || true
+}
+
+# Writes in one session for as long as that lasts, and records the acknowledged rows. It runs on app.
+write_forever() {
+    while :; do
+        while echo 'INSERT INTO ledger VALUES (md5(random()::text)) RETURNING id;'; do sleep 0.05; done |
+            psql "$APP" -qAt >> /mnt/acknowledged 2>> /mnt/errors || sleep 0.5
+    done
+}
+
+start_application() {
+    sql 'CREATE TABLE ledger (id text PRIMARY KEY)'
+    touch /mnt/acknowledged /mnt/errors
+    ssh app write_forever &> /dev/null &
+}
+
+has_written_more() {
+    (($(wc -l < /mnt/acknowledged) > $1))
+}
+
+# The application writes, and every acknowledged row exists.
+application_works() {
+    eventually has_written_more "$(wc -l < /mnt/acknowledged)"
+    sort /mnt/acknowledged > /mnt/expected
+    local missing
+    missing=$(sql 'TABLE ledger' | sort | comm -13 - /mnt/expected | wc -l)
+    [[ $missing == 0 ]] || fail "$missing acknowledged rows are missing"
+}
+
+healthy() {
+    eventually on_leader primacy check > /dev/null
+    application_works
+}
+
+# The same, and the application has seen no error since /mnt/errors was emptied.
+undisturbed() {
+    healthy
+    [[ ! -s /mnt/errors ]] || fail "the application has seen: $(< /mnt/errors)"
+}
+
+# Remembers the present time for the manual's commands, and the rows that were acknowledged before it.
+note_moment() {
+    [[ ! -e /mnt/acknowledged ]] || cp /mnt/acknowledged /mnt/acknowledged-then
+    date --utc '+%F %T.%6N+00' > /mnt/moment
+}
