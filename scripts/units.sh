@@ -19,7 +19,7 @@ agent primacy@.service "primacy agent" /etc/primacy/%i.yml /etc/primacy/env.conf
 # The patroni units are not hardened, because existing scripts may depend on the user's full privileges.
 agent patroni.service patroni /etc/patroni/config.yml /etc/patroni/env.conf /dev/null
 agent patroni@.service patroni /etc/patroni/%i.yml /etc/patroni/env.conf /dev/null
-for unit in primacy-witness.service primacy-router.service primacy-backup.{service,timer}; do
+for unit in primacy-witness.service primacy-router.service primacy-console.service primacy-backup.{service,timer}; do
     sed -e "s|/usr/bin/|$bin/|" -e '/@HARDENING@/{r unprivileged.conf' -e 'd}' "$unit" > "$directory/$unit"
 done
 chmod 644 "$directory"/*.{service,timer}

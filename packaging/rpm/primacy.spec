@@ -51,7 +51,7 @@ fi
 %preun
 # Services keep running during an upgrade.
 if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
-    systemctl stop primacy.service 'primacy@*.service' patroni.service 'patroni@*.service' primacy-witness.service primacy-router.service \
+    systemctl stop primacy.service 'primacy@*.service' patroni.service 'patroni@*.service' primacy-witness.service primacy-router.service primacy-console.service \
         primacy-backup.timer
 fi
 

@@ -2,6 +2,18 @@
 groups:
 - name: primacy
   rules:
+  - alert: FailoverWouldFail
+    expr: primacy_failover_would_work == 0
+    for: 1m
+    labels: {severity: critical}
+    annotations: {summary: 'A failover of {{ $labels.scope }} would fail now; `primacy check` prints the reason'}
+  - alert: FailoverIsNotChecked
+    expr: >
+      patroni_primary == 1 and on (scope, name) primacy_failover_candidates
+      unless on (scope, name) time() - primacy_failover_check_timestamp_seconds < 600
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: 'The leader of {{ $labels.scope }} has no current verdict; run `primacy check`'}
   - alert: CriticalProblem
     expr: primacy_problem{severity="critical"}
     for: 1m

@@ -66,7 +66,7 @@ mod quick {
         let reported = cluster.control_ok(&["why", "--limit", "500"]).await?;
         let sentence = format!("{new_name} took over from {old_name} in ");
         ensure!(
-            reported.starts_with("Changes of leader\n") && reported.contains(&sentence),
+            reported.starts_with("When: ") && reported.contains(&sentence),
             "{reported}"
         );
         for expected in [

@@ -58,6 +58,11 @@ async fn own_files_with_pgbackrest_as_root() -> Result<()> {
     follow(&["tests/manual/own-files.md"], false).await
 }
 
+#[tokio::test]
+async fn mistakes_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/mistakes.md"], false).await
+}
+
 mod long {
     use super::*;
 

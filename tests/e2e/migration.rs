@@ -178,7 +178,7 @@ async fn move_to(cluster: &mut TestCluster, store: &Store) -> Result<usize> {
         let log = agent.log();
         let log = log.get(logged..).unwrap_or_default();
         ensure!(
-            !log.contains("following nobody"),
+            !log.contains("following no upstream"),
             "{name} lost its upstream: {log}"
         );
         ensure!(

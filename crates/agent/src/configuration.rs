@@ -110,15 +110,20 @@ impl Configuration {
     }
 
     /// Returns a function that rereads the local configuration. Call it on a blocking thread, because the disk may hang.
-    pub(crate) fn reader(&self) -> impl FnOnce() -> Result<Value, ConfigError> + use<> {
+    pub(crate) fn reader(&self) -> impl Fn() -> Result<Value, ConfigError> + use<> {
         let (path, environment) = (self.path.clone(), self.environment.clone());
         move || layers::load(path.as_deref(), &environment)
+    }
+
+    /// Notifies the subscribers of a reload that has changed nothing.
+    pub(crate) fn announce_reload(&self) {
+        self.changes.send_modify(|_| {});
     }
 
     /// Applies a reread local configuration. Returns whether it has changed.
     pub(crate) fn take_local(&mut self, tree: Value) -> Result<bool, ConfigError> {
         if tree == self.effective.local_tree {
-            self.changes.send_modify(|_| {});
+            self.announce_reload();
             return Ok(false);
         }
         let effective = Effective::build(&tree, &self.effective.dynamic, self.limits)?;

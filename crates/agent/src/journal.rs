@@ -10,21 +10,27 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use file::{JournalFile, read};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use primacy_config::local::{self, LocalConfig};
-use primacy_model::{JournalRecord, MemberName};
+use primacy_model::{JournalEvent, JournalRecord, MemberName};
 
 /// Capacity of the write queue. It holds more than a minute of entries, even during an incident.
 const QUEUE_MAX: usize = 4096;
+/// Time between two attempts to use a full queue, which has no wait with a timeout.
+const FULL_QUEUE_INTERVAL: Duration = Duration::from_millis(5);
+/// Smallest step of the clock that is recorded. NTP corrects less than that by changing the speed of both clocks.
+const MIN_CLOCK_JUMP: SignedDuration = SignedDuration::from_millis(500);
 
 pub struct Journal {
     lines: Mutex<Lines>,
     /// The leader in the newest entry.
     leader: Mutex<Option<MemberName>>,
+    /// When the host booted, by its clock at the last entry.
+    booted: Mutex<Option<Timestamp>>,
     writer: Option<SyncSender<Message>>,
     lost: Arc<AtomicUsize>,
 }
@@ -69,6 +75,7 @@ impl Journal {
                 limit,
             }),
             leader: Mutex::default(),
+            booted: Mutex::default(),
             writer: None,
             lost: Arc::default(),
         }
@@ -106,14 +113,60 @@ impl Journal {
 
     /// Records an entry without waiting for the disk.
     pub fn keep(&self, record: &JournalRecord) {
+        self.keep_clock_jump(&record.member);
         self.leader.lock().clone_from(&record.leader);
         self.append(record);
     }
 
+    /// Records a step of the clock, so that readers can correct the times of the entries before it.
+    pub(crate) fn keep_clock_jump(&self, member: &MemberName) {
+        let (before, wall, after) = (
+            primacy_dcs::boottime(),
+            Timestamp::now(),
+            primacy_dcs::boottime(),
+        );
+        // The process may have been stopped between the readings.
+        if after.saturating_sub(before) > MIN_CLOCK_JUMP.unsigned_abs() / 4 {
+            return;
+        }
+        let booted = wall - before;
+        let known = self.booted.lock().replace(booted);
+        if let Some(by) = known
+            .map(|it| booted.duration_since(it))
+            .filter(|it| it.abs() >= MIN_CLOCK_JUMP)
+        {
+            self.keep_event(
+                member,
+                format!("the clock was set by {:+.1} s", by.as_secs_f64()),
+                Some(JournalEvent::ClockJumped { by }),
+            );
+        }
+    }
+
+    /// Returns the newest entries, oldest first.
+    pub(crate) fn newest(&self, limit: usize) -> Vec<JournalRecord> {
+        let lines = self.choose(JournalQuery {
+            limit,
+            ..JournalQuery::default()
+        });
+        lines
+            .iter()
+            .rev()
+            .filter_map(|it| JournalRecord::from_line(it))
+            .collect()
+    }
+
     /// Records an event from outside the HA loop. It names the same leader as the entry before it.
-    pub(crate) fn keep_event(&self, member: &MemberName, text: String) {
+    pub(crate) fn keep_event(
+        &self,
+        member: &MemberName,
+        text: String,
+        event: Option<JournalEvent>,
+    ) {
+        self.keep_clock_jump(member);
         let mut record = JournalRecord::event(Timestamp::now(), member.clone(), text);
         record.leader.clone_from(&self.leader.lock());
+        record.event = event;
         self.append(&record);
     }
 
@@ -171,12 +224,17 @@ impl Journal {
 
     /// Waits until all entries are on disk, or until the timeout.
     pub fn flush(&self, timeout: Duration) {
-        let (done, flushed) = sync_channel(1);
-        if let Some(writer) = &self.writer
-            && writer.try_send(Message::Flush(done)).is_ok()
+        let (deadline, (done, flushed)) = (Instant::now() + timeout, sync_channel(1));
+        let Some(writer) = &self.writer else { return };
+        while matches!(
+            writer.try_send(Message::Flush(done.clone())),
+            Err(TrySendError::Full(_))
+        ) && Instant::now() < deadline
         {
-            let _ = flushed.recv_timeout(timeout);
+            std::thread::sleep(FULL_QUEUE_INTERVAL);
         }
+        drop(done);
+        let _ = flushed.recv_timeout(deadline.saturating_duration_since(Instant::now()));
     }
 }
 
@@ -222,6 +280,20 @@ mod tests {
     use super::*;
     use primacy_model::{JournalKind, JournalReason};
 
+    #[test]
+    fn a_flush_waits_for_a_full_queue() {
+        let (writer, messages) = sync_channel(1);
+        let journal = Journal {
+            writer: Some(writer),
+            ..Journal::default()
+        };
+        journal.keep(&record(1));
+        let (began, timeout) = (Instant::now(), Duration::from_millis(30));
+        journal.flush(timeout);
+        assert!(began.elapsed() >= timeout);
+        drop(messages);
+    }
+
     fn record(second: i64) -> JournalRecord {
         JournalRecord {
             at: Timestamp::from_second(second).unwrap(),
@@ -236,6 +308,7 @@ mod tests {
             leader: None,
             peers: Default::default(),
             repeated: 0,
+            event: None,
         }
     }
 

@@ -83,6 +83,7 @@ pub struct StatusSnapshot {
     pub postmaster_alive: bool,
     pub failures: Failures,
     pub diagnosis: Arc<Diagnosis>,
+    pub verdict: Option<Arc<primacy_model::Verdict>>,
 }
 
 impl StatusSnapshot {

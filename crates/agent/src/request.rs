@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use primacy_ha::{Answer, FailsafeAnswer, FailsafeLeader, SealReport, SealRequest};
-use primacy_model::{Observation, ScheduledRestart};
+use primacy_model::{Observation, ScheduledRestart, Verdict};
 use tokio::sync::oneshot;
 
 use crate::diagnosis::Diagnosis;
@@ -17,6 +17,13 @@ pub enum Request {
     StoreRead,
     /// Publish these problems from now on.
     Diagnosed(Arc<Diagnosis>),
+    /// Publish this verdict from now on.
+    Judged(Option<Arc<Verdict>>),
+    /// Write the member key again, and reply when the store has responded. A refusal becomes a problem.
+    TestWrite {
+        deadline: tokio::time::Instant,
+        reply: oneshot::Sender<()>,
+    },
     /// Observe PostgreSQL and reply with the result. Requests that arrive during an observation share the next one.
     Observe {
         reply: oneshot::Sender<Arc<Observation>>,

@@ -294,7 +294,7 @@ impl Hold<'_> {
             busy.iter().copied().fold(0, u64::saturating_add),
         );
         tracing::info!("{text}");
-        plan.journal.keep_event(&plan.member, text);
+        plan.journal.keep_event(&plan.member, text, None);
     }
 }
 

@@ -58,7 +58,7 @@ struct Options {
     /// With --outages or --planned: only the rows whose names contain this text; may be repeated
     #[arg(long)]
     only: Vec<String>,
-    /// With --outages: the runs of each row for Patroni, or 0 [default: --faults]
+    /// With --outages or --router: the runs of each row for Patroni, or 0 [default: --faults]
     #[arg(long)]
     patroni: Option<usize>,
     /// With --outages: how many clusters may exist at the same time, for rows that mostly wait

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail};
 use primacy_testkit::transactions::Audit;
 use primacy_testkit::{Ledger, TestCluster, Writer, wait_until};
 
+use crate::explanations::Explanations;
 use crate::{clock, log};
 
 /// Maximum time from the end of the last fault until the cluster is healthy. It allows for a lease, the 90 s that a member may wait for
@@ -29,6 +30,7 @@ pub(crate) struct Summary {
     late_acknowledgements: usize,
     new_copies: usize,
     routed: Audit,
+    explanations: Explanations,
 }
 
 /// Waits until one member leads, all others stream, and the leader acknowledges commits. Returns how long that took.
@@ -65,6 +67,7 @@ pub(crate) async fn commits(
     let copies = logs.matches("replica has been created using").count();
     let pairs = ledger.acknowledged.windows(2);
     Ok(Summary {
+        explanations: Explanations::audit(cluster, &ledger).await?,
         routed,
         faults,
         leader_changes: pairs.filter(|pair| pair[0].port != pair[1].port).count(),
@@ -123,6 +126,7 @@ impl Summary {
         self.late_acknowledgements += other.late_acknowledgements;
         self.new_copies += other.new_copies;
         self.routed += other.routed;
+        self.explanations.add(other.explanations);
     }
 }
 
@@ -133,7 +137,7 @@ impl fmt::Display for Summary {
             "{} faults, {} changes of the leader, {} attempts at a fast failover, {} acknowledged rows, none lost, \
              longest outage {:.1} s, longest healing {:.1} s. \
              Allowed by the manual: {} late acknowledgements of a deposed primary, {} new copies of a member. \
-             Through the router: {} commits, {} errors 40001, {} other rollbacks, {} unknown outcomes, no wrong answer",
+             Through the router: {} commits, {} errors 40001, {} other rollbacks, {} unknown outcomes, no wrong answer. Outages in `why`: {}",
             self.faults,
             self.leader_changes,
             self.takeovers,
@@ -146,6 +150,7 @@ impl fmt::Display for Summary {
             self.routed.retried,
             self.routed.closed,
             self.routed.unknown,
+            self.explanations,
         )
     }
 }

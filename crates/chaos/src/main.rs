@@ -1,6 +1,7 @@
 //! Injects seeded, overlapping faults into real clusters, and checks that they keep every acknowledged commit and heal by themselves.
 
 mod check;
+mod explanations;
 mod inject;
 mod schedule;
 

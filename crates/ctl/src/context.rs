@@ -8,7 +8,7 @@ use primacy_config::{
     layers,
 };
 use primacy_dcs::{ClusterStore, Majority, Store, StoreError};
-use primacy_model::{Cluster, Member};
+use primacy_model::{Cluster, Member, Problem, ProblemKind};
 use primacy_net::Method;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -59,7 +59,34 @@ pub(crate) struct Context {
     stores: Box<dyn OpenStore>,
     /// The configuration: file, environment, and the store's URL of the command line.
     pub(crate) tree: Map,
+    origin: Origin,
     pub(crate) insecure: bool,
+}
+
+/// Where the configuration comes from.
+struct Origin {
+    file: Option<String>,
+    url: Option<String>,
+    uses_packaged: bool,
+}
+
+impl Origin {
+    fn read(
+        &self,
+        variables: &BTreeMap<String, String>,
+        console: &mut Console,
+    ) -> Result<Map, Failure> {
+        let mut tree = match &self.file {
+            None if self.uses_packaged => load_default(Path::new(PACKAGED_FILE), variables)?,
+            file => load(file.clone(), variables)?,
+        };
+        if let Some(url) = &self.url {
+            for warning in override_store(&mut tree, url)? {
+                console.warn(&warning);
+            }
+        }
+        Ok(tree)
+    }
 }
 
 /// The clients for the store and the members.
@@ -117,18 +144,14 @@ impl Context {
             "why" => options.text("file").is_none(),
             _ => true,
         };
-        let mut tree = match file {
-            None if program == Program::Primacy && needs_store && url.is_none() => {
-                load_default(Path::new(PACKAGED_FILE), &variables)?
-            }
-            file => load(file, &variables)?,
+        let origin = Origin {
+            uses_packaged: program == Program::Primacy && needs_store && url.is_none(),
+            file,
+            url,
         };
-        if let Some(url) = url {
-            for warning in override_store(&mut tree, &url)? {
-                console.warn(&warning);
-            }
-        }
+        let tree = origin.read(&variables, &mut console)?;
         Ok(Context {
+            origin,
             program,
             options,
             console,
@@ -137,6 +160,11 @@ impl Context {
             tree,
             insecure,
         })
+    }
+
+    /// Reads the configuration again.
+    pub(crate) fn reread(&mut self) -> Result<Map, Failure> {
+        self.origin.read(&self.variables, &mut self.console)
     }
 
     /// Creates the clients for the store and the members, without sending a request.
@@ -301,8 +329,16 @@ impl Remote {
         };
         // If no member responds, the fault may be this host's, and the error names it.
         let majority = self.majority().await.filter(|it| it.responding() > 0);
+        let divided = |it: &Majority| {
+            let text = format!(
+                "{} of {} members of the store respond, but no majority confirms a read. Check the network between them",
+                it.responding(),
+                it.members.len()
+            );
+            Problem::new(ProblemKind::StoreNoMajority, Problem::STORE, text)
+        };
         Err(majority
-            .and_then(|it| it.loss())
+            .and_then(|it| it.loss().or_else(|| it.is_embedded.then(|| divided(&it))))
             .map_or_else(|| error.into(), |it| Failure::NoMajority(Box::new(it))))
     }
 

@@ -1,8 +1,11 @@
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use primacy_config::ClientConfig;
-use primacy_model::{Member, Secret, chain};
-use primacy_net::{Bytes, ClientOptions, HeaderMap, HttpClient, Method, TlsClientOptions, Verify};
+use primacy_model::{JournalRecord, Member, Secret, chain};
+use primacy_net::{
+    Bytes, ClientOptions, HeaderMap, HttpClient, HttpError, Method, TlsClientOptions, Verify,
+};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -11,7 +14,32 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The members' REST API.
 pub(crate) struct MemberApi {
-    client: HttpClient,
+    client: RwLock<HttpClient>,
+}
+
+/// Why a request has no response.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{text}")]
+pub(crate) struct RequestError {
+    pub(crate) kind: ErrorKind,
+    pub(crate) text: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ErrorKind {
+    NotSent,
+    /// The agent runs, and has not acted on the request.
+    Tls,
+    /// The agent may have acted on the request.
+    NoResponse,
+}
+
+impl From<HttpClient> for MemberApi {
+    fn from(client: HttpClient) -> Self {
+        MemberApi {
+            client: RwLock::new(client),
+        }
+    }
 }
 
 /// The response of a member.
@@ -21,6 +49,8 @@ pub(crate) struct Answer {
     pub(crate) body: String,
     /// The time on the member's clock.
     pub(crate) date: Option<jiff::Timestamp>,
+    /// The same, more exactly than a second. Only a journal has it.
+    pub(crate) clock: Option<jiff::Timestamp>,
 }
 
 impl MemberApi {
@@ -33,9 +63,12 @@ impl MemberApi {
         if let Some(credentials) = &config.ctl.authentication {
             options = options.with_basic_auth(&credentials.username, credentials.password.expose());
         }
-        MemberApi {
-            client: HttpClient::new(options),
-        }
+        HttpClient::new(options).into()
+    }
+
+    /// Uses other credentials from now on.
+    pub(crate) fn replace(&self, other: MemberApi) {
+        *self.client.write() = other.client.into_inner();
     }
 
     /// Sends a request to a member. A non-empty `endpoint` replaces the path of its `api_url`.
@@ -50,9 +83,25 @@ impl MemberApi {
         body: Option<&Value>,
         timeout: Duration,
     ) -> Result<Answer, String> {
+        self.send(member, method, endpoint, body, timeout)
+            .await
+            .map_err(|it| it.text)
+    }
+
+    /// Like [`Self::call`], with the kind of the error.
+    pub(crate) async fn send(
+        &self,
+        member: &Member,
+        method: Method,
+        endpoint: &str,
+        body: Option<&Value>,
+        timeout: Duration,
+    ) -> Result<Answer, RequestError> {
         let api_url = member.data.api_url.as_deref();
-        let api_url =
-            api_url.ok_or_else(|| format!("member {} publishes no api_url", member.name))?;
+        let api_url = api_url.ok_or_else(|| RequestError {
+            kind: ErrorKind::NotSent,
+            text: format!("member {} publishes no api_url", member.name),
+        })?;
         let url = if endpoint.is_empty() {
             api_url.to_owned()
         } else {
@@ -62,15 +111,26 @@ impl MemberApi {
             .map(|body| Bytes::from(body.to_string()))
             .unwrap_or_default();
         let deadline = Instant::now() + timeout;
-        let answer = self
-            .client
+        let client = self.client.read().clone();
+        let answer = client
             .request(method, &url, HeaderMap::new(), body, deadline)
             .await;
-        let answer = answer.map_err(|error| chain(&error))?;
+        let answer = answer.map_err(|error| RequestError {
+            text: chain(&error),
+            kind: match error {
+                HttpError::BadRequest { .. } | HttpError::Connect { .. } => ErrorKind::NotSent,
+                HttpError::Tls { .. } => ErrorKind::Tls,
+                HttpError::NoAnswer { .. } | HttpError::TooLong { .. } => ErrorKind::NoResponse,
+            },
+        })?;
         let body = String::from_utf8_lossy(&answer.body).into_owned();
         Ok(Answer {
             status: answer.status.as_u16(),
             date: answer.date(),
+            clock: answer
+                .headers
+                .get(JournalRecord::CLOCK_HEADER)
+                .and_then(|it| it.to_str().ok()?.parse().ok()),
             body,
         })
     }

@@ -339,7 +339,7 @@ pub struct Remote {
 impl fmt::Display for Upstream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Upstream::Nobody => f.write_str("nobody"),
+            Upstream::Nobody => f.write_str("no upstream"),
             Upstream::Member { name, .. } => name.fmt(f),
             Upstream::Remote(Remote {
                 connection: Some(connection),

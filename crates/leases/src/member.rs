@@ -96,6 +96,16 @@ impl<K: Keys> Leases<K> {
         Ok(self.record(lease, sent, renewal))
     }
 
+    /// Writes the member key again without a change, to test whether the store accepts writes.
+    pub async fn rewrite_member(&self, by: K::Instant) -> Result<(), KeyError> {
+        if let Some(key) = self.member.lock().await.as_mut()
+            && let Some(data) = key.1.take()
+        {
+            self.put(key, &data, None, by).await?;
+        }
+        Ok(())
+    }
+
     /// Records that the member key was deleted, so that the next publication writes it again.
     pub async fn forget_member(&self) {
         if let Some((_, known)) = self.member.lock().await.as_mut() {

@@ -111,6 +111,25 @@ impl Cluster {
         self.triage(reports.cloned().collect())
     }
 
+    /// Returns the slot names of the members whose keys are gone. The leader lists them for `member_slots_ttl`.
+    pub fn absent_members(&self) -> impl Iterator<Item = &str> {
+        let slots = self.status.retain_slots.iter().map(String::as_str);
+        slots.filter(|slot| {
+            self.members
+                .iter()
+                .all(|it| crate::slot_name(&it.name) != *slot)
+        })
+    }
+
+    /// Returns the slot name of the member that `primacy forget` is removing.
+    pub fn forgotten_member(&self) -> Option<&str> {
+        self.config
+            .as_ref()?
+            .value
+            .get("forgotten_member")?
+            .as_str()
+    }
+
     pub fn leader_name(&self) -> Option<&MemberName> {
         self.leader.as_ref().map(|leader| &leader.name)
     }

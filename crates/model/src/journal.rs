@@ -1,9 +1,12 @@
+mod event;
+
 use std::collections::BTreeMap;
 use std::fmt;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+pub use self::event::JournalEvent;
 use crate::{Lsn, MemberName, Timeline};
 
 /// One entry of a member's journal: a line of the journal file, and an item in the response to `GET /journal`.
@@ -32,6 +35,8 @@ pub struct JournalRecord {
     /// The number of similar entries, differing only in values, since this one was last recorded.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub repeated: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub event: Option<JournalEvent>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -85,6 +90,9 @@ fn is_zero(count: &u32) -> bool {
 }
 
 impl JournalRecord {
+    /// The header of a response to `GET /journal` that has the exact time on the member's clock.
+    pub const CLOCK_HEADER: &str = "Primacy-Clock";
+
     /// Creates an event entry that has only a text. An entry for a journal also needs its `leader`.
     pub fn event(at: Timestamp, member: MemberName, text: impl Into<String>) -> Self {
         JournalRecord {
@@ -97,6 +105,7 @@ impl JournalRecord {
             leader: None,
             peers: BTreeMap::new(),
             repeated: 0,
+            event: None,
         }
     }
 

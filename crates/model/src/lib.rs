@@ -28,6 +28,7 @@ mod sync;
 mod tags;
 mod time;
 mod upgrade;
+mod verdict;
 
 pub use addresses::shared_addresses;
 pub use cluster::{Cluster, DynamicConfig, Initialize, Leader, Session, Version};
@@ -37,7 +38,7 @@ pub use errors::chain;
 pub use failover::{FailoverRequest, ScheduledAt};
 pub use group::CitusGroup;
 pub use history::{History, HistoryEntry};
-pub use journal::{JournalKind, JournalPeer, JournalReason, JournalRecord};
+pub use journal::{JournalEvent, JournalKind, JournalPeer, JournalReason, JournalRecord};
 pub use lsn::{Lsn, ParseLsnError};
 pub use member::{
     ConnUrl, FalseAlarm, Member, MemberData, PendingRestart, PendingRestartReasons,
@@ -46,7 +47,7 @@ pub use member::{
 pub use name::{MemberName, SystemIdentifier, Timeline};
 pub use probes::{Probes, RefusedLogins};
 pub use problem::{Problem, ProblemKind, Severity, readable_size};
-pub use profile::{AccessRule, PeerContact, Profile, ProfileSetting};
+pub use profile::{AccessRule, PeerContact, Profile, ProfileSetting, StoreView};
 pub use role::{Role, State};
 pub use secret::Secret;
 pub use server::{
@@ -63,6 +64,7 @@ pub use upgrade::{
     MemberUpgrade, UPGRADE_FORMAT, UnreadableUpgrade, UpgradeConversion, UpgradeFiles, UpgradeKey,
     UpgradeMarker, UpgradePhase, UpgradeRecord, UpgradeState, UpgradeStep,
 };
+pub use verdict::Verdict;
 
 /// The version that this build publishes as its own in member keys: digits and dots, at least `4.1.4`,
 /// so that Patroni members treat it as a peer of the 4.1 line.

@@ -90,6 +90,8 @@ pub struct MemberData {
     pub upgrade: Option<MemberUpgrade>,
     /// The problems that the agent has found. Patroni ignores the field.
     pub problems: Vec<Problem>,
+    /// Only the leader has one.
+    pub verdict: Option<crate::Verdict>,
     /// Fields that this version does not know, kept as they are.
     pub extra: Map<String, Value>,
 }
@@ -290,6 +292,9 @@ impl MemberData {
             .shift_remove("scheduled_restart")
             .as_ref()
             .and_then(ScheduledRestart::from_json);
+        data.verdict = map
+            .shift_remove("verdict")
+            .and_then(|it| serde_json::from_value(it).ok());
         data.problems = Problem::list_from_json(&map.shift_remove("problems").unwrap_or_default());
         let mut field = |key: &str| map.shift_remove(key).unwrap_or_default();
         data.upgrade_format = serde_json::from_value(field("upgrade_format")).ok();
@@ -368,6 +373,7 @@ impl MemberData {
         put("short_lease", self.short_lease.then(|| json!(1)));
         put("upgrade_format", self.upgrade_format.map(|it| json!(it)));
         put("upgrade", self.upgrade.as_ref().map(|it| json!(it)));
+        put("verdict", self.verdict.as_ref().map(|it| json!(it)));
         put(
             "problems",
             (!self.problems.is_empty()).then(|| json!(self.problems)),

@@ -72,3 +72,12 @@ pub enum PeerContact {
     /// The error.
     Unreached(String),
 }
+
+/// The embedded store as one agent sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreView {
+    /// The agent's own address in the store.
+    pub address: String,
+    /// The members of the store that do not respond to this agent.
+    pub unreached: Vec<String>,
+}

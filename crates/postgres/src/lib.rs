@@ -62,6 +62,7 @@ mod synchronous;
 mod text_file;
 mod transient;
 mod trial_start;
+mod trials;
 mod unfinished;
 mod upgrade;
 mod version;
@@ -108,6 +109,7 @@ pub use survey::{
 };
 pub use text_file::read_lossy;
 pub use transient::TransientSettings;
+pub use trials::is_archived_name;
 pub use upgrade::{
     CheckScope, Finding, FindingLevel, Programs, UpgradeMarker, UpgradePlan, UpgradeReport,
 };

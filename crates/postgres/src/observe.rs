@@ -16,7 +16,7 @@ use crate::copy_marker;
 use crate::postmaster::ListenAddresses;
 use crate::unfinished::Unfinished;
 use crate::wal_marker::WalMarker;
-use crate::{Error, Server, postmaster, promoting, read_only, restore, session};
+use crate::{Error, Server, postmaster, promoting, read_only, restore};
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ObserveOptions {
@@ -128,7 +128,7 @@ impl Server {
                 }
                 Err(error) => {
                     tracing::debug!("the status query got no answer: {error}");
-                    observation.readiness = session::readiness(&self.settings(), deadline).await;
+                    observation.readiness = self.readiness(deadline).await;
                     observation.probes.refused_logins = self.refused_logins();
                 }
             }

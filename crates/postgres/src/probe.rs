@@ -262,6 +262,14 @@ impl Server {
     }
 }
 
+/// Returns whether the local postmaster starts a process for a new connection.
+pub(crate) async fn responds_locally(settings: &Settings, deadline: Instant) -> bool {
+    match Address::of(settings, deadline).await {
+        Some(address) => probe_connection(&address, deadline).await == ProbeResult::Responded(()),
+        None => false,
+    }
+}
+
 /// The server's resolved address. Resolving it separately keeps a DNS timeout from counting against the server.
 enum Address {
     Unix(std::path::PathBuf),

@@ -1,5 +1,6 @@
 //! The agent's session with the local server.
 
+mod closed;
 mod logins;
 
 use std::collections::BTreeSet;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::SimpleQueryRow;
+use tokio_postgres::error::SqlState;
 
 pub use self::logins::{LoginError, LoginFailure};
 use crate::command::Run;
@@ -195,6 +197,15 @@ impl Server {
         statement_timeout: bool,
         deadline: Instant,
     ) -> Result<Connection, Error> {
+        if target.addresses() == self.settings().local_conninfo().addresses()
+            && self.is_closed(deadline).await
+        {
+            return Err(Error::Refused {
+                address: target.address(),
+                code: SqlState::CANNOT_CONNECT_NOW.code().into(),
+                problem: "it is starting or stopping".into(),
+            });
+        }
         let known = self.memory(|memory| memory.major);
         let major = match known {
             Some(major) => major,

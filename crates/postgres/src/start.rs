@@ -271,7 +271,8 @@ impl Server {
                 return Err(self.exited(identity).await);
             }
             let probe = deadline.min(Instant::now() + PROBE_TIMEOUT);
-            if session::readiness(&settings, probe).await == Readiness::Accepting
+            if !self.has_announced_refusal(probe).await
+                && session::readiness(&settings, probe).await == Readiness::Accepting
                 && postmaster::is_alive(identity)
             {
                 self.memory(|memory| memory.start_log = None);

@@ -48,6 +48,9 @@ const IMMEDIATE_TIMEOUT: Duration = Duration::from_secs(20);
 const BLOCKED_CHECK_DELAY: Duration = Duration::from_secs(1);
 /// Maximum time for a killed postmaster to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for the postmaster to announce its shutdown in its file. After that, a login tests it.
+const SIGNAL_TIMEOUT: Duration = Duration::from_millis(250);
+
 /// Time between checks for client backends.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time between reads of the control file. In a switchover, no member accepts writes meanwhile.
@@ -424,10 +427,15 @@ impl Server {
     /// Waits until the postmaster refuses connections and no client backend is left.
     async fn until_no_backends(&self, identity: PostmasterIdentity) {
         let settings = self.settings();
-        while session::readiness(&settings, Instant::now() + STEP_TIMEOUT).await
-            == Readiness::Accepting
-        {
-            sleep(POLL_INTERVAL).await;
+        let quiet_until = Instant::now() + SIGNAL_TIMEOUT;
+        while !self.has_announced_refusal(quiet_until).await {
+            if Instant::now() > quiet_until
+                && session::readiness(&settings, Instant::now() + STEP_TIMEOUT).await
+                    != Readiness::Accepting
+            {
+                break;
+            }
+            sleep(CONTROL_FILE_INTERVAL).await;
         }
         while !postmaster::client_backends(identity.pid, &settings).is_empty() {
             sleep(POLL_INTERVAL).await;

@@ -49,7 +49,7 @@ impl Server {
         self.last_postmaster()?;
         // The restart reports files that cannot be written.
         self.write_files(None, deadline).await.ok()?;
-        let error = self.trial_start(deadline).await?;
+        let error = self.trial_start(true, deadline).await?;
         let text = format!(
             "PostgreSQL was not stopped, because it cannot start with its new settings: {error}"
         );
@@ -57,15 +57,19 @@ impl Server {
         Some(text)
     }
 
-    /// Returns PostgreSQL's error if it certainly cannot start with its files as they are now.
-    pub async fn trial_start(&self, deadline: Instant) -> Option<String> {
-        let log = self.run_trial(deadline).await;
+    /// Returns PostgreSQL's error if it certainly cannot start with its files as they are now. Only with `tests_memory`, the trial allocates
+    /// all shared memory.
+    pub async fn trial_start(&self, tests_memory: bool, deadline: Instant) -> Option<String> {
+        let log = self.run_trial(tests_memory, deadline).await;
         let log = log
             .inspect_err(|error| {
                 tracing::warn!("the settings of PostgreSQL were not tested: {error}")
             })
             .ok()?;
-        let huge_pages = self.value_after_start("huge_pages", deadline).await;
+        let huge_pages = match tests_memory {
+            true => self.value_after_start("huge_pages", deadline).await,
+            false => Ok(String::new()),
+        };
         let memory = Meminfo::current().map_or(u64::MAX, |host| match huge_pages.as_deref() {
             Ok("on") => host.hugetlb.unwrap_or(host.mem_total),
             _ => host.mem_total + host.swap_total,
@@ -74,7 +78,7 @@ impl Server {
     }
 
     /// Returns the log of the trial.
-    async fn run_trial(&self, deadline: Instant) -> Result<String, Error> {
+    async fn run_trial(&self, tests_memory: bool, deadline: Instant) -> Result<String, Error> {
         let in_effect = self.settings();
         let configured = self.memory(|memory| memory.configured.clone());
         let settings = configured.unwrap_or_else(|| in_effect.clone());
@@ -101,6 +105,11 @@ impl Server {
             "lc_messages=C",
         ];
         overrides.extend(log.map(str::to_owned));
+        if !tests_memory {
+            overrides.extend(
+                ["shared_buffers=16MB", "wal_buffers=-1", "huge_pages=off"].map(str::to_owned),
+            );
+        }
         if settings.port == in_effect.port {
             overrides.push(
                 match settings.listen_addresses == in_effect.listen_addresses {

@@ -41,6 +41,7 @@ pub mod store;
 pub mod transactions;
 pub mod wait;
 pub mod watchdog;
+pub mod why;
 pub mod writer;
 pub mod zookeeper;
 

@@ -125,7 +125,7 @@ async fn a_problem_is_found(cluster: &TestCluster, browser: &Browser) -> Result<
     browser.wait_for("tbody tr:only-child", "e2e").await?;
     browser.press("tbody a", &ENTER.to_string()).await?;
     browser
-        .wait_for(".findings", "What to do: Run ALTER SYSTEM RESET")
+        .wait_for(".findings", "Run ALTER SYSTEM RESET")
         .await?;
     browser.wait_for(".verdict", "Checked at").await?;
     browser.screenshots("cluster-with-problem").await?;
@@ -136,7 +136,8 @@ async fn a_switchover_needs_its_confirmation(
     cluster: &TestCluster,
     browser: &Browser,
 ) -> Result<()> {
-    let name = &cluster.agents[cluster.synchronous_standby().await?].name;
+    let asynchronous = 3 - cluster.leader().await? - cluster.synchronous_standby().await?;
+    let name = &cluster.agents[asynchronous].name;
     browser
         .click(&format!("[aria-label='Switch over: {name}']"))
         .await?;
@@ -273,4 +274,49 @@ async fn a_failover_of_the_demo_is_watched() -> Result<()> {
         Ok(())
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_headline_follows_a_lost_host() -> Result<()> {
+    let builder = crate::cluster(StoreKind::Embedded).failover(primacy_testkit::Failover::Lease);
+    let mut cluster = builder.dynamic("ttl", json!(20)).start().await?;
+    let (console, browser) = (Console::of(&cluster, &[]).await?, Browser::start().await?);
+    browser.open(&console.url).await?;
+    browser.click("tbody a").await?;
+    browser
+        .wait_for(".verdict h2", "A failover would work now")
+        .await?;
+    browser.screenshots("incident-before").await?;
+
+    let old = cluster.leader().await?;
+    cluster.agents[old].kill_node().await?;
+    browser.wait_for(".verdict h2", "have stopped").await?;
+    console.wait_for("/", "critical e2e").await?;
+    browser.screenshots("incident-during").await?;
+
+    let new = cluster.wait_new_leader(old).await?;
+    browser.wait_for(".verdict h2", "Writes work on").await?;
+    browser
+        .wait_for(".verdict", "A failover would fail now")
+        .await?;
+    let page = console
+        .wait_for("/cluster?name=e2e", "Problems 1 critical")
+        .await?;
+    ensure!(!page.contains("store recover"), "{page}");
+    console
+        .wait_for(
+            "/",
+            &format!("critical e2e {} 2 of 3", cluster.agents[new].name),
+        )
+        .await?;
+    browser.screenshots("incident-after").await?;
+
+    cluster.agents[3 - old - new].kill_node().await?;
+    browser
+        .wait_for(".verdict h2", "the store does not respond")
+        .await?;
+    browser.wait_for(".findings", "has no majority").await?;
+    browser.screenshots("incident-no-majority").await?;
+    cluster.pass();
+    Ok(())
 }

@@ -161,7 +161,26 @@ async fn a_login_replaces_the_token(cluster: &TestCluster) -> Result<()> {
         .account()
         .write(&config, &format!("{agent}console: {section}\n"))?;
     let console = Console::start(scratch.command(&cluster.executable), &config, &[]).await?;
-    for (password, status) in [("wrong", 401), ("right", 200)] {
+    for (password, status) in [
+        ("wrong", 401),
+        ("right", 200),
+        ("changed", 200),
+        ("right", 401),
+    ] {
+        if password == "changed" {
+            scratch.account().write(
+                &config,
+                &format!("{agent}console: {section}\n").replace("right", password),
+            )?;
+            std::process::Command::new("sh")
+                .args(["-c", &format!("kill -HUP {}", console.process.id())])
+                .status()?;
+            primacy_testkit::wait_until("the reload", TIMEOUT, async || {
+                ensure!(console.log().contains("were reloaded"));
+                Ok(())
+            })
+            .await?;
+        }
         let roots = Roots::File(certificates.file("ca.pem").into());
         let tls = TlsClientOptions {
             roots,
@@ -274,13 +293,13 @@ async fn a_switchover_is_explained(cluster: &TestCluster, console: &Console) -> 
     cluster.wait_healthy().await?;
     let why = cluster.control_ok(&["why", "--limit=1000"]).await?;
     println!("{why}");
-    let sentence = why.lines().nth(1).unwrap_or_default();
+    let sentence = why.lines().nth(7).unwrap_or_default();
     ensure!(
         sentence.contains(&format!("{new} took over from {old} in ")),
         "{why}"
     );
     ensure!(
-        !why.contains("after failure") && !why.contains("-> follow nobody"),
+        !why.contains("after failure") && !why.contains("-> follow no upstream"),
         "{why}"
     );
     Ok(())
@@ -379,7 +398,7 @@ async fn patroni_is_shown_and_operated() -> Result<()> {
     ensure!(old.postmaster_pid() != postmaster);
     perform("pause", "", "", "done Pause").await?;
     perform("resume", "", "", "done Resume").await?;
-    perform("reinit", &old.name, &new.name, "done Reinitialize").await?;
+    perform("reinit", &old.name, &new.name, "requested Reinitialize").await?;
     cluster.pass();
     Ok(())
 }

@@ -4,6 +4,7 @@ mod archive;
 mod check;
 mod commands;
 mod disks;
+mod incidents;
 mod replicas;
 mod server;
 mod silent;

@@ -258,6 +258,7 @@ mod tests {
             include_members: true,
             certificate: true,
             authorization: Some(Expected::new("patroni", "p:w")),
+            ..Access::default()
         };
         let members = [address("192.0.2.7")];
         let good = STANDARD.encode("patroni:p:w");

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use primacy_config::GucMap;
-use primacy_model::{Problem, State};
+use primacy_config::{DcsSection, GucMap};
+use primacy_dcs::StoreMemberState;
+use primacy_model::{Problem, State, StoreView};
 use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::answer::Answer;
 use super::peer_tests::PeerTests;
@@ -16,6 +18,12 @@ use crate::request::Request;
 
 /// Maximum time for all tests, several of which may wait for a host that is down.
 const TIMEOUT: Duration = Duration::from_secs(25);
+
+/// Maximum time for a write to the store, or for a query. The member key is not published meanwhile.
+const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum time to fetch a WAL segment from a distant archive.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Api {
     pub(super) async fn check(
@@ -41,19 +49,41 @@ impl Api {
                 json!({"problems": [], "repository": found}),
             ));
         }
+        if let Some((server, file)) = self.server.as_ref().zip(body.get("fetch")) {
+            let file = file
+                .as_str()
+                .filter(|it| primacy_postgres::is_archived_name(it));
+            let file = file.ok_or_else(|| {
+                Answer::text(
+                    400,
+                    "fetch must be the name of a WAL segment or a history file",
+                )
+            })?;
+            let fetched = server.can_fetch(file, Instant::now() + FETCH_TIMEOUT).await;
+            let fetched =
+                fetched.map_err(|_| Answer::text(503, "the tests did not end in time"))?;
+            return Ok(Answer::json(
+                200,
+                json!({"problems": [], "fetched": fetched}),
+            ));
+        }
+        let is_set = |key| body.get(key) == Some(&Value::Bool(true));
         let parameters = match body.get("parameters") {
             None => None,
             Some(Value::Object(parameters)) => Some(GucMap::from_object(parameters)),
             Some(_) => return Err(Answer::text(400, "parameters must be an object")),
         };
         let tests = async {
+            if parameters.is_none() && self.server.is_some() {
+                let deadline = Instant::now() + STEP_TIMEOUT;
+                self.ask(|reply| Request::TestWrite { deadline, reply })
+                    .await
+                    .ok()?;
+            }
             self.ask(|reply| Request::Observe { reply }).await.ok()?;
             match parameters {
-                Some(_) => Some(json!({"problems": self.monitored(parameters).await?})),
-                None => {
-                    self.test(body.get("profile") == Some(&Value::Bool(true)))
-                        .await
-                }
+                Some(_) => Some(json!({"problems": self.monitored(parameters, false).await?})),
+                None => self.test(is_set("profile"), is_set("routine")).await,
             }
         };
         match tokio::time::timeout(TIMEOUT, tests).await {
@@ -63,18 +93,26 @@ impl Api {
     }
 
     /// Returns the findings of the problem monitor.
-    async fn monitored(&self, parameters: Option<GucMap>) -> Option<Vec<Problem>> {
+    async fn monitored(
+        &self,
+        parameters: Option<GucMap>,
+        is_routine: bool,
+    ) -> Option<Vec<Problem>> {
         let monitor = self.checks.as_ref()?;
         let (reply, problems) = oneshot::channel();
-        let request = CheckRequest { parameters, reply };
+        let request = CheckRequest {
+            parameters,
+            is_routine,
+            reply,
+        };
         monitor.send(request).await.ok()?;
         problems.await.ok()
     }
 
-    async fn test(&self, with_profile: bool) -> Option<Value> {
+    async fn test(&self, with_profile: bool, is_routine: bool) -> Option<Value> {
         let Some((server, configuration)) = self.server.as_ref().zip(self.configuration.as_ref())
         else {
-            return Some(json!({"problems": self.monitored(None).await?}));
+            return Some(json!({"problems": self.monitored(None, is_routine).await?}));
         };
         let (status, effective) = (self.published(), Arc::clone(&configuration.borrow()));
         let section = &effective.local.postgresql;
@@ -86,12 +124,12 @@ impl Api {
         };
         let profile = async {
             match with_profile && status.state == State::Running {
-                true => Some(profile::collect(&status, server, section).await),
+                true => Some(profile::collect(&status, server, section, !is_routine).await),
                 false => None,
             }
         };
         let (problems, (peers, of_logins), profile) =
-            tokio::join!(self.monitored(None), peers.run(), profile);
+            tokio::join!(self.monitored(None, is_routine), peers.run(), profile);
         let (profile, of_profile) = profile.unzip();
         // The monitor's text of a problem has the better remedy.
         let others = Problem::joined([of_logins, of_profile.unwrap_or_default()].concat());
@@ -102,6 +140,25 @@ impl Api {
         let mut document = json!({"problems": problems, "peers": peers, "advice": advice});
         if let Some(end) = self.published().diagnosis.last_backup {
             document["last_backup"] = json!(end);
+        }
+        if !is_routine && status.state == State::Running {
+            document["archived"] = json!(server.last_archived(Instant::now() + STEP_TIMEOUT).await);
+        }
+        if let (DcsSection::Raft(section), Some(majority)) =
+            (&effective.local.dcs, &self.published().diagnosis.majority)
+        {
+            let silent = majority
+                .members
+                .iter()
+                .filter(|it| it.state == StoreMemberState::Silent);
+            document["store"] = json!(StoreView {
+                address: section
+                    .self_addr
+                    .as_ref()
+                    .map(|it| it.to_string().to_lowercase())
+                    .unwrap_or_default(),
+                unreached: silent.map(|it| it.address.clone()).collect()
+            });
         }
         match profile {
             Some(Ok(profile)) => document["profile"] = json!(profile),

@@ -200,7 +200,7 @@ pub(crate) fn text(status: &Status<'_>) -> String {
         "How often this node refused WAL although the leader stayed the same.",
         counts.without_takeover,
     );
-    page.diagnosis(&published.diagnosis);
+    page.diagnosis(&published.diagnosis, published.verdict.as_deref());
     page.text
 }
 
@@ -233,16 +233,27 @@ impl Page {
     }
 
     /// Adds the problems and their figures. A figure that this member does not know is absent.
-    fn diagnosis(&mut self, diagnosis: &Diagnosis) {
+    fn diagnosis(&mut self, diagnosis: &Diagnosis, verdict: Option<&primacy_model::Verdict>) {
         let problems = diagnosis
             .problems
             .iter()
+            .chain(verdict.iter().flat_map(|it| &it.problems))
             .map(|it| (format!("id=\"{}\",severity=\"{}\"", it.id, it.severity), 1));
         self.labelled(
             "primacy_problem",
             "Value is 1 for each problem that this node reports.",
-            problems.collect(),
+            std::collections::BTreeSet::from_iter(problems)
+                .into_iter()
+                .collect(),
         );
+        if let Some(verdict) = verdict {
+            self.gauge("primacy_failover_would_work", "Value is 1 if this leader's last check has found that a failover would work, 0 otherwise.", u8::from(verdict.works));
+            self.gauge(
+                "primacy_failover_check_timestamp_seconds",
+                "Epoch seconds of that check.",
+                verdict.at.as_second(),
+            );
+        }
         if let Some(survey) = &diagnosis.survey {
             self.gauge(
                 "primacy_commits_waiting",

@@ -68,6 +68,7 @@ use crate::routers::Routers;
 use crate::silent_standbys::SharedStandbys;
 use crate::upgrade::Upgrader;
 
+pub(crate) use self::server::test_certificates;
 pub use self::server::{ApiError, ApiServer};
 
 /// Maximum time to queue a request. The HA loop drains its channel continuously, so a timeout means that the loop hangs.

@@ -101,16 +101,19 @@ impl PeerTests<'_> {
     async fn login_problem(&self, member: &Member) -> Option<Problem> {
         let (name, other) = (&self.status.name, &member.name);
         let address = conninfo(&member.data.connection()?.into());
-        let login = |role| self.server.login_error_at(&address, role, deadline());
-        if let Some(error) = login(LoginRole::Replication).await {
+
+        if let Some(error) = self.server.following_error(&address, deadline()).await {
             let text = format!(
                 "{name} could not follow {other}: {error}. Check postgresql.pg_hba of {other}, the password, and the firewall"
             );
-            return Some(Problem::new(ProblemKind::CannotFollow, name, text));
+            return Some(Problem::new(ProblemKind::CannotFollow, name, text).about(other));
         }
         let error = self
             .use_pg_rewind
-            .then(|| login(LoginRole::Rewind))?
+            .then(|| {
+                self.server
+                    .login_error_at(&address, LoginRole::Rewind, deadline())
+            })?
             .await?;
         Some(no_rewind(name, &error))
     }

@@ -20,15 +20,41 @@ pub(super) async fn collect(
     status: &StatusSnapshot,
     server: &Server,
     section: &Postgresql,
+    with_databases: bool,
 ) -> (Result<Profile, String>, Vec<Problem>) {
     let deadline = Instant::now() + PROFILE_TIMEOUT;
     let own = status.conn_url.as_deref().and_then(ConnUrl::parse);
     let (found, addresses, misplaced) = tokio::join!(
-        server.profile(deadline),
+        server.profile(with_databases, deadline),
         addresses(status, own.as_ref()),
         misplaced(status, server, own.as_ref(), deadline)
     );
     let mut problems = Vec::from_iter(misplaced);
+    let (name, files) = (
+        &status.name,
+        server.unusable_files(deadline).await.unwrap_or_default(),
+    );
+    problems.extend(files.iter().map(|it| {
+        Problem::new(
+            ProblemKind::UnusableFile,
+            name,
+            format!("PostgreSQL on {name} {it}"),
+        )
+    }));
+    for program in ["pg_ctl", "pg_controldata", "pg_basebackup"] {
+        if let Some(error) = server.program_error(program, deadline).await {
+            let mut problem = Problem::new(
+                ProblemKind::MissingFile,
+                name,
+                format!("on {name}: {error}"),
+            );
+            // It performs the promotion.
+            if program == "pg_ctl" && !status.configured_tags.nofailover() {
+                problem.severity = primacy_model::Severity::Critical;
+            }
+            problems.push(problem);
+        }
+    }
     let (mut profile, missing) = match found {
         Ok(found) => found,
         Err(error) => return (Err(error.to_string()), problems),

@@ -97,7 +97,12 @@ impl Api {
     /// `GET /journal`: the newest `limit` entries between `since` and `until` (RFC 3339), oldest first.
     pub(super) fn journal(&self, query: &Query) -> Result<Answer, Answer> {
         let query = journal_query(query).map_err(|text| Answer::text(400, text))?;
-        Ok(Answer::new(200, JSON, self.journal.to_json(query)))
+        self.journal.keep_clock_jump(&self.published().name);
+        let answer = Answer::new(200, JSON, self.journal.to_json(query));
+        Ok(answer.with_header(
+            primacy_model::JournalRecord::CLOCK_HEADER,
+            jiff::Timestamp::now().to_string(),
+        ))
     }
 
     pub(super) async fn metrics(&self) -> Answer {

@@ -347,6 +347,16 @@ fn tls_options(section: &RestApi) -> Result<Option<TlsServerOptions>, TlsError> 
     }))
 }
 
+/// Loads the certificates as a start would. It blocks.
+pub(crate) fn test_certificates(section: &RestApi) -> Result<(), TlsError> {
+    // The start and each reload have logged the warnings.
+    let options =
+        tracing::subscriber::with_default(tracing::subscriber::NoSubscriber::new(), || {
+            tls_options(section)
+        })?;
+    options.map_or(Ok(()), |it| TlsServer::new(&it).map(drop))
+}
+
 /// Returns whether to keep the connection alive: only after a read, and for members only after a pulse. Their other requests come
 /// once per `loop_wait` and could race with the idle timeout. This member would then appear unreachable in a leader race or in failsafe mode.
 fn is_reusable(request: &HttpRequest<RequestBody>) -> bool {

@@ -260,7 +260,7 @@ impl ExpiredSlots {
                     .members
                     .iter()
                     .any(|it| slot_name(&it.name) == *slot);
-            !is_kept && now < *at + EXPIRED_SLOT_MAX_AGE
+            !is_kept && cluster.forgotten_member() != Some(slot) && now < *at + EXPIRED_SLOT_MAX_AGE
         });
         let problem = |slot| {
             let text = format!(

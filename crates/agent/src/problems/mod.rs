@@ -9,9 +9,11 @@ mod expiry;
 mod ignored;
 mod list;
 mod monitor;
+mod own_file;
 mod server;
 mod shutdown;
 mod store;
+pub(crate) mod verdict;
 
 pub(crate) use monitor::{CheckRequest, Monitor};
 pub(crate) use shutdown::{warn_of_lost_majority, warn_of_lost_standby};

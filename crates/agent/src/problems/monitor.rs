@@ -42,11 +42,14 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) struct CheckRequest {
     /// Only test whether these parameters would take effect.
     pub(crate) parameters: Option<GucMap>,
+    /// Omit the costly tests, and the findings that may still pass.
+    pub(crate) is_routine: bool,
     pub(crate) reply: oneshot::Sender<Vec<Problem>>,
 }
 
 pub(crate) struct Monitor {
     pub(crate) routers: Routers,
+    pub(crate) own_file: super::own_file::Reader,
     pub(crate) node: Option<primacy_raft::Observer>,
     pub(crate) server: Server,
     pub(crate) store: Arc<dyn Store>,
@@ -64,6 +67,7 @@ struct Memory {
     survey: Option<Survey>,
     certificates: Certificates,
     backups: super::backups::Backups,
+    own_file: super::own_file::OwnFile,
     /// The last cluster view. Acknowledgements must outlast an outage of the store.
     cluster: Arc<Cluster>,
     has_new_configuration: bool,
@@ -110,6 +114,7 @@ impl Monitor {
                 Some(CheckRequest {
                     parameters: Some(parameters),
                     reply,
+                    ..
                 }) => {
                     let survey = self.server.survey(deadline()).await.unwrap_or_default();
                     let _ = reply.send(server::overridden(
@@ -118,6 +123,14 @@ impl Monitor {
                         &self.server.settings(),
                         &survey,
                     ));
+                }
+                Some(CheckRequest {
+                    reply,
+                    is_routine: true,
+                    ..
+                }) => {
+                    due = self.round(&mut memory, false).await;
+                    let _ = reply.send(memory.list.problems());
                 }
                 Some(CheckRequest { reply, .. }) => {
                     memory.costly = None;
@@ -138,6 +151,18 @@ impl Monitor {
         // The members see each other's changes within two passes.
         let delay = 2 * status.global.loop_wait;
         let is_thorough = std::mem::take(&mut memory.has_new_configuration) || is_check;
+        if is_thorough
+            || memory.own_file.problem.is_some()
+            || memory
+                .costly
+                .as_ref()
+                .is_some_and(|it| it.at.elapsed() >= COSTLY_INTERVAL)
+        {
+            memory
+                .own_file
+                .test(&self.own_file, &effective, deadline())
+                .await;
+        }
         let ((of_store, majority), disk, ()) = tokio::join!(
             store::problems(
                 &status,
@@ -168,6 +193,7 @@ impl Monitor {
             memory.expired_slots.problems(&status),
             self.routers.problems(&status, survey),
             Vec::from_iter(memory.backups.problem(&status)),
+            Vec::from_iter(memory.own_file.problem.clone()),
         ]
         .concat();
         findings.extend(memory.costly.iter().flat_map(|it| it.findings.clone()));
@@ -316,16 +342,24 @@ impl Monitor {
             );
             findings.push(Problem::new(ProblemKind::ForeignTimeline, name, text));
         }
-        // A trial allocates shared memory, so it runs only on request, or to see whether known bad settings were corrected.
-        let was_refused = primacy_postgres::start_error().is_some()
+        // A trial starts a postmaster, so it runs only on request, or to see whether known bad settings were corrected.
+        let is_pending = status.pending_restart.is_some();
+        let was_refused = is_pending && primacy_postgres::start_error().is_some()
             || memory.list.found_at(ProblemKind::SettingsRefused).is_some();
-        if status.pending_restart.is_some() && (is_check || was_refused) {
-            findings.extend(
-                self.server
-                    .trial_start(deadline())
-                    .await
-                    .map(|error| server::settings_refused(name, &error)),
-            );
+        // The survey names an invalid line more exactly.
+        let is_explained = !is_pending
+            && memory
+                .survey
+                .as_ref()
+                .is_some_and(|it| !it.invalid_lines.is_empty());
+        if (is_check || was_refused)
+            && !is_explained
+            && let Some(error) = self.server.trial_start(is_pending, deadline()).await
+        {
+            findings.push(match is_pending {
+                true => server::settings_refused(name, &error),
+                false => server::start_refused(name, &error),
+            });
         }
         let leader = status
             .view(Instant::now())
@@ -384,7 +418,11 @@ impl Monitor {
             Change::Ended(problem) => format!("problem ended [{}]", problem.id),
             Change::Lasts(_) => return,
         };
-        self.journal.keep_event(&status.name, text);
+        self.journal.keep_event(
+            &status.name,
+            text,
+            Some(primacy_model::JournalEvent::Problem),
+        );
     }
 }
 

@@ -68,9 +68,18 @@ pub(super) fn overridden(
         let is_same = same_setting(&altered.vartype, altered.unit.as_deref(), &altered.value.as_str().into(), parameters.get(name)?);
         let value = if altered.vartype == "string" { "as it is" } else { &altered.value };
         let text = format!("{name} stays {value} on {member}: ALTER SYSTEM takes precedence. Run `ALTER SYSTEM RESET {name}`");
-        (!is_same).then(|| Problem::new(ProblemKind::Overridden, member, text))
+        (!is_same).then(|| Problem::new(ProblemKind::Overridden, member, text).about(name))
     });
     findings.collect()
+}
+
+/// Returns the problem of a running server whose settings are unchanged, and that could not start again.
+pub(super) fn start_refused(member: &str, error: &str) -> Problem {
+    let text = format!(
+        "PostgreSQL on {member} would not start again: {}",
+        fatal_line(error)
+    );
+    Problem::new(ProblemKind::SettingsRefused, member, text)
 }
 
 /// Returns the problem of a running server that cannot start with its configured settings.
@@ -295,7 +304,8 @@ impl Findings<'_> {
             let text = format!(
                 "{name} cannot log in with its {role} role, so a failover may fail: {text}. {remedy}"
             );
-            self.report(ProblemKind::LoginRefused, text);
+            self.found
+                .push(Problem::new(ProblemKind::LoginRefused, name, text).about(role));
         }
     }
 

@@ -8,7 +8,7 @@ use primacy_ha::{
     LogLevel, Moment, StoreStep, Upstream, shares_slot,
 };
 use primacy_leases::Publication;
-use primacy_model::{JournalKind, MemberName, Role, State, chain};
+use primacy_model::{JournalEvent, JournalKind, MemberName, Role, State, chain};
 use primacy_postgres::{Callback, ObserveOptions, WalMarker, kill_now};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -28,6 +28,9 @@ use crate::steps::{self, StepContext};
 use crate::upstream::RecoveryContext;
 use crate::watchdog::{self};
 use crate::{clock, failsafe, seal_requests, slots, upgrade};
+
+/// The number of journal entries that reach back beyond the start of a switchover.
+const SWITCHOVER_ENTRIES: usize = 200;
 
 impl Shell {
     pub(super) fn perform(&mut self, action: Action) {
@@ -118,6 +121,7 @@ impl Shell {
             Action::ForgetFormerPrimary => self.unmark_wal(WalMarker::FormerPrimary),
             Action::PublishMember(mut data) => {
                 data.problems = self.diagnosis.for_member_key();
+                data.verdict = self.verdict.as_deref().cloned();
                 let ttl = self.machine.global().ttl;
                 let leads = self.machine.lease() != Lease::None;
                 let coordinator = self.coordinator();
@@ -163,7 +167,18 @@ impl Shell {
                     );
                 }
                 let name = self.configuration.effective().local.name.clone();
+                let is_writable = entry.event == Some(JournalEvent::Writable);
                 self.outputs.journal.keep(&entry.record(name));
+                if is_writable {
+                    let journal = self.outputs.journal.clone();
+                    tokio::spawn(async move {
+                        if let Some(summary) =
+                            primacy_ctl::completed_switchover(journal.newest(SWITCHOVER_ENTRIES))
+                        {
+                            tracing::info!("switchover complete: {summary}");
+                        }
+                    });
+                }
             }
             Action::Log(level, text) => match level {
                 LogLevel::Error => tracing::error!("{text}"),

@@ -68,6 +68,7 @@ pub(crate) struct Shell {
     role: Role,
     failures: Failures,
     diagnosis: Arc<Diagnosis>,
+    verdict: Option<Arc<primacy_model::Verdict>>,
     observations: Observations,
     replies: Replies,
     reloads: Reloads,
@@ -304,6 +305,7 @@ impl Shell {
             events,
             failures: Failures::default(),
             diagnosis: Arc::default(),
+            verdict: None,
             observations: Observations::default(),
             replies: Replies::default(),
             reloads: Reloads {

@@ -35,6 +35,21 @@ impl Shell {
                 self.machine.republish_member();
                 OperatorRequest::WakeUp
             }
+            Request::Judged(verdict) => {
+                self.verdict = verdict;
+                self.publish();
+                // The next pass writes the key.
+                self.machine.republish_member();
+                return None;
+            }
+            Request::TestWrite { deadline, reply } => {
+                let leases = self.store.leases.clone();
+                tokio::spawn(async move {
+                    let _ = leases.rewrite_member(deadline).await;
+                    let _ = reply.send(());
+                });
+                return None;
+            }
             Request::Observe { reply } => {
                 if self.observations.running > 0 {
                     self.observations.next_waiters.push(reply);

@@ -87,6 +87,7 @@ impl Shell {
             Ok(false) => tracing::info!("No local configuration items changed."),
             Err(error) => {
                 // All the rest is done as if it had not changed.
+                self.configuration.announce_reload();
                 tracing::error!(
                     "the configuration cannot be reloaded, the old one stays: {}",
                     chain(&error)

@@ -73,6 +73,7 @@ impl Shell {
                 postmaster_alive: self.observations.last.process.is_alive(),
                 failures,
                 diagnosis: Arc::clone(&self.diagnosis),
+                verdict: self.verdict.clone(),
             }));
         let status = self.outputs.published.borrow();
         self.outputs.doubt.follow(machine, &status.name);

@@ -138,24 +138,28 @@ pub(super) async fn measure(options: &Options) -> Result<()> {
     );
     println!("|---|---|---:|---:|---:|---:|---:|---:|");
     for _ in 0..options.faults {
-        run(options, &faults).await?;
+        run(options, &faults, &[]).await?;
+    }
+    for _ in 0..options.patroni_runs() {
+        run(options, &faults, &[0, 1, 2]).await?;
     }
     Ok(())
 }
 
-async fn run(options: &Options, faults: &[&str]) -> Result<()> {
+async fn run(options: &Options, faults: &[&str], patroni: &[usize]) -> Result<()> {
     let parameters = json!({"parameters": {"max_connections": 200}});
-    let builder = TestCluster::builder(StoreKind::Etcd3, &options.executable);
+    let builder = TestCluster::builder(StoreKind::Etcd3, &options.executable).patroni(patroni);
     let mut cluster = builder
         .merge_dynamic("postgresql", &parameters)
         .start()
         .await?;
-    let (router, haproxy) = (
-        Router::start(&cluster).await?,
-        peers::haproxy(&cluster).await?,
-    );
+    let haproxy = peers::haproxy(&cluster).await?;
+    let router = match patroni {
+        [] => Some(Router::start(&cluster).await?),
+        _ => None,
+    };
     sql::execute(
-        router.port,
+        cluster.agents[cluster.leader().await?].postgres_port,
         "CREATE TABLE written (at timestamptz DEFAULT now())",
     )
     .await?;
@@ -165,8 +169,17 @@ async fn run(options: &Options, faults: &[&str]) -> Result<()> {
         .map(|agent| agent.postgres_port)
         .collect();
     let direct = Group::start(&members, DIRECT_DELAY);
-    let ways = [("router", router.port), ("HAProxy", haproxy.port)];
-    let groups = ways.map(|(_, port)| Group::start(&[port; CONNECTIONS], THINKING_DELAY));
+    let ways = match &router {
+        Some(router) => vec![
+            ("Primacy, router", router.port),
+            ("Primacy, HAProxy", haproxy.port),
+        ],
+        None => vec![("Patroni, HAProxy", haproxy.port)],
+    };
+    let groups = Vec::from_iter(
+        ways.iter()
+            .map(|&(_, port)| Group::start(&[port; CONNECTIONS], THINKING_DELAY)),
+    );
     let all_write =
         async || try_join_all(groups.iter().map(|group| group.wait_progress(CONNECTIONS))).await;
     for fault in faults {
@@ -180,7 +193,7 @@ async fn run(options: &Options, faults: &[&str]) -> Result<()> {
             };
         all_write().await?;
         let mut idle = Vec::new();
-        for (_, port) in ways {
+        for &(_, port) in &ways {
             idle.push(try_join_all((0..CONNECTIONS).map(|_| sql::connect(port, "idle"))).await?);
         }
         sleep_until(settled).await;

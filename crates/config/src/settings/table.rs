@@ -137,6 +137,8 @@ pub(super) static GROUPS: &[Group] = &[
                 "Members stream through replication slots.";
             "member_slots_ttl" Duration, Is("30min"), Live =>
                 "Time for which the slot of a lost member is kept, from PostgreSQL 11 on. With 0, it is dropped at once.";
+            "forgotten_member" Unchecked(&Text), Unset, Live =>
+                "`primacy forget` sets it while it runs. The slot of this absent member is not kept.";
             "slots" Unchecked(&Map), Unset, Live =>
                 "Permanent slots, which exist on every member that can take over. Each name has `type: physical`, or `type: logical` with `database` and `plugin`. `cluster_type` limits a slot to a `primary` or a `standby` cluster.";
             "permanent_slots" OldName("slots"), Unset, Live => "";

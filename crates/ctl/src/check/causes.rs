@@ -4,11 +4,64 @@ use std::net::IpAddr;
 
 use primacy_model::{Problem, ProblemKind};
 
+/// The subject of a problem of a member whose agent is gone.
+pub(crate) const HOST: &str = "host";
+
+/// A problem, with those that it explains.
+pub(crate) struct Cause {
+    pub(crate) problem: Problem,
+    pub(crate) consequences: Vec<Problem>,
+}
+
+/// Returns the problem of a member whose key is gone.
+pub(crate) fn absent(slot: &str) -> Problem {
+    let text = format!(
+        "{slot} is stopped, or cannot reach the store. Its slot retains WAL until it returns, or until `primacy forget {slot}`"
+    );
+    Problem::new(ProblemKind::Stopped, slot, text).about(HOST)
+}
+
+pub(crate) fn is_lost_host(problem: &Problem) -> bool {
+    (problem.is(ProblemKind::Stopped) || problem.is(ProblemKind::Unreachable))
+        && problem.subjects == [HOST]
+}
+
+/// Puts a lost host first, with what the store and the other members report because of it. It is as urgent as those.
+pub(crate) fn grouped(problems: &[Problem]) -> Vec<Cause> {
+    let mut problems = problems.to_vec();
+    let lost = problems
+        .iter()
+        .position(|it| is_lost_host(it) && it.severity != primacy_model::Severity::Acknowledged)
+        .map(|index| {
+            let mut problem = problems.remove(index);
+            // With a subject, the store has its majority for now.
+            let follows = |it: &mut Problem| {
+                it.is(ProblemKind::StoreMemberSilent)
+                    || it.is(ProblemKind::StoreNoMajority) && !it.subjects.is_empty()
+            };
+            let consequences: Vec<Problem> = problems.extract_if(.., follows).collect();
+            problem.severity = consequences
+                .iter()
+                .map(|it| it.severity)
+                .fold(problem.severity, Ord::min);
+            Cause {
+                problem,
+                consequences,
+            }
+        });
+    let others = merged(&problems).into_iter().map(|problem| Cause {
+        problem,
+        consequences: Vec::new(),
+    });
+    let mut causes = Vec::from_iter(lost.into_iter().chain(others));
+    causes.sort_by_key(|it| it.problem.severity);
+    causes
+}
+
 /// Removes the problems that another one implies.
 pub(super) fn without_consequences(mut problems: Vec<Problem>) -> Vec<Problem> {
     // The role's password and the rules for it are the same on all members, or should be.
-    let is_refused =
-        |it: &Problem| it.is(ProblemKind::LoginRefused) && it.text.contains("replication role");
+    let is_refused = |it: &Problem| it.is_about(ProblemKind::LoginRefused, "replication");
     if problems.iter().any(is_refused) {
         problems.retain(|it| !it.is(ProblemKind::CannotFollow));
     }
@@ -16,7 +69,7 @@ pub(super) fn without_consequences(mut problems: Vec<Problem>) -> Vec<Problem> {
 }
 
 /// Merges the problems whose texts differ only in the member's name, in addresses, or in an added remedy. The result lists the members.
-pub(crate) fn merged(problems: &[Problem]) -> Vec<Problem> {
+fn merged(problems: &[Problem]) -> Vec<Problem> {
     let mut lines: Vec<(Problem, Vec<&str>)> = Vec::new();
     for problem in problems {
         let words = cause(problem);

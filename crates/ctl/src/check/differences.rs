@@ -24,11 +24,10 @@ impl Facts<'_> {
             return Vec::new();
         };
         let is_overridden = |member: &str, setting: &str| {
-            let text = format!("{setting} stays ");
             let mut problems = known
                 .iter()
                 .filter(|it| it.member == member || *it.member == **leader);
-            problems.any(|it| it.is(ProblemKind::Overridden) && it.text.contains(&text))
+            problems.any(|it| it.is_about(ProblemKind::Overridden, setting))
         };
         let problem = |Member { name, .. }: &Member| {
             let found = compare(ours, self.profile(name)?, |setting| {

@@ -2,9 +2,11 @@
 
 use itertools::Itertools;
 use primacy_ha::Forecast;
-use primacy_model::{Member, MemberName, PeerContact, Problem, ProblemKind, State, slot_name};
+use primacy_model::{Member, MemberName, PeerContact, Problem, ProblemKind, State};
 
+use super::causes::{self, HOST};
 use super::{Facts, MemberFacts, endpoint, is_local};
+use crate::http::ErrorKind;
 
 /// The problems that explain why a server does not run.
 const EXPLANATIONS: [ProblemKind; 4] = [
@@ -56,7 +58,7 @@ impl Facts<'_> {
         let Some(Err(error)) = self.members.get(name) else {
             return false;
         };
-        error.contains("no TLS connection")
+        error.kind == ErrorKind::Tls
             || self.members.values().all(Result::is_err)
             || self
                 .contacts(name)
@@ -114,16 +116,20 @@ impl Facts<'_> {
                 .iter()
                 .filter(|it| self.is_running(it) && self.of(&it.name).is_some());
             !problem.is(ProblemKind::CannotFollow)
-                || running.any(|it| {
-                    problem
-                        .text
-                        .contains(&format!("could not follow {}:", it.name))
-                })
+                || running.any(|it| problem.is_about(ProblemKind::CannotFollow, &it.name))
         });
         let is_explained = problems
             .iter()
             .any(|it| EXPLANATIONS.iter().any(|kind| it.is(*kind)));
-        let mut report = |kind, text: String| problems.push(Problem::new(kind, name, text));
+        let is_lost = self.members[name].is_err() && !self.is_hidden(name);
+        let mut report = |kind, text: String| {
+            let problem = Problem::new(kind, name, text);
+            problems.push(if is_lost {
+                problem.about(HOST)
+            } else {
+                problem
+            })
+        };
         let state = self.state(member).filter(|it| *it != State::Running);
         match (&self.members[name], state) {
             (_, Some(_)) if is_explained => {}
@@ -203,20 +209,7 @@ impl Facts<'_> {
 
     /// Returns a problem for each member whose key is gone, and whose slot the leader still retains.
     pub(super) fn absent_members(&self) -> impl Iterator<Item = Problem> {
-        let cluster = self.cluster;
-        let slots = cluster.status.retain_slots.iter();
-        let absent = slots.filter(move |slot| {
-            cluster
-                .members
-                .iter()
-                .all(|it| slot_name(&it.name) != **slot)
-        });
-        absent.map(|slot| {
-            let text = format!(
-                "{slot} is stopped. Its slot retains WAL until it returns, or for member_slots_ttl"
-            );
-            Problem::new(ProblemKind::Stopped, slot, text)
-        })
+        self.cluster.absent_members().map(causes::absent)
     }
 
     /// Returns the problems that the status of a Patroni member shows.

@@ -4,12 +4,14 @@ pub(crate) mod causes;
 mod change;
 mod differences;
 pub(crate) mod haproxy;
+mod incident;
 mod members;
 mod report;
+mod store;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -28,7 +30,9 @@ use serde_json::Value;
 
 use crate::render::distinct_routers;
 
+use crate::http::RequestError;
 pub(crate) use change::settle_time;
+pub(crate) use incident::{Incident, Writes};
 use report::Doubt;
 pub(crate) use report::{Backups, Failover, Report};
 
@@ -48,7 +52,7 @@ pub(crate) struct Facts<'a> {
     pub(crate) cluster: &'a Cluster,
     pub(crate) global: GlobalConfig,
     /// The responses of the members, or why there are none.
-    pub(crate) members: BTreeMap<MemberName, Result<MemberFacts, String>>,
+    pub(crate) members: BTreeMap<MemberName, Result<MemberFacts, RequestError>>,
     pub(crate) store: StoreFacts,
     pub(crate) now: Timestamp,
 }
@@ -69,6 +73,11 @@ pub(crate) struct MemberFacts {
     /// Its warnings that change no exit status.
     pub(crate) advice: Vec<Problem>,
     pub(crate) last_backup: Option<Timestamp>,
+    /// The last file that it has archived as the primary.
+    pub(crate) archived: Option<String>,
+    /// Whether its `restore_command` has delivered that file of the leader. `None` if it has not tried.
+    pub(crate) has_fetched: Option<bool>,
+    pub(crate) store: Option<primacy_model::StoreView>,
 }
 
 #[derive(Default)]
@@ -119,6 +128,7 @@ pub(crate) fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
     });
     problems.extend(facts.differences(&problems));
     problems.extend(facts.different_versions());
+    problems.extend(facts.unreadable_archives());
     problems.extend(facts.untested_failover());
     if let Some(config) = cluster.config.as_ref().filter(|_| !untested.is_empty()) {
         problems.extend(Problem::joined(primacy_config::problems::of_cluster(
@@ -137,6 +147,8 @@ pub(crate) fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
     let mut report = Report {
         failover: facts.failover(&forecast, &problems, is_switchover, is_lossless),
         doubt: None,
+        incident: facts.incident(),
+        is_leader_new: !is_switchover && facts.is_fast() && !facts.is_leader_settled(),
         backups: facts.backups(),
         advice: cluster.triage(
             facts
@@ -268,6 +280,20 @@ impl Facts<'_> {
                 .join(", ");
             items.push(format!("on {names}: {part}"));
         }
+        if let Some((file, exists)) = self.archived() {
+            let is_open = |it: &&Member| {
+                self.of(&it.name)
+                    .is_some_and(|it| it.has_fetched.is_none_or(|has| !has && !exists))
+            };
+            let names = self
+                .possible_leaders()
+                .filter(is_open)
+                .map(|it| &it.name)
+                .join(", ");
+            items.extend((!names.is_empty()).then(|| {
+                format!("on {names}: the archive (no restore_command has returned {file})")
+            }));
+        }
         items.extend(NEVER_TESTED.map(String::from));
         items
     }
@@ -340,6 +366,46 @@ impl Facts<'_> {
         self.has_fast_failover() && self.agents_cooperate()
     }
 
+    /// The standbys replace no leader in its first `ttl`.
+    fn is_leader_settled(&self) -> bool {
+        self.cluster
+            .leader_member()
+            .is_some_and(|it| it.data.is_settled)
+            || self.last_promotion().is_none_or(|at| {
+                self.now.duration_since(at).unsigned_abs() > self.global.ttl + self.global.loop_wait
+            })
+    }
+
+    fn incident(&self) -> Option<Incident> {
+        let known = self
+            .members
+            .iter()
+            .filter(|(name, _)| !self.is_hidden(name));
+        Incident::of(
+            Some(self.cluster),
+            &known
+                .map(|(name, it)| (name, it.as_ref().ok().map(|it| &it.status)))
+                .collect(),
+        )
+    }
+
+    /// Returns the leader's last archived file, and whether the leader itself can fetch it. If not, the archive may have expired it.
+    fn archived(&self) -> Option<(&str, bool)> {
+        let leader = self.of(self.cluster.leader_name()?)?;
+        Some((
+            leader.archived.as_deref()?,
+            leader.has_fetched == Some(true),
+        ))
+    }
+
+    fn unreadable_archives(&self) -> impl Iterator<Item = Problem> {
+        self.possible_leaders().filter_map(|Member { name, .. }| {
+let (file, exists) = self.archived()?;
+let text = format!("restore_command on {name} does not return {file}, which the leader has archived and can fetch. The agent's log has its error");
+(exists && !self.of(name)?.has_fetched?).then(|| Problem::new(ProblemKind::ArchiveUnreadable, name, text))
+})
+    }
+
     fn has_fast_failover(&self) -> bool {
         self.is_synchronous()
             && !self.global.primary_silence_timeout.is_zero()
@@ -391,9 +457,12 @@ impl Facts<'_> {
                     || problem.is(ProblemKind::StoreRefusesWrites))
         };
         if let Some(Problem { member, id, .. }) = problems.iter().find(is_fatal) {
-            return Failover::Fails(format!("{member} has a critical problem [{id}]"));
+            return Failover::Fails(match *id == ProblemKind::StoreNoMajority.id() {
+                true => format!("the store would have no majority without {leader} [{id}]"),
+                false => format!("{member} has a critical problem [{id}]"),
+            });
         }
-        let time = match (is_switchover, self.is_fast()) {
+        let time = match (is_switchover, self.is_fast() && self.is_leader_settled()) {
             (true, _) => PROMOTION_TIME,
             (false, true) => {
                 SilenceTimeout::of(global, cluster, jiff::Timestamp::now()).effective
@@ -439,75 +508,6 @@ impl Facts<'_> {
             )
         });
         problems.collect()
-    }
-
-    fn store_problems(&self) -> Vec<Problem> {
-        let StoreFacts {
-            majority,
-            read_time,
-            problems,
-            ..
-        } = &self.store;
-        let mut found = problems.clone();
-        found.extend(majority.iter().flat_map(Majority::problems));
-        let limit = self.global.retry_timeout;
-        if *read_time > limit / 4 {
-            let text = format!(
-                "a read took {:.1} s, and the leader gives up after {} s (retry_timeout). Check the store's disks and network",
-                read_time.as_secs_f64(),
-                limit.as_secs()
-            );
-            found.push(Problem::new(ProblemKind::StoreSlow, Problem::STORE, text));
-        }
-        let hosts: BTreeSet<String> = self
-            .cluster
-            .members
-            .iter()
-            .filter_map(|it| Some(it.data.connection()?.host))
-            .collect();
-        let has_several_hosts = hosts.iter().filter(|it| !is_local(it)).count() > 1;
-        for server in majority.iter().flat_map(|it| &it.members) {
-            if has_several_hosts && endpoint(&server.address).is_some_and(|it| is_local(&it.host)) {
-                let text = format!(
-                    "a member of the store advertises {}, which other hosts cannot reach. Correct its configuration",
-                    server.address
-                );
-                found.push(Problem::new(
-                    ProblemKind::StoreAddress,
-                    Problem::STORE,
-                    text,
-                ));
-            }
-        }
-        found
-    }
-
-    /// Returns the problem of a store that needs its member on the leader's host.
-    fn majority_lost_with_leader(&self) -> Option<Problem> {
-        let majority = self.store.majority.as_ref().filter(|it| it.is_minimal())?;
-        let leader = self.cluster.leader_member()?;
-        let host = leader.data.connection()?.host;
-        let mut hosts = majority
-            .voters()
-            .filter_map(|it| endpoint(&it.address))
-            .map(|it| it.host);
-        let is_member = |host: &str| {
-            self.cluster
-                .members
-                .iter()
-                .filter_map(|it| it.data.connection())
-                .any(|it| it.host == host)
-        };
-        // The leader's agent may take part in the embedded store under another address.
-        let shares_host = hosts.any(|it| it == host || majority.is_embedded && !is_member(&it));
-        let text = format!(
-            "without the host of {}, {} of {} members of the store would respond, and {} are needed. Start or add another one",
-            leader.name,
-            majority.responding() - 1,
-            majority.members.len(),
-            majority.needed()
-        );
-        shares_host.then(|| Problem::new(ProblemKind::StoreNoMajority, Problem::STORE, text))
     }
 
     fn different_versions(&self) -> Option<Problem> {

@@ -3,16 +3,19 @@
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 use primacy_model::routing::RouterStatus;
-use primacy_model::{Cluster, MemberName, Problem, ProblemKind, Severity};
+use primacy_model::{Cluster, MemberName, Problem, ProblemKind, Severity, Verdict};
 use serde_json::{Value, json};
 
-use super::{causes, haproxy};
+use super::{Incident, Writes, causes, haproxy};
 use crate::escape;
 use crate::render::{problem_lines, router_advice, router_line};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Report {
+    pub(crate) incident: Option<Incident>,
     pub(crate) failover: Failover,
+    /// The leader is too new for a fast failover.
+    pub(crate) is_leader_new: bool,
     /// Why `failover` is no verdict.
     pub(crate) doubt: Option<Doubt>,
     /// The question was about a switchover.
@@ -91,6 +94,8 @@ impl Report {
     pub(crate) fn new(failover: Failover) -> Self {
         Report {
             failover,
+            incident: None,
+            is_leader_new: false,
             doubt: None,
             is_switchover: false,
             awaits_repair: false,
@@ -148,7 +153,29 @@ impl Report {
         }
     }
 
-    fn verdict(&self) -> String {
+    /// Returns whether the change of leader would work, if there is a verdict.
+    pub(crate) fn works(&self) -> Option<bool> {
+        self.doubt
+            .is_none()
+            .then_some(matches!(self.failover, Failover::Works { .. }))
+    }
+
+    pub(crate) fn to_verdict(&self, at: Timestamp) -> Option<Verdict> {
+        let problems = self
+            .problems
+            .iter()
+            .filter(|it| it.since.is_none())
+            .cloned()
+            .collect();
+        Some(Verdict {
+            at,
+            works: self.works()?,
+            text: self.sentence(),
+            problems,
+        })
+    }
+
+    pub(crate) fn sentence(&self) -> String {
         let change = if self.is_switchover {
             "switchover"
         } else {
@@ -189,15 +216,18 @@ impl Report {
         }
     }
 
-    pub(crate) fn text(&self) -> String {
-        let mut text = escape::line(&self.verdict()) + "\n";
-        if self.doubt.is_none() && matches!(self.failover, Failover::Works { .. }) {
+    /// Returns the lines that qualify the verdict.
+    pub(crate) fn notes(&self) -> String {
+        let mut text = String::new();
+        if self.works() == Some(true) {
             if !self.unlogged.is_empty() {
                 let names = escape::line(&self.unlogged.join(", "));
                 text +=
                     &format!("The unlogged tables in these databases would be empty: {names}.\n");
             }
-            if self.awaits_repair {
+            if self.is_leader_new {
+                text += "The leader is new. A failover is faster after its first ttl.\n";
+            } else if self.awaits_repair {
                 text += "The standbys wait 5 s for a silent leader, because a replaced one would need `reinit`. With use_pg_rewind, they wait 1 s.\n";
             }
         }
@@ -205,13 +235,31 @@ impl Report {
             text += &format!("Router {}.\n", router_line(router));
             text += &router_advice(router);
         }
+        text
+    }
+
+    pub(crate) fn text(&self) -> String {
+        let first = self
+            .incident
+            .iter()
+            .map(ToString::to_string)
+            .chain([self.sentence()]);
+        let mut text = String::from_iter(first.map(|it| escape::line(&it) + "\n")) + &self.notes();
         text.extend(self.backups.sentence().map(|it| it + "\n"));
         let problems = [&self.problems[..], &self.advice].concat();
         if !problems.is_empty() {
-            text += &format!(
-                "\n{}\n",
-                problem_lines(&causes::merged(&problems)).join("\n")
-            );
+            let causes = causes::grouped(&problems);
+            let lines = problem_lines(&causes.iter().map(|it| it.problem.clone()).collect_vec());
+            for (line, cause) in lines.iter().zip(&causes) {
+                text += &format!("\n{line}");
+                text.extend(
+                    cause
+                        .consequences
+                        .iter()
+                        .map(|it| format!("\n          - {it}")),
+                );
+            }
+            text += "\n";
         }
         if !self.not_tested.is_empty() {
             let lines = self
@@ -245,10 +293,18 @@ impl Report {
             }
             (_, Failover::Fails(reason)) => json!({"works": false, "reason": reason}),
         };
+        let incident = self.incident.as_ref().map(|it| {
+            let writes = match it.writes {
+                Writes::On(_) => Some(true),
+                Writes::Stopped => Some(false),
+                Writes::Unknown | Writes::Elsewhere => None,
+            };
+            json!({"writes": writes, "text": it.to_string()})
+        });
         let released = self.problems.iter().filter_map(Problem::as_released);
         let problems: Vec<Problem> = self.problems.iter().cloned().chain(released).collect();
         json!({
-            "failover": failover, "problems": problems, "untested": self.untested, "not_tested": self.not_tested,
+            "incident": incident, "failover": failover, "problems": problems, "untested": self.untested, "not_tested": self.not_tested,
             "routers": self.routers,
             "advice": self.advice,
             "last_backup": match self.backups { Backups::Last { end, .. } => Some(end), _ => None },

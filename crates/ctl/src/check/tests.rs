@@ -42,9 +42,10 @@ fn facts(cluster: &Cluster, positions: [u64; 3]) -> Facts<'_> {
         };
         (
             member.name.clone(),
-            (position > 0)
-                .then_some(facts)
-                .ok_or_else(|| "timeout".to_owned()),
+            (position > 0).then_some(facts).ok_or_else(|| RequestError {
+                kind: crate::http::ErrorKind::NoResponse,
+                text: "timeout".into(),
+            }),
         )
     };
     let synchronous_mode = if cluster.sync.is_active() {
@@ -205,7 +206,7 @@ fn a_leader_that_is_stopping_is_reported() {
     assert!(
         report
             .text()
-            .starts_with("There is no verdict yet: pg1 is stopping.\n")
+            .contains("\nThere is no verdict yet: pg1 is stopping.\n")
     );
     let report = report.settled();
     assert_eq!(report.status(), 2);
@@ -293,7 +294,7 @@ fn a_stopped_member_is_one_warning() {
     cluster.members.pop();
     let text = findings(&facts(&cluster, [9, 9, 0]));
     assert!(
-        text.contains("warning   pg3  pg3 is stopped. Its slot"),
+        text.contains("warning   pg3  pg3 is stopped, or cannot reach the store"),
         "{text}"
     );
 }
@@ -349,5 +350,75 @@ fn an_address_must_lead_to_its_member() {
             text.contains(expected) && text.matches("critical  ").count() == 1,
             "{text}"
         );
+    }
+}
+
+#[test]
+fn a_new_leader_is_replaced_only_after_its_lease() {
+    let mut cluster = synchronous();
+    for (is_settled, seconds) in [(false, 30), (true, 2)] {
+        cluster.members[0].data.is_settled = is_settled;
+        let mut facts = facts(&cluster, [9, 9, 9]);
+        member(&mut facts, "pg1").status["postmaster_start_time"] =
+            json!(facts.now - SignedDuration::from_secs(19));
+        assert_eq!(judge(&facts, None).failover, works("pg2", seconds, true));
+    }
+}
+
+#[test]
+fn the_first_line_says_whether_writes_work() {
+    let (cluster, unlocked) = (
+        cluster(),
+        Cluster {
+            leader: None,
+            ..cluster()
+        },
+    );
+    let [primary, replica] =
+        ["primary", "replica"].map(|role| json!({"state": "running", "role": role}));
+    let mut waiting = primary.clone();
+    waiting["problems"] = json!([Problem::new(ProblemKind::CommitsWait, "pg1", "")]);
+    let (primary, replica) = (Some(&primary), Some(&replica));
+    for (view, documents, expected) in [
+        (Some(&cluster), [primary, replica, replica], "calm"),
+        (
+            Some(&cluster),
+            [primary, replica, None],
+            "Writes work on pg1, but pg3 is missing.",
+        ),
+        (
+            Some(&cluster),
+            [None, replica, replica],
+            "Writes may have stopped: the leader pg1 does not respond.",
+        ),
+        (
+            Some(&unlocked),
+            [None, replica, replica],
+            "Writes have stopped: a failover is in progress.",
+        ),
+        (
+            Some(&cluster),
+            [replica, replica, None],
+            "Writes have stopped: pg1 is being promoted.",
+        ),
+        (
+            Some(&cluster),
+            [Some(&waiting), None, None],
+            "Writes have stopped: commits wait",
+        ),
+        (
+            None,
+            [primary, None, None],
+            "Writes work on pg1, but the store does not respond",
+        ),
+    ] {
+        let documents = cluster
+            .members
+            .iter()
+            .map(|it| &it.name)
+            .zip(documents)
+            .collect();
+        let line = Incident::of(view, &documents).map_or("calm".into(), |it| it.headline());
+        assert!(line.starts_with(expected), "{line}");
     }
 }

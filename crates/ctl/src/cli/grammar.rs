@@ -29,7 +29,7 @@ const ONE: &str = "[OPTIONS] [CLUSTER_NAME]";
 const MANY: &str = "[OPTIONS] [CLUSTER_NAMES]...";
 const MEMBERS: &str = "[OPTIONS] CLUSTER_NAME [MEMBER_NAMES]...";
 
-const SUMMARIES: [Summary; 34] = [
+const SUMMARIES: [Summary; 35] = [
     Summary(
         "backup",
         "[OPTIONS] enable | list | run [-- COMMAND]",
@@ -62,6 +62,11 @@ const SUMMARIES: [Summary; 34] = [
         "flush",
         "[OPTIONS] CLUSTER_NAME [MEMBER_NAMES]... {restart|switchover}",
         "Discard scheduled events",
+    ),
+    Summary(
+        "forget",
+        "[OPTIONS] MEMBER_NAME",
+        "Drop the slot of a member that was removed, and stop reporting it",
     ),
     Summary("history", ONE, "Show the history of failovers/switchovers"),
     Summary(
@@ -208,7 +213,7 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
         .iter()
         .filter(|Summary(name, ..)| {
             program == Program::Primacy
-                || !SETUP.contains(name) && !["backup", "restore", CHECK,
+                || !SETUP.contains(name) && !["backup", "forget", "restore", CHECK,
                     CONSOLE,
                     DRILL,
                     SESSIONS,
@@ -476,6 +481,7 @@ fn arguments(command: &str) -> Vec<Arg> {
             group(),
         ],
         SESSIONS => vec![cluster(), flag("closed", "List the last sessions that the routers have closed instead"), format(), group()],
+        "forget" => vec![Arg::new("MEMBER_NAME").required(true).value_hint(ValueHint::Other), flag("force", "Do not ask for confirmation at any point"), group()],
         "history" => vec![cluster(), format(), group()],
         "list" => with(
             vec![

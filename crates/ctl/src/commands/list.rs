@@ -4,6 +4,7 @@ use tokio::time::Instant;
 
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote, Target};
+use crate::render::journal::span;
 use crate::render::{Format, Style, member_table, problem_lines};
 use crate::schedule::timestamp;
 use crate::{Failure, Program};
@@ -69,7 +70,18 @@ async fn show(
     if !matches!(style, Style::List(Format::Pretty) | Style::Topology) {
         return Ok(());
     }
-    for line in problem_lines(&clusters.problems()) {
+    let failing = clusters.main().verdict().filter(|it| !it.works);
+    let verdict = failing.map(|it| {
+        format!(
+            "{} Checked {} ago.",
+            crate::escape::line(&it.text),
+            span(jiff::Timestamp::now().duration_since(it.at).abs())
+        )
+    });
+    for line in verdict
+        .into_iter()
+        .chain(problem_lines(&clusters.problems()))
+    {
         match context.program {
             Program::Primacy => context.print(format!(" {line}"))?,
             // Scripts search the output of patronictl for names and roles.

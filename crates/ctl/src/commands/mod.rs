@@ -1,14 +1,15 @@
 //! The commands, one per module.
 
 mod backup;
-pub(crate) mod check;
+mod check;
 mod drill;
 mod dsn;
 mod edit_config;
 mod flush;
+mod forget;
 mod history;
 mod list;
-mod make_synchronous;
+
 mod migrate;
 mod pause;
 mod planned;
@@ -27,7 +28,7 @@ mod switchover;
 mod top;
 pub(crate) mod upgrade;
 mod version;
-pub(crate) mod why;
+mod why;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -150,6 +151,7 @@ async fn carry_out(
         "edit-config" => edit_config::run(context).await,
         "failover" => switchover::run(context, switchover::Kind::Failover).await,
         "flush" => flush::run(context).await,
+        "forget" => forget::run(context).await,
         "history" => history::run(context).await,
         "list" => list::run(context, list::Shape::Table).await,
         "pause" => pause::run(context, true).await,

@@ -2,14 +2,14 @@ use std::time::Duration;
 
 use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, Member, ReplicationState};
-use primacy_net::Method;
-use serde_json::json;
+
 use tokio::time::{Instant, sleep};
 
 use crate::Failure;
 use crate::context::{Context, Remote, Target, global_config};
 use crate::error::refuse;
 use crate::members::leader_first;
+use crate::operations::{self, Status};
 
 pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failure> {
     let target = context.target_of_own_group()?;
@@ -68,13 +68,11 @@ pub(super) async fn set(
     wait: bool,
 ) -> Result<(), Failure> {
     let verb = if pause { "pause" } else { "resume" };
-    let patch = json!({"pause": pause.then_some(true)});
+
     for member in leader_first(cluster) {
-        match remote
-            .request(&member, Method::PATCH, "config", Some(&patch))
-            .await
-        {
-            Ok(answer) if answer.status == 200 => {
+        let answer = operations::pause(remote, &member, pause).await;
+        match answer.code {
+            _ if answer.status == Status::Done => {
                 if wait {
                     context.print(format!(
                         "'{verb}' request sent, waiting until it is recognized by all nodes"
@@ -83,17 +81,17 @@ pub(super) async fn set(
                         return context.print(&late);
                     }
                 }
-                let state = if pause { "paused" } else { "resumed" };
-                return context.print(format!("Success: cluster management is {state}"));
+
+                return context.print(format!("Success: {}", answer.text));
             }
-            Ok(answer) => {
+            Some(code) => {
                 return context.print(format!(
                     "Failed: {verb} cluster management status code={}, ({})",
-                    answer.status, answer.body
+                    code, answer.text
                 ));
             }
-            Err(error) => {
-                context.warn(&error);
+            None => {
+                context.warn(&answer.text);
                 context.warn(format!("Member {} is not accessible", member.name));
             }
         }

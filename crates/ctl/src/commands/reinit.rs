@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use primacy_model::{Member, MemberName};
-use primacy_net::Method;
+
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -14,6 +14,7 @@ use crate::context::{Context, Remote};
 use crate::error::refuse;
 use crate::http::REQUEST_TIMEOUT;
 use crate::members::names;
+use crate::operations::{self, Status};
 
 /// Time between two status requests.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -74,28 +75,26 @@ async fn reinitialize(
     let mut force = context.options.is_set("force");
     loop {
         let body = json!({"force": force, "from_leader": context.options.is_set("from-leader")});
-        let answer = match remote
-            .request(member, Method::POST, "reinitialize", Some(&body))
-            .await
-        {
-            Ok(answer) => answer,
-            Err(error) => {
-                context.print(format!("Failed: reinitialize for member {name}, ({error})"))?;
-                return Ok(Reply::None);
-            }
+        let answer = operations::reinitialize(remote, member, &body).await;
+        let Some(code) = answer.code else {
+            context.print(format!(
+                "Failed: reinitialize for member {name}, ({})",
+                answer.text
+            ))?;
+            return Ok(Reply::None);
         };
-        if answer.status == 200 {
+        if answer.status == Status::Requested {
             context.print(format!("Success: reinitialize for member {name}"))?;
             return Ok(Reply::Accepted);
         }
         let line = format!(
             "Failed: reinitialize for member {name}, status code={}, ({})",
-            answer.status, answer.body
+            code, answer.text
         );
         context.print(&line)?;
         let question = "Do you want to cancel it and reinitialize anyway?";
         if force
-            || !answer.body.ends_with(" already in progress")
+            || !answer.text.ends_with(" already in progress")
             || !context.console.confirm(question).await?
         {
             return Ok(Reply::Refused);

@@ -1,8 +1,6 @@
-use std::time::Duration;
-
 use jiff::Zoned;
 use primacy_model::{Member, MemberName, Role, parse_server_version};
-use primacy_net::Method;
+
 use rand::seq::IndexedRandom;
 use serde_json::{Map, Value, json};
 
@@ -14,12 +12,9 @@ use crate::choice::{Purpose, choose};
 use crate::clusters::Clusters;
 use crate::context::{Context, Remote, global_config};
 use crate::error::refuse;
-use crate::http::{Answer, REQUEST_TIMEOUT};
 use crate::members::names;
+use crate::operations::{self, Outcome, Status};
 use crate::schedule::{iso_8601, parse, suggestion};
-
-/// Maximum time for an immediate restart. It covers the shutdown checkpoint of a large, busy server and a possible crash recovery.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(3600);
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     rolling::validate(&context.options)?;
@@ -84,7 +79,7 @@ fn leads(member: &Member) -> bool {
 }
 
 /// The result of a restart request.
-struct Outcome {
+struct Printed {
     /// Lines to print.
     text: String,
     answered: bool,
@@ -92,24 +87,21 @@ struct Outcome {
     start_failed: bool,
 }
 
-impl Outcome {
-    fn of(name: &MemberName, answer: Result<Answer, String>) -> Self {
-        let answer = match answer {
-            Ok(answer) => answer,
-            Err(error) => {
-                return Outcome {
-                    text: format!("Failed: restart for member {name}, ({error})"),
-                    answered: false,
-                    start_failed: false,
-                };
-            }
+impl Printed {
+    fn of(name: &MemberName, answer: Outcome) -> Self {
+        let Some(code) = answer.code else {
+            return Printed {
+                text: format!("Failed: restart for member {name}, ({})", answer.text),
+                answered: false,
+                start_failed: false,
+            };
         };
         // The lines after the first one are PostgreSQL's error.
-        let (result, reason) = match answer.body.split_once('\n') {
+        let (result, reason) = match answer.text.split_once('\n') {
             Some((result, reason)) => (result, Some(reason)),
-            None => (answer.body.as_str(), None),
+            None => (answer.text.as_str(), None),
         };
-        let mut text = match answer.status {
+        let mut text = match code {
             200 => format!("Success: restart on member {name}"),
             202 => format!("Success: restart scheduled on member {name}"),
             409 => format!("Failed: another restart is already scheduled on member {name}"),
@@ -121,10 +113,10 @@ impl Outcome {
             text.push('\n');
             text.push_str(reason);
         }
-        Outcome {
+        Printed {
             text,
             answered: true,
-            start_failed: answer.status == 503
+            start_failed: code == 503
                 && ["restart failed", "postgres is still starting"].contains(&result),
         }
     }
@@ -199,21 +191,15 @@ async fn restart(
     member: &Member,
     body: &Value,
     moves: bool,
-) -> Result<Outcome, Failure> {
-    let scheduled = body.get("schedule").is_some();
+) -> Result<Printed, Failure> {
     let moved = moves && member.data.scheduled_restart.is_some();
     if moved && let Err(line) = discard_restart(remote, member).await {
         context.print(&line)?;
     }
-    let timeout = if scheduled {
-        REQUEST_TIMEOUT
-    } else {
-        RESTART_TIMEOUT
-    };
-    let asked = remote
-        .members
-        .call(member, Method::POST, "restart", Some(body), timeout);
-    Ok(Outcome::of(&member.name, asked.await))
+    Ok(Printed::of(
+        &member.name,
+        operations::restart(remote, member, body).await,
+    ))
 }
 
 /// Restarts a member now, unless it has lost this role meanwhile.
@@ -222,18 +208,12 @@ pub(super) async fn restart_in_role(
     member: &Member,
     role: &str,
 ) -> Result<(), String> {
-    let body = json!({"role": role});
-    let members = &remote.members;
-    let request = members.call(
-        member,
-        Method::POST,
-        "restart",
-        Some(&body),
-        RESTART_TIMEOUT,
-    );
-    match request.await {
-        Ok(Answer { status: 200, .. }) => Ok(()),
-        answer => Err(Outcome::of(&member.name, answer).text),
+    match operations::restart(remote, member, &json!({"role": role})).await {
+        Outcome {
+            status: Status::Done,
+            ..
+        } => Ok(()),
+        answer => Err(Printed::of(&member.name, answer).text),
     }
 }
 
@@ -264,13 +244,12 @@ mod tests {
         let name = MemberName::new("pg1");
         let outcome = |status, body: &str| {
             let body = body.to_owned();
-            let outcome = Outcome::of(
+            let outcome = Printed::of(
                 &name,
-                Ok(Answer {
-                    date: None,
-                    status,
-                    body,
-                }),
+                Outcome {
+                    code: Some(status),
+                    ..Outcome::new(Status::Refused, body)
+                },
             );
             (outcome.text, outcome.start_failed)
         };
@@ -309,7 +288,7 @@ mod tests {
         ] {
             assert_eq!(outcome(status, body), (text, stops), "{body}");
         }
-        assert!(!Outcome::of(&name, Err("refused".into())).answered);
+        assert!(!Printed::of(&name, Outcome::new(Status::Refused, "refused")).answered);
     }
 
     proptest! {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::migrate;
 use crate::Failure;
-use crate::context::Context;
+use crate::context::{Context, store_deadline};
 use crate::error::refuse;
 use crate::render::{self, Format};
 
@@ -191,7 +191,8 @@ async fn change_members(
 /// `store status`: shows the members of the store. Fails if too few of them respond.
 async fn status(context: &mut Context) -> Result<(), Failure> {
     let format = context.options.format()?;
-    let store = context.connect()?.store;
+    let remote = context.connect()?;
+    let store = &remote.store;
     let (kind, deadline) = (store.kind(), Instant::now() + STATUS_TIMEOUT);
     let overview = match kind {
         "raft" => embedded(context)?.overview(deadline).await,
@@ -226,6 +227,18 @@ async fn status(context: &mut Context) -> Result<(), Failure> {
         refuse!(
             "{deciding} of {total} members of the store can decide, {needed} are needed{missing}. No failover is possible until \
              more of them run"
+        );
+    }
+    // Members that respond to this host may not reach each other.
+    let prefix = format!(
+        "{}.status",
+        primacy_dcs::Namespace::new(&remote.namespace).prefix()
+    );
+    if let Err(primacy_dcs::StoreError::Unavailable { reason, .. }) =
+        store.read(&prefix, store_deadline()).await
+    {
+        refuse!(
+            "{deciding} of {total} members of the store respond{missing}, but no majority confirms a read ({reason}). Check the network between them"
         );
     }
     if format == Format::Pretty {

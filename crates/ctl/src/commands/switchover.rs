@@ -1,48 +1,25 @@
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use itertools::Itertools;
 use primacy_config::SynchronousMode;
 use primacy_dcs::Expected;
-use primacy_model::{Cluster, FailoverRequest, Member, MemberData};
-use primacy_net::Method;
-use serde_json::{Map, Value, json};
+use primacy_model::{Cluster, FailoverRequest, Member, MemberData, MemberName};
 
-use super::{make_synchronous, sessions};
+use super::sessions;
 use crate::clusters::Clusters;
+use crate::console::ErrorStream;
 use crate::context::{Context, Remote, Target, global_config, store_deadline};
 use crate::error::refuse;
-use crate::http::{Answer, REQUEST_TIMEOUT};
 use crate::members::leader;
+pub(super) use crate::operations::switchover::Kind;
+use crate::operations::switchover::{Plan, confirmation, request};
+use crate::operations::{Outcome, Status, synchronous};
 use crate::schedule::{iso_8601, parse, precise_timestamp, suggestion};
+use crate::signals::termination;
 use crate::{Failure, Program};
 
 /// The leader's refusal of an asynchronous candidate.
 const NOT_SYNCHRONOUS: &str = "candidate name does not match with sync_standby";
-
-/// A planned or a forced change of leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    Switchover,
-    Failover,
-}
-
-/// The operator's choices.
-struct Plan {
-    kind: Kind,
-    leader: Option<Member>,
-    candidate: Option<Member>,
-    /// ISO 8601.
-    scheduled_at: Option<String>,
-}
-
-impl Kind {
-    fn verb(self) -> &'static str {
-        match self {
-            Kind::Switchover => "switchover",
-            Kind::Failover => "failover",
-        }
-    }
-}
 
 pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure> {
     if context.options.is_set("dry-run") {
@@ -80,27 +57,32 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
     {
         context.warn(text);
     }
-    match ask_member(&remote, &cluster, &plan).await {
-        Ok(answer)
+    let answer = request(&remote, &cluster, &plan).await;
+    match answer.code {
+        Some(412)
             if let Some(candidate) = &plan.candidate
                 && context.program == Program::Primacy
-                && (answer.status, answer.body.as_str()) == (412, NOT_SYNCHRONOUS) =>
+                && answer.text == NOT_SYNCHRONOUS =>
         {
             let (leader, name) = (cluster.leader_name(), &candidate.name);
             if !context.options.is_set("make-synchronous") {
                 finish(context, &remote, &target, kind, &answer).await?;
-                if !make_synchronous::offer(context, &cluster, name).await? {
+                if !offer(context, &cluster, name).await? {
                     return Ok(());
                 }
             }
-            let text =
-                make_synchronous::switch_over(context, &remote, &target, leader, name).await?;
+            let (signal, mut errors) = (termination()?, ErrorStream::of(&context.console));
+            context.console.set_terminal_in_use(true);
+            let progress = |text: &str| errors.write(&format!("{text}\n"));
+            let outcome =
+                synchronous::switch_over(&remote, &target, leader, name, progress, signal).await;
+            let text = confirmation(outcome).map_err(Failure::Refused)?;
             context.print(format!("{} {text}", precise_timestamp()))?;
             context.show_members(&target, &remote.read(&target).await?)
         }
-        Ok(answer) => finish(context, &remote, &target, kind, &answer).await,
-        Err(error) => {
-            context.warn(&error);
+        Some(_) => finish(context, &remote, &target, kind, &answer).await,
+        None => {
+            context.warn(&answer.text);
             write_request(context, &remote, &target, &cluster, &plan).await
         }
     }?;
@@ -113,26 +95,29 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
     Ok(())
 }
 
-/// Switches over now, and returns the leader's confirmation.
-pub(super) async fn switch_to(
-    remote: &Remote,
+/// Asks whether the candidate should become synchronous. A script, which has `--force` or no further input, declines.
+async fn offer(
+    context: &mut Context,
     cluster: &Cluster,
-    candidate: Member,
-) -> Result<String, String> {
-    let plan = Plan {
-        kind: Kind::Switchover,
-        leader: leader(cluster),
-        candidate: Some(candidate),
-        scheduled_at: None,
-    };
-    match ask_member(remote, cluster, &plan).await {
-        Ok(Answer {
-            status: 200, body, ..
-        }) => Ok(body),
-        Ok(Answer { status, body, .. }) => Err(format!(
-            "the switchover was not confirmed: {status}, {body}"
-        )),
-        Err(error) => Err(format!("the result of the switchover is unknown: {error}")),
+    candidate: &MemberName,
+) -> Result<bool, Failure> {
+    if let Err(reason) = synchronous::require_possible(cluster, candidate) {
+        context.console.error(&format!("{reason}\n"));
+        return Ok(false);
+    }
+    if context.options.is_set("force") {
+        let text = format!(
+            "With --make-synchronous, all standbys become synchronous until {candidate} leads.\n"
+        );
+        context.console.error(&text);
+        return Ok(false);
+    }
+    let question = format!(
+        "Make all standbys synchronous until {candidate} leads, and switch over? Commits wait for the slowest one meanwhile"
+    );
+    match context.console.confirm(&question).await {
+        Err(Failure::Aborted) => context.print("").map(|()| false),
+        answer => answer,
     }
 }
 
@@ -324,61 +309,16 @@ async fn choose_time(context: &mut Context, cluster: &Cluster) -> Result<Option<
     Ok(Some(iso_8601(&at, 'T')))
 }
 
-/// Sends the request to the leader, or else to the candidate. Falls back to `/failover` for old Patroni versions.
-async fn ask_member(remote: &Remote, cluster: &Cluster, plan: &Plan) -> Result<Answer, String> {
-    let name = |member: &Option<Member>| {
-        member
-            .as_ref()
-            .map_or(Value::Null, |member| json!(member.name))
-    };
-    let mut body = Map::new();
-    body.insert("candidate".into(), name(&plan.candidate));
-    if plan.kind == Kind::Switchover {
-        body.insert("leader".into(), name(&plan.leader));
-    }
-    if let Some(at) = &plan.scheduled_at {
-        body.insert("scheduled_at".into(), json!(at));
-    }
-    let body = Value::Object(body);
-    let asked = plan
-        .leader
-        .as_ref()
-        .or(plan.candidate.as_ref())
-        .ok_or("the cluster has no leader")?;
-    // The member itself waits for the outcome: twice the longer of ten seconds and loop_wait.
-    let timeout = global_config(cluster)
-        .loop_wait
-        .max(Duration::from_secs(10))
-        * 2
-        + primacy_ha::bridge_delay(cluster)
-        + primacy_ha::Drain::longest(global_config(cluster).drain_timeout)
-        + REQUEST_TIMEOUT;
-    let post = |endpoint| {
-        remote
-            .members
-            .call(asked, Method::POST, endpoint, Some(&body), timeout)
-    };
-    let answer = post(plan.kind.verb()).await?;
-    if answer.status == 501
-        && answer
-            .body
-            .contains("Server does not support this operation")
-    {
-        return post("failover").await;
-    }
-    Ok(answer)
-}
-
 /// Prints the response, and the member table on success.
 async fn finish(
     context: &mut Context,
     remote: &Remote,
     target: &Target,
     kind: Kind,
-    answer: &Answer,
+    answer: &Outcome,
 ) -> Result<(), Failure> {
-    let Answer { status, body, .. } = answer;
-    if matches!(status, 200 | 202) {
+    let (status, body) = (answer.code.unwrap_or_default(), &answer.text);
+    if matches!(answer.status, Status::Done | Status::Requested) {
         context.print(format!("{} {body}", precise_timestamp()))?;
         let cluster = remote.read(target).await?;
         return context.show_members(target, &cluster);
@@ -387,7 +327,7 @@ async fn finish(
         Kind::Switchover => "Switchover",
         Kind::Failover => "Failover",
     };
-    let outcome = if body.to_lowercase().contains("status unknown") {
+    let outcome = if answer.status == Status::Unknown {
         "result unknown"
     } else {
         "failed"

@@ -1,29 +1,21 @@
-use std::time::Duration;
-
 use futures_util::future::join_all;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-use primacy_model::{JournalRecord, Member};
+use primacy_model::{Cluster, JournalRecord, Member};
 
-use crate::Failure;
-use crate::context::{Context, Remote};
+use crate::context::Context;
 use crate::error::refuse;
+use crate::history::{LeaderChange, MemberJournal, align, summary};
+use crate::observe::journals::journal_of;
+use crate::observe::monitor::local_member;
+use crate::render::Format;
 use crate::render::journal::time;
-use crate::render::leader_changes::LeaderChange;
-use crate::render::{Format, MergedJournal};
-use crate::schedule;
-use crate::top::monitor::local_member;
+use crate::{Failure, schedule};
 
-/// Maximum time to wait for one member's journal.
-const JOURNAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time to show before and after `--at`. It reaches back to the last renewal of an expired lease.
 const AT_MARGIN: SignedDuration = SignedDuration::from_secs(60);
 /// Default for `--limit`.
 const LIMIT: usize = 100;
-/// Maximum number of entries in one response, enough for a long incident.
-const PAGE_LIMIT: usize = 2000;
-/// Maximum number of requests to one member. They cover a journal of the default size.
-const MAX_PAGES: usize = 25;
 
 /// `why`: explains what the members did or did not do. Patroni has no such command.
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
@@ -40,15 +32,25 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     };
     let names = context.options.texts("MEMBER_NAMES");
     let files = context.options.texts("file");
-    let records = if files.is_empty() {
+    let (journals, cluster) = if files.is_empty() {
         ask(context, since, until).await?
     } else {
         let read = files.iter().map(|path| read(path));
-        read.collect::<Result<Vec<_>, _>>()?.concat()
+        (read.collect::<Result<Vec<_>, _>>()?, None)
     };
-    let merged = MergedJournal::new(records);
+    let (merged, clocks) = align(journals);
     let zone = TimeZone::system();
-    let changes = changes(&merged, since, until, &zone);
+    let mut changes = LeaderChange::of_journal(&merged);
+    let newest = changes.last().cloned();
+    changes.retain(|it| {
+        since.is_none_or(|since| it.to.is_none() || it.ended() >= since)
+            && until.is_none_or(|until| it.began <= until)
+    });
+    let present = cluster
+        .as_ref()
+        .filter(|_| changes.last() == newest.as_ref());
+    let changes = describe(&changes, present, &zone)
+        + &String::from_iter(clocks.iter().map(|it| format!("{it}\n\n")));
     let whole = merged.clone().between(since, until, usize::MAX);
     let mut chosen = merged.without_idle_passes();
     if !names.is_empty() {
@@ -68,7 +70,10 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let chosen = chosen.between(since.filter(|_| omission.is_none()), until, limit);
     let entries = chosen.draw(&whole.leaders(), format, &zone);
     if format != Format::Pretty {
-        omission.inspect(|text| context.warn(text));
+        omission
+            .iter()
+            .chain(&clocks)
+            .for_each(|text| context.warn(text));
         return context.console.write(&entries);
     }
     let omission = omission.map(|text| format!("\n{text}\n"));
@@ -76,23 +81,21 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     context.console.write(&text)
 }
 
-/// Returns one sentence for each change of leader in the period.
-fn changes(
-    journal: &MergedJournal,
-    since: Option<Timestamp>,
-    until: Option<Timestamp>,
-    zone: &TimeZone,
-) -> String {
-    let changes = LeaderChange::of_journal(journal).into_iter();
-    let lines: String = changes
-        .filter(|it| since.is_none_or(|since| it.to.is_none() || it.ended() >= since))
-        .filter(|it| until.is_none_or(|until| it.began <= until))
-        .map(|it| format!("  {}  {}\n", time(it.began, zone, true), it.sentence()))
-        .collect();
-    match lines.is_empty() {
-        true => lines,
-        false => format!("Changes of leader\n{lines}\n"),
-    }
+/// Returns five lines for the last change of leader, and one for each change.
+fn describe(changes: &[LeaderChange], present: Option<&Cluster>, zone: &TimeZone) -> String {
+    let Some(last) = changes.last() else {
+        return String::new();
+    };
+    let answers = summary(last, present, zone)
+        .map(|(question, answer)| format!("{:10}{answer}\n", format!("{question}:")));
+    let lines = changes
+        .iter()
+        .map(|it| format!("  {}  {}\n", time(it.began, zone, true), it.sentence()));
+    format!(
+        "{}\nChanges of leader\n{}\n",
+        answers.concat(),
+        String::from_iter(lines)
+    )
 }
 
 /// Requests all journals in parallel, and warns about members that do not respond. Without the store, it asks the local agent.
@@ -100,15 +103,14 @@ async fn ask(
     context: &mut Context,
     since: Option<Timestamp>,
     until: Option<Timestamp>,
-) -> Result<Vec<JournalRecord>, Failure> {
+) -> Result<(Vec<MemberJournal>, Option<Cluster>), Failure> {
     let target = context.target_of_own_group()?;
     let remote = context.connect()?;
-    let (members, store_failure) =
-        match (remote.read(&target).await, local_member(context, &target)) {
-            (Ok(cluster), _) => (cluster.members, None),
-            (Err(failure), Some(local)) => (vec![local], Some(failure)),
-            (Err(failure), None) => return Err(failure),
-        };
+    let (members, cluster) = match (remote.read(&target).await, local_member(context, &target)) {
+        (Ok(cluster), _) => (cluster.members.clone(), Ok(cluster)),
+        (Err(failure), Some(local)) => (vec![local], Err(failure)),
+        (Err(failure), None) => return Err(failure),
+    };
     if members.is_empty() {
         refuse!(
             "cluster {} has no members that could be asked; --file reads a journal from disk",
@@ -117,16 +119,16 @@ async fn ask(
     }
     let requests = members
         .iter()
-        .map(|it| journal_of(&remote, it, since, until));
+        .map(|it| journal_of(&remote, it, since.or(until.map(|_| Timestamp::MIN))));
     let mut records = Vec::new();
     for (Member { name, .. }, answer) in members.iter().zip(join_all(requests).await) {
         match answer {
             Ok(entries) => {
-                if let Some(first) = entries.first().filter(|it| since.is_some_and(|since| it.at > since)) {
+                if let Some(first) = entries.records.first().filter(|it| since.is_some_and(|since| it.at > since)) {
                     let begin = time(first.at, &TimeZone::system(), true);
                     context.console.note(&format!("The entries of {name} begin at {begin}."));
                 }
-                records.extend(entries);
+                records.push(entries);
             }
             Err(error) => context.warn(format!(
                 "{name} is left out: {error}; --file reads its journal, {}-{name}.journal, on its host",
@@ -134,47 +136,22 @@ async fn ask(
             )),
         }
     }
-    match store_failure {
-        Some(failure) if records.is_empty() => return Err(failure),
-        Some(failure) => context.warn(format!("only {} was asked: {failure}", members[0].name)),
-        None => {}
-    }
-    Ok(records)
-}
-
-/// Requests a member's journal back to `since`, or else its newest entries.
-pub(crate) async fn journal_of(
-    remote: &Remote,
-    member: &Member,
-    since: Option<Timestamp>,
-    mut until: Option<Timestamp>,
-) -> Result<Vec<JournalRecord>, String> {
-    let mut records: Vec<JournalRecord> = Vec::new();
-    for _ in 0..MAX_PAGES {
-        let end = until.map(|at| format!("&until={at}")).unwrap_or_default();
-        let path = format!("journal?limit={PAGE_LIMIT}{end}");
-        let answer = remote.get(member, &path, JOURNAL_TIMEOUT).await?;
-        let mut page: Vec<JournalRecord> = serde_json::from_str(&answer.body).map_err(|_| {
-            format!(
-                "it answers with status {} and no journal, as Patroni does",
-                answer.status
-            )
-        })?;
-        let is_full = page.len() >= PAGE_LIMIT;
-        // `until` is inclusive, so this page repeats the oldest entries of the previous one.
-        page.extend(records.into_iter().filter(|it| Some(it.at) > until));
-        records = page;
-        until = records.first().map(|it| it.at);
-        if !is_full || since.is_none() || until < since {
-            break;
+    match cluster {
+        Err(failure) if records.is_empty() => Err(failure),
+        Err(failure) => {
+            context.warn(format!("only {} was asked: {failure}", members[0].name));
+            Ok((records, None))
         }
+        Ok(cluster) => Ok((records, Some(cluster))),
     }
-    Ok(records)
 }
 
-fn read(path: &str) -> Result<Vec<JournalRecord>, Failure> {
+fn read(path: &str) -> Result<MemberJournal, Failure> {
     let bytes = crate::console::read_file(path)
         .map_err(|error| Failure::refused(format!("the journal {path} cannot be read: {error}")))?;
     let text = String::from_utf8_lossy(&bytes);
-    Ok(text.lines().filter_map(JournalRecord::from_line).collect())
+    Ok(MemberJournal {
+        records: text.lines().filter_map(JournalRecord::from_line).collect(),
+        ahead: SignedDuration::ZERO,
+    })
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use itertools::Itertools;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-use primacy_model::{JournalKind, JournalPeer, JournalRecord, MemberName};
+use primacy_model::{JournalEvent, JournalKind, JournalPeer, JournalRecord, MemberName};
 use serde_json::{Value, json};
 
 use super::format::{Column, Format, write_rows};
@@ -31,6 +31,9 @@ pub struct MergedJournal {
 impl MergedJournal {
     /// Merges by time.
     pub fn new(mut records: Vec<JournalRecord>) -> Self {
+        records
+            .iter_mut()
+            .for_each(JournalRecord::derive_released_event);
         records.sort_by_key(|record| record.at);
         MergedJournal { records }
     }
@@ -233,15 +236,15 @@ impl MergedJournal {
 
 /// Returns whether the entry is of a kind that earlier releases wrote without a leader, even if they knew one.
 fn omits_leader(record: &JournalRecord) -> bool {
-    let beginnings = [
-        "the agent begins",
-        "warning: ",
-        "critical: ",
-        "problem ended ",
-    ];
-    record.kind == JournalKind::Event
-        && record.leader.is_none()
-        && beginnings.iter().any(|it| record.text.starts_with(it))
+    record.leader.is_none()
+        && matches!(
+            record.event,
+            Some(
+                JournalEvent::AgentStarted
+                    | JournalEvent::Problem
+                    | JournalEvent::ClockJumped { .. }
+            )
+        )
 }
 
 /// Returns the text of an entry and its step. Omits one of them if both say the same.

@@ -4,7 +4,7 @@ mod backups;
 mod format;
 mod history;
 pub(crate) mod journal;
-pub(crate) mod leader_changes;
+
 mod member_table;
 mod problems;
 mod result;
@@ -21,6 +21,8 @@ pub(crate) use journal::sentence as journal_sentence;
 pub use member_table::{Style, View, member_table};
 pub use problems::problem_lines;
 pub use result::write_result;
-pub(crate) use routers::{distinct_routers, router_advice, router_line, session_table};
+pub(crate) use routers::{
+    distinct_routers, router_advice, router_line, router_sessions, session_table,
+};
 pub use store::store_members;
 pub use table::{Align, Table};

@@ -27,19 +27,23 @@ pub(crate) fn distinct_routers<'a>(
     routers.sorted_by_key(|it| &it.address).cloned().collect()
 }
 
-/// Returns the router's address, its sessions, and those that cannot move.
-pub(crate) fn router_line(router: &RouterStatus) -> String {
+pub(crate) fn router_sessions(router: &RouterStatus) -> String {
     let by_state = router.sessions.open.values().flat_map(|it| it.values());
     let open = by_state.copied().fold(0, u64::saturating_add);
+    match open {
+        1 => "1 session".to_owned(),
+        _ => format!("{open} sessions"),
+    }
+}
+
+/// Returns the router's address, its sessions, and those that cannot move.
+pub(crate) fn router_line(router: &RouterStatus) -> String {
     let unmovable = router.sessions.unmovable.iter();
     let reasons = unmovable
         .filter(|(_, count)| **count > 0)
         .map(|(reason, count)| format!("{count} ({reason})"))
         .join(", ");
-    let sessions = match open {
-        1 => "1 session".to_owned(),
-        _ => format!("{open} sessions"),
-    };
+    let sessions = router_sessions(router);
     let closed = match reasons.is_empty() {
         true => "none",
         false => &reasons,

@@ -12,9 +12,9 @@ use ratatui::widgets::{Block, Borders, Paragraph, Row, Table, TableState};
 use unicode_width::UnicodeWidthStr;
 
 use super::extension::{Extras, Panel};
-use super::rows;
-use super::snapshot::Snapshot;
 use super::view::View;
+use crate::observe::rows;
+use crate::observe::snapshot::Snapshot;
 use crate::render::{distinct_routers, journal_sentence, router_line};
 
 /// Minimum width at which the journal and an extension's report are side by side.
@@ -37,7 +37,12 @@ pub(super) fn draw(frame: &mut Frame, view: &mut View, snapshot: &Snapshot, extr
         .as_ref()
         .map(|it| (&it.title, panel_lines(it, width)));
     let routers = distinct_routers(snapshot.members.values().flat_map(|it| &it.routers));
+    let incident = snapshot
+        .incident()
+        .map(|it| wrap("! ".red().bold(), &it.to_string(), width))
+        .unwrap_or_default();
     let [
+        incident_area,
         headline,
         members,
         routers_area,
@@ -45,6 +50,7 @@ pub(super) fn draw(frame: &mut Frame, view: &mut View, snapshot: &Snapshot, extr
         status_area,
         rest,
     ] = Layout::vertical([
+        length(incident.len(), height / 8),
         Length(1),
         length(snapshot.members.len() + 2, height / 2),
         length(routers.len() + usize::from(!routers.is_empty()), height / 5),
@@ -61,6 +67,7 @@ pub(super) fn draw(frame: &mut Frame, view: &mut View, snapshot: &Snapshot, extr
         (title + format!(" {}", rows::headline(snapshot)).into()).bold(),
         headline,
     );
+    frame.render_widget(Paragraph::new(incident).bold(), incident_area);
     draw_members(frame, members, view, snapshot, extras);
     let lines = routers.iter().map(|it| router_line(it).into()).collect();
     let routers_title = format!("Routers: {}", routers.len());
@@ -151,7 +158,7 @@ fn hidden_lines(lines: &Lines, area: Rect) -> isize {
 fn problem_lines(snapshot: &Snapshot, width: u16) -> (String, Lines) {
     let problems = rows::problems(snapshot);
     let lines = problems.iter().flat_map(|problem| {
-        let label = format!("{:8} {} ", problem.severity, problem.subject);
+        let label = format!("{:8} {} ", problem.severity, problem.member);
         let label = match problem.severity {
             Severity::Critical => label.red().bold(),
             Severity::Warning => label.yellow(),
@@ -160,7 +167,7 @@ fn problem_lines(snapshot: &Snapshot, width: u16) -> (String, Lines) {
         let since = problem.since.map(|at| format!(" (since {})", time(at)));
         wrap(
             label,
-            &(problem.text.clone() + &since.unwrap_or_default()),
+            &(problem.to_string() + &since.unwrap_or_default()),
             width,
         )
     });
@@ -168,7 +175,12 @@ fn problem_lines(snapshot: &Snapshot, width: u16) -> (String, Lines) {
 }
 
 fn journal_lines(view: &View, snapshot: &Snapshot, extras: &Extras, width: u16) -> Lines {
-    let mut records: Vec<&JournalRecord> = snapshot.journal.iter().chain(&extras.events).collect();
+    let mut records: Vec<&JournalRecord> = snapshot
+        .journal
+        .iter()
+        .chain(&snapshot.observations)
+        .chain(&extras.events)
+        .collect();
     records.sort_by_key(|record| record.at);
     let mut lines = Lines::new();
     for record in records {

@@ -3,14 +3,9 @@
 //! Operators need it most during a failure. So the store and each member are polled by their own tasks, and neither
 //! drawing nor a key waits for a response.
 
-mod action;
 mod draw;
 mod extension;
-pub(crate) mod monitor;
-pub(crate) mod overview;
-mod poll;
-mod rows;
-mod snapshot;
+
 mod terminal;
 #[cfg(test)]
 mod tests;
@@ -24,11 +19,12 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 pub use self::extension::{Extension, Extras, Panel};
-use self::monitor::Monitor;
 use self::terminal::Terminal;
 use self::view::{Effect, View};
 use crate::cli::{Reading, read};
-use crate::context::Context;
+use crate::context::{Context, Remote, Target};
+use crate::observe::monitor::{self, Monitor};
+use crate::operations::Action;
 use crate::{CommandEnvironment, Failure, Program};
 
 /// Time between two frames if no key is pressed.
@@ -64,7 +60,7 @@ pub(crate) async fn run(
     let remote = Arc::new(context.connect()?);
     let mut view = View::new(&target, context.options.is_set("read-only"));
     let local = monitor::local_member(context, &target);
-    let monitor = Monitor::start(remote.clone(), target, local, interval);
+    let monitor = Monitor::start(remote.clone(), target.clone(), local, interval);
     let mut terminal = Terminal::open()?;
     let mut requests = JoinSet::new();
     loop {
@@ -77,9 +73,19 @@ pub(crate) async fn run(
             key = terminal.key() => match key.map_or(Effect::Quit, |key| view.press(key, &monitor.snapshot())) {
                 Effect::None => {}
                 Effect::Quit => return Ok(()),
-                Effect::Perform(action) => _ = requests.spawn(action.perform(remote.clone())),
+                Effect::Perform(action) => _ = requests.spawn(perform(action, remote.clone(), target.clone())),
                 Effect::Forward(key) => extension.press(key),
             },
         }
     }
+}
+
+async fn perform(action: Box<Action>, remote: Arc<Remote>, target: Target) -> String {
+    let outcome = action.perform(&remote, &target, |_| ()).await;
+    format!(
+        "{}: {}: {}",
+        action.title,
+        outcome.status.name(),
+        outcome.text
+    )
 }

@@ -6,10 +6,10 @@ use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::KeyCode;
 use serde_json::json;
 
-use super::snapshot::{MemberResponse, Snapshot};
 use super::view::{Effect, View};
 use super::{Extras, draw};
 use crate::context::Target;
+use crate::observe::snapshot::{MemberResponse, Snapshot};
 
 /// pg1 leads, pg2 lags and reports a problem, and pg3 does not respond.
 fn snapshot() -> Snapshot {

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use primacy_model::MemberName;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
-use super::action::{Action, ActionKind};
-use super::snapshot::Snapshot;
-use crate::context::Target;
+use crate::context::{Target, global_config};
+use crate::observe::snapshot::Snapshot;
+use crate::operations::{Action, Operation};
 
 /// Lines by which a page key scrolls. The journal has about this height in a small terminal.
 const SCROLL_LINES: isize = 5;
@@ -118,10 +118,18 @@ impl View {
             KeyCode::PageDown => self.scroll += SCROLL_LINES,
             KeyCode::End => self.scroll = 0,
             KeyCode::Char('w') => self.shows_reasons = !self.shows_reasons,
-            KeyCode::Char('S') => self.ask(ActionKind::Switchover, snapshot),
-            KeyCode::Char('P') => self.ask(ActionKind::TogglePause, snapshot),
-            KeyCode::Char('R') => self.ask(ActionKind::Restart, snapshot),
-            KeyCode::Char('I') => self.ask(ActionKind::Reinitialize, snapshot),
+            KeyCode::Char('S') => self.ask(Operation::Switchover, snapshot),
+            KeyCode::Char('P')
+                if snapshot
+                    .cluster
+                    .as_ref()
+                    .is_some_and(|it| global_config(it).pause) =>
+            {
+                self.ask(Operation::Resume, snapshot)
+            }
+            KeyCode::Char('P') => self.ask(Operation::Pause, snapshot),
+            KeyCode::Char('R') => self.ask(Operation::Restart, snapshot),
+            KeyCode::Char('I') => self.ask(Operation::Reinit, snapshot),
             KeyCode::Char(other) => return Effect::Forward(other),
             _ => {}
         }
@@ -135,15 +143,17 @@ impl View {
         }
     }
 
-    fn ask(&mut self, kind: ActionKind, snapshot: &Snapshot) {
-        let action = match snapshot.members.values().nth(self.selected_row(snapshot)) {
-            _ if self.is_read_only => Err("Not possible with --read-only."),
+    fn ask(&mut self, kind: Operation, snapshot: &Snapshot) {
+        let action = match snapshot.members.keys().nth(self.selected_row(snapshot)) {
+            _ if self.is_read_only => Err("Not possible with --read-only.".into()),
             Some(selected) => Action::new(kind, snapshot, selected),
-            None => Err("No member is known."),
+            None => Err("No member is known.".into()),
         };
         match action {
-            Ok(action) => self.question = Some(Box::new(action)),
-            Err(reason) => self.show(reason.into()),
+            // The operator could leave the view while the settings are changed.
+Ok(action) if action.needs_synchrony => self.show("This standby is asynchronous. `primacy switchover --candidate NAME` offers to make it synchronous first.".into()),
+Ok(action) => self.question = Some(Box::new(action)),
+            Err(reason) => self.show(reason),
         }
     }
 }

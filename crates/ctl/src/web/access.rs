@@ -87,6 +87,14 @@ impl Access {
         })
     }
 
+    /// Takes new settings. The printed token stays valid until there is a login.
+    pub(super) fn replace(&mut self, mut new: Access) {
+        if matches!(new.login, Login::Token { .. }) {
+            std::mem::swap(&mut new.login, &mut self.login);
+        }
+        *self = new;
+    }
+
     /// Returns the address for the operator to open.
     pub(super) fn first_url(&self, address: SocketAddr) -> String {
         let url = match &self.url {
@@ -156,7 +164,7 @@ pub(super) async fn guard(
 
 /// Returns the sender, or the response for a request that goes no further.
 fn admit(app: &App, request: &Request, client: IpAddr) -> Result<Viewer, Box<Response>> {
-    let access = &app.access;
+    let access = app.access.read();
     let value = |name: HeaderName| Some(request.headers().get(name)?.to_str().unwrap_or_default());
     let forbidden = |text| Box::new((StatusCode::FORBIDDEN, text).into_response());
     let host = value(header::HOST).and_then(|it| it.parse::<Authority>().ok());

@@ -6,7 +6,7 @@ use primacy_model::CitusGroup;
 use serde::Deserialize;
 
 use crate::context::Target;
-use crate::top::overview::Operation;
+use crate::operations::Operation;
 
 /// The query of a page.
 #[derive(Clone, Default, Deserialize)]

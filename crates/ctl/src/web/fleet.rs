@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use primacy_config::{DcsSection, Map};
-use primacy_dcs::{Namespace, StoreError, WatchEvent};
+use primacy_config::{ClientConfig, DcsSection, Map};
+use primacy_dcs::{Credentials, Namespace, StoreError, WatchEvent};
 use primacy_model::{Member, chain};
 use tokio::sync::mpsc::Receiver;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -20,7 +20,7 @@ use super::lag::LagHistory;
 use super::summary::{Health, Summary};
 use crate::Failure;
 use crate::context::{Context, Remote, Target, load, store_deadline};
-use crate::top::monitor::local_member;
+use crate::observe::monitor::local_member;
 
 /// Minimum time between two requests to a store.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,8 +35,8 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(4);
 
 /// A configuration file.
 pub(super) struct Source {
-    pub(super) tree: Map,
-    pub(super) is_insecure: bool,
+    /// `None` for the first file.
+    file: Option<String>,
     pub(super) remote: Arc<Remote>,
     /// The cluster and the member that the file describes.
     target: Option<Target>,
@@ -66,6 +66,8 @@ pub(super) struct Listing {
 #[derive(Default)]
 pub(super) struct Listed {
     pub(super) summary: Summary,
+    /// The same with what the agents report, while a page of the cluster is open.
+    pub(super) polled: Option<Summary>,
     pub(super) lag: LagHistory,
     /// The store does not have it. It is known once the agents were asked.
     pub(super) postgresql: Option<String>,
@@ -75,11 +77,11 @@ pub(super) struct Listed {
 pub(super) fn stores(context: &mut Context) -> Result<Vec<Store>, Failure> {
     let mut stores: Vec<Store> = Vec::new();
     let mut files = context.options.texts("config-file").into_iter().skip(1);
+    let mut file = None;
     loop {
         let target = context.target_of_own_group().ok();
         let source = Arc::new(Source {
-            tree: context.tree.clone(),
-            is_insecure: context.insecure,
+            file,
             remote: Arc::new(context.connect()?),
             local: target.as_ref().and_then(|it| local_member(context, it)),
             target,
@@ -96,8 +98,9 @@ pub(super) fn stores(context: &mut Context) -> Result<Vec<Store>, Failure> {
                 listing: Mutex::default(),
             }),
         }
-        match files.next() {
-            Some(file) => context.tree = load(Some(file), &context.variables)?,
+        file = files.next();
+        match file {
+            Some(_) => context.tree = load(file.clone(), &context.variables)?,
             None => return Ok(stores),
         }
     }
@@ -106,6 +109,12 @@ pub(super) fn stores(context: &mut Context) -> Result<Vec<Store>, Failure> {
 impl Source {
     fn namespace(&self) -> Namespace {
         Namespace::new(&self.remote.namespace)
+    }
+}
+
+impl Listed {
+    pub(super) fn shown(&self) -> &Summary {
+        self.polled.as_ref().unwrap_or(&self.summary)
     }
 }
 
@@ -154,6 +163,22 @@ impl Store {
             members.extend(source.local.clone());
         }
         Some((source.clone(), members))
+    }
+
+    /// Uses the credentials that the files have now. `first` is the content of the first file.
+    pub(super) fn reload(&self, context: &Context, first: &Map) -> Result<(), Failure> {
+        for Source { file, remote, .. } in self.sources.iter().map(Arc::as_ref) {
+            let tree = match file {
+                Some(_) => load(file.clone(), &context.variables)?,
+                None => first.clone(),
+            };
+            let config = ClientConfig::from_local(&tree.into())?;
+            remote
+                .members
+                .replace(crate::http::MemberApi::new(&config, context.insecure));
+            remote.store.authenticate_as(Credentials::of(&config.dcs));
+        }
+        Ok(())
     }
 
     /// Keeps the listing current.

@@ -38,26 +38,24 @@ pub(super) async fn resolve(listen: &str) -> Result<SocketAddr, Failure> {
     })
 }
 
+pub(super) fn tls_options(config: &ConsoleConfig) -> Option<TlsServerOptions> {
+    Some(TlsServerOptions {
+        cert: config.certfile.clone()?,
+        key: config.keyfile.clone(),
+        passphrase: None,
+        guest_ca: None,
+        client_ca: None,
+        client_verification: ClientVerification::None,
+        ciphers: None,
+    })
+}
+
 impl Listener {
     /// Starts to accept connections. Also returns the address, with the port that the system has chosen.
     pub(super) async fn bind(
         address: SocketAddr,
-        config: &ConsoleConfig,
+        tls: Option<TlsServer>,
     ) -> Result<(Self, SocketAddr), Failure> {
-        let tls = config.certfile.clone().map(|cert| {
-            TlsServer::new(&TlsServerOptions {
-                cert,
-                key: config.keyfile.clone(),
-                passphrase: None,
-                guest_ca: None,
-                client_ca: None,
-                client_verification: ClientVerification::None,
-                ciphers: None,
-            })
-        });
-        let tls = tls
-            .transpose()
-            .map_err(|it| Failure::refused(it.to_string()))?;
         let socket = TcpListener::bind(address).await.map_err(|error| {
             Failure::refused(format!(
                 "cannot listen on {address}: {error}. Choose another address with --listen"

@@ -1,7 +1,7 @@
 //! `primacy console`: all clusters in a browser.
 //!
 //! The first page comes from the stores alone ([`fleet`]). The agents of a cluster are asked only while one of its pages is open
-//! ([`watched`]). Changes run the commands themselves ([`jobs`]). Every request passes [`access`] first.
+//! ([`watched`]). Changes use the commands' operations ([`jobs`]). Every request passes [`access`] first.
 
 mod access;
 mod address;
@@ -11,6 +11,7 @@ mod lag;
 mod listener;
 mod live;
 mod pages;
+mod reload;
 mod routes;
 mod secrets;
 mod summary;
@@ -32,11 +33,10 @@ use crate::Failure;
 use crate::console::ErrorStream;
 use crate::context::Context;
 use crate::schedule::timestamp;
-use crate::signals::termination;
 
 /// What all requests share.
 struct App {
-    access: Access,
+    access: parking_lot::RwLock<Access>,
     allows_changes: bool,
     stores: Vec<Store>,
     watches: Watches,
@@ -62,14 +62,17 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let address = listener::resolve(&config.listen).await?;
     let access = Access::new(&config, address)?;
     let stores = fleet::stores(context)?;
-    let (listener, address) = Listener::bind(address, &config).await?;
-    let terminated = termination()?;
+    let tls = listener::tls_options(&config)
+        .map(|it| primacy_net::TlsServer::new(&it))
+        .transpose()?;
+    let (listener, address) = Listener::bind(address, tls.clone()).await?;
+    let signals = reload::Signals::new()?;
     context.console.set_terminal_in_use(true);
     context.print(format!("The console is at {}", access.first_url(address)))?;
 
     let (watches, opened) = Watches::new();
     let app = Arc::new(App {
-        access,
+        access: access.into(),
         allows_changes: context.options.is_set("allow-changes"),
         stores,
         watches,
@@ -83,6 +86,6 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         result = served.into_future() => Ok(result?),
         _ = join_all(app.stores.iter().map(Store::follow)) => Ok(()),
         () = app.watches.follow(opened, &app.stores) => Ok(()),
-        () = terminated => Ok(()),
+        () = signals.follow(context, &app, address, tls.as_ref()) => Ok(()),
     }
 }

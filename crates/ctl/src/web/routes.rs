@@ -13,18 +13,19 @@ use axum::{Extension, Router, middleware};
 use itertools::Itertools;
 use maud::Markup;
 use primacy_config::{Map, yaml};
+use primacy_model::{Cluster, Version};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::access::{Viewer, guard};
-use super::address::Address;
-use super::jobs::{self, Command};
+use super::address::{Address, target_of};
+
 use super::pages::{self, Page, confirm, settings};
 use super::watched::Watched;
-use super::{App, live, secrets};
-use crate::context::global_config;
-use crate::top::overview::Operation;
+use super::{App, jobs, live, secrets};
+use crate::observe::facts::examine;
+use crate::operations::{self, Action, Operation, Outcome, Status};
 
 /// Maximum time for which a page waits for its first data. Later data arrives as events.
 const FIRST_DATA_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -151,47 +152,45 @@ impl Fields {
     }
 }
 
-/// Returns the requested operation with its title and its consequence, if it is possible.
-fn describe(app: &App, watched: &Watched, address: &Address) -> Reply<(Operation, String, String)> {
+/// Returns the requested operation, if it is possible.
+fn action(app: &App, watched: &Watched, address: &Address) -> Reply<Action> {
     let conflict = |text: &str| refusal(app, StatusCode::CONFLICT, text);
     let operation = address
         .operation
         .ok_or_else(|| conflict("The address names no operation."))?;
-    let described = watched.observer.describe(operation, &address.member);
-    let (title, consequence) = described.map_err(|it| conflict(&it))?;
-    let is_paused = watched
-        .observer
-        .overview()
-        .cluster
-        .is_some_and(|it| global_config(&it).pause);
-    match (operation, is_paused) {
-        (Operation::Pause, true) => Err(conflict("The cluster is paused already.")),
-        (Operation::Resume, false) => Err(conflict("The cluster is not paused.")),
-        _ => Ok((operation, title, consequence)),
-    }
+    Action::new(operation, &watched.observer.snapshot(), &address.member)
+        .map_err(|it| conflict(&it))
 }
 
 async fn ask(State(app): Shared, Query(address): Query<Address>) -> Reply<Markup> {
     let watched = watch_for_change(&app, &address).await?;
-    let (operation, ..) = describe(&app, &watched, &address)?;
-    let mut dry_run = None;
-    match operation {
-        Operation::Switchover => {
-            dry_run = Some(
-                Command::dry_run_of_switchover(&address.member)
-                    .run(&watched)
-                    .await,
+    let action = action(&app, &watched, &address)?;
+    let dry_run = if action.operation == Operation::Switchover {
+        let cluster = action
+            .prepared_cluster()
+            .map_err(|it| refusal(&app, StatusCode::CONFLICT, &it))?;
+        Some(
+            examine(
+                &watched.source.remote,
+                &target_of(&watched.id.name),
+                &cluster,
+                Some(&address.member.as_str().into()),
             )
-        }
-        _ => wait_until(RESPONSES_TIMEOUT, || watched.picture().verdict.is_some()).await,
-    }
-    // The page names the roles of this moment.
-    let (_, title, consequence) = describe(&app, &watched, &address)?;
+            .await
+            .settled(),
+        )
+    } else {
+        wait_until(RESPONSES_TIMEOUT, || {
+            let picture = watched.picture();
+            picture.verdict.is_some() || picture.overview.incident.is_some()
+        })
+        .await;
+        None
+    };
     Ok(confirm::operation(
         &app,
         &watched.picture(),
-        &title,
-        &consequence,
+        &action,
         dry_run.as_ref(),
     ))
 }
@@ -204,26 +203,42 @@ async fn perform(
 ) -> Reply<Redirect> {
     let watched = watch_for_change(&app, &address).await?;
     fields.require_confirmation(&app, &address)?;
-    let (operation, title, _) = describe(&app, &watched, &address)?;
-    let command = Command::of(operation, &address.member, &fields.leader);
-    jobs::start(app, &viewer, &watched, title, command);
+    let action = action(&app, &watched, &address)?;
+    let (remote, target, logger) = (
+        watched.source.remote.clone(),
+        target_of(&watched.id.name),
+        app.clone(),
+    );
+    jobs::start(app, &viewer, &watched, action.title.clone(), async move {
+        // The operator has confirmed the operation for the roles on the page.
+        let needs_roles = !matches!(action.operation, Operation::Pause | Operation::Resume);
+        if needs_roles && action.cluster.leader_name().map_or("", |it| it) != fields.leader {
+            return Outcome::new(
+                Status::Refused,
+                format!("Member {} is not the leader any more", fields.leader),
+            );
+        }
+        action
+            .perform(&remote, &target, |text| logger.log(text))
+            .await
+    });
     Ok(Redirect::to(&watched.id.url("cluster")))
 }
 
 /// Reads the settings from the store itself: an edit must not begin with an old copy.
-async fn stored_settings(app: &App, watched: &Watched) -> Reply<(Map, u64)> {
-    let target = super::address::target_of(&watched.id.name);
+async fn stored_settings(app: &App, watched: &Watched) -> Reply<(Map, u64, Cluster)> {
+    let target = target_of(&watched.id.name);
     let cluster = watched.source.remote.read(&target).await;
     let config = cluster
         .map_err(|it| it.to_string())
-        .and_then(|it| it.config.ok_or(settings::NO_SETTINGS.into()));
-    let config = config.map_err(|it| refusal(app, StatusCode::CONFLICT, &it))?;
-    Ok((config.value, config.version.0))
+        .and_then(|it| Ok((it.config.clone().ok_or(settings::NO_SETTINGS)?, it)));
+    let (config, cluster) = config.map_err(|it| refusal(app, StatusCode::CONFLICT, &it))?;
+    Ok((config.value, config.version.0, cluster))
 }
 
 async fn edit(State(app): Shared, Query(address): Query<Address>) -> Reply<Markup> {
     let watched = watch_for_change(&app, &address).await?;
-    let (stored, version) = stored_settings(&app, &watched).await?;
+    let (stored, version, _) = stored_settings(&app, &watched).await?;
     let text = as_text(secrets::masked_map(&stored));
     Ok(settings::editor(&app, &watched.id, &text, version, None))
 }
@@ -232,9 +247,16 @@ fn as_text(settings: Map) -> String {
     yaml::to_block(&Value::Object(settings), yaml::KeyOrder::Sorted)
 }
 
-/// Returns the patch of an edit and its difference, or the editor with the mistake.
-async fn prepare(app: &App, watched: &Watched, fields: &Fields) -> Reply<(Map, String)> {
-    let (stored, version) = stored_settings(app, watched).await?;
+struct Edit {
+    patch: Map,
+    config: Map,
+    difference: String,
+    warnings: Vec<String>,
+}
+
+/// Returns a valid edit, or the editor with the mistake.
+async fn prepare(app: &App, watched: &Watched, fields: &Fields) -> Reply<Edit> {
+    let (stored, version, cluster) = stored_settings(app, watched).await?;
     let mistake = |text: &str| {
         let editor = settings::editor(
             app,
@@ -260,7 +282,28 @@ async fn prepare(app: &App, watched: &Watched, fields: &Fields) -> Reply<(Map, S
         return Err(mistake("The text has no change."));
     }
     let before = as_text(secrets::masked_map(&stored));
-    Ok((patch, crate::diff::unified(&before, &as_text(edited))))
+    let mut config = stored.clone();
+    primacy_config::scalar::patch(&mut config, &patch);
+    let reviewed = operations::settings::review(
+        &watched.source.remote,
+        &target_of(&watched.id.name),
+        &cluster,
+        &stored,
+        &config,
+    )
+    .await;
+    let stored = Value::Object(stored);
+    let scrubbed = |mut text: String| {
+        secrets::scrub(&mut text, "", &stored);
+        text
+    };
+    let warnings = reviewed.map_err(|it| mistake(&scrubbed(it.to_string())))?;
+    Ok(Edit {
+        patch,
+        config,
+        difference: crate::diff::unified(&before, &as_text(edited)),
+        warnings: warnings.into_iter().map(scrubbed).collect(),
+    })
 }
 
 async fn review(
@@ -269,23 +312,15 @@ async fn review(
     Form(fields): Form<Fields>,
 ) -> Reply<Markup> {
     let watched = watch_for_change(&app, &address).await?;
-    let (patch, difference) = prepare(&app, &watched, &fields).await?;
-    let outcome = Command::edit(patch, false).run(&watched).await;
-    let (id, text, version) = (&watched.id, &fields.settings, fields.version);
-    match outcome.has_succeeded {
-        true => Ok(confirm::edit(
-            &app,
-            id,
-            text,
-            version,
-            &difference,
-            &outcome.errors,
-        )),
-        false => Err((
-            StatusCode::CONFLICT,
-            settings::editor(&app, id, text, version, Some(&outcome.errors)),
-        )),
-    }
+    let edit = prepare(&app, &watched, &fields).await?;
+    Ok(confirm::edit(
+        &app,
+        &watched.id,
+        &fields.settings,
+        fields.version,
+        &edit.difference,
+        &edit.warnings,
+    ))
 }
 
 async fn store(
@@ -296,7 +331,7 @@ async fn store(
 ) -> Reply<Redirect> {
     let watched = watch_for_change(&app, &address).await?;
     fields.require_confirmation(&app, &address)?;
-    let (patch, _) = prepare(&app, &watched, &fields).await?;
+    let Edit { patch, config, .. } = prepare(&app, &watched, &fields).await?;
     let title = format!(
         "Change {}",
         settings::leaves("", &patch)
@@ -304,6 +339,9 @@ async fn store(
             .map(|it| &it.0)
             .join(", ")
     );
-    jobs::start(app, &viewer, &watched, title, Command::edit(patch, true));
+    let (remote, target) = (watched.source.remote.clone(), target_of(&watched.id.name));
+    jobs::start(app, &viewer, &watched, title, async move {
+        operations::settings::store(&remote, &target, &config, Version(fields.version)).await
+    });
     Ok(Redirect::to(&watched.id.url("settings")))
 }

@@ -4,12 +4,13 @@ use itertools::Itertools;
 use jiff::Timestamp;
 use primacy_config::SynchronousMode;
 use primacy_model::{
-    Cluster, Member, MemberData, Problem, ProblemKind, Severity, State, cluster_document, slot_name,
+    Cluster, Member, MemberData, Problem, ProblemKind, Role, Severity, State, cluster_document,
+    slot_name,
 };
 use serde_json::Value;
 
+use crate::check::causes::{HOST, absent, grouped, is_lost_host};
 use crate::context::global_config;
-use crate::top::overview::Finding;
 
 /// The worst one sorts first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,7 +24,7 @@ pub(super) enum Health {
 }
 
 impl Health {
-    pub(super) fn of(findings: &[Finding], is_paused: bool) -> Self {
+    pub(super) fn of(findings: &[Problem], is_paused: bool) -> Self {
         let best = if is_paused {
             Health::Paused
         } else {
@@ -35,12 +36,11 @@ impl Health {
             .fold(best, Health::min)
     }
 
-    /// Reads the first sentence of `check` or of a dry run, so that no symbol contradicts the text beside it.
-    pub(super) fn of_verdict(sentence: &str) -> Self {
-        match sentence.split(':').next().unwrap_or_default() {
-            claim if claim.ends_with(" would work now") => Health::Healthy,
-            claim if claim.ends_with(" would fail now") => Health::Critical,
-            _ => Health::Unknown,
+    pub(super) fn of_verdict(works: Option<bool>) -> Self {
+        match works {
+            Some(true) => Health::Healthy,
+            Some(false) => Health::Critical,
+            None => Health::Unknown,
         }
     }
 
@@ -66,18 +66,6 @@ impl From<Severity> for Health {
     }
 }
 
-impl From<Problem> for Finding {
-    fn from(problem: Problem) -> Self {
-        Finding {
-            severity: problem.severity,
-            kind: ProblemKind::find(&problem.id),
-            subject: problem.member,
-            text: problem.text,
-            since: problem.since,
-        }
-    }
-}
-
 #[derive(Clone, Default)]
 pub(super) struct Summary {
     pub(super) is_paused: bool,
@@ -89,7 +77,9 @@ pub(super) struct Summary {
     pub(super) lag: Option<u64>,
     pub(super) agents: String,
     /// The most urgent one first.
-    pub(super) findings: Vec<Finding>,
+    pub(super) findings: Vec<Problem>,
+    /// When a failover was last checked, and whether it would have worked.
+    pub(super) checked: Option<(Timestamp, bool)>,
     pub(super) last_change: Option<Timestamp>,
 }
 
@@ -103,19 +93,17 @@ impl Summary {
             .flatten()
             .flat_map(|it| [&it["lag"], &it["replay_lag"]]);
         let members = || cluster.members.iter();
-        let running = members().filter(|it| it.data.state == Some(State::Running));
+
         let last = cluster.own_history().last();
-        let mut findings = Vec::from_iter(cluster.problems().into_iter().map(Finding::from));
+        let mut findings = cluster.problems();
+        findings.extend(cluster.verdict().iter().flat_map(|it| it.problems.clone()));
+        let mut findings = Problem::distinct(findings);
         add_conditions(&mut findings, name, cluster);
-        findings.retain(|it| Health::from(it.severity) != Health::Healthy);
-        Summary {
+        let mut summary = Summary {
             is_paused: global.pause,
             leader: cluster.leader_name().map(ToString::to_string),
             members: cluster.members.clone(),
-            running: (
-                running.count(),
-                members().count() + missing(cluster).count(),
-            ),
+            running: (0, members().count() + cluster.absent_members().count()),
             mode: match global.synchronous_mode {
                 _ if global.standby_cluster.is_some() => "standby cluster",
                 SynchronousMode::Off => "asynchronous",
@@ -127,74 +115,80 @@ impl Summary {
                 .filter_map(|it| agent(&it.data))
                 .unique()
                 .join(", "),
-            findings,
+            findings: Vec::new(),
+            checked: cluster.verdict().map(|it| (it.at, it.works)),
             last_change: last.and_then(|it| it.timestamp.as_ref()?.parse().ok()),
-        }
+        };
+        summary.set_findings(&findings);
+        summary
+    }
+
+    pub(super) fn set_findings(&mut self, findings: &[Problem]) {
+        let is_lost = |member: &Member| {
+            findings
+                .iter()
+                .any(|it| member.name == *it.member && is_lost_host(it))
+        };
+        self.running.0 = self
+            .members
+            .iter()
+            .filter(|it| it.data.state == Some(State::Running) && !is_lost(it))
+            .count();
+        let causes = grouped(findings).into_iter().map(|it| it.problem);
+        self.findings = causes
+            .filter(|it| it.severity != Severity::Acknowledged)
+            .collect();
     }
 }
 
 /// Adds what the keys show and no finding explains yet, and sorts by urgency.
-pub(super) fn add_conditions(findings: &mut Vec<Finding>, name: &str, cluster: &Cluster) {
-    let mut conditions = Vec::new();
-    for member in &cluster.members {
-        let (data, leads) = (&member.data, cluster.is_led_by(&member.name));
+pub(super) fn add_conditions(findings: &mut Vec<Problem>, name: &str, cluster: &Cluster) {
+    let mut conditions = Vec::from_iter(cluster.absent_members().map(absent));
+    for Member { name, data, .. } in &cluster.members {
+        let follows = !cluster.is_led_by(name) && !cluster.is_unlocked();
         // Patroni publishes `replication_state` from 3.0.4 on.
         let is_idle = data.replication_state.is_none()
             && data.version.as_deref() >= Some("3.0.4")
             && !data.tags.nostream();
-        let text = match data.state {
-            Some(State::Running)
-                if is_idle && !leads && !cluster.is_unlocked() && data.release.is_none() =>
-            {
-                format!("{} receives no WAL", member.name)
-            }
+        let mut problem = match data.state {
+            // The key of a lost leader outlasts a fast failover.
+            Some(State::Running) if follows && data.role == Some(Role::Primary) => Problem::new(
+                ProblemKind::Unreachable,
+                name,
+                format!(
+                    "{name} was replaced as the primary, and has not stepped down in the store"
+                ),
+            )
+            .about(HOST),
+            Some(State::Running) if follows && is_idle && data.release.is_none() => Problem::new(
+                ProblemKind::NotStreaming,
+                name,
+                format!("{name} receives no WAL"),
+            ),
             Some(State::Running) | None => continue,
-            Some(state) => format!("{} reports the state \"{state}\"", member.name),
+            Some(state) => Problem::new(
+                ProblemKind::Stopped,
+                name,
+                format!("{name} reports the state \"{state}\""),
+            ),
         };
-        conditions.push((member.name.as_str(), leads, text));
-    }
-    conditions.extend(missing(cluster).map(|slot| {
-        (
-            slot,
-            false,
-            format!("{slot} was a member lately, and has no key in the store now"),
-        )
-    }));
-    for (subject, leads, text) in conditions {
-        if !findings
-            .iter()
-            .any(|it| slot_name(&it.subject) == slot_name(subject))
-        {
-            findings.push(Finding {
-                severity: if leads {
-                    Severity::Critical
-                } else {
-                    Severity::Warning
-                },
-                subject: subject.to_owned(),
-                text,
-                kind: None,
-                since: None,
-            });
+        if cluster.is_led_by(name) {
+            problem.severity = Severity::Critical;
         }
+        conditions.push(problem);
     }
+    conditions.retain(|new| {
+        findings
+            .iter()
+            .all(|it| slot_name(&it.member) != slot_name(&new.member))
+    });
+    findings.extend(conditions);
     let no_leader = ProblemKind::NoLeader;
-    if cluster.is_unlocked() && !findings.iter().any(|it| it.kind == Some(no_leader)) {
-        findings.insert(0, Problem::new(no_leader, name, no_leader.meaning()).into());
+    if cluster.is_unlocked() && !findings.iter().any(|it| it.is(no_leader)) {
+        findings.insert(0, Problem::new(no_leader, name, no_leader.meaning()));
     }
     // Every cluster of a store has that store's problems.
-    findings.sort_by_key(|it| (it.severity, it.subject == Problem::STORE));
-}
-
-/// Returns the slot names of members whose keys have expired. The leader lists them for `member_slots_ttl`.
-fn missing(cluster: &Cluster) -> impl Iterator<Item = &str> {
-    let slots = cluster.status.retain_slots.iter().map(String::as_str);
-    slots.filter(|slot| {
-        !cluster
-            .members
-            .iter()
-            .any(|it| slot_name(&it.name) == *slot)
-    })
+    findings.sort_by_key(|it| (it.severity, it.member == Problem::STORE));
 }
 
 /// Returns the program that a member runs. Release 0.1.0 publishes only the version of Patroni, and its fence.

@@ -10,20 +10,20 @@ use futures_util::stream::poll_fn;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
-use primacy_model::{JournalRecord, MemberName, ProblemKind};
+use primacy_model::{JournalEvent, MemberName, Problem, slot_name};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use super::address::{ClusterId, target_of};
 use super::fleet::{Source, Store};
 use super::summary::{Health, add_conditions};
-use crate::check::causes::merged;
-use crate::commands::check::examine;
-use crate::commands::why::journal_of;
+use crate::check::Writes;
 use crate::context::global_config;
+use crate::history::{LeaderChange, MemberJournal, align};
+use crate::observe::facts::examine;
+use crate::observe::journals::journal_of;
+use crate::observe::overview::{MemberOverview, Observer, Overview};
 use crate::render::MergedJournal;
-use crate::render::leader_changes::LeaderChange;
-use crate::top::overview::{Finding, MemberOverview, Observer, Overview};
 
 /// Time between two requests to the store and to each member, as in `top`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,18 +62,21 @@ pub(super) struct Watched {
 /// The result of `check`.
 pub(super) struct Verdict {
     pub(super) sentence: String,
+    pub(super) works: Option<bool>,
     /// The rest of the report, without its problems.
     pub(super) notes: String,
     pub(super) at: Timestamp,
     pub(super) backups: crate::check::Backups,
     /// The problems that no member publishes.
-    findings: Vec<Finding>,
+    findings: Vec<Problem>,
 }
 
 #[derive(Default)]
 pub(super) struct Journal {
     pub(super) merged: MergedJournal,
     pub(super) changes: Vec<LeaderChange>,
+    /// Whose times were corrected.
+    pub(super) clocks: Option<String>,
 }
 
 /// All that is known about a cluster at one moment.
@@ -157,12 +160,15 @@ impl Watched {
         }
         let health = match Health::of(&findings, cluster.is_some_and(|it| global_config(it).pause))
         {
-            Health::Healthy if !overview.is_complete => Health::Unknown,
-            Health::Healthy
-                if verdict
-                    .as_ref()
-                    .is_some_and(|it| Health::of_verdict(&it.sentence) == Health::Critical) =>
+            _ if overview
+                .incident
+                .as_ref()
+                .is_some_and(|it| it.writes == Writes::Stopped) =>
             {
+                Health::Critical
+            }
+            Health::Healthy if !overview.is_complete => Health::Unknown,
+            Health::Healthy if verdict.as_ref().is_some_and(|it| it.works == Some(false)) => {
                 Health::Warning
             }
             health => health,
@@ -182,15 +188,24 @@ impl Watched {
     async fn inform_while_viewed(&self, store: &Store) {
         while self.viewed_at.lock().elapsed() < IDLE_TIMEOUT {
             sleep(POLL_INTERVAL).await;
-            let members = self.observer.overview().members;
+            let Picture {
+                overview, verdict, ..
+            } = self.picture();
+            let members = &overview.members;
             let versions = members.iter().filter_map(postgresql).unique().join(", ");
             if let Some(listed) = store.listing.lock().clusters.get_mut(&self.id.name) {
                 let lag = members.iter().filter_map(|it| it.replay_lag_bytes).max();
                 listed.lag.record(lag, Instant::now());
+                let polled = listed.polled.insert(listed.summary.clone());
+                polled.set_findings(&overview.findings);
+                polled.checked = verdict.and_then(|it| Some((it.at, it.works?)));
                 if !versions.is_empty() {
                     listed.postgresql = Some(versions);
                 }
             }
+        }
+        if let Some(listed) = store.listing.lock().clusters.get_mut(&self.id.name) {
+            listed.polled = None;
         }
     }
 
@@ -204,15 +219,20 @@ impl Watched {
                 continue;
             };
             let is_known = self.verdict.lock().as_ref().is_some_and(|it| it.0 == shape);
-            if is_known && Instant::now() < due {
+            // The trials must not compete with a failover.
+            let is_urgent = overview
+                .incident
+                .as_ref()
+                .is_some_and(|it| matches!(it.writes, Writes::Stopped | Writes::Unknown));
+            if is_urgent || is_known && Instant::now() < due {
                 continue;
             }
             let mut report = examine(&self.source.remote, &target, cluster, None).await;
-            let sentence = report.text().lines().next().unwrap_or_default().to_owned();
+            let sentence = report.sentence();
             due = Instant::now()
-                + match (report.status(), Health::of_verdict(&sentence)) {
+                + match (report.status(), report.works()) {
                     (0, _) => CHECK_INTERVAL,
-                    (_, Health::Unknown) => UNDECIDED_INTERVAL,
+                    (_, None) => UNDECIDED_INTERVAL,
                     _ if !is_known => UNDECIDED_INTERVAL,
                     _ => RECHECK_INTERVAL,
                 };
@@ -222,21 +242,25 @@ impl Watched {
                 overview
                     .members
                     .iter()
-                    .any(|it| it.is_silent && it.member.name == name)
+                    .any(|it| it.is_silent && slot_name(&it.member.name) == slot_name(name))
             };
             problems.retain(|new| {
-                let kind = ProblemKind::find(&new.id);
                 let mut known = overview.findings.iter();
-                !is_silent(&new.member)
-                    && !known.any(|it| it.kind == kind && it.subject == new.member)
+                !is_silent(&new.member) && !known.any(|it| it.is_same(new))
             });
             report.routers.clear();
             let verdict = Verdict {
                 backups: std::mem::take(&mut report.backups),
                 sentence,
-                notes: report.text().lines().skip(1).join("\n").trim().to_owned(),
+                works: report.works(),
+                notes: report.notes()
+                    + &report
+                        .not_tested
+                        .iter()
+                        .map(|it| format!("Not tested: {it}"))
+                        .join("\n"),
                 at: Timestamp::now(),
-                findings: merged(&problems).into_iter().map_into().collect(),
+                findings: problems,
             };
             *self.verdict.lock() = Some((shape, Arc::new(verdict)));
             sleep(MIN_CHECK_INTERVAL).await;
@@ -245,8 +269,8 @@ impl Watched {
 
     /// Requests the journal of each member once, and adds the entries that polling brings. Those of a lost host stay.
     async fn follow_journals(&self) {
-        let mut journals: BTreeMap<MemberName, Vec<JournalRecord>> = BTreeMap::new();
-        let mut requested = BTreeSet::new();
+        let mut journals: BTreeMap<MemberName, MemberJournal> = BTreeMap::new();
+        let (mut requested, mut jumps) = (BTreeSet::new(), BTreeSet::new());
         loop {
             sleep(STEP_INTERVAL).await;
             let mut members = self.observer.overview().members;
@@ -256,25 +280,37 @@ impl Watched {
             let since = Some(Timestamp::now() - JOURNAL_MAX_AGE);
             let requests = members
                 .iter()
-                .map(|it| journal_of(&self.source.remote, &it.member, since, None));
+                .map(|it| journal_of(&self.source.remote, &it.member, since));
             let mut has_changed = false;
             for (it, records) in members.iter().zip(join_all(requests).await) {
                 has_changed |= records.is_ok();
                 journals.extend(records.map(|records| (it.member.name.clone(), records)));
             }
-            for record in self.observer.journal() {
-                let known = journals.entry(record.member.clone()).or_default();
-                let mut recent = known.iter().rev().take_while(|it| it.at >= record.at);
-                if !recent.any(|it| it.at > record.at || *it == record) {
+            let polled = self.observer.snapshot().journal.clone();
+            for record in polled {
+                let known = &mut journals.entry(record.member.clone()).or_default().records;
+                if known.iter().rev().any(|it| *it == record) {
+                    continue;
+                }
+                if matches!(record.event, Some(JournalEvent::ClockJumped { .. }))
+                    && jumps.insert(record.at)
+                {
+                    requested.remove(&record.member);
+                }
+                if known.last().is_none_or(|it| it.at <= record.at) {
                     known.push(record);
                     known.drain(..known.len().saturating_sub(MAX_RECORDS));
                     has_changed = true;
                 }
             }
             if has_changed {
-                let merged = MergedJournal::new(journals.values().flatten().cloned().collect());
+                let (merged, clocks) = align(journals.values().cloned().collect());
                 let changes = LeaderChange::of_journal(&merged);
-                *self.journal.lock() = Arc::new(Journal { merged, changes });
+                *self.journal.lock() = Arc::new(Journal {
+                    merged,
+                    changes,
+                    clocks,
+                });
             }
         }
     }
@@ -297,7 +333,7 @@ fn shape(overview: &Overview) -> Option<String> {
         .members
         .iter()
         .map(|it| (&it.member.name, &it.role, &it.state, &it.notes));
-    let findings = overview.findings.iter().map(|it| (it.kind, &it.subject));
+    let findings = overview.findings.iter().map(|it| (&it.id, &it.member));
     let config = cluster.config.as_ref().map(|it| it.version);
     Some(format!(
         "{:?}",

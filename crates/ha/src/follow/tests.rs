@@ -57,7 +57,7 @@ fn follow_upstream_depends_on_the_tags() {
     );
     assert_eq!(
         follows(&forgetful(json!({"nostream": true})).step()),
-        "nobody"
+        "no upstream"
     );
 }
 
@@ -141,7 +141,7 @@ fn follow_upstream_changes_with_the_leader() {
     assert_eq!(paused.because(Rule::DivergenceWaitPromotion), Step::Wait);
     let stopped = led_by_pg3(Role::Replica).stopped(ControlState::ShutDownInRecovery);
     let stopped = stopped.with(|w| w.memory.divergence.set(RewindState::NotNeeded));
-    assert_eq!(follows(&stopped.because(Rule::StartReplica)), "nobody");
+    assert_eq!(follows(&stopped.because(Rule::StartReplica)), "no upstream");
 }
 
 #[test]
@@ -239,7 +239,7 @@ fn divergence_start_first_after_failed_comparisons() {
     assert!(matches!(tried(1).step(), Step::WaitUntil(_)));
     assert_eq!(
         follows(&tried(20).because(Rule::DivergenceStartFirst)),
-        "nobody"
+        "no upstream"
     );
 }
 
@@ -259,11 +259,11 @@ fn divergence_wait_receiver_before_the_comparison() {
     };
     // It still gets WAL from pg1, or would if that came back.
     for rewind in [unknown, tried] {
-        assert_eq!(follows(&led_by_pg3(rewind).step()), "nobody");
+        assert_eq!(follows(&led_by_pg3(rewind).step()), "no upstream");
         let paused = led_by_pg3(rewind).with(|w| w.global.pause = true);
-        assert_eq!(follows(&paused.step()), "nobody");
+        assert_eq!(follows(&paused.step()), "no upstream");
         let forgotten = led_by_pg3(rewind).with(|w| w.memory.follow.configured = None);
-        assert_eq!(follows(&forgotten.step()), "nobody");
+        assert_eq!(follows(&forgotten.step()), "no upstream");
     }
     let apart = |rewind| {
         led_by_pg3(rewind).with(|w| {
@@ -333,7 +333,7 @@ fn divergence_rewind_or_reinitialize_by_the_configuration() {
     let neither = diverged(|w| w.local.use_pg_rewind = false);
     assert_eq!(
         follows(&neither.step()),
-        "nobody",
+        "no upstream",
         "it does not fit the leader's WAL"
     );
     let unrewindable = diverged(|w| {
@@ -341,7 +341,7 @@ fn divergence_rewind_or_reinitialize_by_the_configuration() {
     });
     assert_eq!(
         follows(&unrewindable.step()),
-        "nobody",
+        "no upstream",
         "nothing is deleted unasked"
     );
 }
@@ -370,7 +370,7 @@ fn divergence_rewind_failed_copies_again_only_if_configured() {
         failed(true).step(),
         Step::StartJob(Job::CreateReplica { .. })
     ));
-    assert_eq!(follows(&failed(false).step()), "nobody");
+    assert_eq!(follows(&failed(false).step()), "no upstream");
 }
 
 #[test]

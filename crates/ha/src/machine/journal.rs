@@ -3,11 +3,15 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use primacy_model::{JournalKind, JournalPeer, Lsn, MemberName};
+use primacy_config::SynchronousMode;
+use primacy_model::{JournalEvent, JournalKind, JournalPeer, Lsn, MemberName};
 
-use super::rate_limiter::MAX_PER_WINDOW;
+use super::rate_limiter::{MAX_EVENTS_PER_WINDOW, MAX_PER_WINDOW};
 use super::{Action, JournalEntry, Machine};
-use crate::decision::{BackgroundStep, Decision, LocalStep, LogLevel, Reason, Step, StoreStep};
+use crate::decision::{
+    BackgroundStep, Decision, DemotionMode, Job, LocalStep, LogLevel, Reason, Step, StopReason,
+    StoreStep,
+};
 use crate::lease::state::Lease;
 use crate::race::failover_limitation;
 use crate::time::Moment;
@@ -56,7 +60,7 @@ impl Machine {
             actions.push(self.lock_owner());
             actions.push(Action::Log(LogLevel::Info, self.log.outcome.clone()));
         }
-        let kind = kind_of(decision);
+        let (kind, event) = (kind_of(decision), self.event_of(&decision.step));
         let repeated = if !resting {
             // Advancing slots is routine.
             let most = match decision.step {
@@ -65,6 +69,7 @@ impl Machine {
                     BackgroundStep::ChangeLogicalSlots { .. }
                     | BackgroundStep::CompareLogicalSlots { .. },
                 ) => 1,
+                _ if event.is_some() => MAX_EVENTS_PER_WINDOW,
                 _ => MAX_PER_WINDOW,
             };
             self.log.limiter.admit(kind, most, false, now)
@@ -113,7 +118,44 @@ impl Machine {
             leader: self.acting_leader(now),
             peers,
             repeated,
+            event,
         }));
+    }
+
+    fn event_of(&self, step: &Step) -> Option<JournalEvent> {
+        let wal = self.server.wal.as_ref();
+        Some(match step {
+            Step::StartJob(Job::Stop {
+                reason: reason @ (StopReason::Demotion(_) | StopReason::Shutdown),
+                ..
+            }) => JournalEvent::Stopping {
+                is_switchover: *reason == StopReason::Demotion(DemotionMode::Graceful),
+            },
+            Step::Store(StoreStep::ReleaseLeader { optime }) => {
+                JournalEvent::Releasing { wal_end: *optime }
+            }
+            Step::Local(LocalStep::Seal(_)) => JournalEvent::RefusingWal,
+            Step::Store(StoreStep::AcquireLeader { .. } | StoreStep::TakeOver(_)) => {
+                let view = self.view.as_ref()?;
+                // An operator's choice needs no votes.
+                let lacks_votes = view.sync.quorum > 0 && view.failover.is_some();
+                let waits = self.global.synchronous_mode != SynchronousMode::Off
+                    && wal.is_none_or(|it| {
+                        !matches!(it.synchronous_commit.as_str(), "off" | "local")
+                    });
+                JournalEvent::Acquiring {
+                    is_confirmed: waits
+                        && view.sync.has_member(&self.local.name)
+                        && !lacks_votes
+                        && !self.has_lost_wal(),
+                }
+            }
+            Step::StartJob(Job::Promote) => JournalEvent::Promoting {
+                position: wal?.position(),
+                last_commit: wal?.replayed_timestamp,
+            },
+            _ => return None,
+        })
     }
 
     /// Records an event or a result, subject to the rate limit.
@@ -125,8 +167,25 @@ impl Machine {
         wall: Timestamp,
         actions: &mut Vec<Action>,
     ) {
+        self.record_event(kind, (text, None), now, wall, actions);
+    }
+
+    /// Like [`Self::record`], for a text with its meaning.
+    pub(crate) fn record_event(
+        &mut self,
+        kind: JournalKind,
+        (text, event): (String, Option<JournalEvent>),
+        now: Moment,
+        wall: Timestamp,
+        actions: &mut Vec<Action>,
+    ) {
         let key = format!("{kind:?} {}", without_values(&text));
-        if let Some(repeated) = self.log.limiter.admit(key, MAX_PER_WINDOW, false, now) {
+        let most = if event.is_some() {
+            MAX_EVENTS_PER_WINDOW
+        } else {
+            MAX_PER_WINDOW
+        };
+        if let Some(repeated) = self.log.limiter.admit(key, most, false, now) {
             actions.push(Action::Journal(JournalEntry {
                 at: wall,
                 kind,
@@ -136,6 +195,7 @@ impl Machine {
                 leader: self.acting_leader(now),
                 peers: BTreeMap::new(),
                 repeated,
+                event,
             }));
         }
     }
@@ -158,6 +218,9 @@ impl Machine {
             leader: self.known_leader(),
             peers: BTreeMap::new(),
             repeated: 0,
+            event: Some(JournalEvent::Stopping {
+                is_switchover: false,
+            }),
         }));
     }
 

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use primacy_model::{JournalKind, JournalPeer, JournalReason, JournalRecord, MemberName};
+use primacy_model::{
+    JournalEvent, JournalKind, JournalPeer, JournalReason, JournalRecord, MemberName,
+};
 
 use crate::decision::Reason;
 
@@ -24,6 +26,7 @@ pub struct JournalEntry {
     pub peers: BTreeMap<MemberName, Option<JournalPeer>>,
     /// The number of similar entries omitted before this one.
     pub repeated: u32,
+    pub event: Option<JournalEvent>,
 }
 
 impl JournalEntry {
@@ -45,6 +48,7 @@ impl JournalEntry {
             leader: self.leader,
             peers: self.peers,
             repeated: self.repeated,
+            event: self.event,
         }
     }
 }

@@ -22,6 +22,13 @@ impl Machine {
                 ..
             }
         );
+        // Another leader may have forgotten a member.
+        if !view.is_unlocked() && !view.is_led_by(&self.local.name) {
+            self.memory
+                .slots
+                .seen
+                .retain(|name, _| view.status.retain_slots.contains(name));
+        }
         let leads = wal.is_primary() || self.global.standby_cluster.is_some();
         // The lower position would replace the proof of the loss.
         if !confirmed || !view.is_led_by(&self.local.name) || !leads || self.has_lost_wal() {

@@ -12,6 +12,9 @@ use crate::time::Moment;
 const WINDOW: Duration = Duration::from_secs(600);
 /// Maximum steps, results, or events of one kind per window. A flapping cluster stays within it; a retry every second does not.
 pub(super) const MAX_PER_WINDOW: u32 = 5;
+/// The same for entries with a typed event. `why` needs them for each change of leader, also in a bad ten minutes.
+pub(super) const MAX_EVENTS_PER_WINDOW: u32 = 20;
+
 /// Maximum number of tracked kinds. No single situation produces as many.
 const KINDS_MAX: usize = 256;
 

@@ -123,6 +123,9 @@ pub(crate) struct LastRecorded {
     /// `None` until the cluster was read.
     pub(super) leader: Option<Option<MemberName>>,
     pub(super) store_away: bool,
+    pub(super) store_read: Moment,
+    /// `None` unless the server is a primary.
+    pub(super) commits_wait: Option<bool>,
     pub(super) server: Option<(Role, State, Option<Timeline>)>,
     pub(super) process: Option<i32>,
 

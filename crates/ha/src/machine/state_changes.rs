@@ -1,11 +1,13 @@
 //! Records changes of the leader, the server's state, the store's reachability, and operator requests in the journal.
 
-use jiff::Timestamp;
-use primacy_model::{FailoverRequest, JournalKind, Process};
+use jiff::{SignedDuration, Timestamp};
+use primacy_model::{FailoverRequest, JournalEvent, JournalKind, Process, ScheduledAt, WalStatus};
 
 use super::{Action, JobReport, Machine, OperatorRequest, StepOutcome};
-use crate::decision::Step;
+use crate::decision::{Job, Step};
 use crate::time::Moment;
+
+type Changes = Vec<(String, Option<JournalEvent>)>;
 
 impl Machine {
     /// Records all changes since the last call.
@@ -15,66 +17,109 @@ impl Machine {
         wall: Timestamp,
         actions: &mut Vec<Action>,
     ) {
-        let mut texts = Vec::new();
-        self.store_changes(&mut texts);
-        self.server_changes(&mut texts);
-        for text in texts {
-            self.record(JournalKind::Event, text, now, wall, actions);
+        let mut changes = Vec::new();
+        self.store_changes(&mut changes, now);
+        self.server_changes(&mut changes);
+        for change in changes {
+            self.record_event(JournalKind::Event, change, now, wall, actions);
         }
     }
 
-    fn store_changes(&mut self, texts: &mut Vec<String>) {
+    fn store_changes(&mut self, changes: &mut Changes, now: Moment) {
         let away = self.view.is_none() && self.memory.store_seen;
         if away != self.log.recorded.store_away {
             self.log.recorded.store_away = away;
             self.log.limiter.begin_episode();
-            texts.push(if away {
-                "the store does not answer".into()
+            changes.push(if away {
+                let silence = now
+                    .since(self.log.recorded.store_read)
+                    .try_into()
+                    .unwrap_or_default();
+                (
+                    "the store does not answer".into(),
+                    Some(JournalEvent::StoreLost { silence }),
+                )
             } else {
-                "the store answers again".into()
+                (
+                    "the store answers again".into(),
+                    Some(JournalEvent::StoreFound),
+                )
             });
         }
         let Some(view) = &self.view else {
             return;
         };
+        self.log.recorded.store_read = self.read.received_at;
         let leader = Some(view.leader_name().cloned());
         if leader != self.log.recorded.leader {
             let before = std::mem::replace(&mut self.log.recorded.leader, leader.clone()).flatten();
-            texts.push(match (before, leader.flatten()) {
+            // A leader that releases the lock keeps its member key.
+            let has_expired =
+                view.is_unlocked() && before.as_ref().is_some_and(|it| view.member(it).is_none());
+            let ttl = SignedDuration::try_from(
+                crate::short_lease(&self.global, view).unwrap_or(self.global.ttl),
+            )
+            .unwrap_or_default();
+            let text = match (before, leader.flatten()) {
                 (None, Some(leader)) => format!("{leader} leads"),
                 (Some(before), Some(leader)) => format!("leader changed from {before} to {leader}"),
                 (Some(before), None) => format!("no member leads; the last leader was {before}"),
                 (None, None) => "no member leads".into(),
-            });
+            };
+            changes.push((
+                text,
+                has_expired.then_some(JournalEvent::LeaseExpired { ttl }),
+            ));
             self.log.limiter.begin_episode();
         }
         if self.global.pause != self.log.recorded.paused {
             self.log.recorded.paused = self.global.pause;
-            texts.push(if self.global.pause {
-                "the cluster is paused: automatic failover is off".into()
+            changes.push(if self.global.pause {
+                (
+                    "the cluster is paused: automatic failover is off".into(),
+                    None,
+                )
             } else {
-                "the cluster is no longer paused".into()
+                ("the cluster is no longer paused".into(), None)
             });
         }
         let request = &view.failover;
         if *request != self.log.recorded.request {
             self.log.recorded.request.clone_from(request);
-            texts.push(match request {
-                Some(request) => describe_request(request),
-                None => "the switchover or failover request was cleared".into(),
+            changes.push(match request {
+                Some(request) => {
+                    let scheduled_at = request.scheduled_at.as_ref().map(|it| match it {
+                        ScheduledAt::At { timestamp, .. } => *timestamp,
+                        _ => Timestamp::MAX,
+                    });
+                    (
+                        describe_request(request),
+                        Some(JournalEvent::Requested { scheduled_at }),
+                    )
+                }
+                None => (
+                    "the switchover or failover request was cleared".into(),
+                    Some(JournalEvent::RequestCleared),
+                ),
             });
         }
     }
 
-    fn server_changes(&mut self, texts: &mut Vec<String>) {
+    fn server_changes(&mut self, changes: &mut Changes) {
         let process = match self.server.process {
             Process::Running(identity) => Some(identity.pid),
             _ => None,
         };
         if process != self.log.recorded.process {
             match (self.log.recorded.process, process) {
-                (_, Some(pid)) => texts.push(format!("PostgreSQL runs as process {pid}")),
-                (Some(pid), None) => texts.push(format!("PostgreSQL's process {pid} is gone")),
+                (_, Some(pid)) => changes.push((
+                    format!("PostgreSQL runs as process {pid}"),
+                    Some(JournalEvent::ServerStarted),
+                )),
+                (Some(pid), None) => changes.push((
+                    format!("PostgreSQL's process {pid} is gone"),
+                    Some(JournalEvent::ServerExited),
+                )),
                 (None, None) => {}
             }
             self.log.recorded.process = process;
@@ -94,19 +139,51 @@ impl Machine {
                 },
             );
         if streams != self.log.recorded.streams && process.is_some() {
-            texts.push(match (&self.log.recorded.streams, &streams) {
-                (_, Some(source)) => format!("WAL streams from {source}"),
-                (before, None) => format!(
-                    "WAL streams no longer from {}",
-                    before.as_deref().unwrap_or_default()
+            changes.push(match (&self.log.recorded.streams, &streams) {
+                (_, Some(source)) => (
+                    format!("WAL streams from {source}"),
+                    Some(JournalEvent::StreamBegan),
+                ),
+                (before, None) => (
+                    format!(
+                        "WAL streams no longer from {}",
+                        before.as_deref().unwrap_or_default()
+                    ),
+                    Some(JournalEvent::StreamEnded),
                 ),
             });
             self.log.recorded.streams = streams;
         }
+        // A server that does not respond has not changed.
+        if self.server.wal.is_some() || process.is_none() {
+            let waits = self
+                .server
+                .wal
+                .as_ref()
+                .filter(|it| it.is_primary())
+                .map(commits_wait);
+            if waits != std::mem::replace(&mut self.log.recorded.commits_wait, waits) {
+                changes.extend(waits.map(|waits| match waits {
+                    true => (
+                        "commits wait for a synchronous standby".into(),
+                        Some(JournalEvent::CommitsWait),
+                    ),
+                    false => (
+                        "PostgreSQL accepts writes".into(),
+                        Some(JournalEvent::Writable),
+                    ),
+                }));
+            }
+        }
         let memory = &self.memory;
         let timeline = self.server.wal.as_ref().and_then(|wal| wal.timeline);
         let server = Some((memory.role, memory.state, timeline));
-        if server == self.log.recorded.server {
+        let before = std::mem::replace(&mut self.log.recorded.server, server);
+        // The timeline is unknown while the server refuses sessions.
+        if before.is_some_and(|(role, state, known)| {
+            (role, state) == (memory.role, memory.state)
+                && (timeline.is_none() || timeline == known)
+        }) {
             return;
         }
         let mut text = format!(
@@ -117,11 +194,7 @@ impl Machine {
         if let Some(timeline) = timeline {
             text.push_str(&format!(", timeline {timeline}"));
         }
-        if let Some((role, state, _)) = self.log.recorded.server {
-            text.push_str(&format!("; before {}, {}", role.as_str(), state.as_str()));
-        }
-        self.log.recorded.server = server;
-        texts.push(text);
+        changes.push((text, None));
     }
 }
 
@@ -184,7 +257,9 @@ impl Machine {
         };
         let took = now.since(job.since).as_secs_f64();
         let text = format!("{}: {came}, after {took:.1} s", job.job.name());
-        self.record(JournalKind::Result, text, now, wall, actions);
+        let event = matches!((&job.job, report), (Job::Promote, JobReport::Done))
+            .then_some(JournalEvent::Promoted);
+        self.record_event(JournalKind::Result, (text, event), now, wall, actions);
     }
 
     pub(crate) fn record_request(
@@ -208,6 +283,14 @@ impl Machine {
         let text = format!("an operator asks {what}");
         self.record(JournalKind::Event, text, now, wall, actions);
     }
+}
+
+fn commits_wait(wal: &WalStatus) -> bool {
+    !wal.synchronous_standby_names.is_empty()
+        && !wal
+            .senders
+            .iter()
+            .any(|it| matches!(it.sync_state.as_str(), "sync" | "quorum"))
 }
 
 fn describe_request(request: &FailoverRequest) -> String {

@@ -123,8 +123,8 @@ fn divergence_start_first_though_the_control_file_fits() {
         let steps: Vec<_> = steps.collect();
         let expected = [
             "compares",
-            "starts: nobody",
-            "follows: nobody",
+            "starts: no upstream",
+            "follows: no upstream",
             "compares",
             "follows: pg3",
         ];

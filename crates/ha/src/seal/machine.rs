@@ -2,7 +2,9 @@
 
 use jiff::Timestamp;
 use primacy_config::SynchronousMode;
-use primacy_model::{Cluster, JournalKind, MemberData, Role, TakeoverMethod, Version, WalReceiver};
+use primacy_model::{
+    Cluster, JournalEvent, JournalKind, MemberData, Role, TakeoverMethod, Version, WalReceiver,
+};
 
 use super::{Seal, SealRequest, Silence, rules};
 use crate::machine::observation::comes_from;
@@ -20,16 +22,39 @@ impl Machine {
         if silence.is_suspicious {
             let seconds = now.since(silence.since).as_secs_f64();
             let text = format!("{} has not responded for {seconds:.2} s", silence.leader);
-            self.record(JournalKind::Event, text, now, wall, actions);
+            let event = JournalEvent::LeaderSilent {
+                leader: silence.leader.clone(),
+                silence: now.since(silence.since).try_into().unwrap_or_default(),
+            };
+            self.record_event(JournalKind::Event, (text, Some(event)), now, wall, actions);
         }
         // A slow store is read while the second half of the timeout passes.
         self.passes.rerun_requested = true;
         self.memory.seal.silence = Some(silence);
     }
 
-    pub(crate) fn leader_responds(&mut self, now: Moment, wall: Timestamp) {
+    pub(crate) fn leader_responds(
+        &mut self,
+        now: Moment,
+        wall: Timestamp,
+        actions: &mut Vec<Action>,
+    ) {
         if let Some(silence) = self.memory.seal.silence.take() {
             self.prolong_false_alarm(now.since(silence.since), wall);
+            // The agent also ends a silence if it cannot watch that leader any more.
+            if silence.is_suspicious
+                && !self.global.pause
+                && self.known_leader().as_ref() == Some(&silence.leader)
+            {
+                let text = format!("{} responds again", silence.leader);
+                self.record_event(
+                    JournalKind::Event,
+                    (text, Some(JournalEvent::LeaderResponds)),
+                    now,
+                    wall,
+                    actions,
+                );
+            }
         }
         self.passes.rerun_requested |= self.memory.seal.promise.is_some();
     }

@@ -107,7 +107,7 @@ pub(super) fn decide(
     }
     why.record(
         Rule::SealTakeover,
-        format!("{counted} synchronous standbys refuse WAL from {leader}, and none of them is ahead of {}", mine.flushed),
+        format!("enough synchronous standbys ({counted}) refuse WAL from {leader}, and none is ahead of {}", mine.flushed),
     );
     why.summary(format!("taking over from {leader}, which does not respond"));
     take_over(s, cluster, leader)

@@ -43,6 +43,7 @@ pub(crate) fn published(
     for name in &cluster.status.retain_slots {
         seen.entry(name.clone()).or_insert(now);
     }
+    seen.retain(|name, _| Some(name.as_str()) != cluster.forgotten_member());
     seen.extend(streaming.into_iter().map(|name| (name, now)));
     if cluster.member(&local.name).is_none() {
         // The leader's own member key may be briefly missing.

@@ -59,9 +59,9 @@ kinds! {
         => "The agent ends queries that block replay. Check whether `restore_command` or a script hangs.";
     FalseAlarm "cluster.false-alarm" Warning: "Within the last hour, the standbys replaced a primary that was only silent for a short time. They wait longer for now."
         => "Set `primary_silence_timeout` to the value in the text, or remove the cause of the pauses.";
-    Untested "cluster.untested" Warning: "The leader has not changed for 180 days. Only `check` reports it."
+    Untested "cluster.untested" Warning: "The leader has not changed for 180 days. A check finds it."
         => "Run `primacy drill`.";
-    Versions "cluster.versions" Warning: "The members run different releases of PostgreSQL. Only `check` reports it."
+    Versions "cluster.versions" Warning: "The members run different releases of PostgreSQL. A check finds it."
         => "Complete the update.";
 
     StoreUnreachable "store.unreachable" Critical: "A member cannot use the store. A primary stops accepting writes, unless failsafe mode or a pause is on."
@@ -69,33 +69,33 @@ kinds! {
     StoreRefusesWrites "store.refuses-writes" Critical: "The store responds, and refuses writes. The leader keeps its lock, but no failover is possible, and `list` shows old values."
         => "If etcd is full, run `etcdctl compact`, `etcdctl defrag`, and `etcdctl alarm disarm`, and set `--auto-compaction-retention`. Otherwise check the store's quota and the agent's permissions.";
     StoreNoMajority "store.no-majority" Critical: "Too few members of the store respond, or would respond after the loss of the leader's host."
-        => "Start the missing members. If those of the embedded store are lost permanently, run `primacy store recover`.";
-    StoreMemberSilent "store.member-silent" Warning: "A member of the store does not respond. For other stores than the embedded one, only `check` reports it."
+        => "Start or replace the missing members, and open the port between all of them. `primacy store recover` is only for an embedded store whose majority is lost permanently.";
+    StoreMemberSilent "store.member-silent" Warning: "A member of the store does not respond. For other stores than the embedded one, a check finds it."
         => "Start it, or replace it.";
     StoreSize "store.size" Warning: "The store has an even number of members. It survives no more losses than with one member fewer."
         => "Add a member. For the embedded store, a witness is enough.";
     StoreRelease "store.release" Warning: "This release of etcd can confirm an expired lease while its disk hangs. It is reported while a member runs Patroni or Primacy 0.1.0; later releases verify each renewal."
         => "Update etcd to 3.4.31, 3.5.13, or later.";
-    StoreSlow "store.slow" Warning: "A read took more than a quarter of `retry_timeout`. Only `check` reports it."
+    StoreSlow "store.slow" Warning: "A read took more than a quarter of `retry_timeout`. A check finds it."
         => "Check the disks and the network of the store, or raise `retry_timeout` and `ttl`.";
-    StoreAddress "store.address" Warning: "A member of the store advertises an address that only its own host can reach. Only `check` reports it."
+    StoreAddress "store.address" Warning: "A member of the store advertises an address that only its own host can reach. A check finds it."
         => "Correct the advertised address: for etcd, `advertise-client-urls`.";
 
     Unreachable "member.unreachable" Warning: "The agent does not respond to `check`, or refuses its request."
         => "Start the agent, or correct the section `ctl` of the configuration.";
-    Stopped "member.stopped" Warning: "PostgreSQL does not run on a member, or the member is gone and the leader still retains its slot. Only `check` reports it."
-        => "Start the member, or wait for its copy or restart. After the removal of a member, the warning ends with `member_slots_ttl`.";
+    Stopped "member.stopped" Warning: "PostgreSQL does not run on a member, or the member is gone and the leader still retains its slot. A check finds it."
+        => "Start the member, or wait for its copy or restart. If you have removed it, run `primacy forget`.";
     Address "member.address" Critical: "Two members publish one address, or another server or agent responds at a member's address."
         => "Correct `postgresql.connect_address` or `restapi.connect_address` in the member's file, then run `primacy reload`.";
-    Isolated "member.isolated" Warning: "An agent cannot reach the REST API of another one, or is refused there. The leader race, the fast failover, and failsafe mode need these requests. Only `check` reports it."
+    Isolated "member.isolated" Warning: "An agent cannot reach the REST API of another one, or is refused there. The leader race, the fast failover, and failsafe mode need these requests. A check finds it."
         => "Check the firewall, the section `ctl` of the caller, and `restapi.allowlist` of the other member.";
-    Differs "member.differs" Warning: "Clients would notice a difference between the leader and a member that may take over: in settings, access rules, extensions, libraries, collations, certificates, or scripts. Only `check` reports it."
+    Differs "member.differs" Warning: "Clients would notice a difference between the leader and a member that may take over: in settings, access rules, extensions, libraries, collations, certificates, or scripts. A check finds it."
         => "Make the members equal, preferably with `primacy edit-config`, or tag the member `nofailover`.";
-    PrePromote "member.pre-promote" Critical: "The program of `pre_promote` is missing or not executable, so the member would give up its promotion. Only `check` reports it."
+    PrePromote "member.pre-promote" Critical: "The program of `pre_promote` is missing or not executable, so the member would give up its promotion. A check finds it."
         => "Install the program, or correct `postgresql.pre_promote`.";
-    MissingFile "member.missing-file" Warning: "The program of a callback is missing or not executable, or a preloaded library is missing. Only `check` reports it."
+    MissingFile "member.missing-file" Warning: "A program of PostgreSQL or of a callback cannot be run, or a preloaded library is missing. Without `pg_ctl`, this is critical. A check finds it."
         => "Install the file, or correct the setting.";
-    CannotTakeOver "member.cannot-take-over" Warning: "A rule excludes the member from the leader race, and the configuration does not ask for that. Only `check` reports it."
+    CannotTakeOver "member.cannot-take-over" Warning: "A rule excludes the member from the leader race, and the configuration does not ask for that. A check finds it."
         => "Remove the obstacle that the text names.";
     Clock "member.clock" Warning: "The clocks of the member and of the leader differ by 5 s or more. Leases do not depend on them; schedules and logs do."
         => "Run NTP on all hosts.";
@@ -110,12 +110,14 @@ kinds! {
         => "The text names the remedy for PostgreSQL's error. Usually, correct `postgresql.authentication` or `pg_hba` on every member, then run `primacy reload`.";
     InvalidFile "postgres.invalid-file" Critical: "A configuration file of PostgreSQL has an error. Changes have no effect, and PostgreSQL would not start again."
         => "Correct the line that the text names.";
+    UnusableFile "postgres.unusable-file" Warning: "PostgreSQL cannot use a file or a directory that the next start, copy, or rewind needs. A check finds it."
+        => "Correct the owner or the mode of what the text names, or move it out of the data directory.";
     StartFailed "postgres.start-failed" Critical: "PostgreSQL did not start, or has crashed twice within a minute."
         => "Correct what PostgreSQL's error names. The agent keeps trying.";
     StoppedExternally "postgres.stopped-externally" Warning: "Another program has shut PostgreSQL down, outside a pause. The agent treats that as a failure. It is reported for a minute."
         => "Use `primacy restart` or `primacy pause`. Disable the distribution's service for PostgreSQL.";
     SettingsRefused "postgres.settings-refused" Warning: "PostgreSQL runs, and cannot start with its configured settings."
-        => "Set the previous value with `primacy edit-config`.";
+        => "Correct the file that the text names, or set the previous value with `primacy edit-config`.";
     Hang "postgres.hang" Critical: "PostgreSQL runs and does not respond, or refuses every new session with a system error."
         => "Check the disk with `dmesg`. A primary is replaced after `primary_hang_timeout`.";
     Outdated "postgres.outdated" Warning: "A newer release of PostgreSQL is installed than the one that runs."
@@ -132,7 +134,7 @@ kinds! {
         => "The text contains the upstream's error and the remedy.";
     NotOpen "replica.not-open" Warning: "A standby runs and accepts no connections, because it has not replayed enough WAL."
         => "The text names what it waits for. If its WAL position does not advance, read PostgreSQL's log.";
-    CannotFollow "replica.cannot-follow" Critical: "A member cannot connect for replication to another one that may become the leader. Only `check` reports it."
+    CannotFollow "replica.cannot-follow" Critical: "A member cannot connect for replication to another one that may become the leader. A check finds it."
         => "Permit the connection in `postgresql.pg_hba` of the other member, and in the firewall.";
     Diverged "replica.diverged" Warning: "A standby may have rows that the leader does not have. It serves no reads and cannot take over."
         => "Run `primacy reinit` for it.";
@@ -164,6 +166,8 @@ kinds! {
         => "PostgreSQL's log contains the output of the command.";
     RestoreFails "archive.restore-fails" Warning: "`restore_command` hangs, or fails in a way that would end PostgreSQL. The standby runs without it, and can only stream."
         => "Repair the archive or the command. The agent tries it every five seconds, and adds it again when it works.";
+    ArchiveUnreadable "archive.unreadable" Warning: "`restore_command` returns the last archived file on the leader, but not on a member that may take over. That member probably could not archive either. Only `primacy check` finds it."
+        => "Compare the member's mounts, keys, and configuration of the archive with the leader's.";
     ArchiveGap "archive.gap" Warning: "WAL of a former primary is in no archive. It is reported for a day, or until the agent restarts."
         => "Take a new base backup.";
     ForeignTimeline "archive.foreign-timeline" Warning: "The archive has a later timeline than the cluster, such as that of a test restore. Standbys avoid it, but restart after each failover, and a restore would follow it."
@@ -189,6 +193,8 @@ kinds! {
 
     Overridden "config.overridden" Warning: "`ALTER SYSTEM` takes precedence over a configured parameter."
         => "Run `ALTER SYSTEM RESET` on that member, then `primacy reload`.";
+    ConfigUnusable "config.unusable" Warning: "The agent's own file, or a certificate that it names, cannot be used. The agent keeps its old settings, and would not start again."
+        => "Correct what the text names, then run `systemctl reload primacy`.";
     NoEffect "config.no-effect" Warning: "The cluster's configuration has an unknown key, a key in the wrong place, or a value that the agents cannot read. Or the configuration or `ALTER SYSTEM` sets a parameter that the agent manages."
         => "Correct or remove the setting that the text names, with `primacy edit-config`. Keys of your own may begin with `x-`.";
     LeaderTtl "config.leader-ttl" Warning: "`leader_ttl` does not shorten a failover, because a member does not support it or the store grants no such lease."

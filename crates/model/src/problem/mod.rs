@@ -52,6 +52,9 @@ pub struct Problem {
     /// When an agent first found it. `None` if only `check` found it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<Timestamp>,
+    /// What the problem is about: the roles that are refused, the settings that are overridden, or the members that cannot be followed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub subjects: Vec<String>,
 }
 
 impl Problem {
@@ -66,7 +69,28 @@ impl Problem {
             member: member.to_owned(),
             text: one_line(text.as_ref()),
             since: None,
+            subjects: Vec::new(),
         }
+    }
+
+    #[must_use]
+    pub fn about(mut self, subject: &str) -> Self {
+        self.subjects.push(subject.to_owned());
+        self
+    }
+
+    pub fn is_about(&self, kind: ProblemKind, subject: &str) -> bool {
+        // Releases before 0.3.0 have the subject only in these texts.
+        let released = match kind {
+            ProblemKind::LoginRefused => format!("{subject} role"),
+            ProblemKind::Overridden => format!("{subject} stays "),
+            _ => format!("could not follow {subject}:"),
+        };
+        self.is(kind)
+            && match self.subjects.is_empty() {
+                true => self.text.contains(&released),
+                false => self.subjects.iter().any(|it| it == subject),
+            }
     }
 
     /// Returns the problem of a store that has refused a write for this reason.
@@ -118,6 +142,7 @@ impl Problem {
     pub fn joined(findings: Vec<Problem>) -> Vec<Problem> {
         Self::merged(findings, |first, other| {
             if !first.text.contains(&other.text) {
+                first.subjects.extend(other.subjects);
                 first.text = one_line(&format!("{}; {}", first.text, other.text));
             }
         })

@@ -16,6 +16,9 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(3);
 /// connection is free, or the server stops.
 const INCONCLUSIVE: [&str; 5] = ["28", "3D", "53", "55", "57"];
 
+/// SQLSTATEs: `config_file_error` and `undefined_file`.
+const FILE_ERRORS: [&str; 2] = ["F0000", "58P01"];
+
 #[derive(Deserialize)]
 struct Database {
     /// Whether each extension in use is installed.
@@ -24,6 +27,8 @@ struct Database {
     collations: BTreeMap<String, String>,
     libraries: Vec<String>,
     has_unlogged_tables: bool,
+    /// The OIDs of the text search dictionaries that users and extensions have created.
+    dictionaries: BTreeMap<String, u32>,
 }
 
 impl Server {
@@ -44,7 +49,9 @@ impl Server {
             let target = self.settings().local_conninfo().with("dbname", name);
             let key = format!("database {name}");
             let found = match self.open_session(&target, "Patroni", true, deadline).await {
-                Ok(session) => document::<Database>(&session, &sql, deadline).await,
+                Ok(session) => document::<Database>(&session, &sql, deadline)
+                    .await
+                    .map(|it| (it, session)),
                 // For example, the host lacks the locale of the database.
                 Err(Error::Refused { code, problem, .. })
                     if !INCONCLUSIVE.iter().any(|it| code.starts_with(it)) =>
@@ -56,8 +63,8 @@ impl Server {
                 }
                 Err(error) => Err(error),
             };
-            let database = match found {
-                Ok(database) => database,
+            let (database, session) = match found {
+                Ok(found) => found,
                 Err(error) => {
                     skipped.push((name, error.to_string()));
                     continue;
@@ -75,6 +82,31 @@ impl Server {
                     format!("collation {collation}"),
                     format!("version {version}"),
                 );
+            }
+            for (dictionary, oid) in database.dictionaries {
+                let key = format!("dictionary {dictionary} of database {name}");
+                // The first use loads the dictionary's files.
+                let state = match session
+                    .value(
+                        &format!("SELECT ts_lexize({oid}::oid, 'a')"),
+                        deadline.min(end + SCAN_TIMEOUT),
+                    )
+                    .await
+                {
+                    Err(Error::Refused { code, problem, .. })
+                        if FILE_ERRORS.contains(&code.as_str()) =>
+                    {
+                        format!("unusable ({problem})")
+                    }
+                    // A thesaurus refuses this function after it has loaded.
+                    Err(Error::Refused { code, .. }) if code == "XX000" => "usable".to_owned(),
+                    Ok(_) => "usable".to_owned(),
+                    Err(_) => {
+                        profile.untested.push(key);
+                        break;
+                    }
+                };
+                profile.resources.insert(key, state);
             }
             libraries.extend(database.libraries);
             profile
@@ -109,6 +141,7 @@ fn query(major: u32) -> String {
             WHERE collversion IS NOT NULL AND oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass) \
             UNION ALL SELECT coalesce(to_jsonb(d) ->> 'datlocale', to_jsonb(d) ->> 'daticulocale', datcollate::text), {default_version} \
             FROM pg_database d WHERE datname = current_database()) c WHERE version IS NOT NULL), \
+         'dictionaries', (SELECT coalesce(json_object_agg(oid::regdictionary::text, oid::bigint), '{{}}') FROM pg_ts_dict WHERE oid >= 16384), \
          'libraries', ARRAY(SELECT DISTINCT probin FROM pg_proc WHERE probin IS NOT NULL), \
          'has_unlogged_tables', EXISTS (SELECT FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'))"
     )

@@ -1,6 +1,6 @@
 //! Collects the [`Profile`] of the local server for `check`.
 //!
-//! The queries use sessions of their own, so the HA loop never waits for them. They load no library and run no script.
+//! The queries use sessions of their own, so the HA loop never waits for them. They run no script.
 
 mod databases;
 mod files;
@@ -126,7 +126,11 @@ impl CommitDefault {
 
 impl Server {
     /// Returns the profile without the member's addresses, and the configured programs and libraries that are missing.
-    pub async fn profile(&self, deadline: Instant) -> Result<(Profile, Vec<MissingFile>), Error> {
+    pub async fn profile(
+        &self,
+        with_databases: bool,
+        deadline: Instant,
+    ) -> Result<(Profile, Vec<MissingFile>), Error> {
         let catalog: Catalog = document(&self.connect(deadline).await?, QUERY, deadline).await?;
         let mut profile = Profile {
             settings: catalog
@@ -145,7 +149,10 @@ impl Server {
                 .collect(),
             ..Profile::default()
         };
-        let libraries = self.add_databases(&catalog, &mut profile, deadline).await;
+        let libraries = match with_databases {
+            true => self.add_databases(&catalog, &mut profile, deadline).await,
+            false => Default::default(),
+        };
         let settings = self.settings();
         self.disk("looking for programs and libraries", deadline, move || {
             let missing = files::add(&settings, &catalog, &libraries, &mut profile);

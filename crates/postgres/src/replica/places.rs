@@ -84,12 +84,21 @@ impl Server {
         let data_dir = self.settings().data_dir.clone();
         let record = move || {
             places.retain(|path| is_empty(path) || is_new_file_system(path));
+            // The copy reports a directory that cannot be created.
+            let _ = data_dir.parent().map(std::fs::create_dir_all);
             let recorded = record(&data_dir, &places);
             Ok((places, recorded))
         };
         let (places, recorded) = self.disk("recording directories", deadline, record).await?;
         if let Err(error) = recorded {
-            let places = itertools::join(places.iter().map(|place| place.display()), ", ");
+            let settings = self.settings();
+            let places = itertools::join(
+                places
+                    .iter()
+                    .chain([&settings.data_dir])
+                    .map(|place| place.display()),
+                ", ",
+            );
             tracing::warn!("if the agent ends during this copy, empty {places} by hand: {error}");
         }
         self.memory(|memory| memory.places = places);

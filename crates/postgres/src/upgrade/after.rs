@@ -152,7 +152,7 @@ impl Server {
     }
 
     /// Returns the beginning of a file in the archive.
-    async fn fetch(
+    pub(crate) async fn fetch(
         &self,
         command: &str,
         file: &str,

@@ -313,7 +313,7 @@ async fn try_settings(
         .disk("preparing a trial start", until.deadline, prepare)
         .await?;
     let trial = Server::new(settings);
-    let start = async { Ok(trial.trial_start(until.deadline).await) };
+    let start = async { Ok(trial.trial_start(true, until.deadline).await) };
     let error = limited("the trial start", until, start).await?;
     // The operator knows the files by their real place.
     let [from, to] = [&trial, &new.programs].map(|it| it.settings().data_dir.display().to_string());

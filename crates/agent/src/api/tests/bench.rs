@@ -226,6 +226,8 @@ pub(super) fn section() -> RestApi {
         keyfile: None,
         keyfile_password: None,
         cafile: None,
+        router_cafile: None,
+        router_password: None,
         ciphers: None,
         verify_client: VerifyClient::None,
         allowlist: Vec::new(),

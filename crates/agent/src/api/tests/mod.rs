@@ -61,6 +61,7 @@ pub(super) fn replica() -> StatusSnapshot {
         fence: None,
         sealed: None,
         failures: Default::default(),
+        verdict: None,
         diagnosis: Arc::default(),
         leader_silent_since: None,
         seal_counts: primacy_ha::SealCounts::default(),

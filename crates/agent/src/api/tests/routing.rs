@@ -51,7 +51,7 @@ fn open_polls_are_limited() {
     use crate::routers::{MAX_POLLS, Routers};
 
     let routers = Routers::default();
-    let poll = || routers.poll(Default::default());
+    let poll = || routers.poll(Default::default(), [127, 0, 0, 1].into());
     let mut open: Vec<_> = std::iter::from_fn(poll).take(2 * MAX_POLLS).collect();
     assert_eq!(open.len(), MAX_POLLS);
     open.pop();

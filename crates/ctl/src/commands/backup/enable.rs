@@ -7,11 +7,11 @@ use serde_json::json;
 
 use super::{Primary, not_primary, take};
 use crate::Failure;
-use crate::commands::check::request_tests;
 use crate::context::Context;
 use crate::error::refuse;
 use crate::host::{self, AGENT_TIMEOUT, LocalMember, Progress, value};
 use crate::http::REQUEST_TIMEOUT;
+use crate::observe::facts::request_tests;
 
 pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Result<(), Failure> {
     let daily = context.options.parsed(

@@ -8,12 +8,12 @@ use primacy_model::{Cluster, Timeline, readable_size};
 use primacy_postgres::backup::{self, BackupKind, Lineage};
 use serde_json::json;
 
-use super::check::request_tests;
 use crate::Failure;
 use crate::context::{Context, global_config};
 use crate::error::refuse;
 use crate::host::{LocalMember, Progress, run_command};
 use crate::http::REQUEST_TIMEOUT;
+use crate::observe::facts::request_tests;
 use crate::render::backup_table;
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {

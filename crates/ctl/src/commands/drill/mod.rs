@@ -7,7 +7,7 @@ mod client;
 mod database;
 mod interrupt;
 mod options;
-pub(super) mod overrides;
+
 mod plan;
 mod rehearsal;
 mod report;
@@ -95,7 +95,7 @@ async fn rehearse(
         plan: &plan,
         interrupt,
         client: client::Client::start(database),
-        overrides: overrides::Overrides::new(remote.cluster(target)),
+        overrides: crate::operations::overrides::Overrides::new(remote.cluster(target)),
         progress: ErrorStream::of(&context.console),
         report,
     };

@@ -10,10 +10,10 @@ use super::report::Report;
 use super::state;
 use crate::Failure;
 use crate::check::Failover;
-use crate::commands::check::examine;
 use crate::context::{Context, Remote, Target, global_config};
 use crate::error::refuse;
 use crate::http::REQUEST_TIMEOUT;
+use crate::observe::facts::examine;
 
 pub(super) struct Plan {
     /// The cluster before the drill.

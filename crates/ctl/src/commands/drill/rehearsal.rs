@@ -13,15 +13,15 @@ use tokio::time::{Instant, sleep};
 use super::client::Client;
 use super::interrupt::Interrupt;
 use super::options::DrillOptions;
-use super::overrides::Overrides;
 use super::plan::Plan;
 use super::report::{Report, Step, StepKind, Verdict};
 use super::state;
 use crate::check::Failover;
-use crate::commands::check::examine;
 use crate::console::ErrorStream;
 use crate::context::{Remote, Target, global_config};
 use crate::http::REQUEST_TIMEOUT;
+use crate::observe::facts::examine;
+use crate::operations::overrides::Overrides;
 use crate::schedule::timestamp;
 
 /// Time between two tests of a condition. The measured outage does not depend on it.

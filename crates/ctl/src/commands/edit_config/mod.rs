@@ -5,16 +5,15 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use primacy_config::{Map, problems, yaml};
-use primacy_dcs::Expected;
-use primacy_model::Cluster;
+use primacy_config::{Map, yaml};
+
 use serde_json::Value;
 
-use super::written;
 use crate::Failure;
-use crate::context::{Context, store_deadline};
+use crate::context::Context;
 use crate::diff::{coloured, unified};
 use crate::error::refuse;
+use crate::operations::{Outcome, Status, settings};
 
 /// The edited configuration.
 struct Edited {
@@ -35,7 +34,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
             target.scope
         );
     };
-    refuse_during_upgrade(&cluster)?;
+    settings::refuse_during_upgrade(&cluster)?;
     let before = rendered(&stored.value);
     let edited = if ["replace", "apply", "set", "pg"]
         .iter()
@@ -54,19 +53,13 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
             context.print("Not changed")
         };
     }
-    let warnings = problems::of_edit(&target.scope, &stored.value, &edited.config, remote.limits)
-        .map_err(|error| Failure::refused(format!("{error}. Nothing was changed")))?;
+    let warnings =
+        settings::review(&remote, &target, &cluster, &stored.value, &edited.config).await?;
     if !quiet {
         show(context, &unified(&before, &edited.text)).await?;
     }
     for warning in warnings {
-        context.warn(warning.to_string());
-    }
-    let changed = changed_parameters(&stored.value, &edited.config);
-    if !changed.is_empty() {
-        for problem in super::check::overridden(&remote, &cluster, changed).await {
-            context.warn(problem.to_string());
-        }
+        context.warn(warning);
     }
     if edited.input_used && !context.options.is_set("force") {
         return context.print("Use --force option to apply changes");
@@ -74,41 +67,14 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     if !context.confirmed("Apply these changes?").await? {
         return Ok(());
     }
-    // An upgrade may have begun while the operator edited or read.
-    refuse_during_upgrade(&remote.read(&target).await?)?;
-    let expected = Expected::Version(stored.version);
-    let outcome = remote
-        .cluster(&target)
-        .write_config(&edited.config, expected, store_deadline())
-        .await;
-    written(
-        outcome,
-        "Config modification aborted due to concurrent changes",
-    )?;
-    context.print("Configuration changed")
-}
-
-fn refuse_during_upgrade(cluster: &Cluster) -> Result<(), Failure> {
-    match cluster.refusal_during_upgrade() {
-        Some(reason) => Err(Failure::refused(format!("{reason}. Nothing was changed"))),
-        None => Ok(()),
+    match settings::store(&remote, &target, &edited.config, stored.version).await {
+        Outcome {
+            status: Status::Done,
+            text,
+            ..
+        } => context.print(text),
+        Outcome { text, .. } => Err(Failure::Refused(text)),
     }
-}
-
-fn changed_parameters(old: &Map, new: &Map) -> Map {
-    let parameters = |config: &Map| {
-        config
-            .get("postgresql")?
-            .get("parameters")?
-            .as_object()
-            .cloned()
-    };
-    let (old, mut new) = (
-        parameters(old).unwrap_or_default(),
-        parameters(new).unwrap_or_default(),
-    );
-    new.retain(|name, value| old.get(name) != Some(value));
-    new
 }
 
 fn given(context: &Context, option: &str) -> bool {

@@ -7,7 +7,7 @@ use primacy_model::readable_size;
 
 use super::parts::{age, clock, findings, jobs, prose, verdict};
 use super::{diagram, progress};
-use crate::top::overview::MemberOverview;
+use crate::observe::overview::MemberOverview;
 use crate::web::App;
 use crate::web::address::Address;
 use crate::web::lag::LagHistory;
@@ -49,8 +49,8 @@ pub(super) fn content(app: &App, picture: &Picture, _: &Address) -> Markup {
             }
         }
         // What comes and goes is below the diagram, which must stay in its place during a failover.
-        (jobs(app, picture))
         (findings(&overview.findings))
+        (jobs(app, picture))
         @if let Some(cluster) = overview.current_cluster() { (progress::draw(cluster)) }
         section.card data-key="members" {
             h2 { "Members " span.count { (overview.members.len()) } }

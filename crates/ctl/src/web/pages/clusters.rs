@@ -45,7 +45,7 @@ pub(super) fn content(app: &App, address: &Address) -> Markup {
     let mut rows = Vec::new();
     for (store, listing) in listings.iter().enumerate() {
         rows.extend(listing.clusters.iter().map(|(name, listed)| Row {
-            health: listing.health(&listed.summary, now),
+            health: listing.health(listed.shown(), now),
             id: ClusterId {
                 store,
                 name: name.clone(),
@@ -118,15 +118,10 @@ fn state_of_store(listing: &Listing, label: &str, now: Instant) -> Markup {
 impl Row<'_> {
     /// Returns whether the row has each word of the filter. The name of a state means that state.
     fn matches(&self, filter: &str) -> bool {
-        let summary = &self.listed.summary;
+        let summary = self.listed.shown();
         let mut texts = vec![&*self.id.name, summary.mode, &summary.agents];
         texts.extend(summary.members.iter().map(|it| it.name.as_str()));
-        texts.extend(
-            summary
-                .findings
-                .iter()
-                .flat_map(|it| [&*it.text, it.kind.map_or("", |it| it.id())]),
-        );
+        texts.extend(summary.findings.iter().flat_map(|it| [&*it.text, &it.id]));
         let text = texts.join(" ").to_lowercase();
         filter
             .split_whitespace()
@@ -137,11 +132,7 @@ impl Row<'_> {
     }
 
     fn draw(&self, store: Option<&String>) -> Markup {
-        let Listed {
-            summary,
-            postgresql,
-            ..
-        } = self.listed;
+        let (summary, postgresql) = (self.listed.shown(), &self.listed.postgresql);
         let (url, (running, members)) = (self.id.url("cluster"), summary.running);
         html! {
             tr.old[self.health == Health::Unknown] data-key=(url) {
@@ -158,7 +149,10 @@ impl Row<'_> {
                 td { @if let Some(at) = summary.last_change { (age(at)) } }
                 td.problem {
                     @if let [first, others @ ..] = &summary.findings[..] {
-                        span { @if !others.is_empty() { span.count { (summary.findings.len()) } " " } (prose(&first.text)) }
+                        span { @if !others.is_empty() { span.count { (summary.findings.len()) } " " } @if !first.text.contains(&first.member) && first.member != self.id.name { (first.member) " " } (prose(&first.text)) }
+                    }
+                    @if let Some((at, works)) = summary.checked {
+                        small { "A failover would " @if works { "work" } @else { "fail" } ", checked " (age(at)) }
                     }
                 }
             }

@@ -4,9 +4,10 @@ use maud::{Markup, html};
 
 use super::frame;
 use super::parts::{banner, findings, prose, verdict};
+use crate::check::Report;
+use crate::operations::Action;
 use crate::web::App;
 use crate::web::address::ClusterId;
-use crate::web::jobs::Outcome;
 use crate::web::summary::Health;
 use crate::web::watched::Picture;
 
@@ -14,24 +15,22 @@ use crate::web::watched::Picture;
 pub(in crate::web) fn operation(
     app: &App,
     picture: &Picture,
-    title: &str,
-    consequence: &str,
-    dry_run: Option<&Outcome>,
+    action: &Action,
+    dry_run: Option<&Report>,
 ) -> Markup {
-    let leader = picture
-        .overview
-        .cluster
-        .as_ref()
-        .and_then(|it| it.leader_name());
+    let (title, consequence, leader) = (
+        &action.title,
+        &action.consequence,
+        action.cluster.leader_name(),
+    );
     let body = html! {
         form.card.dialog method="post" {
             h1 { (title) }
             p { (prose(consequence)) }
-            @if let Some(outcome) = dry_run {
-                @let text = outcome.text();
-                @let (sentence, rest) = text.split_once('\n').unwrap_or((&text, ""));
-                (banner(Health::of_verdict(sentence), html! { strong { (prose(sentence)) } }))
-                @if !rest.trim().is_empty() { pre { (rest.trim()) } }
+            @if let Some(report) = dry_run {
+                (banner(Health::of_verdict(report.works()), html! { strong { (prose(&report.sentence())) } }))
+                @for line in report.notes().lines() { p { (prose(line)) } }
+                (findings(&report.problems))
             } @else {
                 (verdict(picture))
                 (findings(&picture.overview.findings))
@@ -49,7 +48,7 @@ pub(in crate::web) fn edit(
     text: &str,
     version: u64,
     difference: &str,
-    warnings: &str,
+    warnings: &[String],
 ) -> Markup {
     let class = |line: &str| match line.bytes().next() {
         Some(b'+') => "added",
@@ -61,8 +60,8 @@ pub(in crate::web) fn edit(
         form.card.dialog method="post" action=(id.url("store")) {
             h1 { "Change the settings of " (id.name) }
             pre.difference { @for line in difference.lines().skip(2) { span class=(class(line)) { (line) "\n" } } }
-            @for line in warnings.lines() {
-                (banner(Health::Warning, prose(line.split_once(" - WARNING - ").map_or(line, |it| it.1))))
+            @for line in warnings {
+                (banner(Health::Warning, prose(line)))
             }
             input type="hidden" name="version" value=(version);
             input type="hidden" name="settings" value=(text);

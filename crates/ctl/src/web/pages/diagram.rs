@@ -4,9 +4,9 @@ use maud::{Markup, html};
 use serde_json::Value;
 
 use crate::context::global_config;
-use crate::render::router_line;
+use crate::observe::overview::{MemberOverview, Overview};
 use crate::render::topology::{Node, tree};
-use crate::top::overview::{MemberOverview, Overview};
+use crate::render::{router_line, router_sessions};
 
 const WIDTH: i32 = 220;
 const HEIGHT: i32 = 74;
@@ -53,11 +53,8 @@ fn items(overview: &Overview) -> Vec<Item> {
     };
     let mut items = Vec::from_iter(overview.routers.iter().map(|router| {
         let line = router_line(router);
-        let sessions = line.split_once(": ").and_then(|it| it.1.split(';').next());
-        let lines = [
-            sessions.unwrap_or_default().to_owned(),
-            router.address.clone(),
-        ];
+
+        let lines = [router_sessions(router), router.address.clone()];
         outside("Router", lines, line, ("clients", "clients".to_owned()))
     }));
     if let Some(upstream) = overview

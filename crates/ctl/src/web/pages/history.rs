@@ -7,9 +7,9 @@ use primacy_model::{JournalReason, JournalRecord};
 
 use super::parts::{clock, formatted, prose};
 use super::timeline::{self, RANGES};
+use crate::history::{LeaderChange, summary};
 use crate::render::MergedJournal;
 use crate::render::journal::{answers, sentence, span};
-use crate::render::leader_changes::LeaderChange;
 use crate::web::App;
 use crate::web::address::Address;
 use crate::web::watched::Picture;
@@ -80,6 +80,13 @@ pub(super) fn content(_: &App, picture: &Picture, address: &Address) -> Markup {
                 @if let Some(change) = selected {
                     p.muted { (formatted(change.began, "%A, %F %T")) }
                     h2.sentence { (change.sentence()) }
+                    @let present = picture.overview.current_cluster().filter(|_| Some(change) == changes.last());
+                    @if picture.journal.changes.contains(change) {
+                        @for (question, answer) in &summary(change, present, &jiff::tz::TimeZone::system())[2..] {
+                            p { b { (question) ": " } (prose(answer)) }
+                        }
+                    }
+                    @if let Some(note) = &picture.journal.clocks { p.muted { (note) } }
                     (phases(change))
                     @let end = change.to.as_ref().map_or(Ok(Timestamp::MAX), |_| change.ended().checked_add(MARGIN));
                     @let start = change.began.checked_sub(MARGIN).unwrap_or(change.began);

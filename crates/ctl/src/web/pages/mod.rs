@@ -95,7 +95,7 @@ impl Page {
             div.heading data-key="heading" {
                 h1 { (cluster_name(&id.name)) }
                 (badge(picture.health))
-                @if let count @ 1.. = picture.overview.findings.len() {
+                @if let count @ 1.. = crate::check::causes::grouped(&picture.overview.findings).len() {
                     a href={ (id.url("cluster")) "#problems" } data-key="problems" { (count) " problem" @if count > 1 { "s" } }
                 }
                 @if let Some((label, url)) = button { a.button href=(url) data-key=(label) { (label) } }

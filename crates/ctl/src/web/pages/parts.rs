@@ -5,8 +5,11 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use maud::{Markup, html};
+use primacy_model::{Problem, ProblemKind};
 
-use crate::top::overview::Finding;
+use crate::check::Writes;
+use crate::check::causes::{Cause, grouped, is_lost_host};
+use crate::operations::Status;
 use crate::web::App;
 use crate::web::summary::Health;
 use crate::web::watched::Picture;
@@ -15,6 +18,9 @@ use crate::web::watched::Picture;
 const MAX_JOBS: usize = 3;
 /// Maximum time for which a page shows the result of one. The log keeps it.
 const RESULT_MAX_AGE: Duration = Duration::from_secs(900);
+
+const REPLACEMENT: &str = "Start its host and its agent; it rejoins by itself. If the host is gone, add a new member, and run \
+    `primacy forget` for this one. With the embedded store, run `primacy store members remove` with its address first.";
 
 /// Each state has a symbol of its own, so that none is shown by color alone.
 pub(super) fn symbol(health: Health) -> Markup {
@@ -57,16 +63,24 @@ pub(super) fn age(at: Timestamp) -> String {
     }
 }
 
-/// Answers whether a failover would work now.
+/// Says whether writes work during an incident, and otherwise whether a failover would work now.
 pub(super) fn verdict(picture: &Picture) -> Markup {
     let verdict = picture.verdict.as_ref();
-    let health = verdict.map_or(Health::Unknown, |it| Health::of_verdict(&it.sentence));
+    let incident = picture.overview.incident.as_ref();
+    let health = match incident.map(|it| &it.writes) {
+        Some(Writes::Stopped | Writes::Unknown) => Health::Critical,
+        Some(_) => picture.health.min(Health::Warning),
+        None => Health::of_verdict(verdict.and_then(|it| it.works)),
+    };
     html! {
         section class={ "card verdict " (health.name()) } data-key="verdict" {
             (symbol(health))
             div {
+                @if let Some(incident) = incident {
+                    h2 { (incident.headline()) " " (prose(incident.remedy)) }
+                }
                 @if let Some(verdict) = verdict {
-                    h2 { (prose(&verdict.sentence)) }
+                    @if incident.is_some() { p { (prose(&verdict.sentence)) } } @else { h2 { (prose(&verdict.sentence)) } }
                     @if verdict.notes.is_empty() {
                         p.muted { "Checked at " (clock(verdict.at)) }
                     } @else {
@@ -75,9 +89,7 @@ pub(super) fn verdict(picture: &Picture) -> Markup {
                             p.notes { (prose(&verdict.notes)) }
                         }
                     }
-                } @else if picture.overview.store_silent_since.is_some() {
-                    h2 { "Without the store, a failover cannot be predicted." }
-                } @else {
+                } @else if incident.is_none() {
                     h2 { "Checking whether a failover would work…" }
                     p.muted { "Each member tests its server." }
                 }
@@ -86,29 +98,42 @@ pub(super) fn verdict(picture: &Picture) -> Markup {
     }
 }
 
-pub(super) fn findings(findings: &[Finding]) -> Markup {
+pub(super) fn findings(findings: &[Problem]) -> Markup {
+    let causes = grouped(findings);
     html! {
-        @if !findings.is_empty() {
+        @if !causes.is_empty() {
             section.card id="problems" data-key="problems" {
-                h2 { "Problems " span.count { (findings.len()) } }
-                ul.rows.findings {
-                    @for finding in findings {
-                        @let health = Health::from(finding.severity);
-                        li.old[health == Health::Healthy] {
-                            span class={ "badge " (health.name()) } { (symbol(health)) (finding.severity) }
-                            div {
-                                @let text = finding.text.strip_prefix(&format!("{} ", finding.subject));
-                                @let separator = if text.is_some() || finding.kind.is_none() { " " } else { ": " };
-                                p { strong { (finding.subject) } (separator) (prose(text.unwrap_or(&finding.text))) }
-                                @if let Some(kind) = finding.kind { p.muted { "What to do: " (prose(kind.remedy())) } }
-                            }
-                            p.aside {
-                                @if let Some(kind) = finding.kind { code { (kind.id()) } }
-                                @if let Some(since) = finding.since { span { "since " (clock(since)) } }
-                            }
-                        }
-                    }
+                h2 { "Problems " span.count { (causes.len()) } }
+                ul.rows.findings { @for it in &causes { (cause(it)) } }
+            }
+        }
+    }
+}
+
+fn cause(
+    Cause {
+        problem,
+        consequences,
+    }: &Cause,
+) -> Markup {
+    let (health, name) = (Health::from(problem.severity), &problem.member);
+    html! {
+        li.old[health == Health::Healthy] {
+            span class={ "badge " (health.name()) } { (symbol(health)) (problem.severity) }
+            div {
+                @let text = problem.text.strip_prefix(&format!("{name} "));
+                p { strong { (name) } @if text.is_none() { ":" } " " (prose(text.unwrap_or(&problem.text))) }
+                @for it in consequences { p.muted { "Also, " (prose(&it.text)) } }
+                @if is_lost_host(problem) {
+                    p { b { "What to do: " } (prose(REPLACEMENT)) }
+                } @else if let Some(kind) = ProblemKind::find(&problem.id) {
+                    // The text has the remedy for this case, which may differ.
+                    details { summary.muted { "In general" } p.muted { (prose(kind.meaning())) " " (prose(kind.remedy())) } }
                 }
+            }
+            p.aside {
+                code { (problem.id) }
+                @if let Some(since) = problem.since { span { "since " (clock(since)) } }
             }
         }
     }
@@ -118,7 +143,13 @@ pub(super) fn findings(findings: &[Finding]) -> Markup {
 pub(super) fn jobs(app: &App, picture: &Picture) -> Markup {
     let mut jobs = app.jobs.of(&picture.id);
     jobs.retain(|job| match &*job.outcome.lock() {
-        Some(outcome) => outcome.at.elapsed() < RESULT_MAX_AGE,
+        // An old success must not stand beside an incident.
+        Some((_, outcome))
+            if outcome.status == Status::Done && picture.overview.incident.is_some() =>
+        {
+            false
+        }
+        Some((at, _)) => at.elapsed() < RESULT_MAX_AGE,
         None => true,
     });
     html! {
@@ -127,17 +158,19 @@ pub(super) fn jobs(app: &App, picture: &Picture) -> Markup {
                 h2 { "Changes from this console" }
                 ul.rows.jobs {
                     @for job in jobs.iter().take(MAX_JOBS) {
-                        @let outcome = job.outcome.lock().clone();
-                        @let (health, state) = match outcome.as_ref().map(|it| it.has_succeeded) {
-                            Some(true) => (Health::Healthy, "done"),
-                            Some(false) => (Health::Critical, "failed"),
-                            None => (Health::Unknown, "running"),
+                        @let outcome = job.outcome.lock().clone().map(|it| it.1);
+                        @let state = outcome.as_ref().map_or("running", |it| it.status.name());
+                        @let health = match outcome.as_ref().map(|it| it.status) {
+                            Some(Status::Done) => Health::Healthy,
+                            Some(Status::Refused) => Health::Critical,
+                            Some(Status::Unknown) => Health::Warning,
+                            Some(Status::Requested) | None => Health::Unknown,
                         };
                         li {
                             span class={ "badge " (health.name()) } { (symbol(health)) (state) }
                             div {
                                 p { strong { (job.title) } }
-                                @if let Some(outcome) = outcome { p.muted.notes { (outcome.text()) } }
+                                @if let Some(outcome) = outcome { p.muted.notes { (outcome.text) } }
                             }
                             p.aside { (clock(job.at)) }
                         }

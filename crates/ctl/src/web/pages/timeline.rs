@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 
 use super::parts::formatted;
-use crate::render::leader_changes::LeaderChange;
+use crate::history::LeaderChange;
 use crate::web::watched::Picture;
 
 /// The lengths of the timeline in minutes, and the minutes between two labels of its axis.

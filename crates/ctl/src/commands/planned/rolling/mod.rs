@@ -15,10 +15,12 @@ use super::{CHECK_TIMEOUT, Site, Snapshot, report, require, wait_for};
 use crate::Failure;
 use crate::check::Failover;
 use crate::cli::Options;
-use crate::commands::{check, restart, switchover};
+use crate::commands::restart;
 use crate::console::ErrorStream;
 use crate::context::Context;
 use crate::error::refuse;
+use crate::observe::facts::examine;
+use crate::operations::switchover;
 use crate::schedule::past;
 use crate::signals::termination;
 
@@ -165,7 +167,7 @@ async fn check(
     }
     let cluster = snapshot.cluster;
     // By themselves, the members look for a new release only every ten minutes.
-    let problems = check::examine(&site.remote, &site.target, &cluster, None)
+    let problems = examine(&site.remote, &site.target, &cluster, None)
         .await
         .problems;
     let snapshot = wait_for(progress, CHECK_TIMEOUT, healthy).await?;
@@ -283,8 +285,7 @@ impl Rolling<'_> {
             let mut candidates = plan::candidates(&snapshot);
             candidates.retain(|it| wanted.is_none_or(|name| *name == it.name));
             for candidate in candidates {
-                let report =
-                    check::examine(remote, target, &snapshot.cluster, Some(&candidate.name));
+                let report = examine(remote, target, &snapshot.cluster, Some(&candidate.name));
                 match report.await.failover {
                     Failover::Works { .. } => {
                         return Ok(Some((snapshot.cluster.clone(), candidate.clone())));
@@ -297,7 +298,7 @@ impl Rolling<'_> {
         if let Some((cluster, candidate)) = choice.await? {
             report(
                 &self.progress,
-                switchover::switch_to(remote, &cluster, candidate).await?,
+                switchover::confirmation(switchover::switch_to(remote, &cluster, candidate).await)?,
             );
         }
         Ok(())

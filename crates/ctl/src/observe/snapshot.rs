@@ -9,56 +9,71 @@ use primacy_model::{Cluster, JournalKind, JournalRecord, Member, MemberName};
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::check::Incident;
+
 /// Maximum number of journal entries that are kept, and that are requested from a member.
-pub(super) const JOURNAL_LIMIT: usize = 300;
+pub(crate) const JOURNAL_LIMIT: usize = 300;
 /// Maximum time for which a member without a key is shown. A lost host must not just vanish from the table.
 const ABSENCE_MAX_AGE: Duration = Duration::from_secs(1800);
 
 #[derive(Default)]
-pub(super) struct Snapshot {
+pub(crate) struct Snapshot {
     /// The last successful read. It is outdated while `store_silence` is set.
-    pub(super) cluster: Option<Cluster>,
-    pub(super) store_silence: Option<Silence>,
-    pub(super) members: BTreeMap<MemberName, MemberStatus>,
+    pub(crate) cluster: Option<Cluster>,
+    pub(crate) store_silence: Option<Silence>,
+    pub(crate) members: BTreeMap<MemberName, MemberStatus>,
     /// Oldest first.
-    pub(super) journal: Vec<JournalRecord>,
+    pub(crate) journal: Vec<JournalRecord>,
+    /// The changes that polling has shown of members without a journal, oldest first.
+    pub(crate) observations: Vec<JournalRecord>,
 }
 
-pub(super) struct Silence {
-    pub(super) since: Timestamp,
-    pub(super) error: String,
+pub(crate) struct Silence {
+    pub(crate) since: Timestamp,
+    pub(crate) error: String,
 }
 
-pub(super) struct MemberStatus {
+pub(crate) struct MemberStatus {
     /// The last known member key.
-    pub(super) member: Member,
-    pub(super) absent_since: Option<Instant>,
+    pub(crate) member: Member,
+    pub(crate) absent_since: Option<Instant>,
     /// The response to `GET /patroni`, or null.
-    pub(super) document: Value,
-    pub(super) lease_until: Option<Instant>,
-    pub(super) routers: Vec<RouterStatus>,
-    pub(super) silence: Option<Silence>,
+    pub(crate) document: Value,
+    pub(crate) lease_until: Option<Instant>,
+    pub(crate) routers: Vec<RouterStatus>,
+    pub(crate) silence: Option<Silence>,
 }
 
 /// The result of polling one member.
 #[derive(Default)]
-pub(super) struct MemberResponse {
-    pub(super) document: Value,
-    pub(super) lease_until: Option<Instant>,
+pub(crate) struct MemberResponse {
+    pub(crate) document: Value,
+    pub(crate) lease_until: Option<Instant>,
     /// New entries. `None` if the member has no journal.
-    pub(super) journal: Option<Vec<JournalRecord>>,
-    pub(super) routers: Vec<RouterStatus>,
+    pub(crate) journal: Option<Vec<JournalRecord>>,
+    pub(crate) routers: Vec<RouterStatus>,
 }
 
 impl Snapshot {
     /// Returns the cluster if the store responds.
-    pub(super) fn current_cluster(&self) -> Option<&Cluster> {
+    pub(crate) fn current_cluster(&self) -> Option<&Cluster> {
         self.cluster
             .as_ref()
             .filter(|_| self.store_silence.is_none())
     }
 
-    pub(super) fn update_store(&mut self, read: Result<Cluster, String>) {
+    pub(crate) fn incident(&self) -> Option<Incident> {
+        let asked = self
+            .members
+            .iter()
+            .filter(|(_, it)| it.silence.is_some() || !it.document.is_null());
+        let documents =
+            asked.map(|(name, it)| (name, it.silence.is_none().then_some(&it.document)));
+        Incident::of(self.current_cluster(), &documents.collect())
+            .filter(|_| self.cluster.is_some() || self.store_silence.is_some())
+    }
+
+    pub(crate) fn update_store(&mut self, read: Result<Cluster, String>) {
         let cluster = match read {
             Ok(cluster) => cluster,
             Err(error) => return prolong(&mut self.store_silence, error),
@@ -66,18 +81,31 @@ impl Snapshot {
         for member in &cluster.members {
             self.add_member(member);
         }
+        // The leader has given up on a member whose slot it no longer retains.
+        let was_retained = |cluster: &Cluster, name: &str| {
+            cluster
+                .absent_members()
+                .any(|it| it == primacy_model::slot_name(name))
+        };
+        let is_forgotten = |name: &str| {
+            self.cluster
+                .as_ref()
+                .is_some_and(|it| was_retained(it, name))
+                && !was_retained(&cluster, name)
+        };
         self.members.retain(|name, status| {
             cluster.member(name).is_some()
-                || status
-                    .absent_since
-                    .get_or_insert_with(Instant::now)
-                    .elapsed()
-                    < ABSENCE_MAX_AGE
+                || !is_forgotten(name)
+                    && status
+                        .absent_since
+                        .get_or_insert_with(Instant::now)
+                        .elapsed()
+                        < ABSENCE_MAX_AGE
         });
         (self.cluster, self.store_silence) = (Some(cluster), None);
     }
 
-    pub(super) fn add_member(&mut self, member: &Member) {
+    pub(crate) fn add_member(&mut self, member: &Member) {
         let status = self
             .members
             .entry(member.name.clone())
@@ -92,7 +120,7 @@ impl Snapshot {
         (status.member, status.absent_since) = (member.clone(), None);
     }
 
-    pub(super) fn update_member(
+    pub(crate) fn update_member(
         &mut self,
         name: &MemberName,
         response: Result<MemberResponse, String>,
@@ -117,11 +145,10 @@ impl Snapshot {
             (Some(records), _) => self.add_records(records),
             (None, summary) if summary != before => {
                 let text = format!("observed: {summary}");
-                self.add_records(vec![JournalRecord::event(
-                    Timestamp::now(),
-                    name.clone(),
-                    text,
-                )]);
+                self.observations
+                    .push(JournalRecord::event(Timestamp::now(), name.clone(), text));
+                self.observations
+                    .drain(..self.observations.len().saturating_sub(JOURNAL_LIMIT));
             }
             (None, _) => {}
         }
@@ -142,7 +169,7 @@ impl Snapshot {
 }
 
 impl MemberStatus {
-    pub(super) fn state(&self) -> &str {
+    pub(crate) fn state(&self) -> &str {
         let text = |key: &str| self.document[key].as_str();
         match self.silence {
             Some(_) => "no response",
@@ -150,7 +177,7 @@ impl MemberStatus {
         }
     }
 
-    pub(super) fn is_primary(&self) -> bool {
+    pub(crate) fn is_primary(&self) -> bool {
         matches!(self.document["role"].as_str(), Some("primary" | "master"))
     }
 

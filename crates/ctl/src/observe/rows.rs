@@ -1,14 +1,14 @@
 //! The texts that the view shows for a snapshot. An outdated value is omitted or marked, never shown as current.
 
-use jiff::Timestamp;
 use primacy_config::SynchronousMode;
-use primacy_model::{Lsn, Problem, Severity};
+use primacy_model::{Lsn, Problem, ProblemKind, Severity};
 use tokio::time::Instant;
 
-use super::snapshot::{MemberStatus, Snapshot};
+use super::snapshot::{MemberStatus, Silence, Snapshot};
+use crate::check::causes::HOST;
 use crate::context::global_config;
 
-pub(super) const COLUMNS: [&str; 8] = [
+pub(crate) const COLUMNS: [&str; 8] = [
     "Member",
     "Role",
     "State",
@@ -19,16 +19,8 @@ pub(super) const COLUMNS: [&str; 8] = [
     "Notes",
 ];
 
-/// A problem that a member reports, or that only this view observes.
-pub(super) struct ProblemRow {
-    pub(super) severity: Severity,
-    pub(super) subject: String,
-    pub(super) text: String,
-    pub(super) since: Option<Timestamp>,
-}
-
 /// Describes the leader, its lease, and the cluster's modes.
-pub(super) fn headline(snapshot: &Snapshot) -> String {
+pub(crate) fn headline(snapshot: &Snapshot) -> String {
     let mut leases = snapshot
         .members
         .iter()
@@ -78,7 +70,7 @@ pub(super) fn headline(snapshot: &Snapshot) -> String {
 }
 
 /// Returns the cells for [`COLUMNS`].
-pub(super) fn member(
+pub(crate) fn member(
     snapshot: &Snapshot,
     status: &MemberStatus,
     note: Option<&String>,
@@ -142,13 +134,13 @@ fn notes(status: &MemberStatus, extra: Option<&String>) -> String {
     Vec::from_iter(extra.map(String::as_str).into_iter().chain(flags)).join(", ")
 }
 
-pub(super) fn position(status: &MemberStatus, key: &str) -> Option<Lsn> {
+pub(crate) fn position(status: &MemberStatus, key: &str) -> Option<Lsn> {
     status.document["xlog"][key]
         .as_u64()
         .and_then(|bytes| Lsn(bytes).known())
 }
 
-pub(super) fn wal_end(status: &MemberStatus) -> Option<Lsn> {
+pub(crate) fn wal_end(status: &MemberStatus) -> Option<Lsn> {
     let keys = ["location", "received_location", "replayed_location"];
     keys.into_iter()
         .filter_map(|key| position(status, key))
@@ -164,38 +156,32 @@ fn size(bytes: u64) -> String {
 }
 
 /// Returns all problems, critical ones first.
-pub(super) fn problems(snapshot: &Snapshot) -> Vec<ProblemRow> {
-    let cluster = snapshot.current_cluster();
+pub(crate) fn problems(snapshot: &Snapshot) -> Vec<Problem> {
+    let silent = |kind, name: &str, silence: &Silence| Problem {
+        since: Some(silence.since),
+        ..Problem::new(kind, name, format!("does not respond: {}", silence.error))
+    };
     let store = snapshot
         .store_silence
         .iter()
-        .map(|it| (Severity::Critical, Problem::STORE, it));
+        .map(|it| silent(ProblemKind::StoreUnreachable, Problem::STORE, it));
     let members = snapshot.members.iter().filter_map(|(name, status)| {
-        let severity = match cluster.is_some_and(|cluster| cluster.is_led_by(name)) {
-            true => Severity::Critical,
-            false => Severity::Warning,
-        };
-        Some((severity, name.as_str(), status.silence.as_ref()?))
+        let mut problem =
+            silent(ProblemKind::Unreachable, name, status.silence.as_ref()?).about(HOST);
+        if snapshot
+            .current_cluster()
+            .is_some_and(|it| it.is_led_by(name))
+        {
+            problem.severity = Severity::Critical;
+        }
+        Some(problem)
     });
-    let silent = store
-        .chain(members)
-        .map(|(severity, subject, silence)| ProblemRow {
-            severity,
-            subject: subject.to_owned(),
-            text: format!("does not respond: {}", silence.error),
-            since: Some(silence.since),
-        });
-    let reported = reported_problems(snapshot)
-        .into_iter()
-        .map(|problem| ProblemRow {
-            severity: problem.severity,
-            text: problem.to_string(),
-            subject: problem.member,
-            since: problem.since,
-        });
-    let mut rows: Vec<ProblemRow> = silent.chain(reported).collect();
-    rows.sort_by_key(|row| row.severity != Severity::Critical);
-    rows
+    Problem::distinct(
+        store
+            .chain(members)
+            .chain(reported_problems(snapshot))
+            .collect(),
+    )
 }
 
 /// Prefers the members' responses to their keys: they are newer, and available without the store.

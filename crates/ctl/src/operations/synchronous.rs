@@ -9,63 +9,33 @@ use primacy_model::{Cluster, MemberName, ReplicationState};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use super::drill::overrides::Overrides;
+use super::overrides::Overrides;
 use super::switchover::switch_to;
-use crate::Failure;
-use crate::console::ErrorStream;
-use crate::context::{Context, Remote, Target, global_config};
-use crate::signals::termination;
+use super::{Outcome, Status};
+use crate::context::{Remote, Target, global_config};
 
 /// Maximum time for the candidate to become synchronous. Meanwhile, commits wait for the slowest standby.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two reads of the store.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Asks whether the candidate should become synchronous. A script, which has `--force` or no further input, declines.
-pub(super) async fn offer(
-    context: &mut Context,
-    cluster: &Cluster,
-    candidate: &MemberName,
-) -> Result<bool, Failure> {
-    if let Err(reason) = require_possible(cluster, candidate) {
-        context.console.error(&format!("{reason}\n"));
-        return Ok(false);
-    }
-    if context.options.is_set("force") {
-        let text = format!(
-            "With --make-synchronous, all standbys become synchronous until {candidate} leads.\n"
-        );
-        context.console.error(&text);
-        return Ok(false);
-    }
-    let question = format!(
-        "Make all standbys synchronous until {candidate} leads, and switch over? Commits wait for the slowest one meanwhile"
-    );
-    match context.console.confirm(&question).await {
-        Err(Failure::Aborted) => context.print("").map(|()| false),
-        answer => answer,
-    }
-}
-
-/// Raises `synchronous_node_count`, switches over from `leader`, and restores the setting. Returns the leader's confirmation.
-pub(super) async fn switch_over(
-    context: &Context,
+/// Raises `synchronous_node_count`, switches over from `leader`, and restores the setting. `signal` gives up before the switchover.
+pub(crate) async fn switch_over(
     remote: &Remote,
     target: &Target,
     leader: Option<&MemberName>,
     candidate: &MemberName,
-) -> Result<String, Failure> {
-    let cluster = remote.read(target).await?;
-    require_possible(&cluster, candidate).map_err(Failure::Refused)?;
-    let signal = termination()?;
-    context.console.set_terminal_in_use(true);
-    let mut progress = ErrorStream::of(&context.console);
+    mut progress: impl FnMut(&str),
+    signal: impl Future<Output = ()>,
+) -> Outcome {
     let mut overrides = Overrides::new(remote.cluster(target));
     let steps = async {
+        let cluster = remote.read(target).await.map_err(|it| it.to_string())?;
+        require_possible(&cluster, candidate)?;
         let standbys = cluster.members.len().saturating_sub(1);
         if standbys > global_config(&cluster).synchronous_node_count as usize {
             let change = overrides.set("synchronous_node_count", json!(standbys));
-            progress.write(&format!("{}\n", change.await?));
+            progress(&change.await?);
         }
         // A signal ends only the wait: a cancelled request would leave its outcome unknown.
         let cluster = tokio::select! {
@@ -78,12 +48,14 @@ pub(super) async fn switch_over(
         let member = cluster
             .member(candidate)
             .ok_or_else(|| format!("{candidate} has left the cluster"))?;
-        switch_to(remote, &cluster, member.clone()).await
+        Ok(switch_to(remote, &cluster, member.clone()).await)
     };
-    let outcome = steps.await;
-    match (outcome, overrides.restore().await) {
-        (outcome, Ok(())) => outcome.map_err(Failure::Refused),
-        (Ok(text) | Err(text), Err(error)) => Err(Failure::Refused(format!("{text}; {error}"))),
+    let outcome = steps
+        .await
+        .unwrap_or_else(|reason| Outcome::new(Status::Refused, reason));
+    match overrides.restore().await {
+        Ok(()) => outcome,
+        Err(error) => Outcome::new(Status::Unknown, format!("{}; {error}", outcome.text)),
     }
 }
 
@@ -107,7 +79,7 @@ async fn confirmed(
     }
 }
 
-fn require_possible(cluster: &Cluster, candidate: &MemberName) -> Result<(), String> {
+pub(crate) fn require_possible(cluster: &Cluster, candidate: &MemberName) -> Result<(), String> {
     let obstacle = match cluster.member(candidate).map(|it| &it.data) {
         None => "it has left the cluster",
         Some(_) if global_config(cluster).pause => "the cluster is paused",

@@ -15,17 +15,17 @@ use super::snapshot::{JOURNAL_LIMIT, MemberResponse};
 use crate::http::MemberApi;
 
 /// Maximum time for a response. An agent waits up to 1.5 s for its PostgreSQL.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
-pub(super) struct MemberPoller {
+pub(crate) struct MemberPoller {
     /// The time of the newest known journal entry, by the member's clock.
     journal_since: Option<Timestamp>,
     lacks_journal: bool,
 }
 
 impl MemberPoller {
-    pub(super) async fn poll(
+    pub(crate) async fn poll(
         &mut self,
         api: &MemberApi,
         member: &Member,
@@ -53,10 +53,21 @@ impl MemberPoller {
     async fn journal(&mut self, api: &MemberApi, member: &Member) -> Option<Vec<JournalRecord>> {
         let since = self.journal_since.map(|at| format!("&since={at}"));
         let path = format!("journal?limit={JOURNAL_LIMIT}{}", since.unwrap_or_default());
-        let response = get(api, member, &path).await.ok()?;
+        let answer = api
+            .call(member, Method::GET, &path, None, RESPONSE_TIMEOUT)
+            .await
+            .ok()?;
+        let response: Value = serde_json::from_str(&answer.body).ok()?;
+        // The member's clock was set back.
+        self.journal_since
+            .take_if(|since| answer.clock.is_some_and(|now| now < *since));
         self.lacks_journal = !response.is_array();
         let records: Vec<JournalRecord> = serde_json::from_value(response).ok()?;
-        self.journal_since = records.last().map(|it| it.at).or(self.journal_since);
+        self.journal_since = records
+            .last()
+            .map(|it| it.at)
+            .filter(|at| answer.clock.is_none_or(|now| *at <= now))
+            .or(self.journal_since);
         Some(records)
     }
 }

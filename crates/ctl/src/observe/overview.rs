@@ -1,17 +1,17 @@
-//! What `top` knows and says about a cluster, for the console.
+//! A copy of what polling shows about a cluster, with the texts for its members.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use primacy_model::routing::RouterStatus;
-use primacy_model::{Cluster, JournalRecord, Member, ProblemKind, Severity};
+use primacy_model::{Cluster, Member, Problem};
 use serde_json::Value;
 
-use super::action::{Action, ActionKind};
 use super::monitor::Monitor;
 use super::rows;
 use super::snapshot::{MemberStatus, Snapshot};
+use crate::check::Incident;
 use crate::context::{Remote, Target};
 use crate::render::distinct_routers;
 
@@ -25,7 +25,8 @@ pub(crate) struct Overview {
     /// The store and each member have responded, or have failed to.
     pub(crate) is_complete: bool,
     pub(crate) members: Vec<MemberOverview>,
-    pub(crate) findings: Vec<Finding>,
+    pub(crate) findings: Vec<Problem>,
+    pub(crate) incident: Option<Incident>,
     pub(crate) routers: Vec<RouterStatus>,
 }
 
@@ -47,27 +48,6 @@ pub(crate) struct MemberOverview {
     pub(crate) notes: String,
 }
 
-/// A problem that a member reports, or another condition that an operator must know.
-#[derive(Clone, Debug)]
-pub(crate) struct Finding {
-    pub(crate) severity: Severity,
-    pub(crate) subject: String,
-    pub(crate) text: String,
-    pub(crate) kind: Option<ProblemKind>,
-    pub(crate) since: Option<Timestamp>,
-}
-
-/// An operation that `top` and the console offer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Operation {
-    Switchover,
-    Restart,
-    Reinit,
-    Pause,
-    Resume,
-}
-
 impl Observer {
     /// Starts polling. The members in `known` are asked if the first read of the store fails.
     pub(crate) fn start(
@@ -82,57 +62,20 @@ impl Observer {
     pub(crate) fn overview(&self) -> Overview {
         let snapshot = self.0.snapshot();
         let statuses = || snapshot.members.values();
-        let finding = |row: rows::ProblemRow| {
-            let ending = row
-                .text
-                .strip_suffix(']')
-                .and_then(|it| it.rsplit_once(" ["));
-            let known = ending.and_then(|(text, id)| Some((text, ProblemKind::find(id)?)));
-            Finding {
-                severity: row.severity,
-                subject: row.subject,
-                text: known.map_or(&*row.text, |(text, _)| text).to_owned(),
-                kind: known.map(|(_, kind)| kind),
-                since: row.since,
-            }
-        };
         Overview {
             cluster: snapshot.cluster.clone(),
             store_silent_since: snapshot.store_silence.as_ref().map(|it| it.since),
             is_complete: (snapshot.cluster.is_some() || snapshot.store_silence.is_some())
                 && statuses().all(|it| it.silence.is_some() || !it.document.is_null()),
             members: statuses().map(|it| member(&snapshot, it)).collect(),
-            findings: rows::problems(&snapshot).into_iter().map(finding).collect(),
+            findings: rows::problems(&snapshot),
+            incident: snapshot.incident(),
             routers: distinct_routers(statuses().flat_map(|it| &it.routers)),
         }
     }
 
-    /// Returns the newest entries of the members' journals, without the observations of `top` itself.
-    pub(crate) fn journal(&self) -> Vec<JournalRecord> {
-        let mut records = self.0.snapshot().journal.clone();
-        records.retain(|it| !it.text.starts_with("observed: "));
-        records
-    }
-
-    /// Returns the title and the consequence of an operation, or why it is not possible.
-    pub(crate) fn describe(
-        &self,
-        operation: Operation,
-        member: &str,
-    ) -> Result<(String, String), String> {
-        let snapshot = self.0.snapshot();
-        let named = snapshot.members.get(member);
-        let (kind, selected) = match operation {
-            Operation::Switchover => (ActionKind::Switchover, named),
-            Operation::Restart => (ActionKind::Restart, named),
-            Operation::Reinit => (ActionKind::Reinitialize, named),
-            Operation::Pause | Operation::Resume => {
-                (ActionKind::TogglePause, snapshot.members.values().next())
-            }
-        };
-        let selected = selected.ok_or("The cluster has no such member.")?;
-        let action = Action::new(kind, &snapshot, selected)?;
-        Ok((action.title, action.consequence.into()))
+    pub(crate) fn snapshot(&self) -> tokio::sync::watch::Ref<'_, Snapshot> {
+        self.0.snapshot()
     }
 }
 

@@ -14,7 +14,7 @@ use super::snapshot::Snapshot;
 use crate::context::{Context, Remote, Target};
 
 /// The tasks end when this is dropped.
-pub(super) struct Monitor {
+pub(crate) struct Monitor {
     snapshot: watch::Receiver<Snapshot>,
     _tasks: JoinSet<()>,
 }
@@ -29,7 +29,7 @@ struct Shared {
 
 impl Monitor {
     /// Starts polling. `fallback` is shown if the first read of the store fails.
-    pub(super) fn start(
+    pub(crate) fn start(
         remote: Arc<Remote>,
         target: Target,
         fallback: impl IntoIterator<Item = Member>,
@@ -50,7 +50,7 @@ impl Monitor {
         }
     }
 
-    pub(super) fn snapshot(&self) -> watch::Ref<'_, Snapshot> {
+    pub(crate) fn snapshot(&self) -> watch::Ref<'_, Snapshot> {
         self.snapshot.borrow()
     }
 }

@@ -1,0 +1,151 @@
+//! Judges whether the store would work without the leader's host.
+
+use std::collections::BTreeSet;
+
+use itertools::Itertools;
+use primacy_dcs::Majority;
+use primacy_model::{Problem, ProblemKind, StoreView};
+
+use super::{Facts, StoreFacts, endpoint, is_local};
+
+impl Facts<'_> {
+    pub(super) fn store_problems(&self) -> Vec<Problem> {
+        let StoreFacts {
+            majority,
+            read_time,
+            problems,
+            ..
+        } = &self.store;
+        let mut found = problems.clone();
+        if let Some(links) = self.describe_links() {
+            let text =
+                format!("{links}, although both run. Check the firewall and the certificates");
+            found.push(Problem::new(
+                ProblemKind::StoreMemberSilent,
+                Problem::STORE,
+                text,
+            ));
+        }
+        found.extend(majority.iter().flat_map(Majority::problems));
+        let limit = self.global.retry_timeout;
+        if *read_time > limit / 4 {
+            let text = format!(
+                "a read took {:.1} s, and the leader gives up after {} s (retry_timeout). Check the store's disks and network",
+                read_time.as_secs_f64(),
+                limit.as_secs()
+            );
+            found.push(Problem::new(ProblemKind::StoreSlow, Problem::STORE, text));
+        }
+        let hosts: BTreeSet<String> = self
+            .cluster
+            .members
+            .iter()
+            .filter_map(|it| Some(it.data.connection()?.host))
+            .collect();
+        let has_several_hosts = hosts.iter().filter(|it| !is_local(it)).count() > 1;
+        for server in majority.iter().flat_map(|it| &it.members) {
+            if has_several_hosts && endpoint(&server.address).is_some_and(|it| is_local(&it.host)) {
+                let text = format!(
+                    "a member of the store advertises {}, which other hosts cannot reach. Correct its configuration",
+                    server.address
+                );
+                found.push(Problem::new(
+                    ProblemKind::StoreAddress,
+                    Problem::STORE,
+                    text,
+                ));
+            }
+        }
+        found
+    }
+
+    fn views(&self) -> impl Iterator<Item = &StoreView> {
+        self.members
+            .keys()
+            .filter_map(|it| self.of(it)?.store.as_ref())
+    }
+
+    /// Returns each pair of running members of which the first cannot reach the second.
+    fn broken_links(&self) -> Vec<(&str, &str)> {
+        let runs = |address: &str| {
+            self.store
+                .majority
+                .iter()
+                .flat_map(Majority::voters)
+                .any(|it| it.address == address)
+        };
+        let links = self.views().flat_map(|view| {
+            view.unreached
+                .iter()
+                .map(|it| (view.address.as_str(), it.as_str()))
+        });
+        links.filter(|it| runs(it.1)).collect()
+    }
+
+    fn describe_links(&self) -> Option<String> {
+        let links = self
+            .broken_links()
+            .into_iter()
+            .unique_by(|&(from, to)| (from.min(to), from.max(to)));
+        Some(
+            links
+                .map(|(from, to)| format!("in the store, {from} cannot reach {to}"))
+                .join("; "),
+        )
+        .filter(|it| !it.is_empty())
+    }
+
+    /// Returns the problem of a store whose other members could not form a majority.
+    pub(super) fn majority_lost_with_leader(&self) -> Option<Problem> {
+        let majority = self
+            .store
+            .majority
+            .as_ref()
+            .filter(|it| it.loss().is_none())?;
+        let leader = self.cluster.leader_member()?;
+        let host = leader.data.connection()?.host;
+        let is_member = |host: &str| {
+            self.cluster
+                .members
+                .iter()
+                .filter_map(|it| it.data.connection())
+                .any(|it| it.host == host)
+        };
+        let mut survivors = majority
+            .voters()
+            .map(|it| it.address.as_str())
+            .collect_vec();
+        let lost = survivors.iter().position(|address| {
+            match self.of(&leader.name).and_then(|it| it.store.as_ref()) {
+                Some(view) => view.address == *address,
+                // The leader's agent may take part in the embedded store under another address.
+                None => endpoint(address).is_some_and(|it| {
+                    it.host == host || majority.is_embedded && !is_member(&it.host)
+                }),
+            }
+        })?;
+        survivors.remove(lost);
+        // One member must reach a majority.
+        let broken = self.broken_links();
+        let reach = |one: &str| {
+            survivors
+                .iter()
+                .filter(|other| !broken.contains(&(one, other)) && !broken.contains(&(other, one)))
+                .count()
+        };
+        let count = survivors.iter().map(|it| reach(it)).max().unwrap_or(0);
+        let remedy = match self.describe_links().filter(|_| count < survivors.len()) {
+            Some(links) => format!(": {links}"),
+            None => ". Start or add another one".into(),
+        };
+        let text = format!(
+            "without the host of {}, {count} of {} members of the store would respond, and {} are needed{remedy}",
+            leader.name,
+            majority.members.len(),
+            majority.needed()
+        );
+        (count < majority.needed()).then(|| {
+            Problem::new(ProblemKind::StoreNoMajority, Problem::STORE, text).about(&leader.name)
+        })
+    }
+}

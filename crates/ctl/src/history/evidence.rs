@@ -1,0 +1,291 @@
+//! Derives the cause and the times of one change of leader. The journal of a lost host is missing, so a cause is named only if an entry
+//! shows it.
+
+use jiff::{SignedDuration, Timestamp};
+use primacy_ha::Rule;
+use primacy_model::{JournalEvent as Event, JournalKind, JournalRecord, MemberName};
+
+use super::changes::{Commits, LeaderChange};
+
+/// Maximum time between a sign of a failure and the loss of the leader lock. It is twice the default `primary_start_timeout`.
+const CAUSE_MAX_AGE: SignedDuration = SignedDuration::from_mins(10);
+
+/// Maximum time between the last report of a silence and its consequence. It is twice the default `ttl`.
+const SILENCE_MAX_AGE: SignedDuration = SignedDuration::from_secs(60);
+
+/// The rules by which a leader gives up the lock, and what they mean.
+const CAUSES: [(Rule, &str); 9] = [
+    (
+        Rule::HangNoResponse,
+        "had a PostgreSQL that did not respond",
+    ),
+    (Rule::HangBlockedExit, "had a disk that did not respond"),
+    (Rule::StartFailover, "had a crash of PostgreSQL"),
+    (Rule::StartLongRecovery, "had a crash of PostgreSQL"),
+    (Rule::StartFailed, "could not start PostgreSQL"),
+    (Rule::LeaseStoreUnreachable, "could not reach the store"),
+    (Rule::LeaseNotRenewed, "could not renew its lease"),
+    (Rule::LeaseExpired, "could not renew its lease"),
+    (Rule::AgentShutdown, "had its agent shut down"),
+];
+
+/// Returns a test for entries with such an event.
+macro_rules! is {
+    ($pattern:pat) => {
+        |it: &JournalRecord| matches!(&it.event, Some($pattern))
+    };
+}
+
+/// The entries around the end of one leadership.
+pub(super) struct Evidence<'a> {
+    /// From its start until the successor had the lock.
+    pub(super) before: &'a [JournalRecord],
+    /// From its end until that of the next leadership.
+    pub(super) after: &'a [JournalRecord],
+    pub(super) from: &'a MemberName,
+    pub(super) lost: Timestamp,
+}
+
+impl Evidence<'_> {
+    pub(super) fn change(mut self, successor: Option<(Timestamp, &MemberName)>) -> LeaderChange {
+        let (from, to) = (self.from, successor.map(|it| it.1));
+        let mut others = self
+            .after
+            .iter()
+            .map(|it| &it.member)
+            .filter(|it| *it != from);
+        let witness = to
+            .filter(|to| self.after.iter().any(|it| it.member == **to))
+            .or(others.next());
+        let without_store = self.store_outages(witness);
+        // No lease expires while the store is down.
+        let horizon = before_outages(self.lost, &without_store, SILENCE_MAX_AGE);
+        self.before = &self.before[self
+            .before
+            .partition_point(|it| it.at < earlier(horizon, CAUSE_MAX_AGE))..];
+
+        let requested = self
+            .last(
+                witness,
+                is!(Event::Requested { .. } | Event::RequestCleared),
+                self.lost,
+            )
+            .and_then(|it| match it.event {
+                // A scheduled request may wait while the leader fails.
+                Some(Event::Requested { scheduled_at }) => {
+                    Some(it.at.max(scheduled_at.unwrap_or(it.at))).filter(|at| *at <= self.lost)
+                }
+                _ => None,
+            });
+        let own = |is_wanted: fn(&JournalRecord) -> bool| {
+            self.last(Some(from), is_wanted, Timestamp::MAX)
+        };
+        let stop = own(|it| is!(Event::Stopping { .. })(it) || cites(it, Rule::LeaseExpired))
+            .or(own(is!(Event::Releasing { .. })));
+        let expired = self.before.iter().rev().find_map(|it| match it.event {
+            Some(Event::LeaseExpired { ttl }) => Some(ttl),
+            _ => None,
+        });
+        let is_requested = stop.map_or(
+            requested.is_some() && expired.is_none(),
+            is!(Event::Stopping {
+                is_switchover: true
+            }),
+        );
+        let is_deposed = self
+            .before
+            .iter()
+            .any(|it| it.member != *from && cites(it, Rule::SealTakeover));
+        let cause = match stop {
+            _ if is_deposed => format!("{from} was silent"),
+            _ if is_requested => "an operator requested it".to_owned(),
+            Some(stop) => match CAUSES.iter().find(|(rule, _)| cites(stop, *rule)) {
+                Some((_, cause)) => format!("{from} {cause}"),
+                None => format!("{from} stepped down ({})", stop.text),
+            },
+            None if expired.is_some() => format!("the lease of {from} expired"),
+            None => format!("{from} stopped or could not be reached"),
+        };
+        let is_planned =
+            !is_deposed && (is_requested || stop.is_some_and(|it| cites(it, Rule::AgentShutdown)));
+        let noticed = self
+            .last(to, is!(Event::RefusingWal), self.lost)
+            .filter(|_| is_deposed)
+            .map_or(self.lost, |it| it.at);
+
+        let silent = self
+            .silent_since(witness, horizon)
+            .filter(|_| !is_requested);
+        let last_renewal =
+            expired.map(|ttl| before_outages(earlier(self.lost, ttl), &without_store, ttl / 2));
+        // Each pair has a failure, and the event that ends it.
+        let lasting = [
+            (Some(from), Event::ServerExited, Event::ServerStarted),
+            (Some(from), Event::CommitsWait, Event::Writable),
+            (witness, Event::StreamEnded, Event::StreamBegan),
+        ];
+        let lasting = lasting.map(|(member, failure, end)| self.lasting(member, &failure, &end));
+        let signs = [
+            stop.map(|it| it.at)
+                .or(requested.filter(|_| is_requested))
+                .or(silent)
+                .or(last_renewal),
+            silent,
+        ];
+        let first_sign = signs
+            .into_iter()
+            .chain(lasting)
+            .flatten()
+            .fold(noticed, Timestamp::min);
+
+        let promoting = self.first(to, is!(Event::Promoting { .. }));
+        let (position, last_commit) = match promoting.and_then(|it| it.event.as_ref()) {
+            Some(Event::Promoting {
+                position,
+                last_commit,
+            }) => (Some(*position), *last_commit),
+            _ => (None, None),
+        };
+        let event = |record: Option<&JournalRecord>| record.and_then(|it| it.event.clone());
+        let commits = match (
+            event(own(is!(Event::Releasing { .. }))),
+            event(self.last(to, is!(Event::Acquiring { .. }), Timestamp::MAX)),
+        ) {
+            (Some(Event::Releasing { wal_end: Some(end) }), _)
+                if is_planned && position >= Some(end) =>
+            {
+                Commits::All
+            }
+            (_, Some(Event::Acquiring { is_confirmed: true })) => Commits::Synchronous,
+            (_, Some(_)) => Commits::Unconfirmed,
+            _ => Commits::Unknown,
+        };
+        let writable = self.first(to, is!(Event::Writable)).map(|it| it.at);
+        LeaderChange {
+            from: Some(from.clone()),
+            to: to.cloned(),
+            cause: Some(cause),
+            is_planned,
+            // Writes have worked until the last commit, whatever happened before it.
+            began: last_commit
+                .filter(|at| (first_sign..=noticed).contains(at))
+                .unwrap_or(first_sign),
+            noticed,
+            acquired: successor.map(|it| it.0),
+            promoted: self.first(to, is!(Event::Promoted)).map(|it| it.at),
+            writable,
+            is_blocked: promoting.is_some() && writable.is_none(),
+            repaired: self
+                .first(Some(from), is!(Event::StreamBegan))
+                .map(|it| it.at)
+                .filter(|_| to != Some(from)),
+            without_store,
+            commits,
+            ..LeaderChange::default()
+        }
+    }
+
+    fn of(&self, member: Option<&MemberName>) -> impl DoubleEndedIterator<Item = &JournalRecord> {
+        self.before
+            .iter()
+            .filter(move |it| member.is_none_or(|member| it.member == *member))
+    }
+
+    /// Returns the last wanted entry before the takeover, of this member or of any.
+    fn last(
+        &self,
+        member: Option<&MemberName>,
+        is_wanted: impl Fn(&JournalRecord) -> bool,
+        until: Timestamp,
+    ) -> Option<&JournalRecord> {
+        self.of(member).rfind(|it| it.at <= until && is_wanted(it))
+    }
+
+    /// Returns a member's first wanted entry after the leadership.
+    fn first(
+        &self,
+        member: Option<&MemberName>,
+        is_wanted: impl Fn(&JournalRecord) -> bool,
+    ) -> Option<&JournalRecord> {
+        self.after
+            .iter()
+            .find(|it| Some(&it.member) == member && is_wanted(it))
+    }
+
+    /// Returns when a failure began that lasted until the end of the leadership.
+    fn lasting(
+        &self,
+        member: Option<&MemberName>,
+        failure: &Event,
+        end: &Event,
+    ) -> Option<Timestamp> {
+        let mut since = None;
+        for record in self.of(member).filter(|it| it.at <= self.lost) {
+            match &record.event {
+                Some(event) if event == failure => since = since.or(Some(record.at)),
+                Some(event) if event == end => since = None,
+                _ => {}
+            }
+        }
+        since
+    }
+
+    fn silent_since(&self, witness: Option<&MemberName>, horizon: Timestamp) -> Option<Timestamp> {
+        let mut since = None;
+        for record in self
+            .of(witness)
+            .filter(|it| (earlier(horizon, SILENCE_MAX_AGE)..=self.lost).contains(&it.at))
+        {
+            match &record.event {
+                Some(Event::LeaderSilent { leader, silence }) if leader == self.from => {
+                    since = since.or(Some(earlier(record.at, *silence)))
+                }
+                Some(Event::LeaderResponds) => since = None,
+                _ => {}
+            }
+        }
+        since
+    }
+
+    fn store_outages(&self, witness: Option<&MemberName>) -> Vec<(Timestamp, Timestamp)> {
+        let mut outages: Vec<(Timestamp, Timestamp)> = Vec::new();
+        for record in self.of(witness) {
+            match (
+                &record.event,
+                outages.last_mut().filter(|it| it.1 == Timestamp::MAX),
+            ) {
+                (Some(Event::StoreLost { silence }), None) => {
+                    outages.push((earlier(record.at, *silence), Timestamp::MAX))
+                }
+                (Some(Event::StoreFound | Event::AgentStarted), Some(outage)) => {
+                    outage.1 = record.at
+                }
+                _ => {}
+            }
+        }
+        outages
+    }
+}
+
+/// Moves a time back to the start of the outages that have ended at most `margin` before it.
+fn before_outages(
+    at: Timestamp,
+    outages: &[(Timestamp, Timestamp)],
+    margin: SignedDuration,
+) -> Timestamp {
+    outages.iter().rev().fold(at, |at, (start, end)| {
+        if *end >= earlier(at, margin) {
+            at.min(*start)
+        } else {
+            at
+        }
+    })
+}
+
+fn cites(record: &JournalRecord, rule: Rule) -> bool {
+    record.kind == JournalKind::Step && record.reasons.iter().any(|it| it.rule == rule.id())
+}
+
+fn earlier(at: Timestamp, by: SignedDuration) -> Timestamp {
+    at.checked_sub(by).unwrap_or(at)
+}

@@ -1,0 +1,28 @@
+//! Explains the changes of leader from the members' journals. It reads their events, never their texts.
+
+mod changes;
+mod clocks;
+mod evidence;
+mod summary;
+#[cfg(test)]
+mod tests;
+
+use primacy_model::JournalRecord;
+
+pub(crate) use self::changes::LeaderChange;
+pub(crate) use self::clocks::{MemberJournal, align};
+pub(crate) use self::summary::summary;
+
+/// Sums up a switchover, if the last of these entries of one member has completed it.
+pub fn completed_switchover(records: Vec<JournalRecord>) -> Option<String> {
+    let last = records
+        .iter()
+        .rfind(|it| it.event == Some(primacy_model::JournalEvent::Writable))?
+        .at;
+    let (journal, _) = align(vec![MemberJournal {
+        records,
+        ..MemberJournal::default()
+    }]);
+    let change = LeaderChange::of_journal(&journal).pop()?;
+    (change.is_planned && change.writable == Some(last)).then(|| change.sentence())
+}

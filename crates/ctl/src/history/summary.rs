@@ -1,0 +1,149 @@
+//! Answers the five questions that an operator has after a change of leader.
+
+use itertools::Itertools;
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
+use primacy_model::{Cluster, ReplicationState, Severity};
+
+use super::changes::{Commits, LeaderChange};
+use crate::render::journal::{span, time};
+
+/// `present` is the cluster now, if no change has followed this one.
+pub(crate) fn summary(
+    change: &LeaderChange,
+    present: Option<&Cluster>,
+    zone: &TimeZone,
+) -> [(&'static str, String); 5] {
+    let (from, to) = (
+        change.from.as_deref().unwrap_or_default(),
+        change.to.as_deref().unwrap_or("no leader"),
+    );
+    let kind = if change.is_planned {
+        "switchover"
+    } else {
+        "failover"
+    };
+    let commits = match change.commits {
+        _ if change.to.is_none() => "that depends on the member that takes over".into(),
+        _ if from == to => format!("{to} has continued with its own data"),
+        Commits::All => format!("none is missing: {to} has all WAL of the clean shutdown"),
+        Commits::Synchronous => {
+            format!("no synchronous commit is missing: {to} was a confirmed standby")
+        }
+        Commits::Unconfirmed => {
+            format!("the last acknowledged commits can be missing: {to} was no synchronous standby")
+        }
+        Commits::Unknown => {
+            format!("unknown: no journal shows whether {to} was a synchronous standby")
+        }
+    };
+    [
+        (
+            "When",
+            format!(
+                "{}, {kind} from {from} to {to}",
+                time(change.outage_began(), zone, true)
+            ),
+        ),
+        (
+            "Why",
+            change
+                .cause
+                .clone()
+                .unwrap_or_else(|| "no journal has the reason".into()),
+        ),
+        ("How long", duration(change, present.is_some())),
+        ("Commits", commits),
+        ("To do", remaining_work(change, present)),
+    ]
+}
+
+fn duration(change: &LeaderChange, is_current: bool) -> String {
+    let since = |end: Timestamp| span(end.duration_since(change.outage_began()));
+    let mut text = match (change.is_unfinished(), longest_wait(change)) {
+        (true, _) if is_current => format!("{} without writes so far", since(Timestamp::now())),
+        (false, Some((wait, what))) => format!(
+            "{} without writes; the longest wait was {} {what}",
+            since(change.ended()),
+            span(wait)
+        ),
+        _ => format!("at least {} without writes", since(change.ended())),
+    };
+    if !change.missing.is_empty() {
+        text += &format!(
+            ". An estimate: the journal of {} is missing",
+            change.missing.iter().join(" and of ")
+        );
+    }
+    text
+}
+
+fn longest_wait(change: &LeaderChange) -> Option<(SignedDuration, &'static str)> {
+    let without_store = |start: Timestamp, end: Timestamp| -> SignedDuration {
+        change
+            .without_store
+            .iter()
+            .map(|it| {
+                end.min(it.1)
+                    .duration_since(start.max(it.0))
+                    .max(SignedDuration::ZERO)
+            })
+            .sum()
+    };
+    let phases = change
+        .phases()
+        .into_iter()
+        .filter(|it| it.end <= change.ended());
+    let phases = phases.map(|it| {
+        (
+            it.end.duration_since(it.start) - without_store(it.start, it.end),
+            it.meaning,
+        )
+    });
+    let others = [
+        (without_store(change.began, change.ended()), "for the store"),
+        (
+            change.began.duration_since(change.outage_began()),
+            "in the failover before this one",
+        ),
+    ];
+    phases.chain(others).max().filter(|it| it.0.is_positive())
+}
+
+fn remaining_work(change: &LeaderChange, present: Option<&Cluster>) -> String {
+    let from = change.from.as_deref().unwrap_or_default();
+    let Some(cluster) = present else {
+        return match change.repaired {
+            Some(_) => format!(
+                "{from} has followed the new leader. `primacy check` shows the present state"
+            ),
+            None => "`primacy check` shows the present state".into(),
+        };
+    };
+    let follows = cluster.is_led_by(from)
+        || change.repaired.is_some()
+        || cluster
+            .member(from)
+            .is_some_and(|it| it.data.replication_state == Some(ReplicationState::Streaming));
+    let is_expected = cluster.member(from).is_some()
+        || cluster
+            .absent_members()
+            .any(|it| it == primacy_model::slot_name(from));
+    let problem = cluster
+        .problems()
+        .into_iter()
+        .find(|it| it.severity != Severity::Acknowledged);
+    match problem {
+        _ if cluster.is_unlocked() => {
+            "no member leads. The last entry of each member below says what it waits for".into()
+        }
+        _ if !follows && is_expected && change.missing.iter().any(|it| *it == *from) => {
+            format!("start the host of {from}, or replace it")
+        }
+        Some(problem) => format!("{problem}. Then run `primacy check`"),
+        None if !follows && is_expected => {
+            format!("wait until {from} streams again (`primacy list`)")
+        }
+        None => "nothing: no member reports a problem".into(),
+    }
+}

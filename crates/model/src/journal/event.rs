@@ -1,0 +1,123 @@
+//! What a journal entry means. Programs read these facts, because the texts may change with each release.
+
+use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use super::{JournalKind, JournalRecord};
+use crate::{Lsn, MemberName};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "kebab-case")]
+pub enum JournalEvent {
+    AgentStarted,
+    /// The host's clock was set. This entry has the new time.
+    ClockJumped {
+        by: SignedDuration,
+    },
+    /// A problem has begun or ended.
+    Problem,
+    /// An operator has requested a switchover or a failover.
+    Requested {
+        scheduled_at: Option<Timestamp>,
+    },
+    RequestCleared,
+    ServerStarted,
+    ServerExited,
+    StreamBegan,
+    StreamEnded,
+    /// `silence` is the time since the last response.
+    StoreLost {
+        silence: SignedDuration,
+    },
+    StoreFound,
+    LeaderSilent {
+        leader: MemberName,
+        silence: SignedDuration,
+    },
+    LeaderResponds,
+    /// The leader key is gone, together with the leader's member key.
+    LeaseExpired {
+        ttl: SignedDuration,
+    },
+    /// The member stops PostgreSQL, and so ends a leadership if it has one.
+    Stopping {
+        is_switchover: bool,
+    },
+    Releasing {
+        wal_end: Option<Lsn>,
+    },
+    RefusingWal,
+    /// `is_confirmed`: `/sync` shows that the member has each commit that has waited for a standby.
+    Acquiring {
+        is_confirmed: bool,
+    },
+    /// `last_commit` is a time on the former primary's clock.
+    Promoting {
+        position: Lsn,
+        last_commit: Option<Timestamp>,
+    },
+    Promoted,
+    /// The primary lacks a synchronous standby for which it waits.
+    CommitsWait,
+    Writable,
+    /// Written by a later release.
+    #[serde(other)]
+    Other,
+}
+
+impl JournalRecord {
+    /// Adds the event to an entry of a release before 0.3.0. These texts are those of the released agents, and never change.
+    pub fn derive_released_event(&mut self) {
+        use JournalEvent as Event;
+        let (text, step) = (self.text.as_str(), self.step.as_str());
+        let begins = |beginnings: &[&str]| beginnings.iter().any(|it| text.starts_with(it));
+        let silence = || {
+            let (leader, seconds) = text
+                .strip_suffix(" s")?
+                .split_once(" has not responded for ")?;
+            let silence = SignedDuration::try_from_secs_f64(seconds.parse().ok()?).ok()?;
+            Some(Event::LeaderSilent {
+                leader: leader.into(),
+                silence,
+            })
+        };
+        self.event = Some(match self.kind {
+            _ if self.event.is_some() => return,
+            JournalKind::Step if step.starts_with("start: switchover") => Event::Stopping {
+                is_switchover: true,
+            },
+            JournalKind::Step
+                if step.starts_with("start: demot") || step.starts_with("start: shutdown") =>
+            {
+                Event::Stopping {
+                    is_switchover: false,
+                }
+            }
+            JournalKind::Step if step.starts_with("release the leader") => {
+                Event::Releasing { wal_end: None }
+            }
+            JournalKind::Step if step.starts_with("refuse WAL") => Event::RefusingWal,
+            JournalKind::Step | JournalKind::Wait => return,
+            _ if begins(&["the agent begins"]) => Event::AgentStarted,
+            _ if begins(&["warning: ", "critical: ", "problem ended "]) => Event::Problem,
+            _ if begins(&["PostgreSQL runs as"]) => Event::ServerStarted,
+            _ if begins(&["PostgreSQL's process"]) && text.ends_with(" is gone") => {
+                Event::ServerExited
+            }
+            _ if begins(&["WAL streams from"]) => Event::StreamBegan,
+            _ if begins(&["WAL streams no longer"]) => Event::StreamEnded,
+            _ if begins(&["promote: done"]) => Event::Promoted,
+            _ if text == "the store does not answer" => Event::StoreLost {
+                silence: SignedDuration::ZERO,
+            },
+            _ if text == "the store answers again" => Event::StoreFound,
+            _ if text.ends_with(" request was cleared") => Event::RequestCleared,
+            _ if text.ends_with(" is requested") => Event::Requested { scheduled_at: None },
+            _ if let Some((_, at)) = text.split_once(" is requested for ") => Event::Requested {
+                scheduled_at: Some(at.parse().unwrap_or(Timestamp::MAX)),
+            },
+            _ if let Some(event) = silence() => event,
+            _ => return,
+        });
+    }
+}

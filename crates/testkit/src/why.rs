@@ -1,0 +1,28 @@
+//! Reads the first lines of `primacy why`.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+
+/// Returns the answer to a question, such as `How long`.
+pub fn answer<'a>(output: &'a str, question: &str) -> Result<&'a str> {
+    let line = output
+        .lines()
+        .take(5)
+        .find_map(|it| it.strip_prefix(question)?.strip_prefix(':'));
+    Ok(line
+        .with_context(|| format!("no {question:?} in {output}"))?
+        .trim())
+}
+
+/// Returns whether the reported outage equals a client's, within a second or a tenth.
+pub fn agrees(output: &str, measured: Duration) -> Result<bool> {
+    let words: Vec<&str> = answer(output, "How long")?.split(' ').collect();
+    let seconds = match words[..] {
+        [minutes, "min", seconds, ..] => 60.0 * minutes.parse::<f64>()? + seconds.parse::<f64>()?,
+        [seconds, "s", ..] => seconds.parse()?,
+        _ => return Ok(false),
+    };
+    let measured = measured.as_secs_f64();
+    Ok((seconds - measured).abs() <= (measured / 10.0).max(1.0))
+}

@@ -1,0 +1,148 @@
+//! `check`, the metrics, and `why` tell the truth during an incident and after it.
+
+use primacy_testkit::{Failover, Router, clock, why};
+
+use super::*;
+
+async fn wait_verdict(
+    cluster: &TestCluster,
+    leader: usize,
+    is_right: fn(f64) -> bool,
+) -> Result<()> {
+    // The leader confirms bad news with a second check.
+    wait_until(
+        "the leader's verdict",
+        3 * cluster.timing.recovery(),
+        || wait_metric(cluster, leader, "primacy_failover_would_work", is_right),
+    )
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_blocked_port_between_the_standbys_as_root() -> Result<()> {
+    let mut cluster = members(3)
+        .on_network()
+        .failover(Failover::Fast)
+        .start()
+        .await?;
+    let (writer, leader) = (cluster.writer().await?, cluster.leader().await?);
+    let (name, others, ports) = (
+        cluster.agents[leader].name.clone(),
+        cluster.others(leader),
+        cluster.store.ports(),
+    );
+    cluster.network()?.cut(others[0], others[1], Some(&ports))?;
+    cluster.network()?.cut(others[1], others[0], Some(&ports))?;
+    wait(&cluster, "the link in the verdict", async || {
+        let (status, text) = run(&cluster, "check").await?;
+        contains(&text, "A failover would fail now")?;
+        contains(&text, "2 are needed: in the store, ")?;
+        ensure!(status == 2, "{text}");
+        println!("{text}");
+        Ok(())
+    })
+    .await?;
+    wait_verdict(&cluster, leader, |it| it == 0.0).await?;
+    wait_printed(&cluster, "list", "A failover would fail now").await?;
+
+    cluster.agents[leader].kill_node().await?;
+    for command in ["store status", "list"] {
+        wait_printed(&cluster, command, "no majority confirms a read").await?;
+    }
+    cluster.network()?.heal()?;
+    cluster.wait_new_leader(leader).await?;
+    writer.wait_progress(cluster.timing.recovery()).await?;
+    let outage = writer.stop().await?.longest_outage();
+    wait(&cluster, "the outage in `why`", async || {
+        let text = cluster.control_ok(&["why"]).await?;
+        ensure!(why::agrees(&text, outage)?, "{outage:?} in {text}");
+        contains(
+            why::answer(&text, "How long")?,
+            &format!("for the store. An estimate: the journal of {name} is missing"),
+        )?;
+        println!("{outage:?}\n{text}");
+        contains(
+            why::answer(&text, "Commits")?,
+            "no synchronous commit is missing",
+        )
+    })
+    .await?;
+    wait(&cluster, "one problem for one host", async || {
+        let text = run(&cluster, "check").await?.1;
+        contains(
+            text.lines().next().unwrap_or_default(),
+            &format!("but {name} is missing"),
+        )?;
+        ensure!(
+            text.matches("\ncritical").count() + text.matches("\nwarning").count() == 1,
+            "{text}"
+        );
+        Ok(())
+    })
+    .await?;
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wrong_clock_invents_no_failure_as_root() -> Result<()> {
+    let cluster = members(2).witness().start().await?;
+    for seconds in [-20, 7200] {
+        clock::shift(cluster.agents[1].pid().context("no agent")?, seconds)?;
+        cluster.control_ok(&["switchover", "--force"]).await?;
+        cluster.wait_healthy().await?;
+    }
+    let text = cluster.control_ok(&["why"]).await?;
+    let changes = Vec::from_iter(text.lines().filter(|it| it.contains(" took over from ")));
+    ensure!(
+        changes.len() == 2
+            && changes
+                .iter()
+                .all(|it| it.ends_with(" s, because an operator requested it.")),
+        "{text}"
+    );
+    contains(&text, "The clocks differ: pg2 was")?;
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn routine_work_looks_like_it() -> Result<()> {
+    let mut cluster = crate::cluster(StoreKind::Etcd3)
+        .failover(Failover::Lease)
+        .start()
+        .await?;
+    let (router, old) = (Router::start(&cluster).await?, cluster.leader().await?);
+    let before = cluster.agents[old].log().len();
+    cluster.control_ok(&["switchover", "--force"]).await?;
+    let new = cluster.wait_healthy().await?;
+    wait_logged(&cluster, new, "switchover complete: ").await?;
+    contains(&cluster.control_ok(&["why"]).await?, "none is missing")?;
+    let log = cluster.agents[old].log();
+    println!("{}", &log[before..]);
+    // The standbys' WAL receivers connect again by themselves.
+    let refused = log[before..]
+        .lines()
+        .filter(|it| it.contains("FATAL:  the database system is shutting down"));
+    ensure!(refused.count() <= 2);
+    router.pass()?;
+
+    let forget = format!("forget {} --force", cluster.agents[old].name);
+    contains(&run(&cluster, &forget).await?.1, "is still a member")?;
+    stop(&mut cluster, old).await?;
+    wait_printed(&cluster, &forget, "is forgotten").await?;
+    wait_predicted(&cluster).await?;
+    wait(&cluster, "the slot to be dropped", async || {
+        let slots = sql::text(
+            cluster.agents[new].postgres_port,
+            "SELECT count(*)::text FROM pg_replication_slots",
+        )
+        .await?;
+        ensure!(slots == "1", "{slots}");
+        Ok(())
+    })
+    .await?;
+    wait_verdict(&cluster, new, |it| it == 1.0).await?;
+    cluster.pass();
+    Ok(())
+}
