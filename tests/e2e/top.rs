@@ -82,7 +82,7 @@ async fn use_all_keys(cluster: &TestCluster) -> Result<()> {
     press(
         cluster,
         &[select_old, "R", "y"],
-        &format!("Restart {}: restarted", old.name),
+        &format!("Restart {}: done: restarted", old.name),
     )
     .await?;
     ensure!(

@@ -171,6 +171,7 @@ mod tests {
                     (reasons, leader, peers, repeated),
                 )| {
                     JournalRecord {
+                        event: None,
                         at: Timestamp::new(second, nano).unwrap(),
                         member,
                         kind,

@@ -1,5 +1,6 @@
 //! Performs the harmless parts of a failover for `check`, with the programs that a real one uses.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
@@ -120,6 +121,13 @@ impl Server {
                     it.display()
                 )
             }));
+            // The trial start has a directory of its own.
+            if data_dir.metadata().is_ok_and(|it| it.mode() & 0o027 != 0) {
+                found.push(format!(
+                    "would not start again: {} needs the mode 0700 or 0750",
+                    data_dir.display()
+                ));
+            }
             for (setting, name) in rows.iter().filter_map(|it| it.get(0).zip(it.get(1))) {
                 let mut directory = data_dir.join(name);
                 if setting == "log_directory" && !directory.exists() {

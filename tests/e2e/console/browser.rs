@@ -313,7 +313,7 @@ async fn the_headline_follows_a_lost_host() -> Result<()> {
 
     cluster.agents[3 - old - new].kill_node().await?;
     browser
-        .wait_for(".verdict h2", "the store does not respond")
+        .wait_for(".verdict h2", "have stopped: the store does not respond")
         .await?;
     browser.wait_for(".findings", "has no majority").await?;
     browser.screenshots("incident-no-majority").await?;

@@ -283,7 +283,7 @@ async fn a_switchover_is_explained(cluster: &TestCluster, console: &Console) -> 
     console.post(&path, &[CONFIRMED, ("leader", old)]).await?;
     console.wait_for(PAGES[1], "done Switch over from").await?;
     console
-        .wait_for(PAGES[2], "because an operator requested it. Shutdown")
+        .wait_for(PAGES[2], "because an operator requested it. How long")
         .await?;
     let logged = format!(
         "Switch over from {old} to {new}: requested by the holder of the token at 127.0.0.1"

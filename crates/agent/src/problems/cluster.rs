@@ -24,7 +24,9 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
     let mut found = Vec::new();
     let mut report =
         |kind, member: &str, text: String| found.push(Problem::new(kind, member, text));
-    if commits_wait(status) {
+    if commits_wait(status) && !status.global.synchronous_mode_strict {
+        report(ProblemKind::CommitsWait, name, "commits wait: the synchronous standby is gone, and cannot be replaced without the store".into());
+    } else if commits_wait(status) {
         let text = "commits wait: no synchronous standby is connected and synchronous_mode_strict is on. Start a standby, or accept \
             commits without one: `primacy edit-config -s synchronous_mode_strict=false`";
         report(ProblemKind::CommitsWait, name, text.into());
@@ -156,12 +158,14 @@ pub(super) fn commits_wait(status: &StatusSnapshot) -> bool {
             .any(|it| matches!(it.sync_state.as_str(), "sync" | "quorum"))
     };
     status.global.synchronous_mode != SynchronousMode::Off
-        && status.global.synchronous_mode_strict
-        && status
-            .observation
-            .wal
-            .as_ref()
-            .is_some_and(|wal| wal.is_primary() && has_no_standby(wal))
+        && status.observation.wal.as_ref().is_some_and(|wal| {
+            // Only a leader that can change `/sync` gives up a standby.
+            let is_stuck =
+                status.failures.store.is_some() && !wal.synchronous_standby_names.is_empty();
+            (status.global.synchronous_mode_strict || is_stuck)
+                && wal.is_primary()
+                && has_no_standby(wal)
+        })
 }
 
 /// Returns whether this member is a standby that should stream, and does not.

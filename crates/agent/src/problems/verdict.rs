@@ -67,6 +67,7 @@ async fn judge_forever(
             &effective.local,
             store.clone(),
             settings::peer_client(&effective.local),
+            before.diagnosis.majority.clone(),
         )
         .await;
         let verdict = found

@@ -33,13 +33,23 @@ pub(crate) struct Incident {
 impl Incident {
     /// Returns `None` on a calm day. There is no `cluster` while the store does not respond.
     pub(crate) fn of(cluster: Option<&Cluster>, documents: &Documents<'_>) -> Option<Self> {
-        let primary = documents
+        let mut primaries = documents
             .iter()
-            .find(|(_, it)| it.is_some_and(|it| is_primary(it) && obstacle(it).is_none()));
-        let primary = primary.map(|(name, _)| Writes::On((*name).clone()));
+            .filter_map(|(name, it)| Some((name, it.filter(|it| is_primary(it))?)));
+        let primary = primaries
+            .next()
+            .map(|(name, document)| match obstacle(document) {
+                Some(_) => Writes::Stopped,
+                None if has_silent_standbys(document, documents) => Writes::Unknown,
+                None => Writes::On((*name).clone()),
+            });
         let (writes, happening, remedy) = match cluster {
             Some(cluster) => with_store(cluster, documents, primary)?,
-            None => (primary.unwrap_or(Writes::Unknown), "the store does not respond, so no failover is possible, and a primary may have to stop".into(), "Start the store's members: `primacy store status` names the missing ones."),
+            None => (
+                primary.unwrap_or(Writes::Unknown),
+                "the store does not respond, so no failover is possible".into(),
+                "Start the store's members: `primacy store status` names the missing ones.",
+            ),
         };
         let is_standby = cluster.is_some_and(|it| global_config(it).standby_cluster.is_some());
         Some(Incident {
@@ -143,6 +153,7 @@ fn with_store(
     }
     match document["state"].as_str()? {
         "running" if is_primary(document) || global.standby_cluster.is_some() => {}
+        "running" if document["role"].is_null() => return None,
         "running" => return stopped(format!("{leader} is being promoted")),
         "unknown" => {
             return Some((
@@ -182,6 +193,21 @@ fn with_store(
 fn is_primary(document: &Value) -> bool {
     document["state"] == "running"
         && matches!(document["role"].as_str(), Some("primary" | "master"))
+}
+
+/// Returns whether a primary's synchronous standbys are all silent. Their connections outlast a lost host.
+fn has_silent_standbys(primary: &Value, documents: &Documents<'_>) -> bool {
+    let senders = primary["replication"].as_array().into_iter().flatten();
+    let mut names = senders
+        .filter(|it| it["sync_state"] == "sync" || it["sync_state"] == "quorum")
+        .filter_map(|it| it["application_name"].as_str())
+        .peekable();
+    names.peek().is_some()
+        && names.all(|standby| {
+            documents
+                .iter()
+                .any(|(name, it)| it.is_none() && name.matches_application_name(standby))
+        })
 }
 
 /// Returns the problem for which a running primary acknowledges no commit.

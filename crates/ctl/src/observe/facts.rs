@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use itertools::Itertools;
 use jiff::Timestamp;
 use primacy_config::{LocalConfig, TimingLimits};
-use primacy_dcs::Store;
+use primacy_dcs::{Majority, Store};
 use primacy_model::routing::RouterStatus;
 use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind, Profile, Verdict};
 use primacy_net::{HttpClient, Method};
@@ -30,11 +30,13 @@ pub(crate) enum Depth {
     Thorough,
 }
 
-/// Runs the leader's regular check with the agent's own clients. Returns `None` if no verdict is possible.
+/// Runs the leader's regular check with the agent's own clients, and its view of the embedded store.
+/// Returns `None` if no verdict is possible.
 pub async fn routine_check(
     config: &LocalConfig,
     store: Arc<dyn Store>,
     client: HttpClient,
+    embedded: Option<Majority>,
 ) -> Option<Verdict> {
     let remote = Remote {
         namespace: config.namespace.clone(),
@@ -47,7 +49,8 @@ pub async fn routine_check(
         group: config.citus.as_ref().map(|it| it.group.0),
     };
     let cluster = remote.read(&target).await.ok()?;
-    let facts = collect(&remote, &target, &cluster, Depth::Routine).await;
+    let mut facts = collect(&remote, &target, &cluster, Depth::Routine).await;
+    facts.store.majority = facts.store.majority.or(embedded);
     judge(&facts, None).settled().to_verdict(facts.now)
 }
 

@@ -161,9 +161,15 @@ pub(crate) fn problems(snapshot: &Snapshot) -> Vec<Problem> {
         since: Some(silence.since),
         ..Problem::new(kind, name, format!("does not respond: {}", silence.error))
     };
+    let reported = reported_problems(snapshot);
     let store = snapshot
         .store_silence
         .iter()
+        .filter(|_| {
+            !reported
+                .iter()
+                .any(|it| it.is(ProblemKind::StoreNoMajority))
+        })
         .map(|it| silent(ProblemKind::StoreUnreachable, Problem::STORE, it));
     let members = snapshot.members.iter().filter_map(|(name, status)| {
         let mut problem =
@@ -179,7 +185,7 @@ pub(crate) fn problems(snapshot: &Snapshot) -> Vec<Problem> {
     Problem::distinct(
         store
             .chain(members)
-            .chain(reported_problems(snapshot))
+            .chain(reported.iter().cloned())
             .collect(),
     )
 }

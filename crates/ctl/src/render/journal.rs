@@ -348,6 +348,7 @@ mod tests {
         text: &str,
     ) -> JournalRecord {
         JournalRecord {
+            event: None,
             at: Timestamp::from_millisecond(1_795_226_400_000 + milliseconds).unwrap(),
             member: member.into(),
             kind,

@@ -29,7 +29,7 @@ async fn why() {
         .await;
     let mut asked = world.asked();
     asked.sort();
-    let request = "GET /journal?limit=2000&until=2040-01-01T02:01:30Z";
+    let request = "GET /journal?limit=2000";
     assert_eq!(asked, [request, request]);
     assert_eq!(printed.errors, "");
     for expected in [

@@ -51,7 +51,7 @@ impl ProblemKind {
 kinds! {
     NoLeader "cluster.no-leader" Critical: "No member holds the leader lock."
         => "`primacy why` prints the reason of each member.";
-    CommitsWait "cluster.commits-wait" Critical: "`synchronous_mode_strict` is on, and no synchronous standby is connected."
+    CommitsWait "cluster.commits-wait" Critical: "No synchronous standby is connected, and `synchronous_mode_strict` is on or the store does not respond."
         => "Start a standby, or accept commits without one: `primacy edit-config -s synchronous_mode_strict=false`.";
     NoCandidate "cluster.no-candidate" Critical: "No member would win the leader race if the leader were lost now."
         => "Remove the obstacle that the text names for one of the members, or add a member.";

@@ -393,7 +393,9 @@ pub(super) fn restore(group: &TestGroup, number: usize, saved: &[u8]) {
 
 fn file(group: &TestGroup, number: usize) -> std::path::PathBuf {
     let mut files = fs::read_dir(group.dirs[number].path()).unwrap();
-    files.next().unwrap().unwrap().path()
+    files
+        .find_map(|it| Some(it.unwrap().path()).filter(|it| it.extension().unwrap() == "raft"))
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]

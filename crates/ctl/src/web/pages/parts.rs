@@ -122,7 +122,7 @@ fn cause(
             span class={ "badge " (health.name()) } { (symbol(health)) (problem.severity) }
             div {
                 @let text = problem.text.strip_prefix(&format!("{name} "));
-                p { strong { (name) } @if text.is_none() { ":" } " " (prose(text.unwrap_or(&problem.text))) }
+                p { strong { (name) } @if text.is_none() && !is_lost_host(problem) { ":" } " " (prose(text.unwrap_or(&problem.text))) }
                 @for it in consequences { p.muted { "Also, " (prose(&it.text)) } }
                 @if is_lost_host(problem) {
                     p { b { "What to do: " } (prose(REPLACEMENT)) }

@@ -150,7 +150,7 @@ fn journal_records_events_and_results() {
         "no member leads",
         "pg2 leads",
         "promote: done, after 0.0 s",
-        "PostgreSQL: primary, running, timeline 1; before promoted, running",
+        "PostgreSQL: primary, running, timeline 1",
     ] {
         assert!(texts.contains(&expected), "{expected} in {texts:#?}");
     }
