@@ -24,7 +24,7 @@ raft:
 # The initial settings of a new cluster. Change them later with `primacy edit-config`.
 bootstrap:
   dcs:
-    ttl: 30
+    ttl: 30    # suits every store; the embedded one allows less
     loop_wait: 10
     retry_timeout: 10
     synchronous_mode: true

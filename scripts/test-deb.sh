@@ -140,6 +140,13 @@ systemctl start primacy-backup
 [[ $(primacy backup list | grep -c full) == 2 ]]'
 wait_for 60 "check to pass" inside primacy check
 
+say "the console runs as a service, and survives a reload"
+inside systemctl start primacy-console
+wait_for 30 "the console" inside sh -c 'journalctl -u primacy-console | grep -q "The console is at"'
+inside systemctl reload primacy-console
+wait_for 30 "its reload" inside sh -c 'journalctl -u primacy-console | grep -q "were reloaded"'
+inside systemctl stop primacy-console
+
 say "the router is replaced by a new process, and all keys are changed"
 router=$(inside systemctl show --property MainPID --value primacy-router)
 inside systemctl kill --kill-who=main -s USR2 primacy-router

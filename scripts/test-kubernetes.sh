@@ -170,7 +170,7 @@ lost=$(sort "$state/acknowledged" | comm -23 - "$state/stored")
 say "all $(wc -l < "$state/acknowledged") acknowledged commits exist"
 
 say "the cluster is removed as the manual says, and a new one starts"
-removal=$(sed -n 's/^    \(kubectl delete .*\)/\1/p' docs/operate/stores.md)
+removal=$(sed -n 's/^    \(kubectl delete .*\)/\1/p' docs/reference/stores.md)
 bash -ec "${removal:?the manual has no commands}" > /dev/null 2>&1 || fail "$removal"
 create
 [[ $(query "SELECT to_regclass('ledger') IS NULL") == t ]] || fail "the new cluster has the old data"

@@ -3,7 +3,7 @@
 #     kubectl apply -f packaging/kubernetes
 #
 # Clients connect to the service `demo-router`, whose sessions survive a change of primary: port 5432, or 5433 for reading. The services
-# `demo` and `demo-replicas` lead directly to the members. docs/operate/stores.md describes the settings, and how to remove the cluster.
+# `demo` and `demo-replicas` lead directly to the members. docs/reference/stores.md describes the settings, and how to remove the cluster.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

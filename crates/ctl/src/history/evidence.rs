@@ -80,7 +80,16 @@ impl Evidence<'_> {
         let own = |is_wanted: fn(&JournalRecord) -> bool| {
             self.last(Some(from), is_wanted, Timestamp::MAX)
         };
-        let stop = own(|it| is!(Event::Stopping { .. })(it) || cites(it, Rule::LeaseExpired))
+        // A stop that takes too long ends with a kill, which is not the cause.
+        let started = self
+            .last(Some(from), is!(Event::ServerStarted), self.lost)
+            .map(|it| it.at);
+        let is_stop =
+            |it: &JournalRecord| is!(Event::Stopping { .. })(it) || cites(it, Rule::LeaseExpired);
+        let stop = self
+            .of(Some(from))
+            .find(|it| Some(it.at) > started && is_stop(it))
+            .or(own(is_stop))
             .or(own(is!(Event::Releasing { .. })));
         let expired = self.before.iter().rev().find_map(|it| match it.event {
             Some(Event::LeaseExpired { ttl }) => Some(ttl),

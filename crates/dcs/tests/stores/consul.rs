@@ -191,7 +191,7 @@ async fn tokens() {
         }
     }
 
-    // The permissions that docs/operate/stores.md names are enough.
+    // The permissions that docs/reference/stores.md names are enough.
     let port: u16 = address.rsplit_once(':').unwrap().1.parse().unwrap();
     let create = async |path: &str, body: Value| {
         let http = HttpClient::new(ClientOptions {

@@ -286,11 +286,16 @@ impl Machine {
 }
 
 fn commits_wait(wal: &WalStatus) -> bool {
-    !wal.synchronous_standby_names.is_empty()
-        && !wal
-            .senders
-            .iter()
-            .any(|it| matches!(it.sync_state.as_str(), "sync" | "quorum"))
+    let names = &wal.synchronous_standby_names;
+    // As in `ANY 2 (a,b)`.
+    let number = names
+        .split_once('(')
+        .and_then(|it| it.0.split_whitespace().last()?.parse().ok());
+    let connected = wal
+        .senders
+        .iter()
+        .filter(|it| matches!(it.sync_state.as_str(), "sync" | "quorum"));
+    !names.is_empty() && connected.count() < number.unwrap_or(1)
 }
 
 fn describe_request(request: &FailoverRequest) -> String {

@@ -1,4 +1,4 @@
-//! The table of all problems. `primacy explain` and the troubleshooting page are derived from it. Ids are an interface: alerts match them.
+//! The table of all problems. `primacy explain` and the reference are derived from it. Ids are an interface: alerts match them.
 
 use super::Severity;
 

@@ -1,4 +1,4 @@
-//! The table of problems on the troubleshooting page.
+//! The table of problems in the reference.
 
 #![expect(clippy::disallowed_methods, reason = "the pages are files")]
 
@@ -7,8 +7,8 @@ use std::path::Path;
 use primacy_model::ProblemKind;
 
 #[test]
-fn troubleshooting_page_is_current() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operate/troubleshooting.md");
+fn page_is_current() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/problems.md");
     let page = std::fs::read_to_string(&path).unwrap();
     let header = "| Id | Severity | Meaning | What to do |\n|---|---|---|---|\n";
     let mut expected = format!("{}{header}", page.split_once(header).unwrap().0);
@@ -25,7 +25,7 @@ fn troubleshooting_page_is_current() {
         Some(_) => std::fs::write(path, expected).unwrap(),
         None => assert!(
             page == expected,
-            "docs/operate/troubleshooting.md is out of date: run `make docs`"
+            "docs/reference/problems.md is out of date: run `make docs`"
         ),
     }
 }
