@@ -1,4 +1,6 @@
 # shellcheck shell=bash
+# This `ssh` is a function, and its shell knows these functions too.
+# shellcheck disable=SC2029,SC2032,SC2033
 # For the pages that scripts/manual.py runs. Most functions work on the workstation, and expect the cluster of the quickstart.
 
 declare -A ADDRESS=([pg1]=10.0.0.11 [pg2]=10.0.0.12 [pg3]=10.0.0.13 [client]=10.0.0.14 [pg4]=10.0.0.15 [app]=10.0.0.20)
