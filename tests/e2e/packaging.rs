@@ -24,7 +24,7 @@ fn systemd_units_are_sound() -> Result<()> {
         .filter_map(|entry| Some(entry.ok()?.path()))
         .filter(|path| path.extension().is_some_and(|it| it == "service"))
         .collect();
-    ensure!(units.len() == 6, "{units:?}");
+    ensure!(units.len() == 8, "{units:?}");
     let verified = Command::new("systemd-analyze")
         .args(["verify", "--man=no"])
         .args(units)

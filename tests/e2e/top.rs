@@ -93,7 +93,7 @@ async fn use_all_keys(cluster: &TestCluster) -> Result<()> {
     press(
         cluster,
         &["I", "y"],
-        &format!("Reinitialize {}: reinitialize started", old.name),
+        &format!("Reinitialize {}: requested: reinit", old.name),
     )
     .await
 }

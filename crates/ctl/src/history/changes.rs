@@ -36,6 +36,8 @@ pub(crate) struct LeaderChange {
     pub(super) repaired: Option<Timestamp>,
     /// The successor has begun its promotion, and has not become writable.
     pub(super) is_blocked: bool,
+    /// The same member leads again, and its server has been the primary throughout.
+    pub(super) is_uninterrupted: bool,
     /// When an earlier change began, if no leader has accepted writes since.
     pub(super) continues: Option<Timestamp>,
     /// The periods in which the successor could not use the store.

@@ -183,6 +183,15 @@ impl Evidence<'_> {
             acquired: successor.map(|it| it.0),
             promoted: self.first(to, is!(Event::Promoted)).map(|it| it.at),
             writable,
+            is_uninterrupted: to == Some(from)
+                && stop.is_none()
+                && self
+                    .first(
+                        to,
+                        is!(Event::ServerStarted | Event::Promoted | Event::Promoting { .. }),
+                    )
+                    .is_none()
+                && self.first(to, |_| true).is_some(),
             is_blocked: promoting.is_some() && writable.is_none(),
             repaired: self
                 .first(Some(from), is!(Event::StreamBegan))

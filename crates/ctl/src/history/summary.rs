@@ -6,6 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use primacy_model::{Cluster, ReplicationState, Severity};
 
 use super::changes::{Commits, LeaderChange};
+use crate::context::global_config;
 use crate::render::journal::{span, time};
 
 /// `present` is the cluster now, if no change has followed this one.
@@ -52,16 +53,27 @@ pub(crate) fn summary(
                 .clone()
                 .unwrap_or_else(|| "no journal has the reason".into()),
         ),
-        ("How long", duration(change, present.is_some())),
+        ("How long", duration(change, present)),
         ("Commits", commits),
         ("To do", remaining_work(change, present)),
     ]
 }
 
-fn duration(change: &LeaderChange, is_current: bool) -> String {
+fn duration(change: &LeaderChange, present: Option<&Cluster>) -> String {
     let since = |end: Timestamp| span(end.duration_since(change.outage_began()));
     let mut text = match (change.is_unfinished(), longest_wait(change)) {
-        (true, _) if is_current => format!("{} without writes so far", since(Timestamp::now())),
+        _ if change.is_uninterrupted => format!(
+            "{} without a leader lock; PostgreSQL stayed the primary",
+            since(change.ended())
+        ),
+        // In a pause, a primary continues without the lock.
+        (true, _) if present.is_some_and(|it| global_config(it).pause) => format!(
+            "{} without a leader so far, in a pause",
+            since(Timestamp::now())
+        ),
+        (true, _) if present.is_some() => {
+            format!("{} without writes so far", since(Timestamp::now()))
+        }
         (false, Some((wait, what))) => format!(
             "{} without writes; the longest wait was {} {what}",
             since(change.ended()),

@@ -160,3 +160,16 @@ fn wrong_clocks_add_no_change() {
         assert!(note.unwrap().contains("b was 2 h 0 min ahead."));
     }
 }
+
+#[test]
+fn a_lost_key_is_no_outage() {
+    let answers = summary(
+        &changes("5000|b||none\n8000|a|a|a leads\n8000|b|a|a leads")[0],
+        None,
+        &TimeZone::UTC,
+    );
+    assert_eq!(
+        answers[2].1,
+        "3.0 s without a leader lock; PostgreSQL stayed the primary"
+    );
+}

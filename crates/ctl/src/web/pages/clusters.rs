@@ -6,6 +6,7 @@ use tokio::time::Instant;
 
 use super::cluster_name;
 use super::parts::{age, badge, banner, clock, prose, symbol};
+use crate::check::causes::is_lost_host;
 use crate::web::App;
 use crate::web::address::{Address, ClusterId};
 use crate::web::fleet::{Listed, Listing};
@@ -149,7 +150,11 @@ impl Row<'_> {
                 td { @if let Some(at) = summary.last_change { (age(at)) } }
                 td.problem {
                     @if let [first, others @ ..] = &summary.findings[..] {
-                        span { @if !others.is_empty() { span.count { (summary.findings.len()) } " " } @if !first.text.contains(&first.member) && first.member != self.id.name { (first.member) " " } (prose(&first.text)) }
+                        span {
+                            @if !others.is_empty() { span.count { (summary.findings.len()) } " " }
+                            @if is_lost_host(first) && !first.text.contains(&first.member) { (first.member) " " }
+                            (prose(&first.text))
+                        }
                     }
                     @if let Some((at, works)) = summary.checked {
                         small { "A failover would " @if works { "work" } @else { "fail" } ", checked " (age(at)) }
