@@ -41,7 +41,7 @@ impl Machine {
     ) {
         if let Some(silence) = self.memory.seal.silence.take() {
             self.prolong_false_alarm(now.since(silence.since), wall);
-            // The agent also ends a silence if it cannot watch that leader any more.
+            // The agent also ends a silence if it can no longer watch that leader.
             if silence.is_suspicious
                 && !self.global.pause
                 && self.known_leader().as_ref() == Some(&silence.leader)

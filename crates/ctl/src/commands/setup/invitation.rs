@@ -40,7 +40,7 @@ impl Role {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Blueprint {
     pub(super) scope: String,
-    /// Tells apart two clusters of one name.
+    /// Distinguishes two clusters with the same name.
     pub(super) id: String,
     pub(super) data_dir: Option<PathBuf>,
     pub(super) port: u16,
