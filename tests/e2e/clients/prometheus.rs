@@ -12,6 +12,8 @@ use primacy_testkit::{
 use serde_json::{Value, json};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time to wait for alerts. The leader publishes a bad verdict after its second check.
+const ALERT_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scrapes_and_alerts() -> Result<()> {
@@ -37,8 +39,8 @@ async fn scrapes_and_alerts() -> Result<()> {
     prometheus
         .wait_value(&format!("sum(patroni_replica{{scope=\"{SCOPE}\"}})"), "1")
         .await?;
-    // The store has an even number of members.
-    prometheus.wait_alerts(&["Problem"]).await?;
+    // The store has an even number of members, and would lose its majority with the leader's host.
+prometheus.wait_alerts(&["FailoverWouldFail", "CriticalProblem", "Problem"]).await?;
     // The router reports only the reasons that some session has.
     let unmovable = sql::connect(router.port, "test").await?;
     unmovable
@@ -223,7 +225,7 @@ impl Prometheus {
 
     /// Waits until all rules are healthy and exactly these alerts are pending or firing.
     async fn wait_alerts(&self, expected: &[&str]) -> Result<()> {
-        wait_until("alerts", TEST_TIMEOUT, async || {
+        wait_until("alerts", ALERT_TIMEOUT, async || {
             let answer = self.get("/api/v1/rules").await?;
             let rules = answer["groups"][0]["rules"]
                 .as_array()

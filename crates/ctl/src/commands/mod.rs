@@ -26,7 +26,7 @@ mod standby_cluster;
 mod store;
 mod switchover;
 mod top;
-pub(crate) mod upgrade;
+mod upgrade;
 mod version;
 mod why;
 

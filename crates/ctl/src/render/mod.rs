@@ -4,7 +4,6 @@ mod backups;
 mod format;
 mod history;
 pub(crate) mod journal;
-
 mod member_table;
 mod problems;
 mod result;
@@ -12,6 +11,7 @@ mod routers;
 mod store;
 mod table;
 pub(crate) mod topology;
+pub(crate) mod upgrade;
 
 pub(crate) use backups::backup_table;
 pub use format::Format;

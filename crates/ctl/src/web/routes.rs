@@ -215,7 +215,7 @@ async fn perform(
         if needs_roles && action.cluster.leader_name().map_or("", |it| it) != fields.leader {
             return Outcome::new(
                 Status::Refused,
-                format!("Member {} is not the leader any more", fields.leader),
+                format!("Member {} is not the leader now", fields.leader),
             );
         }
         action

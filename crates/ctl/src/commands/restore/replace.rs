@@ -107,7 +107,7 @@ async fn prepare(
         copy: Places::of(&places.data).copy,
     };
     preparation.make_room().await?;
-    progress.step(format!("All commits after {} will be lost, and logical consumers must start anew.\nStop the applications first. Routers close their sessions.", wanted.time.map(utc).unwrap_or_default()));
+    progress.step(format!("All commits after {} will be lost, and logical consumers need a new copy of the data.\nStop the applications first. Routers close their sessions.", wanted.time.map(utc).unwrap_or_default()));
     if !context.options.is_set("force")
         && context
             .console

@@ -214,7 +214,7 @@ async fn refreshed(
         || !is_same && (layout.role != Role::Router || *scope != invitation.cluster.scope)
     {
         refuse!(
-            "this host belongs to {scope} at {}, and the invitation is for another cluster or address. To join anew, stop {}, and move away {}, {}, and {}",
+            "this host belongs to {scope} at {}, and the invitation is for another cluster or address. To use the invitation, stop {}, and move away {}, {}, and {}",
             known.address,
             layout.unit(),
             layout.config().display(),

@@ -3,7 +3,7 @@
 //! The agents do the work. The command keeps no state, so it may be interrupted and run again.
 
 mod check;
-pub(crate) mod progress;
+mod progress;
 
 use std::time::Duration;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use primacy_model::{
-    Cluster, Member, MemberName, Problem, ProblemKind, ReplicationState, Role, State, UpgradePhase,
+    Cluster, Member, MemberName, Problem, ProblemKind,  Role, State, UpgradePhase,
     UpgradeRecord, UpgradeState,
 };
 use tokio::time::Instant;
@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use crate::Failure;
 use crate::context::{Context, Remote, Target};
 use crate::error::refuse;
+use crate::render::upgrade::{activity, meaning, streams};
 use crate::signals::termination;
 
 /// Time between two reads of the store. It limits the precision of the printed outage.
@@ -126,42 +127,11 @@ impl Printer {
     }
 }
 
-pub(crate) fn meaning(phase: UpgradePhase) -> &'static str {
-    match phase {
-        UpgradePhase::Preparing => "initdb and checkpoints",
-        UpgradePhase::Converting => "writes stop, and pg_upgrade runs",
-        UpgradePhase::Staging => "the standbys download the new catalogs",
-        UpgradePhase::Committed => "point of no return",
-        UpgradePhase::Finished => "all members run the new version",
-        UpgradePhase::Aborted => "back to the old version",
-        UpgradePhase::Reverted => "back to the data of the kept member",
-    }
-}
 
-pub(crate) fn activity(
-    record: &UpgradeRecord,
-    cluster: &Cluster,
-    member: &Member,
-) -> Option<String> {
-    let progress = record.progress_of(cluster, &member.name)?;
-    let state = match progress.state {
-        UpgradeState::Failed => return Some(format!("failed: {}", progress.detail.as_ref()?)),
-        _ if progress.detail.is_some() => return progress.detail.clone(),
-        UpgradeState::Working => return None,
-        UpgradeState::Prepared => "prepared",
-        UpgradeState::Staged => "the new data directory is ready",
-        UpgradeState::Exchanged if streams(member) => "streams with the new version",
-        UpgradeState::Exchanged => "has the new version",
-        UpgradeState::Finished => "the old files are deleted",
-        UpgradeState::Undone => "has the old version",
-        UpgradeState::LeftBehind => "needs reinit",
-    };
-    Some(state.into())
-}
 
-fn streams(member: &Member) -> bool {
-    member.data.replication_state == Some(ReplicationState::Streaming)
-}
+
+
+
 
 /// Returns the leader if it accepts writes with the version that the phase requires.
 fn primary<'a>(record: &UpgradeRecord, cluster: &'a Cluster) -> Option<&'a Member> {

@@ -4,7 +4,7 @@ use itertools::Itertools;
 use maud::{Markup, html};
 use primacy_model::{Cluster, Member, State, UpgradePhase};
 
-use crate::commands::upgrade::progress::{activity, meaning};
+use crate::render::upgrade::{activity, meaning};
 
 const PHASES: [UpgradePhase; 5] = [
     UpgradePhase::Preparing,
