@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use primacy_fence::{FenceClient, Status};
+use primacy_fence::{FenceClient, Status, Target};
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{Agent, Pid, Signal, StoreKind, TestCluster, processes, wait_until};
 use serde_json::json;
@@ -112,6 +112,46 @@ fn the_fence_starts_under_every_name() -> Result<()> {
         ensure!(fence.status() == Some(Status::Disarmed), "{name}");
         fence.quit();
     }
+    Ok(())
+}
+
+/// In a restart of PostgreSQL, the fence may get one more deadline for the old postmaster.
+#[tokio::test]
+async fn a_refusal_concerns_only_its_own_postmaster() -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let mut fence = FenceClient::new(|| Command::new(crate::EXECUTABLE), scratch.path());
+    fence.ensure()?;
+    let mut postmaster = Command::new("sleep").arg("60").spawn()?;
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", postmaster.id()))?;
+    let new = Target {
+        pid: postmaster.id().try_into()?,
+        start_ticks: stat.split(' ').nth(21).context("no start time")?.parse()?,
+    };
+    let never = Duration::from_secs(u32::MAX.into());
+    // The fence may respond before this test reads the status, so one attempt proves little.
+    for _ in 0..20 {
+        fence.arm(
+            never,
+            Target {
+                start_ticks: 0,
+                ..new
+            },
+        )?;
+        wait_until("the refusal", Duration::from_secs(30), || {
+            std::future::ready(
+                fence
+                    .status()
+                    .filter(|it| *it == Status::Refused)
+                    .context("no refusal"),
+            )
+        })
+        .await?;
+        fence.arm(never, new)?;
+        ensure!(fence.status() != Some(Status::Refused));
+    }
+    fence.quit();
+    postmaster.kill()?;
+    postmaster.wait()?;
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use primacy_config::GlobalConfig;
 use primacy_config::local::{Fencing as FencingSettings, FencingMode};
-use primacy_fence::{FenceClient, FenceError, Status, Target};
+use primacy_fence::{FenceClient, FenceError, Status, Target, is_alive};
 use primacy_ha::{Event, FenceOrder, FenceState};
 use primacy_model::{PostmasterIdentity, chain};
 use tokio::io::Interest;
@@ -309,7 +309,7 @@ impl FenceSupervisor {
             Some(Status::Fired) => FenceState::Fired,
             // The fence refuses an invalid message, a timer that it cannot set, and a target that has exited.
             // A refusal is a failure only if the target still exists.
-            Some(Status::Refused) if self.wanted().target().is_some_and(lives) => {
+            Some(Status::Refused) if self.wanted().target().is_some_and(is_alive) => {
                 FenceState::Failed
             }
             Some(Status::Refused | Status::Disarmed | Status::NotLocked) | None => {
@@ -342,10 +342,6 @@ async fn readable(connection: Option<rustix::io::Result<OwnedFd>>) {
         // Without a socket to watch, the status is checked only after each command.
         None => std::future::pending().await,
     }
-}
-
-fn lives(target: Target) -> bool {
-    Path::new(&format!("/proc/{}", target.pid)).exists()
 }
 
 #[cfg(test)]

@@ -56,6 +56,8 @@ pub struct FenceClient {
     child: Option<Child>,
     status: Option<Status>,
     locked: bool,
+    /// The target of the last deadline.
+    target: Option<Target>,
 }
 
 impl FenceClient {
@@ -71,6 +73,7 @@ impl FenceClient {
             child: None,
             status: None,
             locked: true,
+            target: None,
         }
     }
 
@@ -212,6 +215,12 @@ impl FenceClient {
 
     fn send_message(&mut self, message: Message) -> Result<(), Errno> {
         self.receive_statuses();
+        // The fence refuses a postmaster that has exited. That says nothing about the next one.
+        if let Message::Arm { target, .. } | Message::ArmAtMost { target, .. } = message
+            && self.target.replace(target) != Some(target)
+        {
+            self.status.take_if(|it| *it == Status::Refused);
+        }
         let connection = self.connection.as_ref().ok_or(Errno::NOTCONN)?;
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
         match send(connection, &message.encode(), flags) {

@@ -19,4 +19,4 @@ mod server;
 pub use client::{FenceClient, FenceError, is_address};
 pub use own_program::own_program;
 pub use protocol::{Message, Status, Target};
-pub use server::run;
+pub use server::{is_alive, run};

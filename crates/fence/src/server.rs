@@ -275,7 +275,8 @@ fn open(pid: i32) -> Option<OwnedFd> {
     pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()
 }
 
-fn is_alive(target: Target) -> bool {
+/// Returns false for a zombie, and for another process with the same PID.
+pub fn is_alive(target: Target) -> bool {
     stat(target.pid).is_some_and(|stat| stat.start_ticks == target.start_ticks)
 }
 
