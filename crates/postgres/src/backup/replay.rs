@@ -44,6 +44,9 @@ const ISOLATION: &[&str] = &[
     "log_checkpoints=off",
 ];
 
+/// Minimum for `max_prepared_transactions`. Replay fails with too low a value, and the cluster may have raised it after the backup.
+const MIN_PREPARED_TRANSACTIONS: u32 = 1000;
+
 /// A running postmaster. Dropping it stops the server at once.
 pub struct Replay {
     postmaster: Child,
@@ -102,6 +105,10 @@ impl Replay {
                 .args(ISOLATION.iter().map(|it| format!("--{it}")));
             command.args(paths.map(|(name, path)| format!("--{name}={}", path.display())));
             command.args((plan.backup.major < 15).then_some("--stats_temp_directory=pg_stat_tmp"));
+            let prepared = setting(&command, "max_prepared_transactions")
+                .unwrap_or(0)
+                .max(MIN_PREPARED_TRANSACTIONS);
+            command.arg(format!("--max_prepared_transactions={prepared}"));
             let output = File::create(&log)?;
             command
                 .current_dir("/")
@@ -183,6 +190,17 @@ impl Replay {
             let _ = kill_process(Pid::from_child(&self.postmaster), signal);
         }
     }
+}
+
+/// Returns the value with which this server would start.
+fn setting(server: &Command, name: &str) -> Option<u32> {
+    let output = Command::new(server.get_program())
+        .args(["-C", name])
+        .args(server.get_args())
+        .current_dir("/")
+        .output()
+        .ok()?;
+    String::from_utf8_lossy(&output.stdout).trim().parse().ok()
 }
 
 impl Drop for Replay {
