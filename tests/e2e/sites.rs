@@ -3,7 +3,9 @@
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::sites::Sites;
-use primacy_testkit::{Pid, Signal, StoreKind, TestCluster, Writer, processes, sql, wait_until};
+use primacy_testkit::{
+    Pid, Signal, StoreKind, TestCluster, Writer, processes, sql, wait_until, why,
+};
 use serde_json::json;
 
 use crate::rolling::{printed, signal_at};
@@ -271,6 +273,39 @@ async fn obstacles_are_named_with_their_remedy() -> Result<()> {
     })
     .await?;
     ensure!(printed(sites.switch_from(0).output().await?, 1)?.contains("w1 does not stream"));
+    sites.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn check_and_why_know_a_standby_cluster() -> Result<()> {
+    let sites = start(StoreKind::Embedded, 3).await?;
+    let west = &sites.0[1];
+    let pass_check = async || {
+        for cluster in &sites.0 {
+            let text = wait_until("check", west.timing.recovery(), || {
+                cluster.control_ok(&["check"])
+            })
+            .await?;
+            println!("{text}");
+        }
+        anyhow::Ok(())
+    };
+    pass_check().await?;
+    west.control_ok(&["switchover", "--force"]).await?;
+    pass_check().await?;
+    let duration =
+        async || anyhow::Ok(why::answer(&west.control_ok(&["why"]).await?, "How long")?.to_owned());
+    let before = duration().await?;
+    ensure!(
+        before.ends_with("until the standby cluster had a leader"),
+        "{before}"
+    );
+    // The promotion of the site is no part of that switchover.
+    printed(sites.switch_from(0).output().await?, 0)?;
+    pass_check().await?;
+    ensure!(duration().await? == before);
+    println!("{}", sites.0[0].control_ok(&["why", "--limit", "1"]).await?);
     sites.pass();
     Ok(())
 }

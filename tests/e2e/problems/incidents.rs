@@ -4,6 +4,10 @@ use primacy_testkit::{Failover, clock, why};
 
 use super::*;
 
+/// PostgreSQL waits five seconds for the stopped process. The agent would miss a recovery between two of its observations.
+const CRASH_BACKEND: &str = "DO $$ BEGIN EXECUTE format('COPY (SELECT) TO PROGRAM ''kill -STOP %s; kill -KILL $PPID''', \
+    (SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter')); END $$";
+
 async fn wait_verdict(
     cluster: &TestCluster,
     leader: usize,
@@ -145,6 +149,62 @@ async fn routine_work_looks_like_it() -> Result<()> {
     })
     .await?;
     wait_verdict(&cluster, new, |it| it == 1.0).await?;
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_outage_without_a_failover_is_explained() -> Result<()> {
+    let mut cluster = alone()
+        .dynamic("ttl", json!(60))
+        .dynamic("primary_start_timeout", json!(300))
+        .start()
+        .await?;
+    // PostgreSQL does not notice a restart of its agent.
+    cluster.agents[0].sigkill().await?;
+    cluster.start_agent(0)?;
+    let faults = [
+        ("restart", "an operator requested it"),
+        ("backend", "PostgreSQL crashed"),
+        ("postmaster", "PostgreSQL crashed"),
+        ("host", "as after a reboot"),
+    ];
+    for (earlier, (fault, cause)) in faults.into_iter().enumerate() {
+        cluster.wait_healthy().await?;
+        let (writer, agent) = (cluster.writer().await?, &mut cluster.agents[0]);
+        match fault {
+            "restart" => drop(agent.send("POST", "/restart", &json!({})).await?),
+            "backend" => ensure!(
+                sql::execute(agent.postgres_port, CRASH_BACKEND)
+                    .await
+                    .is_err()
+            ),
+            "postmaster" => drop(agent.sigkill_postmaster()?),
+            _ => {
+                agent.kill_node().await?;
+                cluster.start_agent(0)?;
+            }
+        }
+        let text = wait_until(fault, cluster.timing.recovery(), async || {
+            let text = cluster.control_ok(&["why"]).await?;
+            ensure!(
+                text.matches("and kept the lock").count() == earlier + 1,
+                "{text}"
+            );
+            Ok(text)
+        })
+        .await?;
+        writer.wait_progress(cluster.timing.recovery()).await?;
+        let outage = writer.stop().await?.longest_outage();
+        println!("{fault}: {outage:?}, {}", why::answer(&text, "How long")?);
+        contains(why::answer(&text, "Why")?, cause)?;
+        ensure!(!text.contains("the fence cannot"), "{text}");
+        match fault {
+            "backend" => ensure!(outage.as_secs() >= 4, "{outage:?}"),
+            "host" => contains(why::answer(&text, "How long")?, "at least")?,
+            _ => ensure!(why::agrees(&text, outage)?, "{outage:?} in {text}"),
+        }
+    }
     cluster.pass();
     Ok(())
 }

@@ -9,14 +9,16 @@ use jiff::{SignedDuration, Timestamp};
 use primacy_model::{HistoryEntry, MemberName};
 
 use super::evidence::Evidence;
+use super::restarts::restarts;
 use crate::render::journal::{MergedJournal, span};
 
 /// Maximum difference between the times that `/history` and a journal have for one promotion.
 const HISTORY_MARGIN: SignedDuration = SignedDuration::from_secs(60);
 
-/// The end of one leadership, and the start of the next.
+/// The end of one leadership, and the start of the next. A restart of the primary counts as a change to the same member.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct LeaderChange {
+    pub(super) outage: Outage,
     pub(crate) from: Option<MemberName>,
     /// `None` if no successor is recorded.
     pub(crate) to: Option<MemberName>,
@@ -36,8 +38,8 @@ pub(crate) struct LeaderChange {
     pub(super) repaired: Option<Timestamp>,
     /// The successor has begun its promotion, and has not become writable.
     pub(super) is_blocked: bool,
-    /// The same member leads again, and its server has been the primary throughout.
-    pub(super) is_uninterrupted: bool,
+    /// No agent that has a journal was running when the outage began.
+    pub(super) began_earlier: bool,
     /// When an earlier change began, if no leader has accepted writes since.
     pub(super) continues: Option<Timestamp>,
     /// The periods in which the successor could not use the store.
@@ -45,6 +47,20 @@ pub(crate) struct LeaderChange {
     pub(super) commits: Commits,
     /// The leaders whose journals could not be read.
     pub(super) missing: Vec<MemberName>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Outage {
+    #[default]
+    Takeover,
+    /// The leader has kept its lock while PostgreSQL was down.
+    Restart,
+    /// The successor has promoted data from a backup.
+    Restore,
+    /// The same member leads again, and its server has been the primary throughout.
+    LockOnly,
+    /// The successor leads a standby cluster.
+    StandbyCluster,
 }
 
 /// Whether the successor has all commits that the former leader has acknowledged.
@@ -72,7 +88,23 @@ impl LeaderChange {
         let leaders = journal.leaders();
         let mut changes: Vec<Self> = Vec::new();
         for (index, (since, leader)) in leaders.iter().enumerate() {
-            let (Some(from), Some((lost, _))) = (leader, leaders.get(index + 1)) else {
+            let Some(from) = leader else {
+                continue;
+            };
+            let lost = leaders.get(index + 1).map(|it| &it.0);
+            if !changes.last().is_some_and(LeaderChange::is_unfinished) {
+                let settled = changes.last().map_or(*since, LeaderChange::ended);
+                let found = restarts(
+                    from,
+                    journal.slice(settled, *lost.unwrap_or(&Timestamp::MAX)),
+                );
+                changes.extend(
+                    found
+                        .into_iter()
+                        .filter(|it| !it.is_blocked || lost.is_none()),
+                );
+            }
+            let Some(lost) = lost else {
                 continue;
             };
             let mut later = leaders[index + 1..].iter().skip_while(|it| it.1.is_none());
@@ -160,6 +192,12 @@ impl LeaderChange {
             (from, None, Some(cause)) => {
                 format!("{from} lost the leader lock, because {cause}. No successor is recorded.")
             }
+            (from, _, Some(cause)) if self.outage == Outage::Restart => match self.is_blocked {
+                true => format!("{from} accepts no writes, because {cause}."),
+                false => format!(
+                    "{from} accepted no writes for {time} and kept the lock, because {cause}."
+                ),
+            },
             (from, Some(to), Some(cause)) if from == to => {
                 format!("{from} led again after {time} without a leader, because {cause}.")
             }
@@ -171,6 +209,9 @@ impl LeaderChange {
 
     /// Returns the phases whose end is recorded.
     pub(crate) fn phases(&self) -> Vec<Phase> {
+        if self.outage == Outage::Restart {
+            return Vec::new();
+        }
         let first = match self.is_planned {
             true => ("Shutdown", "until the leader released the lock"),
             false => ("Silence", "until the members gave up on the leader"),

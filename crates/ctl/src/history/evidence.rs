@@ -5,7 +5,7 @@ use jiff::{SignedDuration, Timestamp};
 use primacy_ha::Rule;
 use primacy_model::{JournalEvent as Event, JournalKind, JournalRecord, MemberName};
 
-use super::changes::{Commits, LeaderChange};
+use super::changes::{Commits, LeaderChange, Outage};
 
 /// Maximum time between a sign of a failure and the loss of the leader lock. It is twice the default `primary_start_timeout`.
 const CAUSE_MAX_AGE: SignedDuration = SignedDuration::from_mins(10);
@@ -105,7 +105,9 @@ impl Evidence<'_> {
             .before
             .iter()
             .any(|it| it.member != *from && cites(it, Rule::SealTakeover));
+        let outage = self.outage(to, stop.is_some());
         let cause = match stop {
+            _ if outage == Outage::Restore => "an operator restored a backup".to_owned(),
             _ if is_deposed => format!("{from} was silent"),
             _ if is_requested => "an operator requested it".to_owned(),
             Some(stop) => match CAUSES.iter().find(|(rule, _)| cites(stop, *rule)) {
@@ -147,11 +149,15 @@ impl Evidence<'_> {
             .flatten()
             .fold(noticed, Timestamp::min);
 
-        let promoting = self.first(to, is!(Event::Promoting { .. }));
+        // A standby cluster may be promoted days later.
+        let promoted_member =
+            to.filter(|_| !matches!(outage, Outage::StandbyCluster | Outage::LockOnly));
+        let promoting = self.first(promoted_member, is!(Event::Promoting { .. }));
         let (position, last_commit) = match promoting.and_then(|it| it.event.as_ref()) {
             Some(Event::Promoting {
                 position,
                 last_commit,
+                ..
             }) => (Some(*position), *last_commit),
             _ => (None, None),
         };
@@ -169,7 +175,14 @@ impl Evidence<'_> {
             (_, Some(_)) => Commits::Unconfirmed,
             _ => Commits::Unknown,
         };
-        let writable = self.first(to, is!(Event::Writable)).map(|it| it.at);
+        let promoted = self
+            .first(promoted_member, is!(Event::Promoted))
+            .map(|it| it.at);
+        // If an agent before 0.3.0 has promoted the server, this event only shows when the agent was upgraded.
+        let writable = self
+            .first(promoted_member, is!(Event::Writable))
+            .map(|it| it.at)
+            .filter(|_| promoted.is_none() || promoting.is_some());
         LeaderChange {
             from: Some(from.clone()),
             to: to.cloned(),
@@ -181,17 +194,20 @@ impl Evidence<'_> {
                 .unwrap_or(first_sign),
             noticed,
             acquired: successor.map(|it| it.0),
-            promoted: self.first(to, is!(Event::Promoted)).map(|it| it.at),
+            promoted,
             writable,
-            is_uninterrupted: to == Some(from)
-                && stop.is_none()
+            outage,
+            began_earlier: stop.is_none()
                 && self
-                    .first(
-                        to,
-                        is!(Event::ServerStarted | Event::Promoted | Event::Promoting { .. }),
+                    .last(
+                        witness,
+                        is!(Event::AgentStarted | Event::StreamBegan | Event::Writable),
+                        self.lost,
                     )
-                    .is_none()
-                && self.first(to, |_| true).is_some(),
+                    .is_some_and(|it| {
+                        is!(Event::AgentStarted)(it)
+                            && it.at >= earlier(first_sign, SILENCE_MAX_AGE)
+                    }),
             is_blocked: promoting.is_some() && writable.is_none(),
             repaired: self
                 .first(Some(from), is!(Event::StreamBegan))
@@ -200,6 +216,44 @@ impl Evidence<'_> {
             without_store,
             commits,
             ..LeaderChange::default()
+        }
+    }
+
+    fn outage(&self, to: Option<&MemberName>, has_stopped: bool) -> Outage {
+        let acquiring = self.last(
+            to,
+            is!(Event::Acquiring { .. } | Event::AcquiringAsStandby),
+            Timestamp::MAX,
+        );
+        if acquiring.is_some_and(is!(Event::AcquiringAsStandby)) {
+            return Outage::StandbyCluster;
+        }
+        if self
+            .first(to, is!(Event::Promoting { .. }))
+            .is_some_and(is!(Event::Promoting {
+                is_restore: true,
+                ..
+            }))
+        {
+            return Outage::Restore;
+        }
+        // A server that stops later has been the primary until then.
+        let has_continued = self
+            .first(
+                to,
+                is!(Event::ServerStarted
+                    | Event::Promoted
+                    | Event::Promoting { .. }
+                    | Event::Unwritable { .. }),
+            )
+            .is_none_or(|it| is!(Event::Unwritable { .. })(it) && it.leader.as_ref() == to);
+        match to == Some(self.from)
+            && !has_stopped
+            && has_continued
+            && self.first(to, |_| true).is_some()
+        {
+            true => Outage::LockOnly,
+            false => Outage::Takeover,
         }
     }
 

@@ -3,6 +3,7 @@
 mod changes;
 mod clocks;
 mod evidence;
+mod restarts;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -24,5 +25,6 @@ pub fn completed_switchover(records: Vec<JournalRecord>) -> Option<String> {
         ..MemberJournal::default()
     }]);
     let change = LeaderChange::of_journal(&journal).pop()?;
-    (change.is_planned && change.writable == Some(last)).then(|| change.sentence())
+    (change.is_planned && change.from != change.to && change.writable == Some(last))
+        .then(|| change.sentence())
 }

@@ -5,7 +5,7 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use primacy_model::{Cluster, ReplicationState, Severity};
 
-use super::changes::{Commits, LeaderChange};
+use super::changes::{Commits, LeaderChange, Outage};
 use crate::context::global_config;
 use crate::render::journal::{span, time};
 
@@ -19,14 +19,22 @@ pub(crate) fn summary(
         change.from.as_deref().unwrap_or_default(),
         change.to.as_deref().unwrap_or("no leader"),
     );
-    let kind = if change.is_planned {
-        "switchover"
-    } else {
-        "failover"
+    let kind = match change.outage {
+        Outage::Restart => format!("restart of PostgreSQL on {to}"),
+        Outage::Restore => format!("restore on {to}"),
+        _ if from == to => format!("{to} lost the leader lock, and took it again"),
+        _ if change.is_planned => format!("switchover from {from} to {to}"),
+        _ => format!("failover from {from} to {to}"),
     };
     let commits = match change.commits {
         _ if change.to.is_none() => "that depends on the member that takes over".into(),
-        _ if from == to => format!("{to} has continued with its own data"),
+        _ if change.outage == Outage::Restore => {
+            "all commits after the target of the restore are missing".into()
+        }
+        _ if change.outage == Outage::StandbyCluster => {
+            "a standby cluster acknowledges no commits".into()
+        }
+        _ if from == to => format!("{to} continues with its own data"),
         Commits::All => format!("none is missing: {to} has all WAL of the clean shutdown"),
         Commits::Synchronous => {
             format!("no synchronous commit is missing: {to} was a confirmed standby")
@@ -41,10 +49,7 @@ pub(crate) fn summary(
     [
         (
             "When",
-            format!(
-                "{}, {kind} from {from} to {to}",
-                time(change.outage_began(), zone, true)
-            ),
+            format!("{}, {kind}", time(change.outage_began(), zone, true)),
         ),
         (
             "Why",
@@ -62,17 +67,33 @@ pub(crate) fn summary(
 fn duration(change: &LeaderChange, present: Option<&Cluster>) -> String {
     let since = |end: Timestamp| span(end.duration_since(change.outage_began()));
     let mut text = match (change.is_unfinished(), longest_wait(change)) {
-        _ if change.is_uninterrupted => format!(
+        _ if change.outage == Outage::StandbyCluster => format!(
+            "{} until the standby cluster had a leader",
+            since(change.ended())
+        ),
+        _ if change.outage == Outage::LockOnly => format!(
             "{} without a leader lock; PostgreSQL stayed the primary",
             since(change.ended())
         ),
         // In a pause, a primary continues without the lock.
-        (true, _) if present.is_some_and(|it| global_config(it).pause) => format!(
-            "{} without a leader so far, in a pause",
-            since(Timestamp::now())
-        ),
+        (true, _)
+            if change.outage != Outage::Restart
+                && present.is_some_and(|it| global_config(it).pause) =>
+        {
+            format!(
+                "{} without a leader so far, in a pause",
+                since(Timestamp::now())
+            )
+        }
         (true, _) if present.is_some() => {
             format!("{} without writes so far", since(Timestamp::now()))
+        }
+        _ if change.began_earlier => format!(
+            "at least {} without writes; the start is missing, because the agent was down too",
+            since(change.ended())
+        ),
+        (false, _) if change.outage == Outage::Restart => {
+            format!("{} without writes", since(change.ended()))
         }
         (false, Some((wait, what))) => format!(
             "{} without writes; the longest wait was {} {what}",
@@ -153,6 +174,9 @@ fn remaining_work(change: &LeaderChange, present: Option<&Cluster>) -> String {
             format!("start the host of {from}, or replace it")
         }
         Some(problem) => format!("{problem}. Then run `primacy check`"),
+        None if change.is_blocked => {
+            "wait for PostgreSQL. The last entries below say what it is doing".into()
+        }
         None if !follows && is_expected => {
             format!("wait until {from} streams again (`primacy list`)")
         }

@@ -135,6 +135,14 @@ impl Machine {
                 JournalEvent::Releasing { wal_end: *optime }
             }
             Step::Local(LocalStep::Seal(_)) => JournalEvent::RefusingWal,
+            Step::StartJob(Job::Start { .. } | Job::StartPrimary { .. } | Job::CrashRecovery) => {
+                JournalEvent::Starting
+            }
+            Step::Store(StoreStep::AcquireLeader { .. })
+                if self.global.standby_cluster.is_some() =>
+            {
+                JournalEvent::AcquiringAsStandby
+            }
             Step::Store(StoreStep::AcquireLeader { .. } | StoreStep::TakeOver(_)) => {
                 let view = self.view.as_ref()?;
                 // An operator's choice needs no votes.
@@ -153,6 +161,7 @@ impl Machine {
             Step::StartJob(Job::Promote) => JournalEvent::Promoting {
                 position: wal?.position(),
                 last_commit: wal?.replayed_timestamp,
+                is_restore: self.server.restore && !self.memory.start.copied,
             },
             _ => return None,
         })

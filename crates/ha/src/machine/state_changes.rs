@@ -1,7 +1,9 @@
 //! Records changes of the leader, the server's state, the store's reachability, and operator requests in the journal.
 
 use jiff::{SignedDuration, Timestamp};
-use primacy_model::{FailoverRequest, JournalEvent, JournalKind, Process, ScheduledAt, WalStatus};
+use primacy_model::{
+    FailoverRequest, JournalEvent, JournalKind, Process, Readiness, ScheduledAt, WalStatus,
+};
 
 use super::{Action, JobReport, Machine, OperatorRequest, StepOutcome};
 use crate::decision::{Job, Step};
@@ -110,6 +112,18 @@ impl Machine {
             Process::Running(identity) => Some(identity.pid),
             _ => None,
         };
+        let is_closed = process != self.log.recorded.process
+            || self.server.wal.is_none() && self.server.readiness == Readiness::Rejecting;
+        if is_closed && self.log.recorded.commits_wait.take().is_some() {
+            let is_planned = self
+                .job
+                .as_ref()
+                .is_some_and(|it| matches!(it.job, Job::Restart { .. } | Job::Stop { .. }));
+            changes.push((
+                "PostgreSQL accepts no writes".into(),
+                Some(JournalEvent::Unwritable { is_planned }),
+            ));
+        }
         if process != self.log.recorded.process {
             match (self.log.recorded.process, process) {
                 (_, Some(pid)) => changes.push((

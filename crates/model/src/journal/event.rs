@@ -21,6 +21,8 @@ pub enum JournalEvent {
         scheduled_at: Option<Timestamp>,
     },
     RequestCleared,
+    /// The agent starts PostgreSQL, or its crash recovery.
+    Starting,
     ServerStarted,
     ServerExited,
     StreamBegan,
@@ -51,15 +53,23 @@ pub enum JournalEvent {
     Acquiring {
         is_confirmed: bool,
     },
+    /// The same in a standby cluster, where no promotion follows.
+    AcquiringAsStandby,
     /// `last_commit` is a time on the former primary's clock.
     Promoting {
         position: Lsn,
         last_commit: Option<Timestamp>,
+        #[serde(default)]
+        is_restore: bool,
     },
     Promoted,
     /// The primary lacks a synchronous standby for which it waits.
     CommitsWait,
     Writable,
+    /// The primary has stopped, or refuses sessions. `is_planned`: the agent stops or restarts it.
+    Unwritable {
+        is_planned: bool,
+    },
     /// Written by a later release.
     #[serde(other)]
     Other,

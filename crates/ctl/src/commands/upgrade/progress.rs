@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use primacy_model::{
-    Cluster, Member, MemberName, Problem, ProblemKind,  Role, State, UpgradePhase,
-    UpgradeRecord, UpgradeState,
+    Cluster, Member, MemberName, Problem, ProblemKind, Role, State, UpgradePhase, UpgradeRecord,
+    UpgradeState,
 };
 use tokio::time::Instant;
 
@@ -126,12 +126,6 @@ impl Printer {
         context.print(format!("{time}  {phase:10}  {name}{text}"))
     }
 }
-
-
-
-
-
-
 
 /// Returns the leader if it accepts writes with the version that the phase requires.
 fn primary<'a>(record: &UpgradeRecord, cluster: &'a Cluster) -> Option<&'a Member> {
