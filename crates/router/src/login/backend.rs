@@ -52,6 +52,24 @@ pub(super) async fn connect(server: &Server) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
+/// Returns a connection, and its data for channel binding.
+async fn open(
+    logins: &Logins,
+    identity: &Identity,
+    target: &Target,
+) -> io::Result<(Socket, Option<Vec<u8>>)> {
+    let stream = connect(&target.server).await?;
+    // Dropping the socket resets it, so that nothing in its queue reaches a deposed primary later.
+    socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
+    Ok(if logins.encrypts(identity) {
+        let tls = logins.tls.read().servers.clone();
+        let encrypted = tls.request_tls(&target.server.host, stream).await?;
+        (Socket::Tls(encrypted.stream), encrypted.binding)
+    } else {
+        (Socket::Plain(stream), None)
+    })
+}
+
 /// Logs in. With `is_delegated`, nobody has checked the password yet, so the server must ask for it as LDAP and PAM do.
 pub(super) async fn log_in(
     logins: &Logins,
@@ -60,15 +78,13 @@ pub(super) async fn log_in(
     is_delegated: bool,
     options: &[u8],
 ) -> Result<Outcome, Failure> {
-    let stream = connect(&target.server).await?;
-    // Dropping the socket resets it, so that nothing in its queue reaches a deposed primary later.
-    socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
-    let (mut socket, binding) = if logins.encrypts(identity) {
-        let tls = logins.tls.read().servers.clone();
-        let encrypted = tls.request_tls(&target.server.host, stream).await?;
-        (Socket::Tls(encrypted.stream), encrypted.binding)
-    } else {
-        (Socket::Plain(stream), None)
+    let (mut socket, binding) = match open(logins, identity, target).await {
+        // The router's own login reads `sslrootcert` each time. So it may have accepted a new authority before the reload.
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            logins.renew_authorities().await;
+            open(logins, identity, target).await?
+        }
+        opened => opened?,
     };
     socket
         .write_all(&startup_packet(identity, target.read_only, options))

@@ -81,7 +81,7 @@ impl LoginOptions {
         Ok(Tls {
             clients: RelayAcceptor::new(files)?,
             servers: self.server_tls.anonymous_client()?,
-            is_required: self.server_tls.is_required(),
+            settings: Arc::new(self.server_tls.clone()),
         })
     }
 }
@@ -89,8 +89,8 @@ impl LoginOptions {
 struct Tls {
     clients: RelayAcceptor,
     servers: TlsClient,
-    /// Connections to servers are encrypted even if the client's is not.
-    is_required: bool,
+    /// If these require TLS, connections to servers are encrypted even if the client's is not.
+    settings: Arc<SessionTls>,
 }
 
 /// The certificates, limits, and counters of logins.
@@ -125,8 +125,22 @@ impl Logins {
         Ok(())
     }
 
+    /// Reads the authorities of the servers again. After an error, the previous ones remain.
+    async fn renew_authorities(&self) {
+        let settings = self.tls.read().settings.clone();
+        let used = settings.clone();
+        if let Ok(Ok(servers)) = tokio::task::spawn_blocking(move || used.anonymous_client()).await
+        {
+            let mut tls = self.tls.write();
+            // A reload may have named other files meanwhile.
+            if Arc::ptr_eq(&tls.settings, &settings) {
+                tls.servers = servers;
+            }
+        }
+    }
+
     fn encrypts(&self, identity: &Identity) -> bool {
-        identity.is_encrypted || self.tls.read().is_required
+        identity.is_encrypted || self.tls.read().settings.is_required()
     }
 
     /// Returns the number of refused logins for each reason.
