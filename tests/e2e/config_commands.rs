@@ -116,7 +116,10 @@ async fn a_server_is_taken_over() -> Result<()> {
         "postgresql.listen 127.0.0.1,127.0.0.2:{port} didn't pass validation: Port {port} is already in use.\n"
     );
     let (open_api, rest) = errors.split_once('\n').context("no output")?;
-ensure!(open_api.ends_with("[api.open]") && rest == fault, "{errors}");
+    ensure!(
+        open_api.ends_with("[api.open]") && rest == fault,
+        "{errors}"
+    );
     // Warnings are printed along with the error.
     let other = member.dir.join("made/other.yml");
     let text = std::fs::read_to_string(&config)? + "\nloop_wait: 10\n";
@@ -130,7 +133,8 @@ ensure!(open_api.ends_with("[api.open]") && rest == fault, "{errors}");
     );
     let (valid, errors) = agent(&cluster, &[], &["--validate-config", "-i", "-p", &path])?;
     ensure!(valid.status.success(), "{valid:?}");
-    ensure!(errors.trim_end() == open_api, "{errors}"); let printed = String::from_utf8_lossy(&valid.stdout);
+    ensure!(errors.trim_end() == open_api, "{errors}");
+    let printed = String::from_utf8_lossy(&valid.stdout);
     ensure!(printed.contains("\nscope: e2e\n"), "{printed}");
     // A leftover section of another store is no error.
     let text = std::fs::read_to_string(&config)? + "\nkubernetes: {labels: {}}\n";
@@ -140,7 +144,7 @@ ensure!(open_api.ends_with("[api.open]") && rest == fault, "{errors}");
     ensure!(valid.status.success(), "{valid:?}");
     let warning = "Warning: kubernetes has no effect: two stores";
     ensure!(errors.contains(warning), "{errors}");
- // Validation also reports settings that the agent would refuse.
+    // Validation also reports settings that the agent would refuse.
     let text = std::fs::read_to_string(&config)? + "\nfencing: {mode: sometimes}\n";
     cluster.scratch().account().write(&other, &text)?;
     let other = other.display().to_string();

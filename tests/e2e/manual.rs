@@ -63,6 +63,11 @@ async fn mistakes_with_pgbackrest_as_root() -> Result<()> {
     follow(&["tests/manual/mistakes.md"], false).await
 }
 
+#[tokio::test]
+async fn ipv6_and_names_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/addresses.md"], false).await
+}
+
 mod long {
     use super::*;
 

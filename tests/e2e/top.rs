@@ -28,7 +28,7 @@ async fn keys_act_and_silence_is_shown() -> Result<()> {
     // The store loses its majority with this member.
     cluster.agents[1].kill_node().await?;
     wait_shown(&cluster, "pg2 does not respond").await?;
-    wait_shown(&cluster, "critical store does not respond").await?;
+    wait_shown(&cluster, "the store does not respond, so no failover").await?;
     press(&cluster, &["P"], "Not possible while the store").await?;
     press(&cluster, &["q"], "exit status 0").await?;
     cluster.pass();

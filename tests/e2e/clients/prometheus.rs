@@ -40,7 +40,9 @@ async fn scrapes_and_alerts() -> Result<()> {
         .wait_value(&format!("sum(patroni_replica{{scope=\"{SCOPE}\"}})"), "1")
         .await?;
     // The store has an even number of members, and would lose its majority with the leader's host.
-prometheus.wait_alerts(&["FailoverWouldFail", "CriticalProblem", "Problem"]).await?;
+    prometheus
+        .wait_alerts(&["FailoverWouldFail", "CriticalProblem", "Problem"])
+        .await?;
     // The router reports only the reasons that some session has.
     let unmovable = sql::connect(router.port, "test").await?;
     unmovable
