@@ -124,8 +124,17 @@ impl Evidence<'_> {
             .filter(|_| is_deposed)
             .map_or(self.lost, |it| it.at);
 
+        // The successor may have confirmed another member's suspicion before its own timeout.
+        let refusing = self
+            .of(None)
+            .filter(|it| is_deposed && is!(Event::RefusingWal)(it));
         let silent = self
             .silent_since(witness, horizon)
+            .or_else(|| {
+                refusing
+                    .filter_map(|it| self.silent_since(Some(&it.member), horizon))
+                    .max()
+            })
             .filter(|_| !is_requested);
         let last_renewal =
             expired.map(|ttl| before_outages(earlier(self.lost, ttl), &without_store, ttl / 2));

@@ -73,6 +73,10 @@ fn each_cause_has_its_sentence() {
             "8500|b|a|a has not responded for 0.50 s\n9100|b||x|take over from a|seal.takeover",
             "1.5 s, because a was silent",
         ),
+        (
+            "8500|c|a|a has not responded for 0.50 s\n8900|c|a|x|refuse WAL|x\n9100|b||x|take over from a|seal.takeover",
+            "1.5 s, because a was silent",
+        ),
     ] {
         let changes = changes(&format!("{evidence}\n{TAKEOVER}"));
         let sentences: Vec<String> = changes.iter().map(LeaderChange::sentence).collect();
