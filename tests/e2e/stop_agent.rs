@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{StoreKind, TestCluster};
+use primacy_testkit::{StoreKind, TestCluster, http};
 
 use crate::pause::by_hand;
 
@@ -55,4 +55,28 @@ async fn primary_then_standby_stopped() -> Result<()> {
     writers.push(writer);
     let ledger = TestCluster::collect(writers).await?;
     cluster.finish(ledger).await
+}
+
+/// The candidates ask the former leader for its status while its agent exits. Their wait is part of the outage.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_exiting_agent_leaves_no_request_waiting() -> Result<()> {
+    /// The time after which the API responds without an observation.
+    const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
+    const REQUEST: &str = "GET /patroni HTTP/1.0\r\nUser-Agent: Patroni/4.1.5\r\n\r\n";
+    let mut cluster = crate::cluster(StoreKind::Etcd3).members(1).start().await?;
+    let (port, within) = (cluster.agents[0].rest_port, cluster.timing.recovery());
+    let ask = async || {
+        let (mut sent, mut longest) = (tokio::time::Instant::now(), None);
+        while http::exchange(port, REQUEST, within).await.is_ok() {
+            longest = longest.max(Some(sent.elapsed()));
+            sent = tokio::time::Instant::now();
+        }
+        longest
+    };
+    let (first, second, status) = tokio::join!(ask(), ask(), cluster.agents[0].sigterm(within));
+    ensure!(status?.success());
+    let longest = first.max(second);
+    ensure!(longest.is_some_and(|it| it < STATUS_TIMEOUT), "{longest:?}");
+    cluster.pass();
+    Ok(())
 }

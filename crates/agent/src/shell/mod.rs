@@ -376,6 +376,10 @@ impl Shell {
                 self.step(event);
             }
             if let Some(exit) = self.exit.take() {
+                // Without the loop, requests would wait for their timeout. Candidates for the lock ask for the status just now.
+                drop(requests);
+                self.observations.waiters.clear();
+                self.observations.next_waiters.clear();
                 self.outputs.supervisor.stopping();
                 let (done, flushed) = oneshot::channel();
                 let _ = self.outputs.announcements.send(Announcement::Flush(done));
