@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 use tokio_postgres::NoTls;
 use tokio_postgres::error::SqlState;
 
-use super::{RowWriter, SOON, switch_over};
+use super::{RowWriter, SOON, restart, start_alone, switch_over};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agents_serve_routers_and_report_them() -> Result<()> {
@@ -273,6 +273,26 @@ async fn wait_stopping(agent: &Agent) -> Result<()> {
         Ok(())
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_router_does_not_log_in_to_a_stopping_server() -> Result<()> {
+    const RESTARTS: usize = 5;
+    let (cluster, router, direct) = start_alone("SELECT", json!({})).await?;
+    let writer = RowWriter::start(router.port, "restarts").await?;
+    for _ in 0..RESTARTS {
+        restart(&cluster).await?;
+        writer.wait_progress().await?;
+    }
+    writer.finish().await?.verify_undisturbed(direct).await?;
+    let log = std::fs::read_to_string(cluster.agents[0].dir.join("log/postgresql.log"))?;
+    let refused = log.matches("the database system is shutting down").count();
+    println!("refused logins: {refused}");
+    // The signal can overtake the agent's notice.
+    ensure!(refused < RESTARTS, "{log}");
+    router.pass()?;
+    cluster.pass();
+    Ok(())
 }
 
 /// Waits until a `pg_sleep` of the application has run for this interval.

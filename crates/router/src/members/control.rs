@@ -1,6 +1,7 @@
 //! The control connection to a member's PostgreSQL. It shows the server's role and position, and whether the server is silent or gone.
 //!
-//! The end of this connection does not prove that the server is gone: an operator may have terminated its backend. A new login decides.
+//! The end of this connection does not prove that the server is gone: an operator may have terminated its backend. A new login decides,
+//! unless the agent has announced the stop.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -230,6 +231,10 @@ pub(super) async fn follow(router: &Router, connector: &Arc<Connector>, name: &s
         let attempted = std::time::Instant::now();
         let opened = match replacement.take() {
             Some(opened) => Ok(opened),
+            // PostgreSQL would refuse the login, and log that as `FATAL`.
+            None if routes.read(|state| state.topology.is_stopping(name)) => {
+                Err(Failure::of("its agent is stopping it"))
+            }
             None => member.open().await,
         };
         let continues = run.as_ref().is_some_and(|(known, server)| {

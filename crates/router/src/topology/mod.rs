@@ -71,6 +71,8 @@ struct Member {
     is_readable: bool,
     sealed_since: Option<Instant>,
     drain: Option<Drain>,
+    /// The agent's last response has announced that it stops the server now.
+    is_stopping: bool,
     run: Option<Run>,
 }
 
@@ -153,6 +155,7 @@ impl Topology {
         }
         member.is_standby_cluster = report.standby_cluster;
         member.is_readable = report.readable;
+        member.is_stopping = report.drain.is_some_and(|it| it.phase == DrainPhase::Stop);
         member.sealed_since = report.sealed.then(|| member.sealed_since.unwrap_or(now));
         let step = |notice: DrainNotice| (notice.round, notice.phase);
         if member.drain.as_ref().map(|drain| step(drain.notice)) != report.drain.map(step) {
@@ -168,6 +171,7 @@ impl Topology {
     pub(crate) fn miss_report(&mut self, name: &str) {
         if let Some(member) = self.members.get_mut(name) {
             member.claim.take_if(|claim| claim.until.is_none());
+            member.is_stopping = false;
             member
                 .drain
                 .take_if(|drain| drain.notice.phase == DrainPhase::Wait);
@@ -220,6 +224,10 @@ impl Topology {
 
     fn run(&mut self, name: &str) -> Option<&mut Run> {
         self.members.get_mut(name)?.run.as_mut()
+    }
+
+    pub(crate) fn is_stopping(&self, name: &str) -> bool {
+        self.members.get(name).is_some_and(|it| it.is_stopping)
     }
 
     /// Returns whether the member claims the lock, and its server does not accept writes yet.

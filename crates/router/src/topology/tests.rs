@@ -347,6 +347,22 @@ fn a_hold_ends_by_itself_only_if_the_server_still_runs() {
 }
 
 #[test]
+fn a_stop_counts_only_while_the_agent_reports_it() {
+    let mut world = World::healthy();
+    for (event, expected) in [
+        (Drains("a", DrainPhase::Hold), false),
+        (Drains("a", DrainPhase::Stop), true),
+        (Stops("a"), true),
+        (Unreachable("a"), false),
+        (Drains("a", DrainPhase::Stop), true),
+        (Leads("a"), false),
+    ] {
+        world.apply(event);
+        assert_eq!(world.topology.is_stopping("a"), expected, "{event:?}");
+    }
+}
+
+#[test]
 fn a_draining_or_unreadable_replica_leaves_the_read_port() {
     check(
         Port::Read,
