@@ -120,18 +120,23 @@ async fn routine_work_looks_like_it() -> Result<()> {
     let refusals = |cluster: &TestCluster, member: usize| {
         let log = std::fs::read_to_string(cluster.agents[member].dir.join("log/postgresql.log"))
             .unwrap_or_default();
-        log.matches("FATAL:  the database system is").count()
+        let all = log.matches("FATAL:  the database system is").count();
+        let stopping = log.matches("the database system is shutting down").count();
+        [stopping, all - stopping]
     };
     let before = [0, 1, 2].map(|it| refusals(&cluster, it));
     cluster.control_ok(&["switchover", "--force"]).await?;
     let new = cluster.wait_healthy().await?;
     wait_logged(&cluster, new, "switchover complete: ").await?;
     contains(&cluster.control_ok(&["why"]).await?, "none is missing")?;
-    // The standbys log the refusals of their WAL receivers too. One login of the agent may cross the signal.
-    let counts = [0, 1, 2].map(|it| refusals(&cluster, it) - before[it]);
-    let receivers: usize = cluster.others(old).iter().map(|it| counts[*it]).sum();
-    println!("refused logins: {counts:?}");
-    ensure!(counts[old] <= receivers + 1, "{counts:?}");
+    // One login of the agent may cross the signal. If the postmaster starts slowly, an observation tries two.
+    for (phase, allowed) in [1, 2].into_iter().enumerate() {
+        let counts = [0, 1, 2].map(|it| refusals(&cluster, it)[phase] - before[it][phase]);
+        // The standbys log the refusals of their WAL receivers too.
+        let receivers: usize = cluster.others(old).iter().map(|it| counts[*it]).sum();
+        println!("refused logins in phase {phase}: {counts:?}");
+        ensure!(counts[old] <= receivers + allowed, "{counts:?}");
+    }
 
     let forget = format!("forget {} --force", cluster.agents[old].name);
     contains(&run(&cluster, &forget).await?.1, "is still a member")?;
