@@ -27,6 +27,8 @@ class Need:
     among: str = SERVER_TESTS
     # The environment variable in which the tests expect the command's output.
     variable: str | None = None
+    # The chosen version of PostgreSQL can rule the tests out. Their omission is then no error.
+    depends_on_version: bool = False
 
     @property
     def tests(self) -> str:
@@ -75,12 +77,18 @@ def needs(major: int) -> list[Need]:
     drivers = "scripts/setup.sh pgbouncer drivers frameworks && scripts/venv.sh sqlalchemy && scripts/program.sh node-postgres"
     return [
         Need("root", "as_root", root, among="all()"),
-        Need("a newer PostgreSQL", "^(major_upgrade|upgrading)::|kept_member|life_of", upgrade, variable="PRIMACY_TEST_NEWER_PG_BIN"),
+        Need(
+            "a newer PostgreSQL",
+            "^(major_upgrade|upgrading)::|kept_member|life_of",
+            upgrade,
+            variable="PRIMACY_TEST_NEWER_PG_BIN",
+            depends_on_version=newer == major,
+        ),
         Need("Consul", "consul", "scripts/program.sh consul"),
         Need("ZooKeeper", "zookeeper", "scripts/setup.sh zookeeper"),
         Need("Kubernetes", "kubernetes", "scripts/program.sh kube-apiserver"),
         Need("PgBouncer", "pgbouncer", "scripts/setup.sh pgbouncer"),
-        Need("PostgreSQL 17 or later", "^slots::.*failover_slot", only_if(major >= 17, "add PG=17"), "full"),
+        Need("PostgreSQL 17 or later", "^slots::.*failover_slot", only_if(major >= 17, "add PG=17"), "full", depends_on_version=True),
         Need("pgBackRest", "pgbackrest", "scripts/setup.sh pgbackrest"),
         Need("an S3 server", "object_store", "scripts/conda.sh seaweedfs", "full", variable="PRIMACY_TEST_SEAWEEDFS"),
         Need("Prometheus", "prometheus", "scripts/setup.sh prometheus", "full"),
@@ -89,7 +97,7 @@ def needs(major: int) -> list[Need]:
         Need("systemd", "systemd_units", "scripts/setup.sh systemd", "full"),
         Need("tmux", "^top::|browser", "scripts/setup.sh tmux", "full"),
         Need("Chromium", "browser", "scripts/setup.sh browser", "full"),
-        Need("PostgreSQL 13", "from_13", only_if(major == 13, "add PG=13"), "long"),
+        Need("PostgreSQL 13", "from_13", only_if(major == 13, "add PG=13"), "long", depends_on_version=True),
         Need("Barman", "^clients::barman", "scripts/setup.sh barman", "long"),
         Need("check_patroni", "check_patroni", "scripts/venv.sh check_patroni", "long"),
         Need("a mock of AWS", "::aws", "scripts/venv.sh aws", "long"),

@@ -27,7 +27,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--only", help="a regular expression for the names of the tests")
     parser.add_argument("--store", choices=STORES, help="run the scenarios that depend on the store, or those of --only, on this store")
     parser.add_argument("--pg", type=int, help="the major version of PostgreSQL")
-    parser.add_argument("--strict", action="store_true", help="fail if a test is omitted")
+    parser.add_argument("--strict", action="store_true", help="fail if a test is omitted that this version of PostgreSQL could run")
     parser.add_argument("--part", metavar="I/N", help="run one of N parts of the tests")
     return parser.parse_args()
 
@@ -106,8 +106,8 @@ def run(options: argparse.Namespace, directory: Path) -> int:
     print(f"Installation and build took {(built - start) / 60:.1f} min, and the tests {(time.monotonic() - built) / 60:.1f} min.")
     for need, tests in omitted.items():
         print(f"NOT RUN without {need.name} ({missing[need]}):", *tests, sep="\n    ")
-    if omitted and options.strict:
-        print("With STRICT=1, an omitted test is an error.")
+    if options.strict and not all(need.depends_on_version for need in omitted):
+        print("With STRICT=1, an omitted test is an error, unless it needs another version of PostgreSQL.")
         return status or 1
     return status
 
