@@ -133,14 +133,18 @@ impl Machine {
         let (Some(lost), Some(wal)) = (&self.memory.own_wal.lost, &self.server.wal) else {
             return self.has_files_again();
         };
-        // A leader that an operator has chosen may never get as far as the lost WAL.
-        let target = match wal.receiver.is_some() && !view.is_unlocked() {
-            true => lost.position.min(view.status.optime),
-            false => lost.position,
+        let follows = wal.receiver.is_some() || self.local.tags.nostream();
+        let (timeline, position) = match view.leader_member().filter(|_| follows) {
+            // A leader with older data may never reach the timeline or the position of the lost WAL.
+            Some(leader) => (
+                lost.timeline
+                    .min(leader.data.timeline.unwrap_or(lost.timeline)),
+                lost.position.min(view.status.optime),
+            ),
+            None => (lost.timeline, lost.position),
         };
         let may_have_replaced = lost.was_primary && self.memory.divergence.is_former_primary();
-        !may_have_replaced
-            && (wal.timeline_in_use(), wal.position()) >= (Some(lost.timeline), target)
+        !may_have_replaced && (wal.timeline_in_use(), wal.position()) >= (Some(timeline), position)
     }
 
     /// Returns whether an operator has put the right files in place.

@@ -127,6 +127,24 @@ fn data_lost_wal_keeps_a_standby_from_the_race_until_an_operator_chooses_it() {
     }
 }
 
+/// All disks have returned from timeline 3 to timeline 1, and pg1 then leads with that data.
+#[test]
+fn data_lost_wal_ends_when_the_member_has_caught_up_with_an_older_leader() {
+    let world = published(World::unlocked("pg2")).with(|w| {
+        let flushed = w.cluster.status.flushed.as_mut().unwrap();
+        (flushed.primary, flushed.timeline) = ("pg2".into(), Timeline(3));
+        (w.wal().receiver, w.wal().replay_timeline) = (None, Some(Timeline(1)));
+    });
+    let mut driver = Driver::starting(world);
+    driver.pass_time(CYCLE, |_| false);
+    assert_eq!(problem(&driver), Some(ProblemKind::LostWal));
+
+    let healed = published(World::of("pg2"));
+    (driver.cluster, driver.server) = (healed.cluster, healed.server);
+    driver.pass_time(2 * CYCLE, |_| false);
+    assert_eq!(problem(&driver), None);
+}
+
 /// pg2 has WAL of timeline 1 that the leader lacks. `leader` has published that `follower` streamed that timeline.
 fn diverged(leader: &str, follower: &str) -> Driver {
     let mut world = published(World::of("pg2"));
