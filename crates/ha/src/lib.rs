@@ -5,6 +5,7 @@
 //! Steps are never chained in code. For example, a promotion follows an acquisition only because the next situation shows a standby that
 //! holds the lock.
 
+mod advice;
 mod bootstrap;
 pub mod citus;
 mod decide;

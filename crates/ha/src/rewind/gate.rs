@@ -115,8 +115,8 @@ impl Machine {
         }
     }
 
-    /// Returns why this member keeps data that the cluster does not use, or why its data may not lead.
-    pub fn data_problem(&self, scope: &str) -> Option<(ProblemKind, String)> {
+    /// Returns why this member keeps data that the cluster does not use.
+    pub(crate) fn reason_to_keep_data(&self, scope: &str) -> Option<(ProblemKind, String)> {
         let (known, me) = (&self.memory.divergence, &self.local.name);
         if let Some(theirs) = &known.other_system {
             let own = self.server.system_identifier.as_ref()?;
@@ -135,11 +135,6 @@ impl Machine {
             );
             return Some((ProblemKind::NewerCopy, text));
         }
-        let lost = self.memory.own_wal.lost()?;
-        let text = format!(
-            "{me} has lost WAL, and does not lead: {lost}. Attach the right volume, or start a member that has this WAL. To accept the \
-             loss, run `primacy failover {scope} --candidate {me}`"
-        );
-        Some((ProblemKind::LostWal, text))
+        None
     }
 }

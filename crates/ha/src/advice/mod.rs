@@ -1,0 +1,3 @@
+//! What operators should do if the members cannot decide.
+
+mod problems;
