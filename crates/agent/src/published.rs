@@ -55,6 +55,8 @@ pub struct StatusSnapshot {
     pub has_lost_wal: bool,
     /// Why the member's data may not lead or be replaced, and the text.
     pub data_problem: Option<(ProblemKind, String)>,
+    /// The member to choose while none leads.
+    pub advice: Option<primacy_ha::Advice>,
     /// The primary that wrote the end of the local WAL, and its timeline.
     pub wal_writer: Option<(MemberName, Timeline)>,
     /// Seconds since the epoch of the last successful DCS read.

@@ -40,6 +40,7 @@ mod time;
 mod upgrade;
 mod watchdog;
 
+pub use advice::{Advice, Choice};
 pub use bootstrap::state::BootstrapPhase;
 pub use decide::decide;
 pub use decision::{

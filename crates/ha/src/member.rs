@@ -7,6 +7,7 @@ use primacy_model::{
 };
 
 use crate::decision::Job;
+use crate::rules::Rule;
 use crate::server::state::JobInFlight;
 use crate::situation::{Local, Memory};
 
@@ -69,6 +70,11 @@ pub(crate) fn data(
             .disqualification()
             .filter(|_| !local.tags.nofailover())
             .map(|(_, why)| why),
+        may_have_diverged: memory
+            .divergence
+            .suspicion()
+            .is_some_and(|(rule, _)| rule == Rule::RaceDiverged)
+            || memory.own_wal.may_be_overwritten(),
         seals: seals(local, server),
         lacks_repair: global.synchronous_mode != SynchronousMode::Off
             && !(local.use_pg_rewind || local.remove_on_divergence),
@@ -95,6 +101,7 @@ pub(crate) fn data(
                 .checkpoint_timeline
                 .filter(|_| memory.role == Role::StandbyLeader);
             data.timeline = wal.timeline_in_use().or(restored).or(memory.last_timeline);
+            data.is_replaying_local_wal = wal.is_replaying_local_wal;
             data.receive_lsn = wal.receive_lsn.known();
             data.replay_lsn = wal.replay_lsn.known();
             data.replication_state = wal.replication_state();

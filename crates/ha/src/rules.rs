@@ -76,7 +76,7 @@ rules! {
     RaceTimeline = "race.timeline" {
         condition: "With `check_timeline`, a replica takes the leader lock only if it has reached the newest timeline in `/history`.",
         reason: "A replica on an older timeline lacks the commits of later primaries.",
-        remedy: "Start a member that has reached the newest timeline. To accept the loss, run `primacy failover --candidate MEMBER`.",
+        remedy: "Start a member that has reached the newest timeline. To accept the loss, run the `primacy failover --candidate` that `list` prints.",
     }
     RacePeerUnreachable = "race.peer-unreachable" {
         condition: "A member that does not respond is ignored in the leader race.",
@@ -109,13 +109,13 @@ rules! {
     RaceVotes = "race.votes" {
         condition: "In quorum mode, a replica takes the leader lock only if enough members in `/sync` respond and are not ahead of it. A restarted member counts after it has replayed its WAL. A member does not count if another primary wrote its timeline of the same number.",
         reason: "Every group of that many members contains one that has all acknowledged commits. After a restart, PostgreSQL reports only the WAL that it has replayed.",
-        remedy: "Start more of the members in `/sync`. To accept the loss of commits, run `primacy failover --candidate MEMBER`.",
+        remedy: "Start more of the members in `/sync`. To accept the loss of commits, run the `primacy failover --candidate` that `list` prints.",
     }
     RaceNotCompared = "race.not-compared" {
         condition: "In quorum mode, a member that is not in `/sync` takes the leader lock only if its WAL was compared with the last \
                     leader's.",
         reason: "Votes compare positions only. Two members may have created different timelines with the same number.",
-        remedy: "Start the members in `/sync`. To accept the loss of commits, run `primacy failover --candidate MEMBER`.",
+        remedy: "Start the members in `/sync`. To accept the loss of commits, run the `primacy failover --candidate` that `list` prints.",
     }
     RaceNoPeers = "race.no-peers" {
         condition: "A member without other candidates has no positions to compare.",
@@ -174,7 +174,7 @@ rules! {
         condition: "A member that is or was a primary does not take the leader lock while `/sync` names another primary and their WAL \
                     was not compared. In quorum mode, it may win with the votes of members that last streamed from it.",
         reason: "The primary in `/sync` may have acknowledged commits that this member lacks.",
-        remedy: "Start a member that is in `/sync`. To accept the loss of commits, run `primacy failover --candidate MEMBER`.",
+        remedy: "Start a member that is in `/sync`. To accept the loss of commits, run the `primacy failover --candidate` that `list` prints.",
     }
     RaceDiverged = "race.diverged" {
         condition: "A member whose WAL is not part of the cluster's history does not take the leader lock.",
@@ -196,7 +196,7 @@ rules! {
         condition: "In synchronous mode, a member takes the leader lock only if it is in `/sync`.",
         reason: "Only the members in `/sync` are known to have all acknowledged commits. After all synchronous standbys were stopped on \
                  purpose, that is the last primary alone.",
-        remedy: "Start a member that is in `/sync`. To accept the loss of commits, run `primacy failover --candidate MEMBER`.",
+        remedy: "Start a member that is in `/sync`. To accept the loss of commits, run the `primacy failover --candidate` that `list` prints.",
     }
     RaceWatchdog = "race.watchdog" {
         condition: "With `watchdog.mode: required`, a member races for the leader lock only if it can use its watchdog device.",
@@ -695,8 +695,8 @@ rules! {
         condition: "A member neither leads nor votes while it has less WAL than the primary has published for it, or than it has sent to \
                     a standby.",
         reason: "Its disk has returned to an earlier state. The lock and `/sync` only show that it once had the acknowledged commits.",
-        remedy: "Attach the right volume, or start a member that has the WAL. To accept the loss, run `primacy failover --candidate` with \
-                 this member.",
+        remedy: "Attach the right volume. If no member leads, start all others. `primacy list` then names the one with the most WAL, and what \
+                 a failover to it loses.",
     }
     DataSystemIdentifier = "data.system-identifier" {
         condition: "A member whose data has another system identifier than the cluster does not take part.",

@@ -72,6 +72,10 @@ pub struct MemberData {
     pub refused_logins: Vec<String>,
     /// The reason why the member has temporarily withdrawn as a candidate. Only an operator can override it. Patroni ignores the field.
     pub withdrawn: Option<String>,
+    /// The member's WAL may not be part of the last leader's history, whatever its timeline. Patroni ignores the field.
+    pub may_have_diverged: bool,
+    /// The standby has not reached the end of its own WAL, so it has more than `xlog_location`. Patroni ignores the field.
+    pub is_replaying_local_wal: bool,
     /// The member supports the protocol by which standbys depose a silent primary. Patroni ignores the field.
     pub seals: bool,
     /// The member has been the primary on its timeline for `ttl`. Patroni ignores the field.
@@ -277,6 +281,9 @@ impl MemberData {
         data.hang = names("hang");
         data.refused_logins = names("refused_logins");
         data.pause = map.shift_remove("pause") == Some(Value::Bool(true));
+        data.may_have_diverged = map.shift_remove("diverged") == Some(Value::Bool(true));
+        data.is_replaying_local_wal =
+            map.shift_remove("replaying_local_wal") == Some(Value::Bool(true));
         data.seals = map.shift_remove("seal").as_ref().and_then(Value::as_u64) == Some(1);
         data.is_settled = map.shift_remove("settled") == Some(Value::Bool(true));
         data.lacks_repair = map.shift_remove("repair") == Some(Value::Bool(false));
@@ -365,6 +372,14 @@ impl MemberData {
             (!self.refused_logins.is_empty()).then(|| json!(self.refused_logins)),
         );
         put("withdrawn", self.withdrawn.as_ref().map(|why| json!(why)));
+        put(
+            "diverged",
+            self.may_have_diverged.then_some(Value::Bool(true)),
+        );
+        put(
+            "replaying_local_wal",
+            self.is_replaying_local_wal.then_some(Value::Bool(true)),
+        );
         put("seal", self.seals.then(|| json!(1)));
         put("settled", self.is_settled.then_some(Value::Bool(true)));
         put("repair", self.lacks_repair.then_some(Value::Bool(false)));

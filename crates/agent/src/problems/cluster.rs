@@ -67,11 +67,11 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
     let exists =
         status.role != Role::Uninitialized || cluster.initialize.system_identifier().is_some();
     if cluster.is_unlocked() && exists && !status.global.pause {
-        report(
-            ProblemKind::NoLeader,
-            scope,
-            "the cluster has no leader. `primacy why` prints the reason".into(),
-        );
+        let mut text = "the cluster has no leader. `primacy why` prints the reason".to_owned();
+        if let Some(advice) = &status.advice {
+            text = format!("{text}. {}", advice.text(scope));
+        }
+        report(ProblemKind::NoLeader, scope, text);
     }
     if cluster.is_led_by(name)
         && let Some(alarm) = SilenceTimeout::false_alarm(&status.global, cluster, Timestamp::now())

@@ -481,6 +481,7 @@ fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
         [&status.upgrade_problem, &status.data_problem]
             .map(|it| it.as_ref().map(|(kind, _)| *kind)),
         server.probes.refused_logins,
+        status.advice.clone(),
         (
             server.archive_failure.is_some(),
             status.failures.refused_write.is_some(),

@@ -57,6 +57,7 @@ impl Shell {
                 may_have_diverged: memory.divergence.suspicion().is_some(),
                 has_lost_wal: machine.has_lost_wal(),
                 data_problem: machine.data_problem(&effective.local.scope),
+                advice: machine.advice(),
                 wal_writer: machine.wal_writer(),
                 dcs_last_seen: self.store.last_seen,
                 pending_restart: memory.pending_restart.clone(),

@@ -230,6 +230,7 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         may_have_diverged: observation.diverged,
         has_lost_wal: false,
         data_problem: None,
+        advice: None,
         wal_writer: None,
         state: if observation.wal.is_some() {
             State::Running

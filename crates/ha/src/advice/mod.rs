@@ -1,3 +1,195 @@
-//! What operators should do if the members cannot decide.
+//! Names the member that an operator should choose while none leads, and what a choice loses.
+//!
+//! Operators follow advice word for word, and the other members are then rewound. So every message that recommends `failover --candidate`
+//! takes the name from here, and the simulator's operator follows it too.
 
 mod problems;
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::fmt;
+
+use primacy_config::GlobalConfig;
+use primacy_model::{Cluster, Lsn, Member, MemberName, Timeline, readable_size};
+
+/// The running member that has the most WAL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Advice {
+    /// The operator must remove its tag `nofailover` first.
+    pub is_tagged: bool,
+    pub choice: Choice,
+}
+
+/// What a failover to `candidate` gives up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Choice {
+    pub candidate: MemberName,
+    /// The bytes of WAL that the last primary has published, and that the candidate lacks.
+    pub missing: u64,
+    /// The running members that have more WAL, the one with the most first.
+    pub ahead: Vec<MemberName>,
+    /// The other running members that may have commits which the candidate lacks.
+    pub different: Vec<MemberName>,
+    /// The members that report no position.
+    pub absent: Vec<MemberName>,
+}
+
+/// The WAL of a running member, according to its key.
+struct Wal<'a> {
+    member: &'a Member,
+    timeline: Timeline,
+    position: Lsn,
+    /// The position up to which the WAL can be part of the last primary's history.
+    shared: Lsn,
+    has_diverged: bool,
+}
+
+impl<'a> Wal<'a> {
+    fn of(member: &'a Member, cluster: &Cluster) -> Option<Self> {
+        let position = member.data.xlog_location?;
+        let published = cluster.status.flushed.as_ref().map(|it| it.timeline);
+        let last = published.or(cluster.timeline());
+        let own = member.data.timeline.or(last).unwrap_or(Timeline(1));
+        let fork = cluster.left_timeline_before(Some(own), position);
+        let has_diverged = member.data.may_have_diverged || fork.is_some();
+        Some(Wal {
+            member,
+            // A diverged member is not on the last primary's timeline, even if the number is the same.
+            timeline: match last.filter(|_| has_diverged) {
+                Some(last) => own.min(Timeline(last.0 - 1)),
+                None => own,
+            },
+            position,
+            shared: fork.map_or(position, |(_, at)| at),
+            has_diverged,
+        })
+    }
+
+    /// Returns the WAL of all running members, the longest first. Timelines come before positions, as in the leader race.
+    fn ranked(cluster: &'a Cluster) -> Vec<Self> {
+        let mut all: Vec<_> = (cluster.members.iter())
+            .filter_map(|member| Wal::of(member, cluster))
+            .collect();
+        all.sort_by_key(|it| {
+            let data = &it.member.data;
+            let preference = (
+                data.may_be_chosen(),
+                data.withdrawn.is_none(),
+                data.tags.failover_priority(),
+            );
+            Reverse((it.end(), !it.has_diverged, preference))
+        });
+        all
+    }
+
+    fn end(&self) -> (Timeline, Lsn) {
+        (self.timeline, self.position)
+    }
+
+    /// Returns whether this WAL may have commits that `longer` lacks.
+    fn may_differ_from(&self, longer: &Wal<'_>) -> bool {
+        self.has_diverged || longer.has_diverged || self.member.data.is_replaying_local_wal
+    }
+}
+
+impl Advice {
+    /// Returns `None` if a member leads, if none runs, or if a failover is no remedy.
+    pub fn of(cluster: &Cluster, global: &GlobalConfig) -> Option<Self> {
+        // The positions of two major versions cannot be compared.
+        let is_upgrading = cluster.refusal_during_upgrade().is_some();
+        if !cluster.is_unlocked() || is_upgrading || global.standby_cluster.is_some() {
+            return None;
+        }
+        let best = Wal::ranked(cluster).into_iter().next()?.member;
+        Some(Advice {
+            is_tagged: !best.data.may_be_chosen(),
+            choice: Choice::of(cluster, &best.name)?,
+        })
+    }
+
+    /// Returns the sentences for operators. `scope` is the name of the cluster.
+    pub fn text(&self, scope: &str) -> String {
+        let name = &self.choice.candidate;
+        let first = match self.is_tagged {
+            true => "remove its tag nofailover, reload it, and ",
+            false => "",
+        };
+        format!(
+            "{name} has the most WAL of the running members. {}. To continue with {name}, {first}run \
+             `primacy failover {scope} --candidate {name}`",
+            self.choice
+        )
+    }
+}
+
+impl Choice {
+    /// Returns `None` if the candidate reports no position.
+    pub fn of(cluster: &Cluster, candidate: &MemberName) -> Option<Self> {
+        let mut others = Wal::ranked(cluster);
+        let own = others.remove(others.iter().position(|it| it.member.name == *candidate)?);
+        let (ahead, behind): (Vec<_>, Vec<_>) = others.iter().partition(|it| it.end() > own.end());
+        let different = behind.into_iter().filter(|it| it.may_differ_from(&own));
+        let is_running = |name: &MemberName| {
+            (cluster.member(name)).is_some_and(|it| it.data.xlog_location.is_some())
+        };
+        Some(Choice {
+            candidate: candidate.clone(),
+            missing: own.shared.behind(cluster.status.optime),
+            ahead: ahead.iter().map(|it| it.member.name.clone()).collect(),
+            different: different.map(|it| it.member.name.clone()).collect(),
+            absent: (known_members(cluster).into_iter())
+                .filter(|name| !is_running(name))
+                .cloned()
+                .collect(),
+        })
+    }
+
+    /// Returns whether the candidate lacks published WAL, or may lack that of a running member.
+    pub fn shows_loss(&self) -> bool {
+        self.missing > 0 || !self.ahead.is_empty() || !self.different.is_empty()
+    }
+}
+
+impl fmt::Display for Choice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = &self.candidate;
+        match self.missing {
+            0 => write!(
+                f,
+                "A failover to {name} loses only commits that are newer than the last primary's published position"
+            ),
+            bytes => write!(
+                f,
+                "A failover to {name} loses the commits in at least {} of the last primary's WAL",
+                readable_size(bytes)
+            ),
+        }?;
+        for (names, text) in [
+            (&self.ahead, "These members have more WAL"),
+            (&self.different, "These members may have other commits"),
+            (
+                &self.absent,
+                "If you can, first start these members, which may have more",
+            ),
+        ] {
+            if !names.is_empty() {
+                let names: Vec<_> = names.iter().map(MemberName::as_str).collect();
+                write!(f, ". {text}: {}", names.join(", "))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the members that have a key, or that the last primary has recorded.
+fn known_members(cluster: &Cluster) -> BTreeSet<&MemberName> {
+    let mut names: BTreeSet<_> = cluster.members.iter().map(|it| &it.name).collect();
+    names.extend(cluster.sync.leader.iter().chain(&cluster.sync.standbys));
+    if let Some(flushed) = &cluster.status.flushed {
+        names.insert(&flushed.primary);
+        names.extend(flushed.followers.keys());
+    }
+    names
+}

@@ -2,7 +2,9 @@
 
 use primacy_model::ProblemKind;
 
+use super::Advice;
 use crate::machine::Machine;
+use crate::race::new_store::has_been_led;
 
 impl Machine {
     /// Returns why this member keeps data that the cluster does not use, or why its data may not lead.
@@ -11,12 +13,21 @@ impl Machine {
             .or_else(|| self.lost_wal_problem(scope))
     }
 
+    /// Returns the member to choose while none leads. In a store that knows of no earlier leader, a primary may run elsewhere.
+    pub fn advice(&self) -> Option<Advice> {
+        let view = self.view.as_ref().filter(|view| has_been_led(view))?;
+        Advice::of(view, &self.global)
+    }
+
     fn lost_wal_problem(&self, scope: &str) -> Option<(ProblemKind, String)> {
-        let me = &self.local.name;
-        let lost = self.memory.own_wal.lost()?;
+        let (me, lost) = (&self.local.name, self.memory.own_wal.lost()?);
+        let next = match self.advice() {
+            Some(advice) => advice.text(scope),
+            None => "It may lead again when it has caught up with a leader".into(),
+        };
         let text = format!(
-            "{me} has lost WAL, and does not lead: {lost}. Attach the right volume, or start a member that has this WAL. To accept the \
-             loss, run `primacy failover {scope} --candidate {me}`"
+            "{me} has lost WAL, and does not lead: {lost}. Its data was replaced, or has returned to an earlier state. If that is a \
+             mistake, attach the right volume. {next}"
         );
         Some((ProblemKind::LostWal, text))
     }

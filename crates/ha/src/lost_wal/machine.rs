@@ -122,6 +122,7 @@ impl Machine {
         let (standby, position) = known.into_iter().max_by_key(|(_, position)| *position)?;
         Some(LostWal {
             end: end.position,
+            end_timeline: end.timeline,
             timeline,
             position,
             standby: standby.cloned(),

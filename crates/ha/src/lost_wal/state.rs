@@ -17,6 +17,11 @@ impl OwnWal {
     pub(crate) fn lost(&self) -> Option<&LostWal> {
         self.lost.as_ref()
     }
+
+    /// Returns whether the server may have written other WAL in place of the lost one.
+    pub(crate) fn may_be_overwritten(&self) -> bool {
+        self.lost.as_ref().is_some_and(|lost| lost.was_primary)
+    }
 }
 
 /// The proof that this member once had more WAL.
@@ -24,6 +29,7 @@ impl OwnWal {
 pub(crate) struct LostWal {
     /// Where the local WAL ended when the loss was found.
     pub(super) end: Lsn,
+    pub(super) end_timeline: Timeline,
     pub(super) timeline: Timeline,
     pub(super) position: Lsn,
     /// The standby that has the WAL up to that position. Without one, `/status` has shown it.
@@ -34,19 +40,15 @@ pub(crate) struct LostWal {
 
 impl fmt::Display for LostWal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let LostWal {
-            end,
-            timeline,
-            position,
-            ..
-        } = self;
+        write!(
+            f,
+            "it ends at {} on timeline {}, but ",
+            self.end, self.end_timeline
+        )?;
         match &self.standby {
-            Some(name) => write!(
-                f,
-                "it ends at {end}, but {name} has received {position} from here"
-            ),
-            None => write!(f, "it ends at {end}, but it had reached {position}"),
+            Some(name) => write!(f, "{name} has received {} from here", self.position),
+            None => write!(f, "it had reached {}", self.position),
         }?;
-        write!(f, " (timeline {timeline})")
+        write!(f, " on timeline {}", self.timeline)
     }
 }

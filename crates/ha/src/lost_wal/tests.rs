@@ -127,6 +127,25 @@ fn data_lost_wal_keeps_a_standby_from_the_race_until_an_operator_chooses_it() {
     }
 }
 
+#[test]
+fn data_lost_wal_advises_the_member_that_has_the_wal() {
+    let world = published(World::unlocked("pg2")).with(|w| {
+        let wal = w.wal();
+        (wal.receiver, wal.replay_timeline) = (None, Some(Timeline(1)));
+        (wal.receive_lsn, wal.replay_lsn) = (EARLIER, EARLIER);
+        w.cluster.members[0].data.xlog_location = Some(EARLIER);
+        w.cluster.members[1].data.xlog_location = Some(EARLIER);
+        w.cluster.members[2].data.xlog_location = Some(POSITION);
+    });
+    let mut driver = Driver::starting(world);
+    driver.pass_time(CYCLE, |_| false);
+    let (_, text) = driver.machine.data_problem("demo").unwrap();
+    assert!(
+        text.ends_with("`primacy failover demo --candidate pg3`"),
+        "{text}"
+    );
+}
+
 /// All disks have returned from timeline 3 to timeline 1, and pg1 then leads with that data.
 #[test]
 fn data_lost_wal_ends_when_the_member_has_caught_up_with_an_older_leader() {

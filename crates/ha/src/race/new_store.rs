@@ -12,6 +12,7 @@
 use primacy_model::{Cluster, Lsn, MemberName, Role};
 
 use super::state::RACE_INTERVAL;
+use crate::advice::Advice;
 use crate::decision::{LogLevel, Step, StoreStep};
 use crate::machine::Machine;
 use crate::reasons::Reasons;
@@ -45,6 +46,8 @@ pub(crate) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> 
     }
     if needs_operator(s) {
         let me = s.me();
+        let best = Advice::of(cluster, s.global).map(|it| it.choice.candidate);
+        let best = best.as_ref().unwrap_or(me);
         why.record_and_log(
             Rule::NewStoreStandby,
             LogLevel::Warning,
@@ -52,7 +55,8 @@ pub(crate) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> 
                 "the store knows of no earlier leader, and a standby used the data of {me} last: it may lack commits, so it does not \
                  become the primary by itself. First check that `scope`, `namespace`, and the store's hosts are those of the other \
                  members: otherwise a failover creates a second primary. Then start the agent of the last primary. If that server is lost, run \
-                 `primacy failover --candidate {me}`"
+                 `primacy failover --candidate {best}` after you have started all others. It loses the commits that {best} lacks, and warns \
+                 if another member has more"
             ),
         );
         why.summary("waiting for the last primary, or for an operator to choose a candidate");
@@ -99,7 +103,7 @@ pub(crate) fn standby_with_data<'a>(
 }
 
 /// Every leader publishes its WAL position, and in synchronous mode it writes `/sync` before.
-fn has_been_led(cluster: &Cluster) -> bool {
+pub(crate) fn has_been_led(cluster: &Cluster) -> bool {
     let is_initialized = cluster.initialize.system_identifier().is_some();
     let has_traces =
         cluster.status.optime > Lsn::ZERO || cluster.history.is_some() || cluster.sync.is_active();

@@ -50,7 +50,7 @@ impl ProblemKind {
 
 kinds! {
     NoLeader "cluster.no-leader" Critical: "No member holds the leader lock."
-        => "`primacy why` prints the reason of each member.";
+        => "`primacy why` prints the reason of each member. The text names the member with the most WAL, and what a failover to it loses.";
     CommitsWait "cluster.commits-wait" Critical: "No synchronous standby is connected, and `synchronous_mode_strict` is on or the store does not respond."
         => "Start a standby, or accept commits without one: `primacy edit-config -s synchronous_mode_strict=false`.";
     NoCandidate "cluster.no-candidate" Critical: "No member would win the leader race if the leader were lost now."
@@ -102,7 +102,7 @@ kinds! {
     Promised "member.promised" Warning: "The member has given a failsafe promise, and does not take over before it ends."
         => "Restore the leader's connection to the store. If it has not failed, protect the REST API.";
     LostWal "member.lost-wal" Warning: "A member has less WAL than it had before, for example after the return of a snapshot, or with a wrong volume. It does not lead until it has caught up."
-        => "Attach the right volume, or start a member that has the WAL. To accept the loss, run `primacy failover --candidate` with this member.";
+        => "Attach the right volume. If no member leads, start all others. The text then names the one with the most WAL, and what a failover to it loses.";
     Unfenced "member.unfenced" Warning: "The fence does not run, or a required watchdog device cannot be used."
         => "The log of the agent contains the reason.";
 

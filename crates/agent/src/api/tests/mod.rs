@@ -52,6 +52,7 @@ pub(super) fn replica() -> StatusSnapshot {
         may_have_diverged: false,
         has_lost_wal: false,
         data_problem: None,
+        advice: None,
         wal_writer: None,
         dcs_last_seen: 1_795_216_450,
         pending_restart: None,

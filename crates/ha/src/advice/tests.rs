@@ -1,0 +1,109 @@
+//! pg1 has led on timeline 2, which began at 1000, and has published the position 2000.
+
+use primacy_model::{FlushedWal, History, Lsn, MemberName, Tags, Timeline};
+use serde_json::json;
+
+use super::{Advice, Choice};
+use crate::tests::world::{self, World};
+
+/// Each member has a timeline and a position, or does not run.
+fn leaderless(wal: [Option<(u32, u64)>; 3]) -> World {
+    World::unlocked("pg1").with(|w| {
+        w.cluster.history = History::from_json(r#"[[1, 1000, "no recovery target specified"]]"#);
+        w.cluster.status.optime = Lsn(2000);
+        w.cluster.status.flushed = Some(FlushedWal {
+            system: world::system(),
+            primary: "pg1".into(),
+            timeline: Timeline(2),
+            followers: Default::default(),
+            members: Default::default(),
+        });
+        for (member, wal) in w.cluster.members.iter_mut().zip(wal) {
+            member.data.timeline = wal.map(|(timeline, _)| Timeline(timeline));
+            member.data.xlog_location = wal.map(|(_, position)| Lsn(position));
+        }
+    })
+}
+
+fn advice(world: &World) -> Option<Advice> {
+    Advice::of(&world.cluster, &world.global)
+}
+
+fn names(list: &[MemberName]) -> String {
+    let names: Vec<_> = list.iter().map(MemberName::as_str).collect();
+    names.join(" ")
+}
+
+#[test]
+fn the_advice_is_the_longest_wal_of_the_last_history() {
+    let diverged = |w: &mut World| w.cluster.members[1].data.may_have_diverged = true;
+    let replaying = |w: &mut World| w.cluster.members[1].data.is_replaying_local_wal = true;
+    for (name, world, expected) in [
+        (
+            "two older disks",
+            leaderless([Some((2, 1500)), Some((2, 1500)), Some((2, 2000))]),
+            ("pg3", 0, "", ""),
+        ),
+        (
+            "an absent primary",
+            leaderless([None, Some((2, 1800)), Some((2, 1500))]),
+            ("pg2", 200, "", "pg1"),
+        ),
+        (
+            "a former primary",
+            leaderless([None, Some((1, 3000)), Some((2, 1500))]),
+            ("pg3", 500, "pg2", "pg1"),
+        ),
+        (
+            "a former primary, and less",
+            leaderless([None, Some((1, 3000)), Some((1, 500))]),
+            ("pg2", 1000, "pg3", "pg1"),
+        ),
+        (
+            "a lost promotion",
+            leaderless([None, Some((2, 3000)), Some((2, 1500))]).with(diverged),
+            ("pg3", 500, "pg2", "pg1"),
+        ),
+        (
+            "a delayed standby",
+            leaderless([None, Some((2, 1200)), Some((2, 1500))]).with(replaying),
+            ("pg3", 500, "pg2", "pg1"),
+        ),
+    ] {
+        let it = advice(&world).expect(name).choice;
+        let found = (
+            it.candidate.as_str(),
+            it.missing,
+            &*names(&it.different),
+            &*names(&it.absent),
+        );
+        assert_eq!(found, expected, "{name}");
+        assert_eq!(it.ahead, [] as [MemberName; 0], "{name}");
+    }
+    assert_eq!(advice(&leaderless([None; 3])), None);
+    assert_eq!(advice(&World::of("pg2")), None);
+}
+
+#[test]
+fn a_tag_does_not_hide_the_member_with_the_most_wal() {
+    let tagged = |position| {
+        leaderless([Some((2, position)), Some((2, 1500)), None]).with(|w| {
+            w.cluster.members[0].data.tags = Tags::from_json(&json!({"nofailover": true}))
+        })
+    };
+    assert_eq!(
+        advice(&tagged(1900)).unwrap().text("demo"),
+        "pg1 has the most WAL of the running members. A failover to pg1 loses the commits in at least 100 bytes of the last \
+         primary's WAL. If you can, first start these members, which may have more: pg3. To continue with pg1, remove its tag nofailover, \
+         reload it, and run `primacy failover demo --candidate pg1`"
+    );
+    assert_eq!(advice(&tagged(1500)).unwrap().choice.candidate, *"pg2");
+}
+
+#[test]
+fn another_choice_names_the_members_with_more_wal() {
+    let world = leaderless([Some((2, 1500)), Some((2, 1600)), Some((2, 2000))]);
+    let choice = |name: &str| Choice::of(&world.cluster, &name.into()).unwrap();
+    assert_eq!(names(&choice("pg1").ahead), "pg3 pg2");
+    assert!(choice("pg2").shows_loss() && !choice("pg3").shows_loss());
+}
