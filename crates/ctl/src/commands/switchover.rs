@@ -13,7 +13,7 @@ use crate::error::refuse;
 use crate::members::leader;
 pub(super) use crate::operations::switchover::Kind;
 use crate::operations::switchover::{Plan, confirmation, request};
-use crate::operations::{Outcome, Status, synchronous};
+use crate::operations::{Outcome, Status, failover, synchronous};
 use crate::schedule::{iso_8601, parse, precise_timestamp, suggestion};
 use crate::signals::termination;
 use crate::{Failure, Program};
@@ -44,7 +44,7 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
     let has_routers = kind == Kind::Switchover
         && context.program == Program::Primacy
         && sessions::announce(context, &remote, &cluster).await?;
-    let plan = plan(context, &target, &cluster, kind).await?;
+    let plan = plan(context, &remote, &target, &cluster, kind).await?;
     if context.options.is_set("keep-sessions") && !context.options.is_set("force") {
         // The operator may have taken minutes to answer.
         sessions::announce(context, &remote, &cluster).await?;
@@ -152,6 +152,7 @@ async fn ask_group(context: &mut Context) -> Result<u32, Failure> {
 /// Prompts for missing arguments and validates them.
 async fn plan(
     context: &mut Context,
+    remote: &Remote,
     target: &Target,
     cluster: &Cluster,
     kind: Kind,
@@ -163,6 +164,11 @@ async fn plan(
     }
     let candidate = choose_candidate(context, scope, cluster, kind).await?;
     if kind == Kind::Failover {
+        if let Some(candidate) = &candidate
+            && let Some(loss) = failover::loss(remote, cluster, &candidate.name).await
+        {
+            context.warn(loss.to_string());
+        }
         confirm_asynchronous(context, cluster, candidate.as_ref()).await?;
     }
     let scheduled_at = match kind {

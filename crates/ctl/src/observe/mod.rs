@@ -4,6 +4,6 @@ pub(crate) mod facts;
 pub(crate) mod journals;
 pub(crate) mod monitor;
 pub(crate) mod overview;
-mod poll;
+pub(crate) mod poll;
 pub(crate) mod rows;
 pub(crate) mod snapshot;

@@ -1,6 +1,7 @@
 //! The changes that the commands, `top`, and the console make. Each returns its result as data, and prints nothing.
 
 mod action;
+pub(crate) mod failover;
 pub(crate) mod overrides;
 pub(crate) mod settings;
 pub(crate) mod switchover;

@@ -68,6 +68,7 @@ async fn switchover_at_a_time() {
 #[tokio::test]
 async fn switchover_refused() {
     let world = World::demo().await;
+    world.report(json!({}));
     world
         .member("pg2", json!({"tags": {"nofailover": true}}))
         .await;
@@ -166,6 +167,7 @@ async fn members_that_do_not_answer_find_the_request_in_the_store() {
 #[tokio::test]
 async fn failover_to_an_asynchronous_member_is_asked_about() {
     let world = World::demo().await;
+    world.report(json!({}));
     world.put("config", r#"{"synchronous_mode":true}"#).await;
     world
         .put("sync", r#"{"leader":"pg0","sync_standby":null}"#)
@@ -188,6 +190,7 @@ async fn failover_to_an_asynchronous_member_is_asked_about() {
 #[tokio::test]
 async fn failover_without_a_leader_to_a_member_that_withdrew() {
     let world = World::empty().await;
+    world.report(json!({}));
     world
         .member(
             "pg1",
@@ -208,6 +211,30 @@ async fn failover_without_a_leader_to_a_member_that_withdrew() {
         done.output.contains("Successfully failed over to \"pg1\""),
         "{done:?}"
     );
+}
+
+#[tokio::test]
+async fn failover_warns_if_another_member_has_more_wal() {
+    let world = World::empty().await;
+    world.report(json!({}));
+    world.put("status", r#"{"optime":3000}"#).await;
+    world.member("pg1", json!({"xlog_location": 2000})).await;
+    world.member("pg2", json!({"xlog_location": 3000})).await;
+    let warning = "TIME - WARNING - A failover to pg1 loses the commits in at least 1000 bytes of the last primary's WAL. These members \
+                   have more WAL: pg2\n";
+    for (candidate, errors) in [("pg1", warning), ("pg2", "")] {
+        world.answer(200, "Successfully failed over");
+        let line = format!("failover demo --force --candidate {candidate}");
+        let outcome = world.run(&line, "").await;
+        outcome.is(0, &outcome.output, errors);
+        assert_eq!(body(&world.asked()[0])["candidate"], candidate);
+    }
+
+    // The key of pg1 is only outdated.
+    world.report(json!({"xlog": {"received_location": 3000}}));
+    world.answer(200, "Successfully failed over");
+    let outcome = world.run("failover demo --force --candidate pg1", "").await;
+    outcome.is(0, &outcome.output, "");
 }
 
 /// Old Patroni versions have only `/failover`.

@@ -41,6 +41,8 @@ struct Members {
     /// The received requests, such as `POST /restart {"timeout":"5"}`.
     asked: Vec<String>,
     answers: VecDeque<(u16, String)>,
+    /// The response to each `GET /patroni`, which is then neither recorded nor taken from `answers`.
+    status: Option<Value>,
     /// A key and its value, written when the next request comes.
     then: Option<(&'static str, String)>,
 }
@@ -139,6 +141,11 @@ impl World {
             .unwrap()
             .answers
             .push_back((status, body.to_owned()));
+    }
+
+    /// Makes all members report this status.
+    pub(crate) fn report(&self, status: Value) {
+        self.members.lock().unwrap().status = Some(status);
     }
 
     /// Writes the key when the next request arrives.
@@ -279,8 +286,11 @@ async fn answer(
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await.ok()?;
     let body = String::from_utf8(body).ok()?;
+    let status = members.lock().unwrap().status.clone();
     let (answer, then) = if request.contains("/routing") {
         (Some((200, r#"{"routers": []}"#.to_owned())), None)
+    } else if let Some(status) = status.filter(|_| request == "GET /patroni") {
+        (Some((200, status.to_string())), None)
     } else {
         let mut members = members.lock().unwrap();
         members
