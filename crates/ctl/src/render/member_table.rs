@@ -114,22 +114,30 @@ fn footer(document: &Map<String, Value>) -> String {
         .get("problems")
         .map(Problem::list_from_json)
         .unwrap_or_default();
+    // These problems have their own advice. `reinit` would delete a newer copy.
+    let kinds = [
+        ProblemKind::Diverged,
+        ProblemKind::NewerCopy,
+        ProblemKind::OtherSystem,
+        ProblemKind::LostWal,
+    ];
     let is_listed = |name: &str| {
-        problems
-            .iter()
-            .any(|it| it.is(ProblemKind::Diverged) && it.member == name)
+        (problems.iter()).any(|it| it.member == name && kinds.iter().any(|kind| it.is(*kind)))
     };
     let members = document.get("members").and_then(Value::as_array);
     let leads =
         |member: &Value| matches!(member["role"].as_str(), Some("leader" | "standby_leader"));
     let advice = match members.into_iter().flatten().any(leads) {
-        true => "If its WAL has diverged and this persists, run `reinit` for it",
+        true => {
+            "If its WAL has diverged and this persists, run `reinit` for it, which replaces its data"
+        }
         false => "No member leads, so keep its data: it may be the only copy",
     };
     for member in members.into_iter().flatten() {
         let value = |key| member.get(key).and_then(Value::as_str);
         if let (Some(name), Some(reason)) = (value("name"), value("withdrawn"))
             && !is_listed(name)
+            && !leads(member)
         {
             text.push_str(&format!(" {name} cannot take over: {reason}. {advice}\n"));
         }
@@ -418,9 +426,10 @@ mod tests {
     #[test]
     fn a_withdrawn_member_may_need_a_new_copy() {
         let mut members = json!({"members": [
-            {"name": "pg1", "role": "leader"},
+            {"name": "pg1", "role": "leader", "withdrawn": "it is not promoted yet"},
             {"name": "pg2", "withdrawn": "the local WAL has diverged"},
-        ]});
+            {"name": "pg3", "withdrawn": "the local WAL has diverged"},
+        ], "problems": [Problem::new(ProblemKind::NewerCopy, "pg3", "pg3 has the newer copy")]});
         let note = footer(members.as_object().unwrap());
         let expected = " pg2 cannot take over: the local WAL has diverged.";
         assert!(note.starts_with(expected), "{note}");
