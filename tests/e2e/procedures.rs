@@ -137,6 +137,11 @@ mod quick {
         cluster.start_agent(0)?;
         wait_until("the lost race", cluster.timing.failover(), async || {
             ensure!(cluster.control_ok(&["why"]).await?.contains("race.lag"));
+            let list = cluster.control_ok(&["list"]).await?;
+            ensure!(
+                list.contains("--candidate pg1` before you start other members"),
+                "{list}"
+            );
             Ok(())
         })
         .await?;

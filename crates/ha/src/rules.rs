@@ -956,7 +956,8 @@ rules! {
     RestoreKept = "restore.kept" {
         condition: "Data with `recovery.signal` and a recovery target pauses at the target, and is promoted there if it wins the race.",
         reason: "A standby would replay the changes that the restore is meant to undo.",
-        remedy: "If the store still has the keys from before the restore, run `primacy failover --candidate MEMBER`.",
+        remedy: "If the store still has the keys from before the restore, run `primacy failover --candidate MEMBER` before you start other \
+                 members. That discards the commits after the target.",
     }
     RestoreFollows = "restore.follows" {
         condition: "A restore becomes a replica if another member leads and the cluster is not paused.",

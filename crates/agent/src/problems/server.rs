@@ -361,8 +361,8 @@ impl Findings<'_> {
                 "waits for the query of process {0} ({1}). End it: `SELECT pg_terminate_backend({0})`",
                 it.pid, it.age
             )),
-            None => wal
-                .replay_paused
+            // A restore would promote itself without the leader lock.
+            None => (wal.replay_paused && !status.observation.restore)
                 .then(|| "is paused. Resume it: `SELECT pg_wal_replay_resume()`".to_owned()),
         };
         if status.holds_lock(Instant::now()) && status.global.standby_cluster.is_none() {

@@ -230,7 +230,8 @@ impl Facts<'_> {
                 ),
             ));
         }
-        if status["xlog"]["paused"] == true {
+        // Without a leader, the server may be a restore at its target, which would promote itself.
+        if status["xlog"]["paused"] == true && !self.cluster.is_unlocked() {
             problems.push(Problem::new(
                 ProblemKind::ReplayDelayed,
                 name,

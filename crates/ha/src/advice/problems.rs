@@ -5,11 +5,13 @@ use primacy_model::ProblemKind;
 use super::Advice;
 use crate::machine::Machine;
 use crate::race::new_store::has_been_led;
+use crate::race::state::RACE_INTERVAL;
 
 impl Machine {
     /// Returns why this member keeps data that the cluster does not use, or why its data may not lead.
     pub fn data_problem(&self, scope: &str) -> Option<(ProblemKind, String)> {
         self.reason_to_keep_data(scope)
+            .or_else(|| self.restore_problem(scope))
             .or_else(|| self.lost_wal_problem(scope))
     }
 
@@ -17,6 +19,24 @@ impl Machine {
     pub fn advice(&self) -> Option<Advice> {
         let view = self.view.as_ref().filter(|view| has_been_led(view))?;
         Advice::of(view, &self.global)
+    }
+
+    /// Reports a restore that has lost the leader race. In a pause, the operator or `primacy restore` chooses the leader anyway.
+    fn restore_problem(&self, scope: &str) -> Option<(ProblemKind, String)> {
+        let paused_at = self.memory.follow.replay_paused_since?;
+        let has_raced = self.observed_at.since(paused_at) >= RACE_INTERVAL;
+        if !self.server.restore || !has_raced || self.global.pause {
+            return None;
+        }
+        let (me, best) = (&self.local.name, self.advice()?.choice.candidate);
+        let mut text = format!(
+            "{me} is a restore at its target, and does not lead by itself. If another member leads first, the restore is undone. To \
+             discard all commits after the target, run `primacy failover {scope} --candidate {me}` before you start other members"
+        );
+        if best != *me {
+            text += &format!(". {best} has more WAL");
+        }
+        Some((ProblemKind::Restored, text))
     }
 
     fn lost_wal_problem(&self, scope: &str) -> Option<(ProblemKind, String)> {

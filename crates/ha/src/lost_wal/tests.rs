@@ -146,6 +146,27 @@ fn data_lost_wal_advises_the_member_that_has_the_wal() {
     );
 }
 
+#[test]
+fn restore_kept_names_the_command_if_it_loses_the_race() {
+    let world = published(World::unlocked("pg2")).with(|w| {
+        w.server.restore = true;
+        let wal = w.wal();
+        (wal.receiver, wal.replay_timeline) = (None, Some(Timeline(1)));
+        (wal.receive_lsn, wal.replay_lsn) = (Lsn::ZERO, Lsn(0x100_0000));
+        wal.replay_paused = true;
+        w.cluster.members[1].data.xlog_location = Some(Lsn(0x100_0000));
+    });
+    let mut driver = Driver::starting(world);
+    driver.pass_time(CYCLE, |_| false);
+    assert!(cites(&driver, Rule::RaceLag));
+    let (kind, text) = driver.machine.data_problem("demo").unwrap();
+    assert_eq!(kind, ProblemKind::Restored);
+    assert!(
+        text.contains("`primacy failover demo --candidate pg2`"),
+        "{text}"
+    );
+}
+
 /// All disks have returned from timeline 3 to timeline 1, and pg1 then leads with that data.
 #[test]
 fn data_lost_wal_ends_when_the_member_has_caught_up_with_an_older_leader() {

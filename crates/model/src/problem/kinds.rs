@@ -103,6 +103,8 @@ kinds! {
         => "Restore the leader's connection to the store. If it has not failed, protect the REST API.";
     LostWal "member.lost-wal" Warning: "A member has less WAL than it had before, for example after the return of a snapshot, or with a wrong volume. It does not lead until it has caught up."
         => "Attach the right volume. If no member leads, start all others. The text then names the one with the most WAL, and what a failover to it loses.";
+    Restored "member.restored" Warning: "A point-in-time restore has reached its target, and does not lead by itself, because the store describes later data."
+        => "Run `primacy failover --candidate` with this member before you start the others. That discards the commits after the target.";
     Unfenced "member.unfenced" Warning: "The fence does not run, or a required watchdog device cannot be used."
         => "The log of the agent contains the reason.";
 
