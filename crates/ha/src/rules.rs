@@ -621,6 +621,13 @@ rules! {
         reason: "The control file states how the server was stopped, and what it needs before it starts.",
         remedy: "Check whether `pg_controldata` works, the permissions of the data directory, and the disk.",
     }
+    StartResetWal = "start.reset-wal" {
+        condition: "Data that was shut down with `wal_level = minimal`, as `pg_resetwal` leaves it, is not started, and its member releases \
+                    the lock.",
+        reason: "It cannot run as a standby. As a primary, it would replace the intact copies of the other members.",
+        remedy: "If another member has the data, let it lead, and run `primacy reinit` for this one. Otherwise delete `standby.signal`, and \
+                 start PostgreSQL with `pg_ctl`.",
+    }
     StartRestartPrimary = "start.restart-primary" {
         condition: "A primary that crashed and still holds the leader lock is started again.",
         reason: "A short crash recovery is faster than a failover, and no recovery loses a commit.",

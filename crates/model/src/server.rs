@@ -293,6 +293,8 @@ pub struct ControlData {
     pub min_recovery_timeline: Option<Timeline>,
     /// `wal_log_hints setting: on`, or a data page checksum version other than 0: pg_rewind can work.
     pub rewindable: bool,
+    /// `wal_level setting: minimal`, which `pg_resetwal` also writes. The server cannot start as a standby.
+    pub has_minimal_wal: bool,
 }
 
 /// `Database cluster state`.

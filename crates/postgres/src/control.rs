@@ -56,6 +56,7 @@ pub fn parse_controldata(text: &str) -> Option<ControlFile> {
         min_recovery_lsn: lsn("Minimum recovery ending location"),
         min_recovery_timeline: timeline("Min recovery ending loc's timeline"),
         rewindable: checksums || get("wal_log_hints setting") == Some("on"),
+        has_minimal_wal: get("wal_level setting") == Some("minimal"),
     };
     Some(ControlFile { data, fields })
 }

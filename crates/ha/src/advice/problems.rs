@@ -6,11 +6,13 @@ use super::Advice;
 use crate::machine::Machine;
 use crate::race::new_store::has_been_led;
 use crate::race::state::RACE_INTERVAL;
+use crate::server::recover::has_reset_wal;
 
 impl Machine {
     /// Returns why this member keeps data that the cluster does not use, or why its data may not lead.
     pub fn data_problem(&self, scope: &str) -> Option<(ProblemKind, String)> {
         self.reason_to_keep_data(scope)
+            .or_else(|| self.reset_problem(scope))
             .or_else(|| self.restore_problem(scope))
             .or_else(|| self.lost_wal_problem(scope))
     }
@@ -19,6 +21,24 @@ impl Machine {
     pub fn advice(&self) -> Option<Advice> {
         let view = self.view.as_ref().filter(|view| has_been_led(view))?;
         Advice::of(view, &self.global)
+    }
+
+    fn reset_problem(&self, scope: &str) -> Option<(ProblemKind, String)> {
+        let me = &self.local.name;
+        // `pg_upgrade` resets the WAL too.
+        if !has_reset_wal(&self.server) || self.job.is_some() || self.global.pause {
+            return None;
+        }
+        let next = match self.view.as_ref()?.leader_name().filter(|it| *it != me) {
+            Some(leader) => format!("To replace its data with that of {leader}, run `primacy reinit {scope} {me}`"),
+            None => "Another member's copy is better, because a reset loses commits and can leave tables inconsistent. If there is none, \
+                     delete standby.signal in the data directory if it exists, and start PostgreSQL with `pg_ctl start`. The agent then \
+                     takes it over".into(),
+        };
+        let text = format!(
+            "{me} is not started: pg_resetwal has discarded its WAL, or it ran with wal_level = minimal. {next}"
+        );
+        Some((ProblemKind::LostWal, text))
     }
 
     /// Reports a restore that has lost the leader race. In a pause, the operator or `primacy restore` chooses the leader anyway.

@@ -167,6 +167,22 @@ fn restore_kept_names_the_command_if_it_loses_the_race() {
     );
 }
 
+#[test]
+fn start_reset_wal_releases_the_lock_and_names_the_steps() {
+    let reset = |me| {
+        let world = World::of(me).stopped(ControlState::ShutDown);
+        world.with(|w| w.server.control.as_mut().unwrap().has_minimal_wal = true)
+    };
+    let text = |driver: &Driver| driver.machine.data_problem("demo").unwrap().1;
+    let (step, leader) = first_step(reset("pg1"));
+    assert_eq!(step, Step::Store(StoreStep::ReleaseLeader { optime: None }));
+    assert!(text(&leader).contains("pg_ctl start"));
+
+    let mut other = Driver::starting(reset("pg2"));
+    assert!(!other.pass_time(4 * CYCLE, |it| matches!(it, Action::StartJob(_))));
+    assert!(text(&other).contains("`primacy reinit demo pg2`"));
+}
+
 /// All disks have returned from timeline 3 to timeline 1, and pg1 then leads with that data.
 #[test]
 fn data_lost_wal_ends_when_the_member_has_caught_up_with_an_older_leader() {

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use primacy_model::{Cluster, ControlState, Role, State};
+use primacy_model::{Cluster, ControlState, Observation, Role, State};
 
 use super::{crash, restore};
-use crate::decision::{DemotionMode, Job, LogLevel, Step, Upstream};
+use crate::decision::{DemotionMode, Job, LogLevel, Step, StoreStep, Upstream};
 use crate::leader::demotion::demote;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rewind::state::RewindState;
@@ -38,6 +38,17 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         why.summary("waiting: the control file cannot be read");
         return Ok(Step::Wait);
     };
+    if has_reset_wal(s.server) {
+        why.record(
+            Rule::StartResetWal,
+            "the control file has wal_level = minimal, as after pg_resetwal",
+        );
+        why.summary("not starting PostgreSQL: this data cannot run as a standby");
+        return Ok(match cluster.is_led_by(s.me()) {
+            true => Step::Store(StoreStep::ReleaseLeader { optime: None }),
+            false => Step::Wait,
+        });
+    }
     if let Some(step) = restore::start(s, cluster, why) {
         return Ok(step);
     }
@@ -93,6 +104,15 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     );
     why.summary("starting as a secondary");
     Ok(Step::StartJob(Job::Start { upstream }))
+}
+
+/// Returns whether the stopped server can only start as a primary. After a crash, the recovery writes the configured `wal_level`.
+pub(crate) fn has_reset_wal(server: &Observation) -> bool {
+    let control = server
+        .control
+        .as_ref()
+        .filter(|_| !server.process.is_alive());
+    control.is_some_and(|it| it.has_minimal_wal && it.state == ControlState::ShutDown)
 }
 
 /// Runs crash recovery. A primary without a clean shutdown needs it before it can be rewound, or take part in a race.

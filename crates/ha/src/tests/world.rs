@@ -393,5 +393,6 @@ pub(crate) fn control(state: ControlState) -> ControlData {
         min_recovery_lsn: Lsn::ZERO,
         min_recovery_timeline: None,
         rewindable: true,
+        has_minimal_wal: false,
     }
 }

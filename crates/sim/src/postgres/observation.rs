@@ -87,6 +87,7 @@ impl World {
                 min_recovery_lsn: Lsn(known.map_or(0, |(position, _)| position)),
                 min_recovery_timeline: known.map(|(_, branch)| self.history.timeline(branch)),
                 rewindable: true,
+                has_minimal_wal: false,
             });
         }
         if let Some(files) = &server.upgrade {
