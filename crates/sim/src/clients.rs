@@ -29,6 +29,8 @@ pub(crate) struct Clients {
     pub(crate) last_acknowledged: Option<(Branch, u64)>,
     /// Time of the last acknowledged commit with `synchronous_commit: on`.
     pub(crate) confirmed_at: Instant,
+    /// The position of the last acknowledged commit on each branch, at any level of `synchronous_commit`.
+    pub(crate) acknowledged: BTreeMap<Branch, u64>,
     /// The position on each branch up to which commits must survive.
     pub(crate) guaranteed: BTreeMap<Branch, u64>,
 }
@@ -131,6 +133,8 @@ impl World {
             self.clients.confirmed_at = self.now();
         }
         self.clients.last_acknowledged = Some((branch, position));
+        let end = self.clients.acknowledged.entry(branch).or_default();
+        *end = position.max(*end);
         invariants::one_version::accepts_writes(self, node);
         let waited = (level == Level::On).then_some(position);
         invariants::single_writer::acknowledged(self, node, branch, waited);

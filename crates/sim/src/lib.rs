@@ -14,6 +14,7 @@ mod minimise;
 mod modelled;
 mod network;
 mod node;
+mod operator;
 mod postgres;
 mod pulse;
 mod report;

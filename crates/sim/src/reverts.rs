@@ -1,22 +1,14 @@
-//! Disks that return to an earlier state, and the operator who deals with what the members then refuse to decide.
+//! Disks that return to an earlier state.
 
 use std::time::Duration;
 
-use primacy_model::ProblemKind;
-use serde_json::json;
-
 use crate::faults::{self, What};
 use crate::history::Branch;
-use crate::invariants::liveness;
 use crate::postgres::Disk;
 use crate::world::{NodeId, World};
 
-/// Time between two looks of the operator.
-pub(crate) const OPERATOR_INTERVAL: Duration = Duration::from_secs(30);
-
 #[derive(Debug, Default)]
 pub(crate) struct Reverts {
-    is_operator_called: bool,
     /// The members that still lack guaranteed commits since their disk has returned.
     pub(crate) behind: Vec<NodeId>,
     pub(crate) unpublished: Option<Unpublished>,
@@ -69,9 +61,6 @@ impl World {
         {
             self.limit_guarantee(node, &before);
         }
-        if !std::mem::replace(&mut self.reverts.is_operator_called, true) {
-            self.after(OPERATOR_INTERVAL, World::operator_looks);
-        }
     }
 
     /// The guarantee now covers only what this member still has, or what `/status` shows that it had.
@@ -96,9 +85,14 @@ impl World {
             branch: before.branch,
             end,
         });
+        self.guarantee_only(&known.into_iter().flatten().collect::<Vec<_>>());
+    }
+
+    /// Limits the guarantee to the commits in these WALs, each given as a branch and an end.
+    pub(crate) fn guarantee_only(&mut self, wals: &[(Branch, u64)]) {
         self.clients.guaranteed.retain(|of, end| {
             let reach = |(branch, end): &(Branch, u64)| self.history.reach(*branch, *end, *of);
-            let reach = known.iter().flatten().filter_map(reach).max();
+            let reach = wals.iter().filter_map(reach).max();
             *end = reach.unwrap_or_default().min(*end);
             reach.is_some()
         });
@@ -107,38 +101,5 @@ impl World {
     /// Returns whether a member has neither streamed nor led since its disk has returned.
     pub(crate) fn has_reverted_disk(&self) -> bool {
         self.servers.iter().any(|server| server.disk.is_reverted)
-    }
-
-    /// Gives up a newer copy, and chooses a leader if the members have not found one.
-    fn operator_looks(&mut self) {
-        self.after(OPERATOR_INTERVAL, World::operator_looks);
-        for node in 0..self.nodes.len() {
-            let problem = self
-                .machine(node)
-                .and_then(|machine| machine.data_problem("sim"));
-            if problem.is_some_and(|(kind, _)| kind == ProblemKind::NewerCopy)
-                && liveness::has_leader(self)
-            {
-                faults::reinitialize(self, node, false);
-            }
-        }
-        let is_calm =
-            self.active.is_empty() && self.now() >= self.disturbed_at + liveness::allowed(self);
-        if !is_calm || self.store.leader.is_some() || !self.has_reverted_disk() {
-            return;
-        }
-        let is_tagged = |node| matches!(&self.plan.tags, Some((of, tags)) if *of == node && tags["nofailover"] == true);
-        let may_lead = |node: &NodeId| self.servers[*node].answers() && !is_tagged(*node);
-        let wal = |node: &NodeId| (self.branch_of(*node), self.servers[*node].disk.flushed);
-        if let Some(candidate) = (0..self.nodes.len()).filter(may_lead).max_by_key(wal) {
-            *self
-                .report
-                .faults
-                .entry("leader chosen after a lost disk")
-                .or_default() += 1;
-            self.clients.forget_guarantees();
-            self.reverts.unpublished = None;
-            self.write_failover(&json!({"member": Self::name(candidate)}).to_string(), None);
-        }
     }
 }

@@ -763,6 +763,14 @@ fn older_disk(storm: &mut Storm<'_>) {
     let age = 0.5 * 100f64.powf(storm.between(0.0, 1.0));
     storm.add(at - age, age, target, What::RevertDisk);
     storm.add(at - 3.0, 3.0, target, What::BusyClients);
+    if storm.between(0.0, 1.0) < 0.3 {
+        // Shared storage returns, or snapshots that were taken seconds apart.
+        for other in (1..storm.nodes).skip(storm.one_of(&[0, 1])) {
+            let age = age * storm.between(0.2, 1.0);
+            storm.add(at - age, age, Target::Other(other), What::RevertDisk);
+        }
+        return;
+    }
     let away = match target {
         Target::Leader => (1..storm.nodes).map(Target::Other).collect(),
         _ => vec![Target::Leader],

@@ -93,6 +93,10 @@ pub(crate) struct World {
     pub(crate) half_taken_over: Option<(NodeId, Version)>,
     /// When a member took over from a silent leader last.
     pub(crate) taken_over_at: Option<Instant>,
+    /// When a watchdog device last reset a host.
+    pub(crate) reset_at: Option<Instant>,
+    /// When the operator last chose a leader.
+    pub(crate) chosen_at: Option<Instant>,
     /// The node that the last fault aimed at the leader hit.
     pub(crate) last_hit: NodeId,
     pub(crate) upgrade: Upgrade,
@@ -161,6 +165,8 @@ impl World {
             deposed: None,
             half_taken_over: None,
             taken_over_at: None,
+            reset_at: None,
+            chosen_at: None,
             last_hit: 0,
             upgrade: Upgrade::default(),
             reverts: Reverts::default(),
@@ -179,6 +185,7 @@ impl World {
             self.schedule_client(node);
         }
         faults::schedule(self);
+        self.operator_looks();
         let end = self.plan.length;
         self.run_until(end);
         if self.violation.is_none() {
@@ -204,9 +211,9 @@ impl World {
     fn await_primary(&mut self, end: Instant) {
         self.run_until(end);
         self.judged(Invariant::LeaderInTime);
-        let latest =
-            end + invariants::liveness::allowed(self) + invariants::liveness::aftermath(self);
+        let mut latest = end;
         while self.violation.is_none() && !invariants::liveness::has_leader(self) {
+            latest = latest.max(invariants::liveness::deadline(self, end));
             if self.now >= latest {
                 return invariants::liveness::late(self, end);
             }

@@ -12,12 +12,7 @@ pub(crate) fn leader_taken(world: &mut World, node: NodeId) {
     {
         return;
     }
-    let limit = world
-        .store
-        .config
-        .as_ref()
-        .and_then(|config| config.value.get("maximum_lag_on_failover")?.as_u64())
-        .unwrap_or(1_048_576);
+    let limit = limit(world);
     let disk = &server.disk;
     let history = &world.history;
     // On an abandoned timeline, only WAL up to the switch point counts. The earlier failover already lost the rest.
@@ -56,4 +51,14 @@ pub(crate) fn leader_taken(world: &mut World, node: NodeId) {
         );
         world.violate(Invariant::BoundedLoss, text);
     }
+}
+
+/// Returns `maximum_lag_on_failover`.
+pub(crate) fn limit(world: &World) -> u64 {
+    world
+        .store
+        .config
+        .as_ref()
+        .and_then(|config| config.value.get("maximum_lag_on_failover")?.as_u64())
+        .unwrap_or(1_048_576)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Invariant;
 use crate::node::watchdog::BOOT;
-use crate::reverts::OPERATOR_INTERVAL;
+use crate::operator::OPERATOR_INTERVAL;
 use crate::world::{Instant, NodeId, World};
 
 /// Time allowed for a promotion and its preparation. A stopping server waits up to `wal_sender_timeout` for its standbys, and recovery and
@@ -17,13 +17,13 @@ pub(crate) fn allowed(world: &World) -> Duration {
     world.seconds("ttl", 30) + world.seconds("loop_wait", 10) + PROMOTION
 }
 
-/// Returns the additional time for what may follow the last fault: the reset of a host, or an operator's choice after a lost disk.
-pub(crate) fn aftermath(world: &World) -> Duration {
-    let reset = world.plan.watchdog_margin.map(|_| allowed(world) + BOOT);
-    let choice = world
-        .has_reverted_disk()
-        .then(|| allowed(world) + OPERATOR_INTERVAL);
-    reset.unwrap_or_default() + choice.unwrap_or_default()
+/// Returns when a member must lead if the last fault has ended at `end`. A reset of a host and an operator's choice take more time.
+pub(crate) fn deadline(world: &World, end: Instant) -> Instant {
+    let reset = world.reset_at.filter(|at| *at >= end);
+    let reset = reset.map(|_| allowed(world) + BOOT);
+    let needs_choice = world.chosen_at >= Some(end) || world.lacks_intact_candidates();
+    let choice = needs_choice.then(|| allowed(world) + OPERATOR_INTERVAL);
+    end + allowed(world) + reset.unwrap_or_default() + choice.unwrap_or_default()
 }
 
 /// There is a primary that holds the lock and takes writes.

@@ -10,6 +10,7 @@ pub(crate) mod liveness;
 pub(crate) mod no_lost_commit;
 pub(crate) mod one_version;
 pub(crate) mod published_first;
+pub(crate) mod safe_advice;
 pub(crate) mod sealed;
 pub(crate) mod short_outage;
 pub(crate) mod single_writer;
@@ -58,6 +59,7 @@ invariants! {
     ShortOutage "short-outage",
     HostStaysUp "host-stays-up",
     LastCopy "last-copy",
+    SafeAdvice "safe-advice",
     UsableData "usable-data",
     OneVersion "one-version",
     Explained "explained",

@@ -77,7 +77,7 @@ pub(crate) struct Node {
     pub(crate) wall_offset: i64,
     /// `patroni.dynamic.json`.
     dynamic: Map<String, Value>,
-    tags: Tags,
+    pub(crate) tags: Tags,
     /// `remove_data_directory_on_diverged_timelines`.
     remove_diverged: bool,
     /// `fencing.mode` is `required`.

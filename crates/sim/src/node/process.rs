@@ -310,6 +310,15 @@ impl World {
         });
     }
 
+    /// Edits the member's file, and reloads it.
+    pub(crate) fn remove_tags(&mut self, node: NodeId) {
+        self.nodes[node].tags = Default::default();
+        let event = Event::Configured(self.nodes[node].local().into());
+        if let Some(task) = self.task(node) {
+            self.for_agent(task, move |world| world.step(task, event));
+        }
+    }
+
     pub(crate) fn operate(&mut self, node: NodeId, request: OperatorRequest) {
         if let Some(task) = self.task(node) {
             self.for_agent(task, move |world| {

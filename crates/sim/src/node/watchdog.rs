@@ -21,6 +21,7 @@ impl World {
         self.after(timeout, move |world| {
             if world.nodes[node].resets_at == resets_at {
                 host_stays_up::reset(world, node);
+                world.reset_at = Some(world.now());
                 faults::inject(world, node, What::KillNode, BOOT);
             }
         });

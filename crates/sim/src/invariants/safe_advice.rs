@@ -1,0 +1,55 @@
+//! The member that the product advises has every guaranteed commit that a running member has. If it lacks another acknowledged commit of a
+//! running member, the advice names that member.
+
+use primacy_ha::Advice;
+use primacy_model::{Cluster, Lsn};
+
+use super::Invariant;
+use crate::world::{NodeId, World};
+
+/// Returns the advice of this member, if the keys that it has read describe the running members as they are now.
+pub(crate) fn current(world: &World, node: NodeId) -> Option<Advice> {
+    let machine = world.machine(node)?;
+    let advice = machine.advice().filter(|_| world.store.leader.is_none())?;
+    let (view, _) = machine.view()?;
+    (0..world.nodes.len())
+        .all(|node| is_described(world, view, node))
+        .then_some(advice)
+}
+
+fn is_described(world: &World, view: &Cluster, node: NodeId) -> bool {
+    let data = view.member(&World::name(node)).map(|it| &it.data);
+    let published = data.and_then(|it| it.timeline.zip(it.xlog_location));
+    let disk = &world.servers[node].disk;
+    published == runs(world, node).then(|| (world.history.timeline(disk.branch), Lsn(disk.flushed)))
+}
+
+fn runs(world: &World, node: NodeId) -> bool {
+    world.machine(node).is_some() && world.servers[node].answers()
+}
+
+pub(crate) fn check(world: &mut World, advice: &Advice) {
+    world.judged(Invariant::SafeAdvice);
+    let choice = &advice.choice;
+    let Some(candidate) = World::node_of(&choice.candidate) else {
+        return;
+    };
+    let lost = (0..world.nodes.len())
+        .filter(|node| runs(world, *node))
+        .find_map(|node| {
+            let is_named = (choice.different.iter()).any(|name| World::node_of(name) == Some(node));
+            let mut acknowledged = world.clients.acknowledged.iter().filter(|_| !is_named);
+            let unnamed = acknowledged
+                .find_map(|(branch, end)| world.given_up(node, candidate, (*branch, *end)));
+            Some((node, world.first_given_up(node, candidate).or(unnamed)?))
+        });
+    if let Some((node, (branch, end))) = lost {
+        let text = format!(
+            "the advice loses what {} has of branch {branch}, acknowledged up to {end:X}: {}; {}",
+            World::name(node),
+            advice.text("sim"),
+            super::liveness::summary(world)
+        );
+        world.violate(Invariant::SafeAdvice, text);
+    }
+}

@@ -1,0 +1,121 @@
+//! The operator, who does what the product advises and nothing else.
+//!
+//! A forced failover would hide a rule that wrongly refuses to lead. So the operator waits unless the world can name a reason why no
+//! member may lead.
+
+use std::time::Duration;
+
+use primacy_config::SynchronousMode;
+use primacy_ha::Advice;
+use primacy_model::ProblemKind;
+use serde_json::json;
+
+use crate::faults;
+use crate::invariants::{Invariant, bounded_loss, liveness, safe_advice};
+use crate::world::{NodeId, World};
+
+/// Time between two looks of the operator.
+pub(crate) const OPERATOR_INTERVAL: Duration = Duration::from_secs(30);
+
+impl World {
+    pub(crate) fn operator_looks(&mut self) {
+        self.after(OPERATOR_INTERVAL, World::operator_looks);
+        for node in 0..self.nodes.len() {
+            let problem = self.machine(node).and_then(|it| it.data_problem("sim"));
+            if problem.is_some_and(|(kind, _)| kind == ProblemKind::NewerCopy)
+                && liveness::has_leader(self)
+            {
+                faults::reinitialize(self, node, false);
+            }
+        }
+        let advice = (0..self.nodes.len()).find_map(|node| safe_advice::current(self, node));
+        let Some(advice) = advice else { return };
+        safe_advice::check(self, &advice);
+        let is_calm =
+            self.active.is_empty() && self.now() >= self.disturbed_at + liveness::allowed(self);
+        if is_calm && self.lacks_intact_candidates() {
+            self.excused(
+                Invariant::LeaderInTime,
+                "too few candidates have the published WAL",
+            );
+            self.follow_advice(&advice);
+        }
+    }
+
+    fn follow_advice(&mut self, advice: &Advice) {
+        let name = &advice.choice.candidate;
+        let Some(node) = World::node_of(name) else {
+            return;
+        };
+        self.trace(
+            |_| format!("the operator follows: {}", advice.text("sim")),
+            [15, node as u64, 0],
+        );
+        if advice.is_tagged {
+            self.remove_tags(node);
+        }
+        let disk = &self.servers[node].disk;
+        self.guarantee_only(&[(disk.branch, disk.flushed)]);
+        self.reverts.unpublished = None;
+        self.chosen_at = Some(self.now());
+        self.write_failover(&json!({"member": name}).to_string(), None);
+    }
+
+    /// Returns whether a disk has returned, and too few of the members that may be elected have the WAL that a leader needs.
+    pub(crate) fn lacks_intact_candidates(&self) -> bool {
+        let is_synchronous = self.synchronous_mode() != SynchronousMode::Off;
+        let sync = (self.store.sync.as_ref()).filter(|it| is_synchronous && it.is_active());
+        let voters: Vec<NodeId> = (0..self.nodes.len())
+            .filter(|node| {
+                sync.is_none_or(|it| it.has_member(&World::name(*node))) && self.is_intact(*node)
+            })
+            .collect();
+        let has_candidate = voters
+            .iter()
+            .any(|node| !self.nodes[*node].tags.nofailover());
+        let has_votes = voters.len() > sync.map_or(0, |it| it.quorum as usize);
+        (self.has_reverted_disk() || self.primary_that_has_lost_wal().is_some())
+            && !(has_candidate && has_votes)
+    }
+
+    /// Returns whether the member has the published WAL. A lag is permitted unless its disk has returned.
+    fn is_intact(&self, node: NodeId) -> bool {
+        let disk = &self.servers[node].disk;
+        let published = self.store.status.optime.0;
+        let shared = (self.history).shared(
+            (disk.branch, disk.flushed),
+            (self.store.status_of, published),
+        );
+        let has_diverged = shared < disk.flushed.min(published);
+        let permitted_lag = match disk.is_reverted {
+            true => 0,
+            false => bounded_loss::limit(self),
+        };
+        !has_diverged
+            && published - shared <= permitted_lag
+            && self.primary_that_has_lost_wal() != Some(node)
+    }
+
+    /// Returns the last primary, if another member has WAL of its timeline that it lacks.
+    fn primary_that_has_lost_wal(&self) -> Option<NodeId> {
+        let flushed = self.store.status.flushed.as_ref()?;
+        let primary = World::node_of(&flushed.primary)?;
+        let own = &self.servers[primary].disk;
+        let mut disks = self
+            .servers
+            .iter()
+            .map(|server| &server.disk)
+            .filter(|it| it.valid);
+        let has_lost = own.valid
+            && disks.any(|other| {
+                self.history.timeline(other.branch) == flushed.timeline
+                    && !(self.history).contains(
+                        own.branch,
+                        own.flushed,
+                        other.branch,
+                        other.flushed,
+                    )
+            });
+        has_lost.then_some(primary)
+    }
+}
