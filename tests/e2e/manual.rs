@@ -13,13 +13,23 @@ fn root() -> &'static Path {
 
 /// Runs the commands of these pages on hosts of their own.
 async fn follow(pages: &[&str], with_patroni: bool) -> Result<()> {
-    let mut command = Command::new(root().join("scripts/manual.py"));
-    command.args(["--executable", crate::EXECUTABLE]);
+    let mut command = runner(crate::EXECUTABLE);
     if with_patroni {
         let program = patroni::program("patroni")?;
         let directory = program.parent().context("patroni is in no directory")?;
         command.arg("--patroni").arg(directory);
     }
+    run(command, pages).await
+}
+
+/// Returns the command that runs pages on hosts whose package has this executable.
+pub(crate) fn runner(executable: impl AsRef<Path>) -> Command {
+    let mut command = Command::new(root().join("scripts/manual.py"));
+    command.arg("--executable").arg(executable.as_ref());
+    command
+}
+
+pub(crate) async fn run(mut command: Command, pages: &[&str]) -> Result<()> {
     let result = command.args(pages).kill_on_drop(true).status().await?;
     ensure!(
         result.success(),

@@ -2,6 +2,7 @@
 
 mod agents;
 mod answers;
+mod installed;
 mod kept;
 mod router;
 
@@ -32,4 +33,11 @@ release!(from_a5f5f371:
     routers = router::both_routers_serve_both_agents,
     kept_member_is_upgraded = kept::finish,
     kept_member_leads_again = kept::revert
+);
+release!(from_4d4007cb:
+    etcd3 = agents::on_etcd3,
+    embedded = agents::on_embedded,
+    routers = router::both_routers_serve_both_agents,
+    kept_member_is_upgraded = kept::finish,
+    interrupted_restore_with_pgbackrest_as_root = installed::with_an_interrupted_restore
 );

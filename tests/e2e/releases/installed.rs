@@ -1,0 +1,12 @@
+//! A cluster that a release has created with `init`.
+
+use anyhow::Result;
+use primacy_testkit::programs;
+
+use crate::manual;
+
+pub(super) async fn with_an_interrupted_restore(commit: &str) -> Result<()> {
+    let mut command = manual::runner(programs::installed_by("release.sh", commit)?);
+    command.env("PRIMACY_TEST_NEW_EXECUTABLE", crate::EXECUTABLE);
+    manual::run(command, &["tests/manual/release.md"]).await
+}
