@@ -9,10 +9,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_postgres::types::Type;
 
-use super::frame;
 use super::registry::Phase;
 use crate::routes::Server;
-use crate::wire::{self, Status, request};
 use crate::{Router, login};
 
 /// Maximum time to deliver a cancel request. The client waits for it.
@@ -90,23 +88,4 @@ async fn pass(router: SocketAddr, key: &[u8]) -> std::io::Result<usize> {
         )
         .await?;
     stream.read(&mut [0]).await
-}
-
-/// Answers the first of the held requests as the server would after a cancel, and returns its length. An incomplete batch stays.
-pub(super) fn refuse_held(held: &[u8], out: &mut Vec<u8>) -> usize {
-    let mut rest = held;
-    while let Some((tag, _, after)) = frame::split(rest) {
-        if tag == request::SYNC || request::ends_batch(tag) && rest.len() == held.len() {
-            wire::put_error(
-                out,
-                "ERROR",
-                "57014",
-                "canceling statement due to user request",
-            );
-            Status::Idle.put(out);
-            return held.len() - after.len();
-        }
-        rest = after;
-    }
-    0
 }

@@ -11,6 +11,7 @@ mod cursor;
 mod databases;
 mod effect;
 mod frame;
+mod interrupting;
 mod kind;
 mod lexer;
 mod link;
@@ -282,10 +283,7 @@ impl Session {
             });
             let step = match self.relay(&mut link, order, settled.is_some()).await {
                 Stop::NewOrder => continue,
-                Stop::Cancel => {
-                    self.cancel_held();
-                    continue;
-                }
+                Stop::Cancel => Box::pin(self.cancel_held()).await.map_err(Halt::End),
                 Stop::Pass => {
                     if self.entry.may_pass.load(Acquire) && matches!(order, Order::Drain { .. }) {
                         (settled, self.pass) = (None, Some(self.transactions));
@@ -363,6 +361,7 @@ impl Session {
     async fn run_errand(&mut self, link: &mut Link, errand: Errand) -> Result<(), Halt> {
         self.note_busy();
         match errand {
+            Errand::CatchUp => self.catch_up(link).await,
             Errand::Prepare(name) => self.prepare(link, &name).await,
             Errand::Translate => self.translate(),
             Errand::Identify => self.identify(link).await,
@@ -413,14 +412,6 @@ impl Session {
 
     fn knows_routines(&self) -> bool {
         self.routines_version.is_some()
-    }
-
-    fn cancel_held(&mut self) {
-        let length = cancel::refuse_held(&self.requests.kept, self.responses.outgoing.queue());
-        self.requests.discard(length);
-        self.tracker.exchange.is_blocked = false;
-        self.tracker.exchange.is_errand_done = false;
-        self.entry.may_pass.store(false, Release);
     }
 
     fn hold_deadline(&mut self, now: Instant) -> Instant {

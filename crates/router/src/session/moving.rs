@@ -64,7 +64,7 @@ impl Session {
                 result = Box::pin(log_in(&router, &self.identity, self.port, &mut last_error)) => Some(result?),
                 Err(end) = attend(&mut self.client, &mut self.requests, &mut self.responses, &entry, false) => return Err(end),
                 () = cancel, if self.tracker.exchange.course == Course::Usual => {
-                    self.cancel_held();
+                    self.cancel_held().await?;
                     continue;
                 }
                 () = router.routes.stopping() => return Err(End::stopping()),

@@ -93,14 +93,15 @@ impl Script {
         wire::put(&mut self.bytes, request::EXECUTE, &[name, &[0; 4]]);
     }
 
+    /// Closes a statement or a portal of the client.
+    pub(super) fn close(&mut self, of: u8, name: &[u8]) {
+        wire::put(&mut self.bytes, request::CLOSE, &[&[of], name, &[0]]);
+        self.closes += 1;
+    }
+
     /// Replaces a statement of the client. `definition` is the part of a `Parse` after the name.
     pub(super) fn prepare(&mut self, name: &[u8], definition: &[u8]) {
-        wire::put(
-            &mut self.bytes,
-            request::CLOSE,
-            &[&[request::OF_STATEMENT], name, &[0]],
-        );
-        self.closes += 1;
+        self.close(request::OF_STATEMENT, name);
         wire::put(&mut self.bytes, request::PARSE, &[name, &[0], definition]);
     }
 

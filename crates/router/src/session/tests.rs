@@ -1,7 +1,6 @@
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use super::cancel::refuse_held;
 use super::effect::Effect;
 use super::frame::{self, MAX_WHOLE_BYTES};
 use super::kind::Kind;
@@ -10,7 +9,7 @@ use super::registry::Phase;
 use super::routines::Routines;
 use super::script::{Replies, Script};
 use super::snapshot::Snapshot;
-use super::tracker::{Errand, Objection, Tracker};
+use super::tracker::{Errand, Interruption, Objection, Progress, Tracker};
 use super::transaction::{Course, Loss};
 use super::vocabulary::Vocabulary;
 use super::words::{self, Place, Stateful};
@@ -380,12 +379,102 @@ fn a_hold_forwards_only_what_ends_the_open_transaction() {
             "{turns:?}"
         );
     }
-    let held = messages("P|a|||,B||,E|,S,QSELECT|");
-    assert_eq!(
-        held[refuse_held(&held, &mut Vec::new())..],
-        messages("QSELECT|")
-    );
-    assert_eq!(refuse_held(&messages("P|a|||,H"), &mut Vec::new()), 0);
+}
+
+/// Cancels when the first `arrived` bytes are held. Returns the tags of the answers with each status, and what is still held.
+fn interrupt(tracker: &mut Tracker, requests: &[u8], arrived: usize) -> (String, Vec<u8>) {
+    let enter = ["sql", "enter", "SELECT set_config('role', $1, false)"];
+    let routines = Routines::analyze(Vec::new(), &[enter.map(Vec::from).to_vec()]);
+    let (mut interruption, mut out, mut answered) = (Interruption::default(), Vec::new(), 0);
+    let mut end = " waiting";
+    for arrived in arrived..=requests.len() {
+        let held = &requests[answered..arrived];
+        let (length, progress) =
+            interruption.answer(&mut tracker.exchange, Some(&routines), held, &mut out);
+        answered += length;
+        end = match progress {
+            Progress::Waiting => continue,
+            Progress::Finished => "",
+            Progress::Impossible => " closed",
+        };
+        break;
+    }
+    let (mut tags, mut rest) = (Vec::new(), &out[..]);
+    while let Some((tag, body, after)) = frame::split(rest) {
+        tags.push(tag);
+        tags.extend(
+            body.first()
+                .filter(|_| tag == b'Z')
+                .map(u8::to_ascii_lowercase),
+        );
+        rest = after;
+    }
+    let tags = String::from_utf8_lossy(&tags);
+    (format!("{tags}{end}"), requests[answered..].to_vec())
+}
+
+const PREPARED: [&str; 2] = [
+    "Pb|BEGIN|||,Pr|SET ROLE a|||,Pu|UPDATE t SET a = 1|||,P|SELECT 1|||,S",
+    "1,1,1,1,ZI",
+];
+
+#[test]
+fn a_cancel_fails_no_request_alone_on_which_later_ones_may_rely() {
+    for (held, expected, remains) in [
+        ("QUPDATE t SET a = 1|", "EZi", "QSELECT|"),
+        ("Ps|SELECT|||,DSs|,H,B|s|,E|,QSELECT|,S", "EZi", "QSELECT|"),
+        ("QBEGIN|,P|UPDATE|||,B||,E|,S", "CZtEZe", "QCOMMIT|"),
+        ("QBEGIN|,QSET LOCAL ROLE a|", "CZtEZe", "QUPDATE|"),
+        ("P|BEGIN|||,B||,DP|,E|,S,B|u|,E|,S", "12nCZtEZe", ""),
+        ("CSu|,B|b|,E|,P|UPDATE|||,B||,E|,P|END|||,S", "32CEZe", ""),
+        ("QBEGIN|", "CZt waiting", ""),
+        ("B|u|,E|,H", "E waiting", ""),
+        ("CSu|,S", "3Zi", ""),
+        ("", " closed", "QSET ROLE a|,QUPDATE|"),
+        ("", " closed", "P|SET search_path = a|||,B||,E|,S"),
+        ("", " closed", "B|r|,E|,S"),
+        ("", " closed", "QSELECT enter('a')|"),
+        ("", " closed", "QSELECT pg_advisory_lock(1)|"),
+        ("", " closed", "QDISCARD ALL|"),
+        ("", " closed", "QBEGIN; UPDATE|"),
+        ("", " closed", "Pnew|BEGIN|||,S"),
+        ("", " closed", "B|unknown|,E|,S"),
+        ("B|u|,E|", "E closed", "B|b|,E|,S"),
+        ("Bp|b|,B|u|", "2E closed", "Ep|,S"),
+        ("QBEGIN|", "CZt closed", "QSET ROLE a|,QCOMMIT|"),
+        ("QBEGIN|", "CZt closed", "QCOMMIT|,QUPDATE|"),
+    ] {
+        let requests = [messages(held), messages(remains)].concat();
+        for arrived in 1..=requests.len() {
+            assert_eq!(
+                interrupt(&mut play(&PREPARED, 100), &requests, arrived),
+                (expected.to_owned(), messages(remains)),
+                "{held},{remains} after {arrived} bytes"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_server_catches_up_with_a_cancel_before_its_next_request() {
+    for (held, closes, has_failed_block) in [
+        ("QBEGIN|,B|u|,E|,S", &[][..], true),
+        ("CSu|,Pu|SELECT|||,S", &["u"], false),
+        ("P|SELECT 2|||,S", &[""], false),
+    ] {
+        let mut tracker = play(&PREPARED, 100);
+        interrupt(&mut tracker, &messages(held), 1);
+        assert_eq!(tracker.lose_server(), Loss::Harmless(Vec::new()));
+        for (is_holding, errand) in [(true, None), (false, Some(Errand::CatchUp))] {
+            assert_eq!(tracker.requests(&messages("B||,E|,S"), is_holding), 0);
+            assert_eq!(tracker.exchange.errand, errand, "{held}");
+        }
+        let backlog = &tracker.exchange.backlog;
+        assert_eq!(backlog.has_failed_block, has_failed_block, "{held}");
+        for name in closes {
+            assert!(backlog.closes.contains(&(b'S', name.as_bytes().into())));
+        }
+    }
 }
 
 #[test]
@@ -628,7 +717,7 @@ mod fuzz {
                 let mut tracker = Tracker::default();
                 feed(requests, 7, |bytes| tracker.requests(bytes, false));
                 feed(responses, 7, |bytes| tracker.responses(bytes));
-                refuse_held(requests, &mut Vec::new());
+                interrupt(&mut play(&PREPARED, 100), requests, requests.len());
                 let mut replies = Replies::new(&Script::new());
                 while let Some((tag, body, rest)) = frame::split(responses) {
                     replies.take(tag, body);

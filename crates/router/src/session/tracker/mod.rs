@@ -3,11 +3,14 @@
 //!
 //! If a message does not fit, the tracker gives up, and the session is relayed until its server ends.
 
+mod interruption;
 mod requests;
 mod responses;
 
 use std::collections::VecDeque;
 
+use self::interruption::Backlog;
+pub(super) use self::interruption::{CANCELED, Interruption, Progress};
 use self::requests::Requests;
 use super::frame::Frames;
 use super::kind::Kind;
@@ -49,6 +52,8 @@ impl Owed {
 /// What the router must do before the client's next message may be forwarded.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Errand {
+    /// Work off the backlog that a cancel has left.
+    CatchUp,
     /// Prepare this statement on the new server.
     Prepare(Vec<u8>),
     /// Replace the process ids of former backends.
@@ -196,6 +201,7 @@ pub(super) struct Exchange {
     pub(super) may_begin_one: bool,
     /// The server may keep responses back until it gets `Flush` or `Sync`.
     is_unflushed: bool,
+    pub(super) backlog: Backlog,
     pub(super) errand: Option<Errand>,
     /// The next request was translated, or needs no id.
     pub(super) is_errand_done: bool,
@@ -221,6 +227,13 @@ impl Exchange {
 
     pub(super) fn take_unflushed(&mut self) -> bool {
         std::mem::take(&mut self.is_unflushed)
+    }
+
+    /// Records that the server has worked off the backlog, and has reported `status`.
+    pub(super) fn clear_backlog(&mut self, status: Status) {
+        self.backlog = Backlog::default();
+        (self.status, self.is_in_transaction) = (status, status != Status::Idle);
+        (self.is_in_batch, self.spare_ready) = (false, 0);
     }
 
     /// Records that the server has failed a request of the router within the client's batch.

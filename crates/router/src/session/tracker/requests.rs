@@ -159,6 +159,7 @@ impl Exchange {
         let is_lone_commit =
             is_first && self.status == Status::InBlock && subject.kind == Some(Kind::Commit);
         self.errand = match pending {
+            _ if !self.backlog.is_empty() && tag != request::TERMINATE => Some(Errand::CatchUp),
             _ if self.could_escape(tag, subject.kind) => Some(Errand::Refuse),
             _ if self.is_skipping => None,
             Some(statement) => Some(Errand::Prepare(statement)),
