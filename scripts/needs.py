@@ -75,6 +75,7 @@ def needs(major: int) -> list[Need]:
     root = only_if(os.geteuid() == 0, "run make with sudo", "unshare --mount --net true && scripts/setup.sh root")
     upgrade = only_if(newer > major, f"none is known after {major}", upgrade_target(newer))
     drivers = "scripts/setup.sh pgbouncer drivers frameworks && scripts/venv.sh sqlalchemy && scripts/program.sh node-postgres"
+    drivers += " && scripts/program.sh pgjdbc"
     return [
         Need("root", "as_root", root, among="all()"),
         Need(
@@ -94,6 +95,7 @@ def needs(major: int) -> list[Need]:
         Need("Prometheus", "prometheus", "scripts/setup.sh prometheus", "full"),
         Need("keepalived", "keepalived", "scripts/setup.sh keepalived", "full"),
         Need("vip-manager", "vip_manager", "scripts/program.sh vip-manager", "full"),
+        Need("pgjdbc", "pgjdbc", "scripts/setup.sh drivers && scripts/program.sh pgjdbc", "full"),
         Need("systemd", "systemd_units", "scripts/setup.sh systemd", "full"),
         Need("tmux", "^top::|browser", "scripts/setup.sh tmux", "full"),
         Need("Chromium", "browser", "scripts/setup.sh browser", "full"),

@@ -7,7 +7,7 @@
 # Debian lacks the Kubernetes control plane, so micromamba fetches it from conda-forge.
 set -euo pipefail
 
-name=${1:?which program?}
+name=${1:?which program?} file=
 case $name in
     # Debian 12 has no Consul at all.
     consul) suite=bullseye package=consul ;;
@@ -15,6 +15,8 @@ case $name in
     etcd) suite=bullseye package=etcd-server ;;
     # The version in Debian 12 supports neither etcd's v3 API nor the agents' REST API.
     vip-manager) suite=trixie package=vip-manager2 ;;
+    # A library: the path is for CLASSPATH. From 42.7.7 on, the driver sends BEGIN as a request of its own; Debian 12 has 42.5.
+    pgjdbc) suite=trixie package=libpostgresql-jdbc-java file=usr/share/java/postgresql.jar ;;
     kube-apiserver | kube-controller-manager) suite='' package=kubernetes-server version=1.34.3 ;;
     # A library from npm: the path is for NODE_PATH. npm writes the lock file last.
     node-postgres)
@@ -27,8 +29,8 @@ case $name in
     *) echo "no Debian suite is known to have $name" >&2; exit 1 ;;
 esac
 root=${2:-/var/tmp/primacy-test-$package}
-program=$root/usr/bin/$name
-if [[ ! -x $program && ! $suite ]]; then
+program=$root/${file:-usr/bin/$name}
+if [[ ! -e $program && ! $suite ]]; then
     if ! command -v micromamba > /dev/null; then
         echo "the tests of Kubernetes need micromamba, which installs $package from conda-forge" >&2
         exit 1
@@ -41,7 +43,7 @@ if [[ ! -x $program && ! $suite ]]; then
     chmod -R a+rX "$work/root"
     rm -rf "$root"
     mv "$work/root" "$root"
-elif [[ ! -x $program ]]; then
+elif [[ ! -e $program ]]; then
     mirror=$("$(dirname "$0")/mirror.sh")
     work=$(mktemp -d -p "$(dirname "$root")")
     trap 'rm -rf "$work"' EXIT

@@ -10,6 +10,8 @@ use serde_json::json;
 use super::wire::Wire;
 use super::{restart, start_alone};
 
+mod cancels;
+
 const SESSIONS: usize = 40;
 
 const SCHEMA: &str = "
@@ -120,7 +122,17 @@ fn step(dice: &mut StdRng, (settings, statement): (&[&str], &str)) -> Step {
     step
 }
 
-/// Returns the requests and results of each session. Of an error, only the severity and the code count.
+/// Of an error, only the severity and the code count.
+fn without_message(result: &str) -> &str {
+    let code = result.split(" M").next();
+    code.filter(|_| result.contains('!')).unwrap_or(result)
+}
+
+fn seed() -> Result<u64> {
+    Ok(std::env::var("PRIMACY_TEST_SEED").map_or(Ok(1), |seed| seed.parse())?)
+}
+
+/// Returns the requests and results of each session.
 async fn play(
     cluster: &TestCluster,
     port: u16,
@@ -142,10 +154,15 @@ async fn play(
     }
     for _ in 0..steps {
         for ((session, results), theme) in sessions.iter_mut().zip(THEMES.into_iter().cycle()) {
-            for batch in step(&mut dice, theme) {
-                let result = session
-                    .ask(&batch.iter().map(String::as_str).collect::<Vec<_>>())
-                    .await?;
+            let (step, is_pipeline) = (step(&mut dice, theme), dice.random());
+            if is_pipeline {
+                session.send(&step.concat()).await?;
+            }
+            for batch in step {
+                if !is_pipeline {
+                    session.send(&batch).await?;
+                }
+                let result = session.read(b'Z').await?;
                 ensure!(
                     !result.contains("FATAL"),
                     "PRIMACY_TEST_SEED={seed}: {result} after {results:#?}"
@@ -153,11 +170,7 @@ async fn play(
                 results.push(format!(
                     "{:.120}: {}",
                     batch.join(" ").replace(STATE, "state"),
-                    result
-                        .split(" M")
-                        .next()
-                        .filter(|_| result.contains('!'))
-                        .unwrap_or(&result)
+                    without_message(&result)
                 ));
             }
         }
@@ -171,7 +184,7 @@ async fn play(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moved_sessions_equal_direct_ones() -> Result<()> {
-    let seed = std::env::var("PRIMACY_TEST_SEED").map_or(Ok(1), |seed| seed.parse())?;
+    let seed = seed()?;
     let (cluster, router, direct) = start_alone(SCHEMA, json!({})).await?;
     let expected = play(&cluster, direct, seed, 12).await?;
     for (direct, routed) in expected

@@ -9,9 +9,7 @@ use anyhow::{Context, Result, ensure};
 use primacy_testkit::{Client, Router, StoreKind, TestCluster, ports, programs, sql, wait_until};
 use serde_json::json;
 
-use super::{RowWriter, SOON, Written, switch_over};
-
-const PGJDBC: &str = "/usr/share/java/postgresql.jar";
+use super::{RowWriter, SOON, Written, pgjdbc_versions, switch_over};
 
 /// The state that each session sets once.
 const SETUP: &str = "SET app.tenant = 'blue'; SET work_mem = '7MB'";
@@ -146,11 +144,14 @@ impl Bench {
         node.args(["node-postgres", SETUP]);
         self.run("node-postgres", node)?;
 
-        let mut java = self.command("java");
-        java.args(["-XX:TieredStopAtLevel=1", "-cp", PGJDBC]);
-        java.arg(self.file("Drivers.java", include_str!("Drivers.java"))?);
-        java.args(["pgjdbc", SETUP]);
-        self.run("pgjdbc", java)
+        for (name, jar) in pgjdbc_versions()? {
+            let mut java = self.command("java");
+            java.args(["-XX:TieredStopAtLevel=1", "-cp"]).arg(jar);
+            java.arg(self.file(&format!("{name}.java"), include_str!("Drivers.java"))?);
+            java.args([name, SETUP]);
+            self.run(name, java)?;
+        }
+        Ok(())
     }
 
     fn python(&mut self, environment: &str, names: &[&str]) -> Result<()> {

@@ -1,10 +1,11 @@
 //! `primacy router` in front of real clusters.
 
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use primacy_testkit::{Router, StoreKind, TestCluster, sql, wait_until};
+use primacy_testkit::{Router, Signal, StoreKind, TestCluster, processes, sql, wait_until};
 use serde_json::json;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -21,6 +22,7 @@ mod operation;
 mod programs;
 mod read_port;
 mod sessions;
+mod timeouts;
 mod topology;
 mod wire;
 
@@ -48,6 +50,28 @@ async fn restart(cluster: &TestCluster) -> Result<()> {
         .await?;
     ensure!(response.status == 200, "{}", response.body);
     Ok(())
+}
+
+/// Runs `work` while the only member's server stands still, and the router holds.
+async fn while_frozen<T>(
+    cluster: &TestCluster,
+    router: &Router,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let server = cluster.agents[0].node().server;
+    let signal = |signal| {
+        server
+            .iter()
+            .for_each(|pid| processes::signal(*pid, signal))
+    };
+    signal(Signal::SIGSTOP);
+    let result = async {
+        topology::wait_metric(router, "servers{port=\"primary\"", 0.0).await?;
+        work.await
+    }
+    .await;
+    signal(Signal::SIGCONT);
+    result
 }
 
 /// Starts one member with this schema, and a router with this section. Also returns the member's own port.
@@ -90,6 +114,17 @@ fn client(
         ("PGPASSWORD", sql::SUPERUSER_PASSWORD),
     ]);
     command
+}
+
+/// Returns a name and the library of this system's pgjdbc, and of a current one. They begin a transaction with different messages.
+fn pgjdbc_versions() -> Result<[(&'static str, PathBuf); 2]> {
+    Ok([
+        ("pgjdbc", "/usr/share/java/postgresql.jar".into()),
+        (
+            "pgjdbc-current",
+            primacy_testkit::programs::installed_by("program.sh", "pgjdbc")?,
+        ),
+    ])
 }
 
 /// The results of one writer.

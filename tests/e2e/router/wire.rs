@@ -12,6 +12,8 @@ use super::SOON;
 
 pub(super) struct Wire {
     pub(super) stream: TcpStream,
+    /// The transaction status in the last `ReadyForQuery`.
+    pub(super) status: u8,
     cancel: CancelToken,
 }
 
@@ -36,12 +38,13 @@ impl Wire {
             .await?;
         Ok(Self {
             stream: TcpStream::from_std(stream)?,
+            status: b'I',
             cancel: client.cancel_token(),
         })
     }
 
     /// Each message is a tag and a body, in which `|` stands for a zero byte.
-    pub(super) async fn send(&mut self, messages: &[&str]) -> Result<()> {
+    pub(super) async fn send(&mut self, messages: &[impl AsRef<str>]) -> Result<()> {
         Ok(self.stream.write_all(&encode(messages)).await?)
     }
 
@@ -65,6 +68,9 @@ impl Wire {
                     "!{}",
                     String::from_utf8_lossy(&body).replace('\0', " ")
                 ));
+            }
+            if tag == b'Z' {
+                self.status = body[0];
             }
             if tag == last || tag == b'E' && body.starts_with(b"SFATAL") {
                 return Ok(texts.join(" "));
@@ -103,10 +109,10 @@ impl Wire {
     }
 }
 
-pub(super) fn encode(messages: &[&str]) -> Vec<u8> {
+pub(super) fn encode(messages: &[impl AsRef<str>]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for message in messages {
-        let message = message.replace('|', "\0");
+        let message = message.as_ref().replace('|', "\0");
         let (tag, body) = message.as_bytes().split_at(1);
         bytes.extend([tag, &(body.len() as u32 + 4).to_be_bytes(), body].concat());
     }
