@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use primacy_testkit::transactions::Transactions;
 use primacy_testkit::{
     Client, Failover, Pid, Router, Signal, StoreKind, TestCluster, processes, programs, sql,
@@ -320,6 +320,40 @@ async fn a_cancelled_commit_succeeds_only_when_a_standby_has_it() -> Result<()> 
         }
     }
     wait_true(router.port, "count(*) = 2 FROM t").await?;
+    cluster.pass();
+    Ok(())
+}
+
+/// postgres.js resolves a statement at its `CommandComplete`, which precedes the commit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn postgres_js_gets_no_success_that_no_standby_has() -> Result<()> {
+    const PROGRAM: &str = r#"const sql = require("postgres")({max: 1, onnotice() {}});
+        sql`INSERT INTO t SELECT ${1}::int`.then(() => "success", () => "error").then(console.log).then(process.exit)"#;
+    let builder = crate::cluster(StoreKind::Etcd3).members(2);
+    let cluster = builder
+        .dynamic("synchronous_mode_strict", true.into())
+        .start()
+        .await?;
+    let router = Router::start_with(&cluster, json!({"hold_timeout": 2})).await?;
+    let direct = cluster.agents[cluster.wait_healthy().await?].postgres_port;
+    sql::execute(direct, "CREATE TABLE t (x int)").await?;
+    let modules = programs::installed_by("program.sh", "node-postgres")?;
+    signal(direct, "backend_type = 'walsender'", Signal::SIGSTOP).await?;
+    let mut answers = Vec::new();
+    for function in ["pg_terminate_backend", "pg_cancel_backend"] {
+        let mut node = client(&cluster, router.port, "node");
+        node.env("NODE_PATH", &modules).args(["-e", PROGRAM]);
+        let node = Client::start(cluster.scratch(), function, node)?;
+        wait_true(direct, &format!("{function}(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND application_name = 'postgres.js'")).await?;
+        let answer = wait_until("the answer", SOON, async || {
+            Some(node.log())
+                .filter(|log| log.ends_with('\n'))
+                .context("none")
+        });
+        answers.push(answer.await?);
+    }
+    signal(direct, "backend_type = 'walsender'", Signal::SIGCONT).await?;
+    ensure!(answers == ["error\n"; 2], "{answers:?}");
     cluster.pass();
     Ok(())
 }

@@ -45,7 +45,7 @@ impl Session {
         let why =
             match tokio::time::timeout(self.router.routes.hold_timeout(), server.barrier()).await {
                 Ok(true) => {
-                    self.responses.pass_first();
+                    self.tracker.exchange.is_confirmed = true;
                     return Ok(());
                 }
                 Ok(false) => format!("{} was lost", server.name),

@@ -16,8 +16,8 @@ pub(super) struct Message<'a> {
     /// Empty unless [`Reader::needs_body`].
     pub(super) body: &'a [u8],
     pub(super) is_whole: bool,
-    /// No byte has arrived after this message.
-    pub(super) is_last: bool,
+    /// The bytes that have arrived after this message.
+    pub(super) following: &'a [u8],
 }
 
 pub(super) enum Verdict {
@@ -81,12 +81,12 @@ impl Frames {
             let Some(body) = arrived.get(..needed) else {
                 return at;
             };
-            let is_last = arrived.len() <= length;
+            let following = arrived.get(length..).unwrap_or_default();
             self.is_text = match reader.message(Message {
                 tag,
                 body,
                 is_whole,
-                is_last,
+                following,
             }) {
                 Verdict::Keep => return at,
                 Verdict::Forward => false,

@@ -2,9 +2,9 @@
 
 use super::link::Link;
 use super::transaction::{Course, Loss};
-use super::{End, Halt, Obstacle, Session};
+use super::{End, Halt, Obstacle, Session, frame};
 use crate::members::Outcome;
-use crate::wire;
+use crate::wire::{self, response};
 
 impl Session {
     /// Returns `Ok` if the session can continue on another server. `is_planned` says that the server had announced its stop.
@@ -18,7 +18,12 @@ impl Session {
         if self.tracker.exchange.course != Course::Committed
             && tokio::select! { biased; () = gone => false, is_running = server.is_running() => is_running }
         {
-            let last_words = std::mem::take(&mut self.responses.kept);
+            let kept = std::mem::take(&mut self.responses.kept);
+            let last_words = match frame::split(&kept) {
+                // The backend has ended during the commit, possibly while it waited for a standby.
+                Some((response::COMMAND_COMPLETE, _, rest)) => rest,
+                _ => &kept,
+            };
             self.responses.outgoing.queue().extend(last_words);
             return Err(End::Left);
         }

@@ -82,14 +82,6 @@ impl Pipe {
         }
     }
 
-    /// Forwards the first message that is kept, if it is complete.
-    pub(super) fn pass_first(&mut self) {
-        if let Some((tag, body, rest)) = frame::split(&self.kept) {
-            wire::put(self.outgoing.queue(), tag, &[body]);
-            self.discard(self.kept.len() - rest.len());
-        }
-    }
-
     pub(super) fn discard(&mut self, length: usize) {
         self.kept.drain(..length);
         if self.kept.is_empty() {

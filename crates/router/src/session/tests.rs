@@ -578,6 +578,45 @@ fn a_lost_transaction_never_seems_to_commit() {
 }
 
 #[test]
+fn the_success_of_a_batch_waits_for_its_commit() {
+    const WARNING: &str = "NC01000|RSyncRepWaitForLSN||";
+    let unconfirmed = format!("CINSERT 0 1|,3,NC00000||,{WARNING},ZI");
+    let insert = "P|INSERT|||,B||,E|,CP|,S";
+    for (requests, passing, kept, objection) in [
+        (insert, "1,2,CINSERT 0 1|,3,ZI", "", None),
+        (insert, "1,2,CINSERT 0 1|,3,EVERROR||", "", None),
+        (insert, "1,2", "CINSERT 0 1|", None),
+        (insert, "1,2", "CINSERT 0 1|,3,NC57P01||", None),
+        (insert, "1,2", "CINSERT 0 1|,3,EVFATAL||", None),
+        (insert, "1,2", &unconfirmed, Some(Objection::Unconfirmed)),
+        ("P|INSERT|||,B||,E|,H", "1,2,CINSERT 0 1|", "", None),
+        ("B||,E|,B||,E|,S", "2,CINSERT 0 1|,2", "CINSERT 0 1|", None),
+        ("B||,E|,S,d1,c,H", "2,G,CCOPY 1|", "", None),
+        ("B||,E|,S,d1,c,S", "2,G", "CCOPY 1|", None),
+    ] {
+        for size in [1, 7, 1000] {
+            let mut tracker = play(&[requests], size);
+            tracker.exchange.policy.confirms_commits = true;
+            let bytes = [messages(passing), messages(kept)].concat();
+            assert_eq!(
+                (
+                    feed(&bytes, size, |bytes| tracker.responses(bytes)),
+                    tracker.exchange.objection
+                ),
+                (messages(kept).len(), objection),
+                "{requests}: {passing},{kept} in pieces of {size}"
+            );
+            if objection.is_some() {
+                tracker.exchange.is_confirmed = true;
+                assert_eq!(tracker.responses(&messages(kept)), messages(kept).len());
+                assert!(tracker.is_at_boundary());
+                assert_eq!(tracker.responses(&messages(WARNING)), 0, "the next commit");
+            }
+        }
+    }
+}
+
+#[test]
 fn process_ids_are_translated_in_texts_and_parameters() {
     let is_translated = |text: &str| search(text.as_bytes(), &Stateful::default()).signals;
     assert!(is_translated(

@@ -67,7 +67,7 @@ pub(super) enum Errand {
 /// Why the server's next message may not be forwarded as it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Objection {
-    /// It says that a commit has stopped waiting for a standby.
+    /// It says that a commit has stopped waiting for a standby, or is the success before such a warning.
     Unconfirmed,
     /// It is about a block that only stands for the client's transaction.
     Misleading,
@@ -206,6 +206,8 @@ pub(super) struct Exchange {
     /// The next request was translated, or needs no id.
     pub(super) is_errand_done: bool,
     pub(super) objection: Option<Objection>,
+    /// A standby has the commit that the next warning is about.
+    pub(super) is_confirmed: bool,
     pub(super) has_terminated: bool,
 }
 

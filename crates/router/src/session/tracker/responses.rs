@@ -9,6 +9,9 @@ use crate::session::statements::digest_columns;
 use crate::session::transaction::{Course, Recent};
 use crate::wire::{self, Status, response};
 
+/// Maximum size of the messages behind a success that is kept back. Deferred triggers can send any number of notices.
+const MAX_FOLLOWING_BYTES: usize = 64 << 10;
+
 impl Reader for Exchange {
     fn needs_body(&self, tag: u8) -> bool {
         match tag {
@@ -23,19 +26,22 @@ impl Reader for Exchange {
         let Message {
             tag,
             body,
-            is_last,
+            following,
             is_whole,
         } = message;
         if self.is_opaque || tag == response::DATA_ROW && !self.owed.is_empty() {
             return Verdict::Forward;
         }
-        if is_last && is_whole && frame::ends_backend(tag, body) {
+        if following.is_empty() && is_whole && frame::ends_backend(tag, body) {
             return Verdict::Keep;
         }
         self.objection = self.objection_to(tag, body).filter(|_| is_whole);
-        if self.objection.is_some() {
+        if self.objection.is_some()
+            || tag == response::COMMAND_COMPLETE && self.keeps_success(following)
+        {
             return Verdict::Keep;
         }
+        self.is_confirmed &= !is_unconfirmed(tag, body);
         if self.response(tag, body).is_none() {
             self.give_up(Obstacle::Protocol);
         }
@@ -47,7 +53,48 @@ impl Reader for Exchange {
     }
 }
 
+fn is_unconfirmed(tag: u8, body: &[u8]) -> bool {
+    tag == response::NOTICE
+        && is_unconfirmed_commit(wire::field(body, b'C'), wire::field(body, b'R'))
+}
+
 impl Exchange {
+    fn needs_confirmation(&self, tag: u8, body: &[u8]) -> bool {
+        self.policy.confirms_commits && !self.is_confirmed && is_unconfirmed(tag, body)
+    }
+
+    /// Returns whether a `CommandComplete` must wait for the end of its batch. In autocommit, it precedes the commit, but some drivers
+    /// take it for the success. The server sends it with `ReadyForQuery`, unless it has something to report about the commit.
+    fn keeps_success(&mut self, mut following: &[u8]) -> bool {
+        if !self.policy.confirms_commits || !self.is_last_of_batch() {
+            return false;
+        }
+        let arrived = following.len();
+        while let Some((tag, body, rest)) = frame::split(following) {
+            if self.needs_confirmation(tag, body) {
+                self.objection = Some(Objection::Unconfirmed);
+                return true;
+            }
+            if tag == response::READY_FOR_QUERY || tag == response::ERROR {
+                return frame::ends_backend(tag, body);
+            }
+            following = rest;
+        }
+        arrived < MAX_FOLLOWING_BYTES
+    }
+
+    /// Returns whether the running request is the last `Execute` before a `Sync` that was sent.
+    fn is_last_of_batch(&self) -> bool {
+        let mut later = self.owed.iter();
+        let is_execute = matches!(later.next(), Some(Owed::Execute(_)));
+        // The server ignores a `Sync` during a copy.
+        if self.is_copying_in {
+            later.find(|owed| matches!(owed, Owed::CopyEnd));
+        }
+        let runs = |owed: &&Owed| owed.ends_batch() || matches!(owed, Owed::Execute(_));
+        is_execute && matches!(later.find(runs), Some(Owed::Sync))
+    }
+
     fn objection_to(&self, tag: u8, body: &[u8]) -> Option<Objection> {
         let is_commit = || {
             matches!(
@@ -56,12 +103,7 @@ impl Exchange {
             )
         };
         match (tag, &self.course) {
-            (response::NOTICE, _)
-                if self.policy.confirms_commits
-                    && is_unconfirmed_commit(wire::field(body, b'C'), wire::field(body, b'R')) =>
-            {
-                Some(Objection::Unconfirmed)
-            }
+            _ if self.needs_confirmation(tag, body) => Some(Objection::Unconfirmed),
             (response::ERROR, Course::Lost(error)) if body != error => Some(Objection::Misleading),
             (response::ERROR, Course::Committed) => Some(Objection::Misleading),
             // The commit of a failed block has the tag `ROLLBACK` and no error, which most drivers take for success.
