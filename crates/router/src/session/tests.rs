@@ -251,6 +251,7 @@ fn play(turns: &[&str], size: usize) -> Tracker {
 }
 
 const COPY: &str = "P|COPY t FROM STDIN|||,B||,E|,S";
+const BOUND_COMMIT: [&str; 2] = ["QBEGIN|,P|COMMIT|||,Bp||,S", "CBEGIN|,ZT,1,2,ZT"];
 const EXCHANGES: &[(&[&str], &str)] = &[
     (&["QSELECT 1|", "T||,D1,CSELECT 1|,ZI"], "movable"),
     (&["QSELECT 1|", "T||,D1,CSELECT 1|"], "unknown"),
@@ -300,6 +301,48 @@ const EXCHANGES: &[(&[&str], &str)] = &[
             "QBEGIN|",
             "CBEGIN|,ZT",
             "P|COMMIT|||,Bp||,P|SELECT|||,B||,Ep|,S",
+        ],
+        "unknown",
+    ),
+    (
+        &[
+            BOUND_COMMIT[0],
+            BOUND_COMMIT[1],
+            "P|SELECT|||,Bq||,S",
+            "1,2,ZT",
+            "Eq|,S",
+        ],
+        "transaction",
+    ),
+    (
+        &[
+            BOUND_COMMIT[0],
+            BOUND_COMMIT[1],
+            "P|SELECT|||,Bp||,S",
+            "1,EVERROR||,ZE",
+            "QROLLBACK TO a|",
+            "CROLLBACK|,ZT",
+            "Ep|,S",
+        ],
+        "unknown",
+    ),
+    (
+        &[
+            BOUND_COMMIT[0],
+            BOUND_COMMIT[1],
+            "P|SELECT|||,Bp||,S,QROLLBACK TO a|,Ep|,S",
+        ],
+        "unknown",
+    ),
+    (
+        &[
+            BOUND_COMMIT[0],
+            BOUND_COMMIT[1],
+            "Ps|SELECT|||,P|bad|||,H",
+            "1,EVERROR||",
+            "Bp|s|,S,QROLLBACK TO a|",
+            "ZE,CROLLBACK|,ZT",
+            "Ep|,S",
         ],
         "unknown",
     ),

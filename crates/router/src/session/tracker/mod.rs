@@ -181,8 +181,8 @@ pub(super) struct Exchange {
     spare_ready: usize,
     /// The last portal with its statement.
     bound: Option<(Name, Name)>,
-    /// The portal of the last `Bind` that was sent, with the kind of its statement.
-    portal: (Name, Kind),
+    /// The portal of the last `Bind` that was sent, with the kind of its statement. After an error, that `Bind` may not have run.
+    portal: Option<(Name, Kind)>,
     /// The status in the last `ReadyForQuery`, and what was answered after it.
     status: Status,
     answered: Recent,

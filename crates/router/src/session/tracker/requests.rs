@@ -10,7 +10,7 @@ use crate::session::transaction::{Course, Lone};
 use crate::session::words;
 use crate::wire::{self, Status, request};
 
-/// Maximum number of open requests among which the `Parse` of a statement is sought.
+/// Maximum number of open requests among which the `Parse` of a statement or the `Bind` of a portal is sought.
 const MAX_LOOKBACK: usize = 256;
 /// Maximum number of requests without a response. It limits the memory of a pipeline that the client does not read.
 const MAX_OWED: usize = 100_000;
@@ -102,6 +102,23 @@ impl Exchange {
             .map_or(unknown, |statement| of(statement))
     }
 
+    /// Finds what an `Execute` would run. A `Bind` in an earlier batch may fail, and leave another portal under the name.
+    fn kind_of_portal(&self, name: &[u8]) -> Kind {
+        let mut is_same_batch = true;
+        for (distance, owed) in self.owed.iter().rev().enumerate() {
+            match owed {
+                Owed::Bind { .. } if is_same_batch => break,
+                Owed::Bind { .. } => return Kind::Other,
+                _ if distance == MAX_LOOKBACK => return Kind::Other,
+                _ => is_same_batch &= !matches!(owed, Owed::Sync),
+            }
+        }
+        match &self.portal {
+            Some((portal, kind)) if **portal == *name => *kind,
+            _ => Kind::Other,
+        }
+    }
+
     /// Records a request unless it needs an errand first. Returns `None` if it is malformed.
     fn offer(&mut self, message: &Message<'_>) -> Option<()> {
         let Message {
@@ -149,10 +166,7 @@ impl Exchange {
                     .is_pending(statement)
                     .then(|| statement.to_vec());
             }
-            (request::EXECUTE, _) if *self.portal.0 == *name(body)?.0 => {
-                subject.kind = Some(self.portal.1)
-            }
-            (request::EXECUTE, _) => subject.kind = Some(Kind::Other),
+            (request::EXECUTE, _) => subject.kind = Some(self.kind_of_portal(name(body)?.0)),
             _ => {}
         }
         let is_first = self.owed.is_empty() && (!self.is_in_batch || self.is_at_rest());
@@ -233,7 +247,7 @@ impl Exchange {
                 let (portal, rest) = name(body)?;
                 let (statement, values) = name(rest)?;
                 let values = if self.state.needs_values { values } else { b"" };
-                self.portal = (portal.into(), kind);
+                self.portal = (!self.is_skipping).then(|| (portal.into(), kind));
                 Owed::Bind {
                     portal: portal.into(),
                     statement: statement.into(),

@@ -184,7 +184,7 @@ impl Exchange {
                     Owed::Execute(kind) => self.answered.add(*kind),
                     _ => {}
                 }
-                self.has_failed = true;
+                (self.has_failed, self.portal) = (true, None);
                 self.spare_ready = self.end_copy();
                 if skips {
                     let sync = self.owed.iter().position(|owed| matches!(owed, Owed::Sync));
