@@ -475,3 +475,35 @@ async fn a_commit_that_only_the_new_primary_has_is_no_success() -> Result<()> {
     cluster.pass();
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_commit_is_unknown_as_soon_as_its_server_is_back() -> Result<()> {
+    let schema = "CREATE TABLE t (); CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(600); END';
+        CREATE CONSTRAINT TRIGGER stall AFTER INSERT ON t INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION stall()";
+    let section = json!({"commit_outcome": true, "hold_timeout": 300});
+    let (cluster, router, direct) = start_alone(schema, section).await?;
+    let mut session = Wire::connect(router.port).await?;
+    let backend = session
+        .query("BEGIN; INSERT INTO t SELECT; SELECT pg_backend_pid()")
+        .await?;
+    session.send(&["QCOMMIT|"]).await?;
+    wait_true(
+        direct,
+        "true FROM pg_stat_activity WHERE wait_event = 'PgSleep'",
+    )
+    .await?;
+
+    // The session finds its server lost, but the control connection does not.
+    let postmaster = cluster.agents[0]
+        .postmaster_pid()
+        .context("no postmaster")?;
+    processes::signal(postmaster, Signal::SIGSTOP);
+    processes::signal(Pid::from_raw(backend.parse()?), Signal::SIGTERM);
+    let asked = wait_metric(&router, "barriers_total", 1.0).await;
+    processes::signal(postmaster, Signal::SIGCONT);
+    asked?;
+    expect("the commit", &session.read(b'Z').await?, UNKNOWN)?;
+    router.pass()?;
+    cluster.pass();
+    Ok(())
+}

@@ -3,13 +3,16 @@
 //! The status of the transaction is not enough: a new primary reuses the ids that never reached it, and so does the recovery after a crash.
 //! Sightings of the standbys show which ids they had before their promotion.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error};
 
-use crate::routes::{Port, Routes, Server};
+use crate::routes::{Order, Port, Routes, Server};
+
+/// Time between two logins on a server that seems to take requests. Each refused one writes a line to its log.
+const LOGIN_INTERVAL: Duration = Duration::from_millis(500);
 
 const REPLAYED: &str = "SELECT (pg_last_wal_replay_lsn() - '0/0')::int8";
 const XMAX: &str = "SELECT txid_snapshot_xmax(txid_current_snapshot())";
@@ -75,6 +78,20 @@ pub(super) async fn sight(server: &Server, control: &Client) -> Result<(), Error
     Ok(())
 }
 
+/// Waits until a server is gone, or takes requests again. A crash with recovery in place may not end its run, because the postmaster stays.
+async fn takes_requests_again(server: &Server) -> bool {
+    let mut orders = server.orders(Port::Primary);
+    loop {
+        let is_decisive = |order: &Order| matches!(order, Order::Relay | Order::Gone);
+        drop(orders.wait_for(is_decisive).await);
+        // The order alone may be older than the loss.
+        if server.is_gone() || server.is_running().await {
+            return !server.is_gone();
+        }
+        let _ = tokio::time::timeout(LOGIN_INTERVAL, orders.changed()).await;
+    }
+}
+
 /// What the new primary knows of a transaction id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Status {
@@ -94,9 +111,15 @@ pub(crate) struct Commit {
 impl Commit {
     /// Waits for the successor of `lost`, and asks it. The caller limits the wait.
     pub(crate) async fn outcome(&self, routes: &Routes, lost: &Server) -> Outcome {
-        lost.gone().await;
+        let (xid, old) = (self.xid, &lost.name);
+        if takes_requests_again(lost).await {
+            tracing::info!(
+                "the commit of transaction {xid} on {old} is unknown: {old} still leads"
+            );
+            return Outcome::Unknown;
+        }
         let next = routes.ready_target(Port::Primary).await;
-        let (xid, old, new) = (self.xid, &lost.name, &next.name);
+        let new = &next.name;
         let Some((status, recovered)) = self.ask(lost, &next).await else {
             tracing::info!(
                 "the commit of transaction {xid} on {old} is unknown: {new} can prove nothing about it"
@@ -181,8 +204,6 @@ impl Commit {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
