@@ -180,6 +180,10 @@ async fn check_states(
     ] {
         expect(statement, &prepared.execute(statement).await?, answer)?;
     }
+    prepared.check("EXECUTE shifting;", "?C0A000").await?;
+    prepared
+        .check("BEGIN; EXECUTE shifting", "!other statements")
+        .await?;
     let once = sql::text(
         router.port,
         "SELECT count(*)::text FROM orders WHERE tenant = 'once'",

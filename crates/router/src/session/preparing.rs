@@ -19,6 +19,18 @@ impl Session {
         let Some(error) = self.try_to_prepare(link, name).await? else {
             return Ok(());
         };
+        let query = frame::split(&self.requests.kept).filter(|(tag, ..)| *tag == request::QUERY);
+        // The statements before the `EXECUTE` would have run, and later requests may rely on a `BEGIN` among them.
+        if query.is_some_and(|(_, text, _)| has_several_statements(text)) {
+            let message = format!(
+                "the prepared statement {:?} cannot be prepared again on {}, and its request has other statements: {}",
+                String::from_utf8_lossy(name),
+                link.server.name,
+                String::from_utf8_lossy(wire::field(&error, b'M'))
+            );
+            return Err(self.abandon(Obstacle::Statement.id(), message));
+        }
+        let is_query = query.is_some();
         let error = match &self.tracker.exchange.course {
             Course::Lost(lost) => lost,
             Course::Committed => return Err(self.unrepeatable_commit()),
@@ -27,7 +39,7 @@ impl Session {
         wire::put(self.responses.outgoing.queue(), response::ERROR, &[error]);
         self.tracker.exchange.skip_batch();
         // The server skips up to a `Sync`, and would not answer a `Query`.
-        if let Some((request::QUERY, ..)) = frame::split(&self.requests.kept) {
+        if is_query {
             self.requests.replace_first(request::SYNC, b"");
         }
         Ok(())
@@ -129,4 +141,13 @@ impl Session {
         }
         Ok(error)
     }
+}
+
+/// A semicolon in a literal counts too.
+fn has_several_statements(text: &[u8]) -> bool {
+    let is_end = |byte: &&u8| byte.is_ascii_whitespace() || b";\0".contains(byte);
+    text.iter()
+        .rev()
+        .skip_while(is_end)
+        .any(|byte| *byte == b';')
 }
