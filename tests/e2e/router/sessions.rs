@@ -10,7 +10,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::topology::wait_metric;
 use super::wire::{Wire, change, encode, expect};
-use super::{SOON, restart, switch_over};
+use super::{SOON, restart, switch_over, while_frozen};
 
 const SCHEMA: &str = "
     CREATE USER locker SUPERUSER PASSWORD 'super secret'; CREATE ROLE clerk; CREATE ROLE chief; GRANT clerk TO chief;
@@ -340,23 +340,15 @@ async fn pipelines_copies_cancels_and_new_routines() -> Result<()> {
     ensure!(copier.read(b'Z').await?.contains("C57014"));
 
     // A held request is cancelled, or its client leaves. Neither reaches the server.
-    let node = cluster.agents[0].node();
-    node.server
-        .iter()
-        .for_each(|pid| processes::signal(*pid, Signal::SIGSTOP));
-    let held = async {
-        wait_metric(&router, "servers{port=\"primary\"", 0.0).await?;
+    let held = while_frozen(&cluster, &router, async {
         copier.send(&["QINSERT INTO copied VALUES (3)|"]).await?;
         leaver.send(&["QINSERT INTO copied VALUES (3)|"]).await?;
         wait_metric(&router, "sessions{port=\"primary\",state=\"held\"", 2.0).await?;
         drop(leaver);
         copier.cancel(port).await?;
         copier.read(b'Z').await
-    }
+    })
     .await;
-    node.server
-        .iter()
-        .for_each(|pid| processes::signal(*pid, Signal::SIGCONT));
     ensure!(held?.contains("C57014"));
     expect(
         "held rows",
