@@ -60,11 +60,10 @@ impl Lineage {
     }
 
     pub(super) fn contains(&self, backup: &Backup) -> bool {
-        backup.timeline == self.timeline
-            || self
-                .history
-                .iter()
-                .any(|it| it.timeline == backup.timeline && backup.end_position <= it.switch_lsn)
+        // A restore copies the whole history of its target timeline, so a later line can have a lower position.
+        let from_own = (self.history.iter()).skip_while(|it| it.timeline != backup.timeline);
+        let end = from_own.map(|it| it.switch_lsn).min();
+        backup.timeline == self.timeline || end.is_some_and(|end| backup.end_position <= end)
     }
 
     /// Returns whether one of these timelines is later than `timeline`, and began with a restore.

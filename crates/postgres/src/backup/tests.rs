@@ -100,6 +100,18 @@ fn a_restore_uses_only_backups_of_its_timeline_and_asks_about_discarded_periods(
 }
 
 #[test]
+fn a_restore_to_before_a_switchover_discards_the_backups_between_them() {
+    let catalog = catalog(&[("01 03:00", "full", 1, 0x10), ("02 03:00", "diff", 1, 0x20)]);
+    let history = "1 0/30 no recovery target specified\n2 0/18 before 2026-01-01 12:00:00+00";
+    let archived = ArchivedTimeline {
+        lineage: lineage(3, history),
+        stored_at: [(Timeline(3), at("03 12:00"))].into(),
+    };
+    let plan = catalog.plan(Some(at("04 12:00")), &archived, false);
+    assert_eq!(plan.unwrap().backup.label, "01 03:00");
+}
+
+#[test]
 fn the_stanza_is_that_of_the_archive_command() {
     for (command, expected) in [
         (NO_ARCHIVE, "pgbackrest --stanza=shop"),
