@@ -121,6 +121,13 @@ impl Catalog {
             .all(|it| it.end.as_second() < scheduled)
     }
 
+    /// Returns whether the next backup may expire others. For a week after a restore or an upgrade, a second attempt may need any of them.
+    pub fn may_expire(&self, system: &str, lineage: &Lineage, now: Timestamp) -> bool {
+        let current = self.current(system, lineage);
+        let is_old = |it: &&Backup| now.duration_since(it.start) >= FULL_MAX_AGE;
+        current.len() == self.backups.len() || current.iter().any(is_old)
+    }
+
     pub fn next_kind(&self, system: &str, lineage: &Lineage, now: Timestamp) -> BackupKind {
         let base = self
             .backups

@@ -70,6 +70,24 @@ fn a_backup_is_due_once_a_day_and_after_a_restore_or_an_upgrade() {
 }
 
 #[test]
+fn nothing_expires_for_a_week_after_a_restore_or_an_upgrade() {
+    let before = [("01 03:00", "full", 1, 0x10), ("08 03:00", "full", 1, 0x20)];
+    let after = [before[0], before[1], ("09 12:00", "full", 2, 0x28)];
+    let failover = "1 0/30 no recovery target specified";
+    let restore = "1 0/18 before 2026-01-05 11:00:00+00";
+    for (backups, system, history, now, expected) in [
+        (&before[..], "7", failover, "09 12:00", true),
+        (&before, "8", failover, "09 12:00", false),
+        (&before, "7", restore, "09 12:00", false),
+        (&after, "7", restore, "10 03:00", false),
+        (&after, "7", restore, "16 03:00", true),
+    ] {
+        let may_expire = catalog(backups).may_expire(system, &lineage(2, history), at(now));
+        assert_eq!(may_expire, expected, "{system} {history} {now}");
+    }
+}
+
+#[test]
 fn a_restore_uses_only_backups_of_its_timeline_and_asks_about_discarded_periods() {
     let catalog = catalog(&[
         ("01 03:00", "full", 1, 0x10),

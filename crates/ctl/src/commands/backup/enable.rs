@@ -95,7 +95,7 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
             .current(&primary.system, &primary.lineage)
             .is_empty()
     {
-        take(context, member, &cluster, BackupKind::Full).await?;
+        take(context, member, &cluster, &primary, BackupKind::Full).await?;
     }
     context.print(format!(
         "WAL is archived, and the leader takes a backup each day at {time} UTC."

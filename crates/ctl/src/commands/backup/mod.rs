@@ -124,13 +124,14 @@ async fn run_on_primary(context: &mut Context, member: &mut LocalMember) -> Resu
         true => BackupKind::Full,
         false => catalog.next_kind(&primary.system, &primary.lineage, now),
     };
-    take(context, member, &cluster, kind).await
+    take(context, member, &cluster, &primary, kind).await
 }
 
 async fn take(
     context: &mut Context,
     member: &LocalMember,
     cluster: &Cluster,
+    primary: &Primary,
     kind: BackupKind,
 ) -> Result<(), Failure> {
     let (progress, repository) = (Progress::of(context), member.repository());
@@ -139,7 +140,12 @@ async fn take(
         BackupKind::Differential => ("differential", "--type=diff"),
     };
     progress.step(format!("Taking a {name} backup."));
-    let work = backup::run(repository.command(&["--start-fast", option, "backup"]));
+    let mut arguments = vec!["--start-fast", option, "backup"];
+    let catalog = repository.existing_catalog().await?;
+    if !catalog.may_expire(&primary.system, &primary.lineage, Timestamp::now()) {
+        arguments.insert(0, "--no-expire-auto");
+    }
+    let work = backup::run(repository.command(&arguments));
     let (_, warnings) = progress
         .during(work, async || repository.activity().await)
         .await?;
