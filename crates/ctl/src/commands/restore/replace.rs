@@ -192,9 +192,9 @@ fn require_replaceable(
                 it.data
                     .release
                     .as_deref()
-                    .is_none_or(|it| it != env!("CARGO_PKG_VERSION"))
+                    .is_none_or(|it| ["0.1.0", "0.2.0"].contains(&it))
             }),
-            "while a member runs Patroni or another release",
+            "while a member runs Patroni, or a release before 0.3.0",
         ),
     ];
     match obstacles.iter().find(|it| it.0) {
