@@ -9,7 +9,7 @@ use primacy_postgres::{
 };
 use primacy_testkit::ports;
 use primacy_testkit::processes::MARK;
-use primacy_testkit::programs::postgresql_bin_dir;
+use primacy_testkit::programs::{major_version, postgresql_bin_dir};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
@@ -119,6 +119,10 @@ impl Scratch {
         settings.server_log = Some(self.path(&format!("{name}.log")));
         let directory = self.directory.path().display().to_string();
         let port = settings.port.to_string();
+        let keep_wal = match major_version(&postgresql_bin_dir().unwrap()).unwrap() {
+            12 => ("wal_keep_segments", "4"),
+            _ => ("wal_keep_size", "64MB"),
+        };
         for (parameter, value) in [
             ("listen_addresses", "127.0.0.1"),
             ("port", &port),
@@ -127,7 +131,8 @@ impl Scratch {
             ("fsync", "off"),
             ("wal_log_hints", "on"),
             ("max_connections", "50"),
-            ("wal_keep_size", "64MB"),
+            keep_wal,
+            ("password_encryption", "scram-sha-256"),
         ] {
             settings.parameters.insert(parameter.into(), value.into());
         }
