@@ -25,6 +25,8 @@ pub struct Diagnosis {
     pub free_bytes: Option<u64>,
     /// The end of the last backup, if the agent watches the repository.
     pub last_backup: Option<Timestamp>,
+    /// The number of commits that repairs have erased since the agent started.
+    pub lost_commits: u64,
     /// Known to the leader only.
     pub candidates: Option<usize>,
     /// Seconds by which this member's clock is ahead of the leader's.

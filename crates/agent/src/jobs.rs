@@ -23,6 +23,7 @@ use crate::citus::CoordinatorClient;
 use crate::clock::within;
 use crate::fencing::FenceRegistration;
 use crate::routers::PlannedDrain;
+use crate::salvage::Salvager;
 use crate::upgrade::{self, Upgrader};
 use crate::upstream::{RecoveryContext, conninfo, recovery_target};
 use crate::{clock, slots};
@@ -72,6 +73,9 @@ pub(crate) struct JobContext {
     /// See [`primacy_ha::JobInFlight::is_optional`].
     pub(crate) is_optional: bool,
     pub(crate) upgrader: Arc<Upgrader>,
+    pub(crate) salvager: Salvager,
+    /// A comparison has found WAL that the leader lacks.
+    pub(crate) has_diverged: bool,
 }
 
 pub(crate) async fn run(job: Job, context: JobContext) -> JobReport {
@@ -121,6 +125,14 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
                 server.check_replica_request(&request, deadline).await?;
                 let timeout = Some(context.retry_timeout);
                 stop(context, StopMode::Immediate, false, timeout, None).await?;
+                if let Some(source) = source {
+                    (context.salvager)
+                        .before_copy(server, source, context.has_diverged, &context.cancel)
+                        .await;
+                }
+                if context.cancel.is_cancelled() {
+                    return Ok(JobReport::Cancelled);
+                }
             }
             create_replica(context, request).await
         }
@@ -153,12 +165,16 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
             source,
             checkpoint_confirmed,
         } => {
+            let salvage = (context.salvager).before_rewind(server, source, &context.cancel);
             let source = RewindSource {
                 conninfo: conninfo(&source.connection),
                 checkpoint_confirmed: *checkpoint_confirmed,
             };
             Ok(
-                match server.rewind(&source, context.until(COPY_TIMEOUT)).await? {
+                match server
+                    .rewind_after(salvage, &source, context.until(COPY_TIMEOUT))
+                    .await?
+                {
                     RewindOutcome::Rewound => JobReport::Done,
                     RewindOutcome::SourceNotReady(why) | RewindOutcome::SourceLost(why) => {
                         JobReport::RewindLater(why)
@@ -583,6 +599,13 @@ mod tests {
         let configuration = watch::channel(Arc::new(effective.unwrap())).1;
         let context = JobContext {
             upgrader: Upgrader::new(server.clone(), configuration, limits),
+            salvager: Salvager::new(
+                &"pg1".into(),
+                None,
+                &primacy_net::HttpClient::new(Default::default()),
+                &Arc::default(),
+            ),
+            has_diverged: false,
             is_optional: false,
             may_skip_archive: false,
             start_options: StartOptions::default(),

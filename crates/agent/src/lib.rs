@@ -25,6 +25,7 @@ mod pulse;
 mod reconfigure;
 pub mod request;
 mod routers;
+mod salvage;
 mod seal_requests;
 mod settings;
 mod shell;

@@ -164,6 +164,10 @@ pub(crate) fn server(
     settings.initdb_options = initdb.cloned().unwrap_or_default();
     settings.basebackup_options = section.basebackup.clone();
     settings.rewind_options = section.rewind.clone();
+    settings.salvage = section.salvage;
+    let writable = config.journal.directory.clone().or_else(std::env::home_dir);
+    let name = format!("{}-{}.salvage", config.scope, config.name).replace('/', "_");
+    settings.salvage_fallback = writable.map(|directory| directory.join(name));
     settings.umask = umask;
     settings.citus = config.citus.as_ref().map(|citus| {
         let address = || ConnUrl::parse(&conn_url(&section.connect_address, section));

@@ -36,6 +36,6 @@ pub use commands::run;
 pub use console::Console;
 pub use context::CommandEnvironment;
 pub use error::Failure;
-pub use history::completed_switchover;
+pub use history::{completed_switchover, last_promotion};
 pub use observe::facts::routine_check;
 pub use store::{ConfiguredStore, OpenStore};

@@ -20,6 +20,7 @@ mod problem;
 mod profile;
 mod role;
 pub mod routing;
+mod salvage;
 mod secret;
 mod server;
 mod slot;
@@ -49,6 +50,7 @@ pub use probes::{Probes, RefusedLogins};
 pub use problem::{Problem, ProblemKind, Severity, readable_size};
 pub use profile::{AccessRule, PeerContact, Profile, ProfileSetting, StoreView};
 pub use role::{Role, State};
+pub use salvage::{LostCommits, Promotion, SalvageLimits, Saved};
 pub use secret::Secret;
 pub use server::{
     ControlData, ControlState, DataDirectory, Observation, PostmasterIdentity, Process, Readiness,

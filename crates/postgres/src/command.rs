@@ -87,6 +87,7 @@ pub(crate) struct Run<'a> {
     command: Command,
     quiet: bool,
     detached: bool,
+    on_stdout_line: Option<OnLine<'a>>,
     on_stderr_line: Option<OnLine<'a>>,
 }
 
@@ -110,6 +111,7 @@ impl<'a> Run<'a> {
             command,
             quiet: false,
             detached: false,
+            on_stdout_line: None,
             on_stderr_line: None,
         }
     }
@@ -187,6 +189,12 @@ impl<'a> Run<'a> {
         self
     }
 
+    /// Passes the standard output to the callback, in place of the log and of [`Output`].
+    pub(crate) fn on_stdout_line(mut self, callback: impl FnMut(&str) + Send + 'a) -> Self {
+        self.on_stdout_line = Some(Box::new(callback));
+        self
+    }
+
     pub(crate) fn on_stderr_line(mut self, callback: impl FnMut(&str) + Send + 'a) -> Self {
         self.on_stderr_line = Some(Box::new(callback));
         self
@@ -228,6 +236,8 @@ impl<'a> Run<'a> {
             .to_string_lossy()
             .into_owned();
         let (quiet, mut on_line) = (self.quiet, self.on_stderr_line.take());
+        let mut on_output = self.on_stdout_line.take();
+        let is_streamed = on_output.is_some();
         let log = |line: &str| match quiet {
             true => debug!("{name}: {line}"),
             false => info!("{name}: {line}"),
@@ -237,7 +247,10 @@ impl<'a> Run<'a> {
         let (out, err) = (child.stdout.take(), child.stderr.take());
         let reading = async {
             tokio::join!(
-                read_lines(out, &mut stdout, &log),
+                read_lines(out, &mut stdout, |line| match &mut on_output {
+                    Some(callback) => callback(line),
+                    None => log(line),
+                }),
                 read_lines(err, &mut stderr, |line| {
                     log(line);
                     if let Some(callback) = &mut on_line {
@@ -268,10 +281,18 @@ impl<'a> Run<'a> {
                 return Err(error);
             }
         };
-        if !read_all {
+        if !read_all && is_streamed {
+            // The caller relies on every line.
+            let rest = tokio::time::timeout_at(until.deadline, &mut reading).await;
+            let program = self.program.clone();
+            rest.map_err(|_| CommandError::Deadline { program })?;
+        } else if !read_all {
             let _ = tokio::time::timeout(OUTPUT_GRACE, &mut reading).await;
         }
         drop(reading);
+        if is_streamed {
+            stdout.clear();
+        }
         tree.leave();
         Ok(Output {
             status,

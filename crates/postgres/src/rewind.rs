@@ -77,6 +77,16 @@ impl Server {
         source: &RewindSource,
         until: OperationLimit,
     ) -> Result<RewindOutcome, Error> {
+        self.rewind_after(async {}, source, until).await
+    }
+
+    /// Like [`Server::rewind`], but awaits `salvage` when the server is stopped and the source is ready. `salvage` needs its own timeout.
+    pub async fn rewind_after(
+        &self,
+        salvage: impl Future<Output = ()>,
+        source: &RewindSource,
+        until: OperationLimit,
+    ) -> Result<RewindOutcome, Error> {
         let stop = StopRequest {
             mode: StopMode::Fast,
             checkpoint: false,
@@ -88,13 +98,7 @@ impl Server {
             () = until.cancel.cancelled() => return Err(Error::Cancelled { what: "the rewind".into() }),
             () = tokio::time::sleep_until(until.deadline) => return Err(Error::deadline("the rewind")),
         }
-        let state = self.control_file(until.deadline).await?.data.state;
-        if !matches!(
-            state,
-            ControlState::ShutDown | ControlState::ShutDownInRecovery
-        ) {
-            self.crash_recovery(until.clone()).await?;
-        }
+        self.recover_if_crashed(&until).await?;
         let found = self.find_primary(&source.conninfo, until.deadline).await;
         let source = match found {
             Ok((conninfo, _)) => &RewindSource {
@@ -121,6 +125,12 @@ impl Server {
             }
             Err(error) => return Ok(RewindOutcome::SourceNotReady(error.to_string())),
         }
+        salvage.await;
+        if until.cancel.is_cancelled() {
+            let what = "the rewind".into();
+            return Err(Error::Cancelled { what });
+        }
+        self.recover_if_crashed(&until).await?;
         let data_dir = self.settings().data_dir.clone();
         let changed_modes = self
             .disk("making files writable", until.deadline, move || {
@@ -186,6 +196,13 @@ impl Server {
             true => RewindOutcome::Failed(error),
             false => RewindOutcome::SourceLost(error),
         })
+    }
+
+    async fn recover_if_crashed(&self, until: &OperationLimit) -> Result<(), Error> {
+        match self.control_file(until.deadline).await?.data.state {
+            ControlState::ShutDown | ControlState::ShutDownInRecovery => Ok(()),
+            _ => self.crash_recovery(until.clone()).await,
+        }
     }
 
     /// Checks why pg_rewind found nothing to do: either the divergence check was too cautious, or two members created the same timeline

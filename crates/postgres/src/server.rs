@@ -95,6 +95,10 @@ pub(crate) struct Memory {
     pub(crate) archive_gap: Option<(Instant, Vec<String>)>,
     /// How many kept WAL files still wait for the archive, and their directory.
     pub(crate) archive_backlog: Option<(usize, PathBuf)>,
+    /// The number of lost commits that this agent has counted.
+    pub(crate) lost_commits: u64,
+    /// The last lost commits for which no report could be written, and when they were found.
+    pub(crate) unwritten_salvage: Option<(jiff::Timestamp, crate::Salvaged)>,
     /// The failover slots that the primary had at the last comparison.
     pub(crate) primary_failover_slots: Vec<String>,
     /// The errors of the roles whose last login was refused.

@@ -3,7 +3,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indexmap::IndexMap;
-use primacy_model::{Callbacks, ReplicaMethod, Secret, ToolOptions};
+use primacy_model::{Callbacks, ReplicaMethod, SalvageLimits, Secret, ToolOptions};
 
 /// The oldest supported major version of PostgreSQL.
 pub const MIN_MAJOR: u32 = 12;
@@ -78,6 +78,9 @@ pub struct Settings {
     pub basebackup_options: ToolOptions,
     /// `rewind`.
     pub rewind_options: ToolOptions,
+    pub salvage: SalvageLimits,
+    /// The place for lost commits if none can be created beside the data directory.
+    pub salvage_fallback: Option<PathBuf>,
     /// The file to which the server's standard output and error are appended. With `None`, they go to the agent's standard error.
     pub server_log: Option<PathBuf>,
     /// The umask that the agent was started with: mode of files outside the data directory.
@@ -131,6 +134,8 @@ impl Settings {
             initdb_options: ToolOptions::default(),
             basebackup_options: ToolOptions::default(),
             rewind_options: ToolOptions::default(),
+            salvage: SalvageLimits::default(),
+            salvage_fallback: None,
             server_log: None,
             umask: 0o022,
             citus: None,

@@ -196,7 +196,7 @@ pub(crate) fn parse_end(errors: &str) -> Option<Lsn> {
 }
 
 /// Returns the end of the WAL if pg_waldump's error names it, or else the start of the last valid record.
-fn last_valid(errors: &str) -> Option<Lsn> {
+pub(crate) fn last_valid(errors: &str) -> Option<Lsn> {
     if errors.contains(": invalid record length at ") {
         return parse_end(errors);
     }

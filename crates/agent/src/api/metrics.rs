@@ -200,6 +200,11 @@ pub(crate) fn text(status: &Status<'_>) -> String {
         "How often this node refused WAL although the leader stayed the same.",
         counts.without_takeover,
     );
+    page.counter(
+        "primacy_lost_commits_total",
+        "Commits of this node that its leader lacked, counted before a rewind or a new copy.",
+        published.diagnosis.lost_commits,
+    );
     page.diagnosis(&published.diagnosis, published.verdict.as_deref());
     page.text
 }

@@ -10,6 +10,7 @@ mod ignored;
 mod list;
 mod monitor;
 mod own_file;
+mod salvage;
 mod server;
 mod shutdown;
 mod store;

@@ -68,6 +68,7 @@ struct Memory {
     certificates: Certificates,
     backups: super::backups::Backups,
     own_file: super::own_file::OwnFile,
+    salvages: super::salvage::Salvages,
     /// The last cluster view. Acknowledgements must outlast an outage of the store.
     cluster: Arc<Cluster>,
     has_new_configuration: bool,
@@ -177,6 +178,7 @@ impl Monitor {
             .backups
             .update(&status, &effective.local, &self.server, is_thorough)
             .await;
+        memory.salvages.update(&self.server, deadline()).await;
         let (settings, survey) = (self.server.settings(), memory.survey.as_ref());
         let certificates = &mut memory.certificates;
         (certificates.update(&effective.local, &settings, survey, is_thorough)).await;
@@ -194,6 +196,7 @@ impl Monitor {
             self.routers.problems(&status, survey),
             Vec::from_iter(memory.backups.problem(&status)),
             Vec::from_iter(memory.own_file.problem.clone()),
+            memory.salvages.problems(&status),
         ]
         .concat();
         findings.extend(memory.costly.iter().flat_map(|it| it.findings.clone()));
@@ -235,6 +238,7 @@ impl Monitor {
         let is_critical = problems.iter().any(|it| it.severity == Severity::Critical);
         let diagnosis = Diagnosis {
             last_backup: memory.backups.last_backup(),
+            lost_commits: self.server.lost_commits(),
             problems,
             survey: memory.survey.clone(),
             free_bytes: disk.map(|it| it.free),

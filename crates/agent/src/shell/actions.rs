@@ -5,7 +5,7 @@ use std::sync::Arc;
 use primacy_config::parameters::Managed;
 use primacy_ha::{
     Action, BackgroundStep, CallbackEvent, Drain, Event, Job, JobReport, Lease, LocalStep,
-    LogLevel, Moment, StoreStep, Upstream, shares_slot,
+    LogLevel, Moment, RewindState, StoreStep, Upstream, shares_slot,
 };
 use primacy_leases::Publication;
 use primacy_model::{JournalEvent, JournalKind, MemberName, Role, State, chain};
@@ -24,6 +24,7 @@ use crate::jobs::{self, JobContext};
 use crate::logging::OUTCOME;
 use crate::peers::ask_members;
 use crate::routers::PlannedDrain;
+use crate::salvage::Salvager;
 use crate::steps::{self, StepContext};
 use crate::upstream::RecoveryContext;
 use crate::watchdog::{self};
@@ -392,6 +393,16 @@ impl Shell {
                 .unwrap_or_default(),
             is_optional: self.machine.job().is_some_and(|it| it.is_optional),
             upgrader: Arc::clone(&self.postgres.upgrader),
+            salvager: Salvager::new(
+                &effective.local.name,
+                self.machine.view().map(|(view, _)| view),
+                &self.peers,
+                &self.outputs.journal,
+            ),
+            has_diverged: matches!(
+                self.machine.memory().divergence.state(),
+                RewindState::Needed | RewindState::Failed
+            ),
         };
         self.take_settings(self.settings(job_role(&job)));
         let data_version = self.machine.server().0.major_version;

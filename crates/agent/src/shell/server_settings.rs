@@ -121,6 +121,7 @@ impl Shell {
         let (settings, in_use) = (self.settings(None), self.postgres.server.settings());
         if settings.recovery_conf != in_use.recovery_conf
             || settings.rewind_options != in_use.rewind_options
+            || settings.salvage != in_use.salvage
         {
             self.postgres.server.replace_settings(settings);
             self.postgres.pending.machine = true;

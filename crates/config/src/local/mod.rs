@@ -9,6 +9,7 @@ mod kubernetes;
 mod log;
 mod postgresql;
 mod restapi;
+mod salvage;
 mod tool_options;
 mod watchdog;
 mod zookeeper;

@@ -3,9 +3,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indexmap::IndexMap;
-use primacy_model::{Callbacks, ReplicaMethod, Role, ToolOptions};
+use primacy_model::{Callbacks, ReplicaMethod, Role, SalvageLimits, ToolOptions};
 
-use super::tool_options;
+use super::{salvage, tool_options};
 use crate::scalar::{parse_real, python_str, truthy};
 use crate::section::Section;
 use crate::settings;
@@ -71,6 +71,7 @@ pub struct Postgresql {
     pub remove_data_directory_on_rewind_failure: bool,
     /// Reinitialize the member if its WAL has diverged and pg_rewind cannot be used.
     pub remove_data_directory_on_diverged_timelines: bool,
+    pub salvage: SalvageLimits,
     /// Superuser connections go through the Unix socket.
     pub use_unix_socket: bool,
     /// Local replication connections go through the Unix socket.
@@ -201,6 +202,7 @@ impl Postgresql {
                 .truthy("remove_data_directory_on_rewind_failure"),
             remove_data_directory_on_diverged_timelines: section
                 .truthy("remove_data_directory_on_diverged_timelines"),
+            salvage: salvage::parse(section)?,
             use_unix_socket: section.truthy("use_unix_socket"),
             use_unix_socket_repl: section.truthy("use_unix_socket_repl"),
             // A non-numeric value yields the default.

@@ -376,6 +376,20 @@ pub(super) static GROUPS: &[Group] = &[
         },
     },
     Group {
+        title: "PostgreSQL: lost commits",
+        layer: Both,
+        origin: Primacy,
+        sections: &[("postgresql.salvage", "")],
+        settings: settings! {
+            "keep" Unchecked(&Duration), Is("30d"), Live =>
+                "Time after which the agent removes the WAL and the rows that it saved before a repair. With 0, it never removes them.";
+            "max_size" Unchecked(&Size("0")), Is("1GB"), Live =>
+                "Maximum size of the WAL and the rows of one divergence. They never take more than half of the free space. With 0, the commits are only counted.";
+            "timeout" Unchecked(&Duration), Is("60s"), Live =>
+                "Maximum time for counting and saving, from 1 s to a day. The repair begins then, and the report names what is missing.";
+        },
+    },
+    Group {
         title: "Creating a cluster",
         layer: Member,
         origin: Patroni,

@@ -9,6 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 use primacy_model::{HistoryEntry, MemberName};
 
 use super::evidence::Evidence;
+use super::losses::Loss;
 use super::restarts::restarts;
 use crate::render::journal::{MergedJournal, span};
 
@@ -45,6 +46,7 @@ pub(crate) struct LeaderChange {
     /// The periods in which the successor could not use the store.
     pub(super) without_store: Vec<(Timestamp, Timestamp)>,
     pub(super) commits: Commits,
+    pub(super) loss: Loss,
     /// The leaders whose journals could not be read.
     pub(super) missing: Vec<MemberName>,
 }
@@ -118,6 +120,7 @@ impl LeaderChange {
                 lost: *lost,
             };
             let mut change = evidence.change(successor);
+            change.loss = Loss::after(&change, journal.slice(*lost, Timestamp::MAX), until);
             change.continues = changes
                 .last()
                 .filter(|it| it.is_unfinished())

@@ -363,7 +363,7 @@ fn before_outages(
     })
 }
 
-fn cites(record: &JournalRecord, rule: Rule) -> bool {
+pub(super) fn cites(record: &JournalRecord, rule: Rule) -> bool {
     record.kind == JournalKind::Step && record.reasons.iter().any(|it| it.rule == rule.id())
 }
 

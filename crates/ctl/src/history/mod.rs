@@ -3,6 +3,7 @@
 mod changes;
 mod clocks;
 mod evidence;
+mod losses;
 mod restarts;
 mod summary;
 #[cfg(test)]
@@ -12,6 +13,7 @@ use primacy_model::JournalRecord;
 
 pub(crate) use self::changes::LeaderChange;
 pub(crate) use self::clocks::{MemberJournal, align};
+pub use self::losses::last_promotion;
 pub(crate) use self::summary::summary;
 
 /// Sums up a switchover, if the last of these entries of one member has completed it.

@@ -6,6 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use primacy_model::{Cluster, ReplicationState, Severity};
 
 use super::changes::{Commits, LeaderChange, Outage};
+use super::losses::Loss;
 use crate::context::global_config;
 use crate::render::journal::{span, time};
 
@@ -36,6 +37,14 @@ pub(crate) fn summary(
         }
         _ if from == to => format!("{to} continues with its own data"),
         Commits::All => format!("none is missing: {to} has all WAL of the clean shutdown"),
+        _ if let Loss::Counted(member, lost) = &change.loss => {
+            let verdict = match (lost.count, change.commits) {
+                (Some(0), _) => "none is missing: ",
+                (_, Commits::Synchronous) => "no synchronous commit is missing: ",
+                _ => "",
+            };
+            format!("{verdict}{}", lost.describe(member))
+        }
         Commits::Synchronous => {
             format!("no synchronous commit is missing: {to} was a confirmed standby")
         }
@@ -166,20 +175,43 @@ fn remaining_work(change: &LeaderChange, present: Option<&Cluster>) -> String {
         .problems()
         .into_iter()
         .find(|it| it.severity != Severity::Acknowledged);
+    let is_journal_missing = change.missing.iter().any(|it| *it == *from);
+    let may_have_lost = change.commits == Commits::Unconfirmed
+        && change.outage == Outage::Takeover
+        && change.from != change.to;
+    let is_counted = matches!(&change.loss, Loss::Counted(member, _) if **member == *from);
+    let is_on_disk = may_have_lost && !follows && !is_counted;
+    let on_disk =
+        "Its disk has any missing commits, and its agent will save them before it repairs the data";
     match problem {
         _ if cluster.is_unlocked() => {
             "no member leads. The last entry of each member below says what it waits for".into()
         }
-        _ if !follows && is_expected && change.missing.iter().any(|it| *it == *from) => {
-            format!("start the host of {from}, or replace it")
-        }
+        _ if !follows && is_expected && is_journal_missing => match is_on_disk {
+            true => format!("start the host of {from}. {on_disk}"),
+            false => format!("start the host of {from}, or replace it"),
+        },
         Some(problem) => format!("{problem}. Then run `primacy check`"),
         None if change.is_blocked => {
             "wait for PostgreSQL. The last entries below say what it is doing".into()
         }
+        None if is_on_disk && !is_expected => {
+            format!("start {from}, if it still exists. {on_disk}")
+        }
+        None if is_on_disk => {
+            format!("wait until {from} streams again (`primacy list`). {on_disk}")
+        }
         None if !follows && is_expected => {
             format!("wait until {from} streams again (`primacy list`)")
         }
-        None => "nothing: no member reports a problem".into(),
+        None => match &change.loss {
+            Loss::Counted(member, lost) if lost.may_be_missed() => {
+                format!("restore the commits that {member} had, unless you have done so")
+            }
+            loss if may_have_lost && (*loss == Loss::Uncounted || is_journal_missing) => format!(
+                "check whether the application misses commits: {from} follows again, and no journal has their number"
+            ),
+            _ => "nothing: no member reports a problem".into(),
+        },
     }
 }

@@ -165,6 +165,63 @@ fn wrong_clocks_add_no_change() {
     }
 }
 
+fn with_event(millisecond: i64, member: &str, leader: &str, event: JournalEvent) -> JournalRecord {
+    let at = Timestamp::from_millisecond(millisecond).unwrap();
+    JournalRecord {
+        leader: (!leader.is_empty()).then(|| leader.into()),
+        event: Some(event),
+        ..JournalRecord::event(at, member.into(), "")
+    }
+}
+
+#[test]
+fn a_promotion_is_confirmed_only_if_each_acquisition_before_it_was() {
+    let position = primacy_model::Lsn(7);
+    let promoting = JournalEvent::Promoting {
+        position,
+        last_commit: None,
+        is_restore: false,
+    };
+    let confirmed = |before: &str, acquisitions: &[bool]| {
+        let mut records = vec![with_event(0, "b", before, JournalEvent::StreamEnded)];
+        let acquiring =
+            |&is_confirmed| with_event(1, "b", "", JournalEvent::Acquiring { is_confirmed });
+        records.extend(acquisitions.iter().map(acquiring));
+        records.push(with_event(2, "b", "b", promoting.clone()));
+        last_promotion(&records) == Some((primacy_model::Promotion::Confirmed, position))
+    };
+    assert!(confirmed("a", &[true]));
+    assert!(!confirmed("a", &[false]));
+    assert!(!confirmed("a", &[false, true]));
+    assert!(!confirmed("a", &[]));
+    assert!(!confirmed("", &[true]), "earlier entries are missing");
+}
+
+#[test]
+fn lost_commits_belong_to_the_failover_that_lost_them() {
+    let lost = primacy_model::LostCommits {
+        leader: "c".into(),
+        count: Some(3),
+        ..Default::default()
+    };
+    let acquiring = || JournalEvent::Acquiring {
+        is_confirmed: false,
+    };
+    let changes = LeaderChange::of_journal(&MergedJournal::new(vec![
+        with_event(0, "b", "a", JournalEvent::StreamBegan),
+        with_event(1000, "b", "", acquiring()),
+        with_event(2000, "b", "b", JournalEvent::Writable),
+        with_event(3000, "c", "", acquiring()),
+        with_event(4000, "c", "c", JournalEvent::Writable),
+        with_event(5000, "a", "c", JournalEvent::LostCommits(lost.into())),
+    ]));
+    let commits = &summary(&changes[0], None, &TimeZone::UTC)[3].1;
+    assert!(
+        commits.starts_with("a had 3 commits that c lacks"),
+        "{commits}"
+    );
+}
+
 #[test]
 fn a_lost_key_is_no_outage() {
     let answers = summary(

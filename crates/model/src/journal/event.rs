@@ -4,7 +4,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::{JournalKind, JournalRecord};
-use crate::{Lsn, MemberName};
+use crate::{LostCommits, Lsn, MemberName};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
@@ -70,6 +70,8 @@ pub enum JournalEvent {
     Unwritable {
         is_planned: bool,
     },
+    /// The member has counted and saved the commits that the repair of its diverged data erases.
+    LostCommits(Box<LostCommits>),
     /// Written by a later release.
     #[serde(other)]
     Other,

@@ -105,6 +105,8 @@ kinds! {
         => "Attach the right volume. If no member leads, start all others. The text then names the one with the most WAL, and what a failover to it loses.";
     Restored "member.restored" Warning: "A point-in-time restore has reached its target, and does not lead by itself, because the store describes later data."
         => "Run `primacy failover --candidate` with this member before you start the others. That discards the commits after the target.";
+    LostCommits "member.lost-commits" Warning: "A member had commits that the leader lacks, and saved them before the repair of its data. Clients may have seen them succeed. It is reported until the directory is removed, or for `postgresql.salvage.keep`."
+        => "On that member's host, run `psql -h LEADER -f load.sql` in the directory that the text names. Take the rows that you need from the new schema, then remove the directory.";
     Unfenced "member.unfenced" Warning: "The fence does not run, or a required watchdog device cannot be used."
         => "The log of the agent contains the reason.";
 

@@ -1,0 +1,278 @@
+//! Saves the commits that the repair of diverged data is about to erase: their number and their WAL.
+//!
+//! Nothing may prevent the repair. Each step has a deadline, and its error becomes an entry of the report.
+
+mod directory;
+mod fork;
+mod records;
+mod report;
+mod segments;
+
+use std::fs::File;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use primacy_model::{DataDirectory, LostCommits, Lsn, Promotion, chain};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use self::directory::Directory;
+pub use self::directory::Salvaged;
+use self::fork::Fork;
+use self::records::Commits;
+use self::report::{Missing, Report};
+use self::segments::Segments;
+use crate::backup_label::is_backup;
+use crate::observe::data_directory;
+use crate::{Conninfo, Error, OperationLimit, Server, WalMarker};
+
+/// The format of the files that this release writes.
+const FORMAT: u32 = 5;
+/// Maximum time for operations on small files. The report is also written after the timeout.
+const FILES_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Debug)]
+pub struct SalvageRequest {
+    /// The server whose history the data is about to get.
+    pub leader: Conninfo,
+    pub leader_name: String,
+    /// A comparison has found a divergence. Otherwise only the timelines or a marker show one.
+    pub has_diverged: bool,
+    pub cancel: CancellationToken,
+}
+
+/// The WAL that the leader lacks.
+struct Diverged {
+    segments: Segments,
+    fork: Fork,
+    /// Otherwise `fork` is only the start of the local WAL.
+    is_fork_known: bool,
+}
+
+impl Server {
+    /// Saves what the leader lacks, and returns what that was. Returns `None` if the data has not diverged, if an earlier call has saved
+    /// it, and after a cancellation. The server must be stopped. It is stopped afterwards too, but may need a crash recovery.
+    ///
+    /// `promotion` yields the leader's last promotion with its position. If that promotion has left the commits behind, and the application
+    /// cannot miss them, only the WAL is kept.
+    pub async fn salvage(
+        &self,
+        request: &SalvageRequest,
+        promotion: impl Future<Output = Option<(Promotion, Lsn)>>,
+    ) -> Option<LostCommits> {
+        let until = OperationLimit {
+            deadline: Instant::now() + self.settings().salvage.timeout,
+            cancel: request.cancel.clone(),
+        };
+        let mut report = Report {
+            format: FORMAT,
+            leader: request.leader_name.clone(),
+            saved_at: Timestamp::now(),
+            ..Report::default()
+        };
+        let mut request = request.clone();
+        if request.leader.addresses().len() > 1
+            && let Ok((primary, _)) = self
+                .find_primary(&request.leader, halfway(until.deadline))
+                .await
+        {
+            request.leader = primary;
+        }
+        let counted = self.count_lost_commits(&request, &mut report, &until);
+        let counted = until.cancel.run_until_cancelled(counted).await?;
+        let Some(diverged) = report.note(Missing::Count, None, counted) else {
+            return Some(self.remember_salvage(&report, None));
+        };
+        let diverged = diverged?;
+        if report.commits == Some(0) {
+            return Some(report.summary(None));
+        }
+        if diverged.fork.is_last_promotion {
+            // What a standby has confirmed says nothing about a later timeline of this member.
+            let has_ended_there = diverged.segments.timeline() == diverged.fork.timeline;
+            report.promotion = match promotion.await.filter(|(_, at)| *at >= diverged.fork.lsn) {
+                Some((Promotion::Confirmed, _)) if has_ended_there => Promotion::Confirmed,
+                Some((Promotion::Restore, _)) => Promotion::Restore,
+                _ => Promotion::Unconfirmed,
+            };
+        }
+
+        let soon = || Instant::now() + FILES_TIMEOUT;
+        let (settings, new) = (self.settings(), report.clone());
+        let open = move || Directory::open(&settings, &new);
+        let opened = self.disk("creating a directory", soon(), open).await;
+        let Some((mut directory, earlier)) = report.note(Missing::Wal, None, opened) else {
+            return Some(self.remember_salvage(&report, None));
+        };
+        if earlier.as_ref().is_some_and(|it| it.finished) {
+            return None;
+        }
+        report.attempts = earlier.map_or(0, |it| it.attempts) + 1;
+        self.write_unfinished(&directory, &report, Missing::Wal)
+            .await;
+        let kept = self.keep_wal(&diverged, &mut directory, &mut report.wal, &until);
+        let kept = until.cancel.run_until_cancelled(kept).await?;
+        report.note(Missing::Wal, None, kept);
+        report.finished = true;
+        let written = self.write_report(&directory, &report, soon()).await;
+        let written = report.note(Missing::Wal, None, written);
+        Some(self.remember_salvage(&report, written.map(|()| &directory)))
+    }
+
+    /// Finds the fork and the commits after it. It takes at most half of the time, so that the WAL can be kept in any case.
+    async fn count_lost_commits(
+        &self,
+        request: &SalvageRequest,
+        report: &mut Report,
+        until: &OperationLimit,
+    ) -> Result<Option<Diverged>, Error> {
+        let until = &OperationLimit {
+            deadline: halfway(until.deadline),
+            cancel: until.cancel.clone(),
+        };
+        let marked = self.in_data_dir("reading markers", until.deadline, |data_dir| {
+            // The files of a base backup or of a rewind are the source's.
+            let is_own = data_directory(data_dir) == DataDirectory::Valid && !is_backup(data_dir);
+            let markers = [WalMarker::Diverged, WalMarker::NewerCopy];
+            Ok(is_own.then(|| markers.iter().any(|it| it.is_set(data_dir))))
+        });
+        let is_half_rewound = self.memory(|memory| memory.rewinding);
+        let Some(is_marked) = marked.await?.filter(|_| !is_half_rewound) else {
+            return Ok(None);
+        };
+        let has_diverged = request.has_diverged || is_marked;
+        let listed = async {
+            let control = self.control_file(until.deadline).await?;
+            let segments = self.segments(&control, until.deadline).await?;
+            Ok((control.data.system_identifier, segments))
+        };
+        let (system, segments) = match listed.await {
+            Err(error) if !has_diverged => return Ok(not_compared(&error)),
+            listed => listed?,
+        };
+        let found = self.find_fork(
+            &segments,
+            &request.leader,
+            has_diverged,
+            halfway(until.deadline),
+        );
+        let known = match found.await {
+            Ok(None) | Err(Error::OtherSystem { .. }) => return Ok(None),
+            Err(error) if !has_diverged => return Ok(not_compared(&error)),
+            found => report.note(Missing::Count, None, found).flatten(),
+        };
+        let fork = known.unwrap_or(Fork {
+            timeline: segments.timeline(),
+            lsn: segments.start(),
+            is_last_promotion: false,
+        });
+        let mut commits = Commits::default();
+        if known.is_some() {
+            let (range, add) = ((fork.lsn, segments.last), Commits::add);
+            let read = self.read_records(
+                &segments,
+                range,
+                Some("Transaction"),
+                |it| add(&mut commits, it),
+                until,
+            );
+            let mut read = read.await;
+            if read.is_ok() && fork.lsn < segments.start() {
+                let (fork, start) = (fork.lsn, segments.start());
+                let text = format!("PostgreSQL has removed the WAL from {fork} to {start}");
+                read = Err(Error::NotPossible(text));
+            }
+            let is_counted = report.note(Missing::Count, None, read).is_some();
+            report.commits = is_counted.then_some(commits.count);
+        }
+        report.system = system.map(|it| it.to_string()).unwrap_or_default();
+        (report.timeline, report.lsn) = (fork.timeline.0, fork.lsn.to_string());
+        (report.first_commit, report.last_commit) = commits.period.unzip();
+        Ok(Some(Diverged {
+            segments,
+            fork,
+            is_fork_known: known.is_some(),
+        }))
+    }
+
+    /// Copies the segments from the fork on, and the history files. If they do not all fit, half of the space is left to the rows.
+    async fn keep_wal(
+        &self,
+        diverged: &Diverged,
+        directory: &mut Directory,
+        kept: &mut Vec<String>,
+        until: &OperationLimit,
+    ) -> Result<(), Error> {
+        let segments = &diverged.segments;
+        let mut numbers = Vec::from_iter(segments.from(diverged.fork.lsn));
+        if !diverged.is_fork_known {
+            numbers.reverse();
+        }
+        let fits = numbers.len() as u64 * segments.size <= directory.limit;
+        if !fits {
+            numbers.truncate((directory.limit / 2 / segments.size) as usize);
+        }
+        directory.reserve(numbers.len() as u64 * segments.size)?;
+        let histories = segments
+            .lineage
+            .iter()
+            .skip(1)
+            .filter(|_| !numbers.is_empty());
+        let histories = histories.filter(|(_, end)| *end >= diverged.fork.lsn);
+        let histories = histories.map(|(timeline, _)| format!("{:08X}.history", timeline.0));
+        let names = Vec::from_iter(numbers.iter().map(|it| segments.name(*it)).chain(histories));
+        for name in names {
+            let (from, to) = (segments.directory.join(&name), directory.path.join(&name));
+            let copy = move || {
+                let copied = std::fs::copy(&from, &to).and_then(|_| File::open(&to)?.sync_all());
+                if copied.is_err() {
+                    let _ = std::fs::remove_file(&to);
+                }
+                copied.map_err(Error::file("copy", from))
+            };
+            self.disk("copying WAL", until.deadline, copy).await?;
+            kept.push(name);
+        }
+        fits.then_some(()).ok_or_else(|| directory.full())
+    }
+
+    /// Writes the report that stays if the agent ends during the next step.
+    async fn write_unfinished(&self, directory: &Directory, report: &Report, missing: Missing) {
+        let mut report = report.clone();
+        report.incomplete.push(report::Gap {
+            missing,
+            of: None,
+            reason: "the agent has not finished".into(),
+        });
+        let deadline = Instant::now() + FILES_TIMEOUT;
+        if let Err(error) = self.write_report(directory, &report, deadline).await {
+            tracing::warn!("{}", chain(&error));
+        }
+    }
+
+    fn remember_salvage(&self, report: &Report, directory: Option<&Directory>) -> LostCommits {
+        let lost = report.summary(directory.map(|it| &*it.path));
+        let unwritten = Salvaged {
+            lost: lost.clone(),
+            is_finished: true,
+        };
+        self.memory(|memory| {
+            memory.lost_commits += lost.count.unwrap_or(0);
+            if directory.is_none() {
+                memory.unwritten_salvage = Some((report.saved_at, unwritten));
+            }
+        });
+        lost
+    }
+}
+
+/// An operator also replaces data that is too damaged to be read, and that nothing shows to have diverged.
+fn not_compared(error: &Error) -> Option<Diverged> {
+    let error = chain(error);
+    tracing::warn!("cannot find out whether the data has commits that the leader lacks: {error}");
+    None
+}
+
+fn halfway(deadline: Instant) -> Instant {
+    deadline - deadline.saturating_duration_since(Instant::now()) / 2
+}
