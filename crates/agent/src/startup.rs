@@ -121,6 +121,9 @@ async fn check_host(configuration: &mut Configuration) -> anyhow::Result<(Server
     let deadline = within(CHECK_TIMEOUT);
     let (version, known) = tokio::join!(server.check(deadline), server.known_parameters(deadline));
     let version = version?;
+    if let Err(error) = server.stop_private_server().await {
+        tracing::warn!("{}", primacy_model::chain(&error));
+    }
     configuration.know(known?);
     server.replace_settings(configuration.server_settings(
         Some(version),

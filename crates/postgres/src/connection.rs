@@ -1,16 +1,19 @@
 //! One SQL session with any server. Its options override the defaults that a server, a database, or a role may have.
 
+use std::pin::Pin;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::TryStreamExt;
 use itertools::Itertools;
 use primacy_model::chain;
 use primacy_net::{Duplex, SessionError, SessionTls};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
-use tokio_postgres::{Client, Config, SimpleQueryMessage, SimpleQueryRow};
+use tokio_postgres::{Client, Config, CopyOutStream, SimpleQueryMessage, SimpleQueryRow};
 
 use crate::conninfo::Conninfo;
 use crate::settings::Credentials;
@@ -243,6 +246,42 @@ impl Connection {
             .collect())
     }
 
+    /// Returns the first columns of all rows. NULL is an empty text. Fails for a value that is no UTF-8, which some databases can have.
+    pub(crate) async fn texts<const N: usize>(
+        &self,
+        sql: &str,
+        deadline: Instant,
+    ) -> Result<Vec<[String; N]>, Error> {
+        let texts = |row: SimpleQueryRow| {
+            let mut texts = [const { String::new() }; N];
+            for (index, text) in texts.iter_mut().enumerate() {
+                let value = row
+                    .try_get(index)
+                    .map_err(|it| Error::NotPossible(chain(&it)))?;
+                text.push_str(value.unwrap_or_default());
+            }
+            Ok(texts)
+        };
+        self.query(sql, deadline)
+            .await?
+            .into_iter()
+            .map(texts)
+            .collect()
+    }
+
+    /// Starts a `COPY … TO STDOUT`.
+    pub(crate) async fn copy_out(
+        &self,
+        sql: &str,
+        deadline: Instant,
+    ) -> Result<CopyLines<'_>, Error> {
+        let stream = self.request(self.client.copy_out(sql), deadline).await?;
+        Ok(CopyLines {
+            connection: self,
+            stream: Box::pin(stream),
+        })
+    }
+
     /// Returns the `bytea` that a statement selects. The text format would double its size.
     pub(crate) async fn bytes(&self, sql: &str, deadline: Instant) -> Result<Vec<u8>, Error> {
         let select = async { self.client.query_one(sql, &[]).await?.try_get(0) };
@@ -281,6 +320,21 @@ impl Connection {
     ) -> Result<Option<String>, Error> {
         let rows = self.query(sql, deadline).await?;
         Ok(rows.first().and_then(|row| row.get(0)).map(str::to_owned))
+    }
+}
+
+/// The output of a `COPY`.
+pub(crate) struct CopyLines<'a> {
+    connection: &'a Connection,
+    stream: Pin<Box<CopyOutStream>>,
+}
+
+impl CopyLines<'_> {
+    /// Returns the next row, with its line break.
+    pub(crate) async fn next(&mut self, deadline: Instant) -> Result<Option<Bytes>, Error> {
+        self.connection
+            .request(self.stream.try_next(), deadline)
+            .await
     }
 }
 

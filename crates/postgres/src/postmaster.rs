@@ -16,6 +16,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::io::unix::AsyncFd;
 
 use crate::read_lossy;
+use crate::salvage::PRIVATE_SERVER_ARGUMENT;
 use crate::settings::Settings;
 use crate::upgrade::is_scratch_server;
 
@@ -116,6 +117,9 @@ pub(crate) fn find(data_dir: &Path, last: Option<PostmasterIdentity>) -> io::Res
         Some(identity) if single_user => Process::SingleUser(identity),
         // pg_upgrade's server holds the directory in the same way, and serves no client either.
         Some(identity) if is_scratch_server(identity.pid) => Process::SingleUser(identity),
+        Some(identity) if has_argument(identity.pid, PRIVATE_SERVER_ARGUMENT) => {
+            Process::SingleUser(identity)
+        }
         Some(identity) => Process::Running(identity),
         None => current_state(last),
     })
@@ -138,6 +142,7 @@ pub(crate) fn find_without_files(data_dir: &Path, last: Option<PostmasterIdentit
             .filter(is_first)
             .filter_map(identity)
             .min_by_key(|it| it.start_ticks)
+            .filter(|it| !has_argument(it.pid, PRIVATE_SERVER_ARGUMENT))
     };
     current_state(last.or_else(search))
 }
@@ -209,6 +214,11 @@ fn segment_creator(table: &str, id: i32) -> Option<i32> {
         let fields: Vec<&str> = line.split_whitespace().collect();
         (fields.get(1)?.parse() == Ok(id)).then(|| fields.get(4)?.parse().ok())?
     })
+}
+
+pub(crate) fn has_argument(pid: i32, argument: &str) -> bool {
+    let arguments = Proc::new(pid).and_then(|process| process.cmdline());
+    arguments.is_ok_and(|arguments| arguments.iter().any(|it| it == argument))
 }
 
 pub(crate) fn is_postgres(pid: i32) -> bool {

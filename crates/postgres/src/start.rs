@@ -37,7 +37,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Parameters that a standby must not have lower than its primary had, with their names in the control
 /// file.
-const CONTROL_MINIMUMS: &[(&str, &str)] = &[
+pub(crate) const CONTROL_MINIMUMS: &[(&str, &str)] = &[
     ("max_connections", "max_connections setting"),
     ("max_prepared_transactions", "max_prepared_xacts setting"),
     ("max_locks_per_transaction", "max_locks_per_xact setting"),

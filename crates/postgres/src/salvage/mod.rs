@@ -1,12 +1,20 @@
-//! Saves the commits that the repair of diverged data is about to erase: their number and their WAL.
+//! Saves the commits that the repair of diverged data is about to erase: their number, their WAL, and their rows.
+//!
+//! The WAL shows where lost transactions wrote. The data, started as a private standby, prints the rows that they left there. The leader
+//! prints the rows that they replaced, unless it has changed them too. No row is decoded or merged here.
 //!
 //! Nothing may prevent the repair. Each step has a deadline, and its error becomes an entry of the report.
 
 mod directory;
 mod fork;
+mod load;
+mod places;
+mod private;
 mod records;
 mod report;
+mod rows;
 mod segments;
+mod tables;
 
 use std::fs::File;
 use std::time::Duration;
@@ -19,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use self::directory::Directory;
 pub use self::directory::Salvaged;
 use self::fork::Fork;
+pub(crate) use self::private::ARGUMENT as PRIVATE_SERVER_ARGUMENT;
 use self::records::Commits;
 use self::report::{Missing, Report};
 use self::segments::Segments;
@@ -30,6 +39,8 @@ use crate::{Conninfo, Error, OperationLimit, Server, WalMarker};
 const FORMAT: u32 = 5;
 /// Maximum time for operations on small files. The report is also written after the timeout.
 const FILES_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum attempts to read the rows. If reading them ends the agent, for example for lack of memory, the repair must still begin.
+const MAX_ATTEMPTS: u32 = 3;
 
 #[derive(Clone, Debug)]
 pub struct SalvageRequest {
@@ -47,6 +58,7 @@ struct Diverged {
     fork: Fork,
     /// Otherwise `fork` is only the start of the local WAL.
     is_fork_known: bool,
+    commits: Commits,
 }
 
 impl Server {
@@ -113,9 +125,37 @@ impl Server {
         let kept = self.keep_wal(&diverged, &mut directory, &mut report.wal, &until);
         let kept = until.cancel.run_until_cancelled(kept).await?;
         report.note(Missing::Wal, None, kept);
+        if report.promotion == Promotion::Unconfirmed && diverged.commits.count > 0 {
+            self.write_unfinished(&directory, &report, Missing::Rows)
+                .await;
+            let saved = match report.attempts {
+                _ if directory.limit == 0 => Err(directory.full()),
+                ..=MAX_ATTEMPTS => {
+                    self.save_rows(
+                        &diverged,
+                        &request.leader,
+                        &mut directory,
+                        &mut report,
+                        &until,
+                    )
+                    .await
+                }
+                _ => Err(Error::NotPossible(format!(
+                    "the agent was interrupted in {MAX_ATTEMPTS} attempts"
+                ))),
+            };
+            if until.cancel.is_cancelled() {
+                return None;
+            }
+            report.note(Missing::Rows, None, saved);
+            let script = load::script(&report);
+            let written = self.write_into(&directory, "load.sql", script, soon());
+            let written = written.await;
+            report.note(Missing::Rows, None, written);
+        }
         report.finished = true;
         let written = self.write_report(&directory, &report, soon()).await;
-        let written = report.note(Missing::Wal, None, written);
+        let written = report.note(Missing::Rows, None, written);
         Some(self.remember_salvage(&report, written.map(|()| &directory)))
     }
 
@@ -192,6 +232,7 @@ impl Server {
             segments,
             fork,
             is_fork_known: known.is_some(),
+            commits,
         }))
     }
 

@@ -14,6 +14,11 @@ pub(super) fn precedes(a: Xid, b: Xid) -> bool {
     a.wrapping_sub(b).cast_signed() < 0
 }
 
+/// Returns the later of two ids.
+pub(super) fn latest(known: Option<Xid>, xid: Xid) -> Option<Xid> {
+    known.filter(|it| precedes(xid, *it)).or(Some(xid))
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record<'a> {
     pub(super) manager: &'a str,
@@ -39,6 +44,13 @@ impl<'a> Record<'a> {
             kind,
             details,
         })
+    }
+
+    /// Returns the id of the next transaction, if the record lists the running ones.
+    pub(super) fn next_xid(&self) -> Option<Xid> {
+        let rest = self.details.strip_prefix("nextXid ")?;
+        let xid = rest.split(' ').next()?.parse().ok();
+        xid.filter(|_| self.kind == "RUNNING_XACTS")
     }
 }
 

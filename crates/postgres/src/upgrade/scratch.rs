@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use primacy_model::PostmasterIdentity;
-use procfs::process::Process;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
@@ -348,8 +347,7 @@ fn program_directory(settings: &Settings) -> Result<PathBuf, Error> {
 
 /// Returns whether a postmaster is a scratch server. It holds its data directory, but the agent must not adopt it.
 pub(crate) fn is_scratch_server(pid: i32) -> bool {
-    let arguments = Process::new(pid).and_then(|process| process.cmdline());
-    arguments.is_ok_and(|arguments| arguments.iter().any(|it| it == SCRATCH_ARGUMENT))
+    postmaster::has_argument(pid, SCRATCH_ARGUMENT)
 }
 
 /// Kills the programs that work for a directory, and shuts their servers down.

@@ -11,6 +11,7 @@ mod names;
 mod recovering;
 mod restoring;
 mod rewinding;
+mod salvaging;
 mod scratch;
 mod truth;
 mod upgrading;
