@@ -95,7 +95,8 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
             ProblemKind::Diverged,
             name,
             format!(
-                "{name} has rows that the leader does not have, and cannot be repaired ({cause}). Run `primacy reinit {scope} {name}`"
+                "{name} has rows that the leader does not have, and cannot be repaired ({cause}). Run `primacy reinit {scope} {name}`, \
+                 which saves them as files, and replaces the data"
             ),
         );
     }

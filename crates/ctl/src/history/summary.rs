@@ -181,8 +181,7 @@ fn remaining_work(change: &LeaderChange, present: Option<&Cluster>) -> String {
         && change.from != change.to;
     let is_counted = matches!(&change.loss, Loss::Counted(member, _) if **member == *from);
     let is_on_disk = may_have_lost && !follows && !is_counted;
-    let on_disk =
-        "Its disk has any missing commits, and its agent will save them before it repairs the data";
+    let on_disk = "Its disk has any missing commits. Its agent saves them before the repair, but Patroni and releases before 0.4.0 erase them";
     match problem {
         _ if cluster.is_unlocked() => {
             "no member leads. The last entry of each member below says what it waits for".into()
