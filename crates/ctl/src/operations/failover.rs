@@ -28,7 +28,7 @@ pub(crate) async fn loss(
     // A running leader shuts down first, and sends all its WAL to the standbys that stream.
     let streams =
         cluster.member(candidate)?.data.replication_state == Some(ReplicationState::Streaming);
-    Choice::of(&current, candidate).filter(|it| it.shows_loss() && !(leader_runs && streams))
+    Some(Choice::of(&current, candidate)).filter(|it| it.shows_loss() && !(leader_runs && streams))
 }
 
 async fn report(remote: &Remote, member: &Member) -> Option<PeerReport> {

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use primacy_config::GlobalConfig;
-use primacy_model::{Cluster, Lsn, Member, MemberName, Timeline, readable_size};
+use primacy_model::{Cluster, Lsn, Member, MemberData, MemberName, Role, Timeline, readable_size};
 
 /// The running member that has the most WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,13 +26,15 @@ pub struct Advice {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Choice {
     pub candidate: MemberName,
-    /// The bytes of WAL that the last primary has published, and that the candidate lacks.
-    pub missing: u64,
-    /// The running members that have more WAL, the one with the most first.
+    /// The bytes of WAL that the last primary has published, and that the candidate lacks. `None` if the end of its WAL is unknown.
+    pub missing: Option<u64>,
+    /// The running members that report more WAL, the one with the most first.
     pub ahead: Vec<MemberName>,
+    /// The members that report less, but have not reached the end of their own WAL since their start.
+    pub replaying: Vec<MemberName>,
     /// The other running members that may have commits which the candidate lacks.
     pub different: Vec<MemberName>,
-    /// The members that report no position.
+    /// The other members that report no position.
     pub absent: Vec<MemberName>,
 }
 
@@ -87,11 +89,6 @@ impl<'a> Wal<'a> {
     fn end(&self) -> (Timeline, Lsn) {
         (self.timeline, self.position)
     }
-
-    /// Returns whether this WAL may have commits that `longer` lacks.
-    fn may_differ_from(&self, longer: &Wal<'_>) -> bool {
-        self.has_diverged || longer.has_diverged || self.member.data.is_replaying_local_wal
-    }
 }
 
 impl Advice {
@@ -105,15 +102,22 @@ impl Advice {
         let best = Wal::ranked(cluster).into_iter().next()?.member;
         Some(Advice {
             is_tagged: !best.data.may_be_chosen(),
-            choice: Choice::of(cluster, &best.name)?,
+            choice: Choice::of(cluster, &best.name),
         })
     }
 
     /// Returns the sentences for operators. `scope` is the name of the cluster.
     pub fn text(&self, scope: &str) -> String {
+        if !self.choice.replaying.is_empty() {
+            return format!(
+                "Choose no leader yet: these members still replay their own WAL, and may have the most: {}. Wait, or remove \
+                 recovery_min_apply_delay there",
+                listed(&self.choice.replaying)
+            );
+        }
         let name = &self.choice.candidate;
         let first = match self.is_tagged {
-            true => "remove its tag nofailover, reload it, and ",
+            true => "remove its tag nofailover, reload it, wait until `list` shows that, and ",
             false => "",
         };
         format!(
@@ -125,30 +129,39 @@ impl Advice {
 }
 
 impl Choice {
-    /// Returns `None` if the candidate reports no position.
-    pub fn of(cluster: &Cluster, candidate: &MemberName) -> Option<Self> {
-        let mut others = Wal::ranked(cluster);
-        let own = others.remove(others.iter().position(|it| it.member.name == *candidate)?);
-        let (ahead, behind): (Vec<_>, Vec<_>) = others.iter().partition(|it| it.end() > own.end());
-        let different = behind.into_iter().filter(|it| it.may_differ_from(&own));
-        let is_running = |name: &MemberName| {
-            (cluster.member(name)).is_some_and(|it| it.data.xlog_location.is_some())
-        };
-        Some(Choice {
+    pub fn of(cluster: &Cluster, candidate: &MemberName) -> Self {
+        let (own, others): (Vec<_>, Vec<_>) =
+            (Wal::ranked(cluster).into_iter()).partition(|it| it.member.name == *candidate);
+        let own = own.first();
+        let is_replaying = |it: &Wal<'_>| it.member.data.is_replaying_local_wal;
+        let mut choice = Choice {
             candidate: candidate.clone(),
-            missing: own.shared.behind(cluster.status.optime),
-            ahead: ahead.iter().map(|it| it.member.name.clone()).collect(),
-            different: different.map(|it| it.member.name.clone()).collect(),
-            absent: (known_members(cluster).into_iter())
-                .filter(|name| !is_running(name))
+            missing: (own.filter(|it| !is_replaying(it)))
+                .map(|it| it.shared.behind(cluster.status.optime)),
+            ahead: Vec::new(),
+            replaying: Vec::new(),
+            different: Vec::new(),
+            absent: absent_members(cluster)
+                .filter(|name| *name != candidate)
                 .cloned()
                 .collect(),
-        })
+        };
+        for other in &others {
+            let names = match own.filter(|own| own.end() >= other.end()) {
+                None => &mut choice.ahead,
+                Some(own) if own.has_diverged || other.has_diverged => &mut choice.different,
+                Some(_) if is_replaying(other) => &mut choice.replaying,
+                Some(_) => continue,
+            };
+            names.push(other.member.name.clone());
+        }
+        choice
     }
 
-    /// Returns whether the candidate lacks published WAL, or may lack that of a running member.
+    /// Returns whether the candidate may lack published WAL, or that of a running member.
     pub fn shows_loss(&self) -> bool {
-        self.missing > 0 || !self.ahead.is_empty() || !self.different.is_empty()
+        let others = [&self.ahead, &self.replaying, &self.different];
+        self.missing != Some(0) || others.iter().any(|it| !it.is_empty())
     }
 }
 
@@ -156,18 +169,30 @@ impl fmt::Display for Choice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = &self.candidate;
         match self.missing {
-            0 => write!(
+            None => write!(
+                f,
+                "The end of the WAL of {name} is not known yet, and a failover to it loses the commits that it lacks"
+            ),
+            Some(0) => write!(
                 f,
                 "A failover to {name} loses only commits that are newer than the last primary's published position"
             ),
-            bytes => write!(
+            Some(bytes) => write!(
                 f,
                 "A failover to {name} loses the commits in at least {} of the last primary's WAL",
                 readable_size(bytes)
             ),
         }?;
+        let ahead = match self.missing {
+            None => "These members may have more WAL",
+            Some(_) => "These members have more WAL",
+        };
         for (names, text) in [
-            (&self.ahead, "These members have more WAL"),
+            (&self.ahead, ahead),
+            (
+                &self.replaying,
+                "These members still replay, and may have more",
+            ),
             (&self.different, "These members may have other commits"),
             (
                 &self.absent,
@@ -175,21 +200,28 @@ impl fmt::Display for Choice {
             ),
         ] {
             if !names.is_empty() {
-                let names: Vec<_> = names.iter().map(MemberName::as_str).collect();
-                write!(f, ". {text}: {}", names.join(", "))?;
+                write!(f, ". {text}: {}", listed(names))?;
             }
         }
         Ok(())
     }
 }
 
-/// Returns the members that have a key, or that the last primary has recorded.
-fn known_members(cluster: &Cluster) -> BTreeSet<&MemberName> {
+fn listed(names: &[MemberName]) -> String {
+    let names: Vec<_> = names.iter().map(MemberName::as_str).collect();
+    names.join(", ")
+}
+
+/// Returns the members that may have data and report no position. Those without a key are in the records of the last primary.
+fn absent_members(cluster: &Cluster) -> impl Iterator<Item = &MemberName> {
     let mut names: BTreeSet<_> = cluster.members.iter().map(|it| &it.name).collect();
     names.extend(cluster.sync.leader.iter().chain(&cluster.sync.standbys));
     if let Some(flushed) = &cluster.status.flushed {
         names.insert(&flushed.primary);
         names.extend(flushed.followers.keys());
     }
-    names
+    let is_absent =
+        |data: &MemberData| data.xlog_location.is_none() && data.role != Some(Role::Uninitialized);
+    (names.into_iter())
+        .filter(move |name| cluster.member(name).is_none_or(|it| is_absent(&it.data)))
 }

@@ -37,7 +37,6 @@ fn names(list: &[MemberName]) -> String {
 #[test]
 fn the_advice_is_the_longest_wal_of_the_last_history() {
     let diverged = |w: &mut World| w.cluster.members[1].data.may_have_diverged = true;
-    let replaying = |w: &mut World| w.cluster.members[1].data.is_replaying_local_wal = true;
     for (name, world, expected) in [
         (
             "two older disks",
@@ -64,16 +63,11 @@ fn the_advice_is_the_longest_wal_of_the_last_history() {
             leaderless([None, Some((2, 3000)), Some((2, 1500))]).with(diverged),
             ("pg3", 500, "pg2", "pg1"),
         ),
-        (
-            "a delayed standby",
-            leaderless([None, Some((2, 1200)), Some((2, 1500))]).with(replaying),
-            ("pg3", 500, "pg2", "pg1"),
-        ),
     ] {
         let it = advice(&world).expect(name).choice;
         let found = (
             it.candidate.as_str(),
-            it.missing,
+            it.missing.expect(name),
             &*names(&it.different),
             &*names(&it.absent),
         );
@@ -95,7 +89,7 @@ fn a_tag_does_not_hide_the_member_with_the_most_wal() {
         advice(&tagged(1900)).unwrap().text("demo"),
         "pg1 has the most WAL of the running members. A failover to pg1 loses the commits in at least 100 bytes of the last \
          primary's WAL. If you can, first start these members, which may have more: pg3. To continue with pg1, remove its tag nofailover, \
-         reload it, and run `primacy failover demo --candidate pg1`"
+         reload it, wait until `list` shows that, and run `primacy failover demo --candidate pg1`"
     );
     assert_eq!(advice(&tagged(1500)).unwrap().choice.candidate, *"pg2");
 }
@@ -103,7 +97,28 @@ fn a_tag_does_not_hide_the_member_with_the_most_wal() {
 #[test]
 fn another_choice_names_the_members_with_more_wal() {
     let world = leaderless([Some((2, 1500)), Some((2, 1600)), Some((2, 2000))]);
-    let choice = |name: &str| Choice::of(&world.cluster, &name.into()).unwrap();
+    let choice = |name: &str| Choice::of(&world.cluster, &name.into());
     assert_eq!(names(&choice("pg1").ahead), "pg3 pg2");
     assert!(choice("pg2").shows_loss() && !choice("pg3").shows_loss());
+}
+
+#[test]
+fn a_position_that_is_unknown_or_too_low_proves_nothing() {
+    let world = leaderless([None, Some((2, 1200)), Some((2, 1500))])
+        .with(|w| w.cluster.members[1].data.is_replaying_local_wal = true);
+    let text = advice(&world).unwrap().text("demo");
+    assert!(
+        text.contains("may have the most: pg2") && !text.contains("--candidate"),
+        "{text}"
+    );
+    for (candidate, ahead) in [("pg1", "pg3, pg2"), ("pg2", "pg3")] {
+        let choice = Choice::of(&world.cluster, &candidate.into());
+        assert!(choice.shows_loss() && choice.missing.is_none());
+        assert!(
+            choice
+                .to_string()
+                .contains(&format!("may have more WAL: {ahead}")),
+            "{choice}"
+        );
+    }
 }

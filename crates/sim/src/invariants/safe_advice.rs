@@ -10,7 +10,9 @@ use crate::world::{NodeId, World};
 /// Returns the advice of this member, if the keys that it has read describe the running members as they are now.
 pub(crate) fn current(world: &World, node: NodeId) -> Option<Advice> {
     let machine = world.machine(node)?;
-    let advice = machine.advice().filter(|_| world.store.leader.is_none())?;
+    let advice = machine
+        .advice()
+        .filter(|it| world.store.leader.is_none() && it.choice.replaying.is_empty())?;
     let (view, _) = machine.view()?;
     (0..world.nodes.len())
         .all(|node| is_described(world, view, node))
