@@ -108,6 +108,40 @@ async fn the_advice_keeps_the_rows_that_two_disks_have_lost() -> Result<()> {
     Ok(())
 }
 
+/// The key of the candidate still says that it streams.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failover_warns_of_a_standby_whose_stream_stands_still() -> Result<()> {
+    let builder = members(2)
+        .witness()
+        .dynamic("synchronous_mode", json!(false));
+    let cluster = builder.start().await?;
+    let leader = cluster.wait_healthy().await?;
+    let standby = &cluster.agents[1 - leader];
+    // Without input, the command ends at its question.
+    let line = format!("failover --candidate {}", standby.name);
+    let receiver = "SELECT pid::text FROM pg_stat_wal_receiver";
+    let receiver = sql::text(standby.postgres_port, receiver).await?;
+    wait(&cluster, "no warning", async || {
+        let (_, text) = run(&cluster, &line).await?;
+        ensure!(
+            text.contains("Are you sure") && !text.contains("loses"),
+            "{text}"
+        );
+        Ok(())
+    })
+    .await?;
+    shell(&cluster, leader, &format!("kill -STOP {receiver}"))?;
+    execute(&cluster, leader, &["CREATE TABLE orders (id int)", INSERT]).await?;
+    let (_, text) = run(&cluster, &line).await?;
+    shell(&cluster, leader, &format!("kill -CONT {receiver}"))?;
+    contains(
+        &text,
+        &format!("have more WAL: {}", cluster.agents[leader].name),
+    )?;
+    cluster.pass();
+    Ok(())
+}
+
 /// The store has reached timeline 3, and the cluster continues on timeline 2.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_takes_over_after_all_disks_have_returned() -> Result<()> {

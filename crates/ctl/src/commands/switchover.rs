@@ -165,7 +165,7 @@ async fn plan(
     let candidate = choose_candidate(context, scope, cluster, kind).await?;
     if kind == Kind::Failover {
         if let Some(candidate) = &candidate
-            && let Some(loss) = failover::loss(remote, cluster, &candidate.name).await
+            && let Some(loss) = failover::loss(remote, cluster, candidate).await
         {
             context.warn(loss.to_string());
         }
