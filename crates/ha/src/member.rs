@@ -75,6 +75,7 @@ pub(crate) fn data(
             .suspicion()
             .is_some_and(|(rule, _)| rule == Rule::RaceDiverged)
             || memory.own_wal.may_be_overwritten(),
+        is_restore: server.restore && !memory.start.copied && global.standby_cluster.is_none(),
         seals: seals(local, server),
         lacks_repair: global.synchronous_mode != SynchronousMode::Off
             && !(local.use_pg_rewind || local.remove_on_divergence),

@@ -76,6 +76,8 @@ pub struct MemberData {
     pub may_have_diverged: bool,
     /// The standby has not reached the end of its own WAL, so it has more than `xlog_location`. Patroni ignores the field.
     pub is_replaying_local_wal: bool,
+    /// The data is a point-in-time restore, which lacks later WAL on purpose. Patroni ignores the field.
+    pub is_restore: bool,
     /// The member supports the protocol by which standbys depose a silent primary. Patroni ignores the field.
     pub seals: bool,
     /// The member has been the primary on its timeline for `ttl`. Patroni ignores the field.
@@ -284,6 +286,7 @@ impl MemberData {
         data.may_have_diverged = map.shift_remove("diverged") == Some(Value::Bool(true));
         data.is_replaying_local_wal =
             map.shift_remove("replaying_local_wal") == Some(Value::Bool(true));
+        data.is_restore = map.shift_remove("restore") == Some(Value::Bool(true));
         data.seals = map.shift_remove("seal").as_ref().and_then(Value::as_u64) == Some(1);
         data.is_settled = map.shift_remove("settled") == Some(Value::Bool(true));
         data.lacks_repair = map.shift_remove("repair") == Some(Value::Bool(false));
@@ -380,6 +383,7 @@ impl MemberData {
             "replaying_local_wal",
             self.is_replaying_local_wal.then_some(Value::Bool(true)),
         );
+        put("restore", self.is_restore.then_some(Value::Bool(true)));
         put("seal", self.seals.then(|| json!(1)));
         put("settled", self.is_settled.then_some(Value::Bool(true)));
         put("repair", self.lacks_repair.then_some(Value::Bool(false)));

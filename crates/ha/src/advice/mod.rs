@@ -96,7 +96,13 @@ impl Advice {
     pub fn of(cluster: &Cluster, global: &GlobalConfig) -> Option<Self> {
         // The positions of two major versions cannot be compared.
         let is_upgrading = cluster.refusal_during_upgrade().is_some();
-        if !cluster.is_unlocked() || is_upgrading || global.standby_cluster.is_some() {
+        // The member with the most WAL would undo a restore, which has advice of its own.
+        let is_restoring = cluster.members.iter().any(|it| it.data.is_restore);
+        if !cluster.is_unlocked()
+            || is_upgrading
+            || is_restoring
+            || global.standby_cluster.is_some()
+        {
             return None;
         }
         let best = Wal::ranked(cluster).into_iter().next()?.member;
@@ -133,7 +139,10 @@ impl Choice {
         let (own, others): (Vec<_>, Vec<_>) =
             (Wal::ranked(cluster).into_iter()).partition(|it| it.member.name == *candidate);
         let own = own.first();
-        let is_replaying = |it: &Wal<'_>| it.member.data.is_replaying_local_wal;
+        // Replay that has paused at its target has ended.
+        let is_replaying =
+            |it: &Wal<'_>| it.member.data.is_replaying_local_wal && !it.member.data.is_restore;
+        let is_restore = own.is_some_and(|it| it.member.data.is_restore);
         let mut choice = Choice {
             candidate: candidate.clone(),
             missing: (own.filter(|it| !is_replaying(it)))
@@ -142,7 +151,7 @@ impl Choice {
             replaying: Vec::new(),
             different: Vec::new(),
             absent: absent_members(cluster)
-                .filter(|name| *name != candidate)
+                .filter(|name| *name != candidate && !is_restore)
                 .cloned()
                 .collect(),
         };

@@ -2,7 +2,7 @@
 
 use primacy_model::ProblemKind;
 
-use super::Advice;
+use super::{Advice, Choice};
 use crate::machine::Machine;
 use crate::race::new_store::has_been_led;
 use crate::race::state::RACE_INTERVAL;
@@ -45,15 +45,16 @@ impl Machine {
     fn restore_problem(&self, scope: &str) -> Option<(ProblemKind, String)> {
         let paused_at = self.memory.follow.replay_paused_since?;
         let has_raced = self.observed_at.since(paused_at) >= RACE_INTERVAL;
+        let view = (self.view.as_ref()).filter(|view| view.is_unlocked() && has_been_led(view))?;
         if !self.server.restore || !has_raced || self.global.pause {
             return None;
         }
-        let (me, best) = (&self.local.name, self.advice()?.choice.candidate);
+        let me = &self.local.name;
         let mut text = format!(
             "{me} is a restore at its target, and does not lead by itself. If another member leads first, the restore is undone. To \
              discard all commits after the target, run `primacy failover {scope} --candidate {me}` before you start other members"
         );
-        if best != *me {
+        if let Some(best) = Choice::of(view, me).ahead.first() {
             text += &format!(". {best} has more WAL");
         }
         Some((ProblemKind::Restored, text))

@@ -122,3 +122,15 @@ fn a_position_that_is_unknown_or_too_low_proves_nothing() {
         );
     }
 }
+
+#[test]
+fn no_advice_contradicts_that_of_a_restore() {
+    let world = leaderless([None, Some((2, 1200)), Some((2, 1500))])
+        .with(|w| w.cluster.members[1].data.is_restore = true);
+    assert_eq!(advice(&world), None);
+    let choice = Choice::of(&world.cluster, &"pg2".into());
+    assert_eq!(
+        (&*names(&choice.ahead), &*names(&choice.absent)),
+        ("pg3", "")
+    );
+}
