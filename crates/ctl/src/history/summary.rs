@@ -184,7 +184,7 @@ fn remaining_work(change: &LeaderChange, present: Option<&Cluster>) -> String {
     let on_disk = "Its disk has any missing commits. Its agent saves them before the repair, but Patroni and releases before 0.4.0 erase them";
     match problem {
         _ if cluster.is_unlocked() => {
-            "no member leads. The last entry of each member below says what it waits for".into()
+            "no member leads. The last entry of each member below says what it waits for, and `primacy list` what you can do".into()
         }
         _ if !follows && is_expected && is_journal_missing => match is_on_disk {
             true => format!("start the host of {from}. {on_disk}"),

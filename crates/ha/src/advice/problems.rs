@@ -32,8 +32,8 @@ impl Machine {
         let next = match self.view.as_ref()?.leader_name().filter(|it| *it != me) {
             Some(leader) => format!("To replace its data with that of {leader}, run `primacy reinit {scope} {me}`"),
             None => "Another member's copy is better, because a reset loses commits and can leave tables inconsistent. If there is none, \
-                     delete standby.signal in the data directory if it exists, and start PostgreSQL with `pg_ctl start`. The agent then \
-                     takes it over".into(),
+                     delete standby.signal in the data directory if it exists, and start PostgreSQL with `pg_ctl start`. If it then \
+                     does not lead, run the failover that `primacy list` names".into(),
         };
         let text = format!(
             "{me} is not started: pg_resetwal has discarded its WAL, or it ran with wal_level = minimal. {next}"
