@@ -64,10 +64,14 @@ async fn the_timeouts_of_the_router_end_the_whole_pipeline() -> Result<()> {
             .send(&["QBEGIN|", "QUPDATE account SET balance = 0|"])
             .await?;
         expect("the pipeline", &expired.read(b'Z').await?, "?FATAL C57P03")?;
-        expect("the begin", &silent.read(b'Z').await?, "")?;
-        expect("no statement", &silent.read(b'Z').await?, "?FATAL C57014")
+        expect("the begin", &silent.read(b'Z').await?, "")
     })
     .await?;
+    // A client that reconnects by itself would run this statement alone.
+    silent
+        .check("UPDATE account SET balance = 0", "?ERROR C25P02")
+        .await?;
+    silent.check("COMMIT", "").await?;
     expect(
         "the balance",
         &sql::text(direct, "SELECT balance::text FROM account").await?,

@@ -46,7 +46,12 @@ impl Session {
         });
         let result = tokio::time::timeout(INTERRUPTION_TIMEOUT, answer).await;
         self.entry.may_pass.store(false, Release);
-        result.unwrap_or_else(|_| Err(canceled("the client has not sent the rest of it")))
+        result.unwrap_or_else(
+            |_| match interruption.fail_block(&mut self.tracker.exchange) {
+                true => Ok(()),
+                false => Err(canceled("the client has not sent the rest of it")),
+            },
+        )
     }
 
     /// Works off the backlog. In a failed block, PostgreSQL itself keeps the rest of the transaction from running in autocommit.

@@ -103,6 +103,13 @@ impl Interruption {
         };
         (length, progress)
     }
+
+    /// Stops waiting for the statement behind a begin, which a person may type much later. Returns whether the session can continue.
+    pub(in crate::session) fn fail_block(&self, exchange: &mut Exchange) -> bool {
+        let is_at_boundary = !self.batch.is_open && self.frames.is_between_messages();
+        exchange.backlog.has_failed_block |= self.batch.has_begun;
+        is_at_boundary
+    }
 }
 
 struct Answers<'a> {
