@@ -103,7 +103,7 @@ impl LostCommits {
         };
         text += match self.promotion {
             Promotion::Confirmed => {
-                ". Only clients with synchronous_commit local or off can have seen such commits succeed"
+                ". Only clients with synchronous_commit local or off, or with a cancelled wait, can have seen such commits succeed"
             }
             Promotion::Restore => ". A restore has discarded them",
             Promotion::Unconfirmed => "",

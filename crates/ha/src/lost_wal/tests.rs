@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_model::{ControlState, FlushedWal, Lsn, ProblemKind, Timeline};
+use primacy_model::{ControlState, FlushedWal, JournalEvent, Lsn, ProblemKind, Timeline};
 
 use crate::tests::driver::{Driver, step_of};
 use crate::tests::world::{self, World};
@@ -125,6 +125,23 @@ fn data_lost_wal_keeps_a_standby_from_the_race_until_an_operator_chooses_it() {
         assert_eq!(driver.pass_time(4 * CYCLE, races), leads);
         assert!(leads || cites(&driver, Rule::DataLostWal));
     }
+}
+
+#[test]
+fn data_lost_wal_of_a_chosen_synchronous_standby_confirms_no_commit() {
+    let world = published(World::unlocked("pg2").sync("pg1", &["pg2"])).with(|w| {
+        let config = &mut w.cluster.config.as_mut().unwrap().value;
+        config.insert("synchronous_mode".into(), true.into());
+        let wal = w.wal();
+        (wal.receiver, wal.replay_timeline) = (None, Some(Timeline(1)));
+        (wal.receive_lsn, wal.replay_lsn) = (EARLIER, EARLIER);
+    });
+    let mut driver = Driver::starting(world.failover(None, Some("pg2")));
+    driver.pass_time(4 * CYCLE, |it| matches!(it, Action::StartJob(Job::Promote)));
+    let event = Some(JournalEvent::Acquiring {
+        is_confirmed: false,
+    });
+    assert!(driver.saw(|it| matches!(it, Action::Journal(entry) if entry.event == event)));
 }
 
 #[test]

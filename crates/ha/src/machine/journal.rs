@@ -147,6 +147,8 @@ impl Machine {
                 let view = self.view.as_ref()?;
                 // An operator's choice needs no votes.
                 let lacks_votes = view.sync.quorum > 0 && view.failover.is_some();
+                // That choice also overrides lost WAL. In a pause, `/sync` may not describe the primary's settings.
+                let is_forced = self.memory.race.is_operator_candidate || self.global.pause;
                 let waits = self.global.synchronous_mode != SynchronousMode::Off
                     && wal.is_none_or(|it| {
                         !matches!(it.synchronous_commit.as_str(), "off" | "local")
@@ -155,6 +157,7 @@ impl Machine {
                     is_confirmed: waits
                         && view.sync.has_member(&self.local.name)
                         && !lacks_votes
+                        && !is_forced
                         && !self.has_lost_wal(),
                 }
             }

@@ -103,7 +103,11 @@ impl Server {
             // What a standby has confirmed says nothing about a later timeline of this member.
             let has_ended_there = diverged.segments.timeline() == diverged.fork.timeline;
             report.promotion = match promotion.await.filter(|(_, at)| *at >= diverged.fork.lsn) {
-                Some((Promotion::Confirmed, _)) if has_ended_there => Promotion::Confirmed,
+                Some((Promotion::Confirmed, _))
+                    if has_ended_there && !self.overrides_standby_names(&until).await =>
+                {
+                    Promotion::Confirmed
+                }
                 Some((Promotion::Restore, _)) => Promotion::Restore,
                 _ => Promotion::Unconfirmed,
             };
@@ -157,6 +161,15 @@ impl Server {
         let written = self.write_report(&directory, &report, soon()).await;
         let written = report.note(Missing::Rows, None, written);
         Some(self.remember_salvage(&report, written.map(|()| &directory)))
+    }
+
+    /// Returns whether `ALTER SYSTEM` may have let commits succeed without a standby.
+    async fn overrides_standby_names(&self, until: &OperationLimit) -> bool {
+        let read = self.in_data_dir("reading postgresql.auto.conf", until.deadline, |data_dir| {
+            let text = crate::read_lossy(data_dir.join("postgresql.auto.conf"));
+            Ok(text.is_ok_and(|it| it.contains("synchronous_standby_names")))
+        });
+        read.await.unwrap_or(true)
     }
 
     /// Finds the fork and the commits after it. It takes at most half of the time, so that the WAL can be kept in any case.
