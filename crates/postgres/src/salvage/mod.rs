@@ -149,6 +149,10 @@ impl Server {
                 ))),
             };
             if until.cancel.is_cancelled() {
+                // Only attempts that end the agent are limited.
+                report.attempts -= 1;
+                self.write_unfinished(&directory, &report, Missing::Rows)
+                    .await;
                 return None;
             }
             report.note(Missing::Rows, None, saved);
