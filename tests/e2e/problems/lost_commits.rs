@@ -275,6 +275,29 @@ async fn an_agent_that_is_killed_at_each_step_begins_again() -> Result<()> {
     Ok(())
 }
 
+/// The rewind fails after the rows are saved, and an operator then returns to the former primary.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commits_that_have_returned_are_no_longer_reported() -> Result<()> {
+    let builder = asynchronous().members(2).witness();
+    let builder = builder.postgresql("rewind", json!(["no-such-option"]));
+    let builder = builder.postgresql("remove_data_directory_on_rewind_failure", json!(false));
+    let mut cluster = without_autovacuum(builder).start().await?;
+    let (old, new, items) = lose_commits(&mut cluster).await?;
+    cluster.start_agent(old)?;
+    wait_reported(&cluster, old, ProblemKind::LostCommits, "The rows are in").await?;
+    wait_printed(&cluster, "list", ProblemKind::Diverged.id()).await?;
+    cluster.agents[new].kill_node().await?;
+    let name = &cluster.agents[old].name;
+    let command = format!("failover {SCOPE} --candidate {name}");
+    wait_printed(&cluster, "list", &command).await?;
+    wait_printed(&cluster, &format!("{command} --force"), "Successfully").await?;
+    let ended = format!("problem ended [{}]", ProblemKind::LostCommits.id());
+    wait_logged(&cluster, old, &ended).await?;
+    ensure!(in_shop(&cluster, old, ITEMS).await? == items);
+    cluster.pass();
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_does_not_prevent_the_repair_as_root() -> Result<()> {
     let mut cluster = without_autovacuum(asynchronous()).start().await?;

@@ -178,7 +178,10 @@ impl Monitor {
             .backups
             .update(&status, &effective.local, &self.server, is_thorough)
             .await;
-        memory.salvages.update(&self.server, deadline()).await;
+        memory
+            .salvages
+            .update(&self.server, &status, deadline())
+            .await;
         let (settings, survey) = (self.server.settings(), memory.survey.as_ref());
         let certificates = &mut memory.certificates;
         (certificates.update(&effective.local, &settings, survey, is_thorough)).await;

@@ -1,33 +1,49 @@
 //! Reports the lost commits that this member has saved.
 
-use primacy_model::{LostCommits, Problem, ProblemKind, Saved};
+use primacy_model::{LostCommits, Problem, ProblemKind, Saved, WalStatus};
+use primacy_postgres::backup::Lineage;
 use primacy_postgres::{Salvaged, Server};
 use tokio::time::Instant;
 
 use crate::published::StatusSnapshot;
 
 #[derive(Default)]
-pub(super) struct Salvages(Vec<Salvaged>);
+pub(super) struct Salvages {
+    found: Vec<Salvaged>,
+    /// The timeline on which the server last ran.
+    lineage: Option<Lineage>,
+}
 
 impl Salvages {
     /// Reads the reports. If the disk does not respond, the known ones stay.
-    pub(super) async fn update(&mut self, server: &Server, deadline: Instant) {
+    pub(super) async fn update(
+        &mut self,
+        server: &Server,
+        status: &StatusSnapshot,
+        deadline: Instant,
+    ) {
         if let Ok(found) = server.salvaged(deadline).await {
-            self.0 = found;
+            self.found = found;
+        }
+        let timeline = (status.observation.wal.as_ref()).and_then(WalStatus::timeline_in_use);
+        if let Some(timeline) = timeline.filter(|_| !self.found.is_empty()) {
+            self.lineage = Lineage::of_server(server, timeline).await.ok();
         }
     }
 
     pub(super) fn problems(&self, status: &StatusSnapshot) -> Vec<Problem> {
         let settled = self
-            .0
+            .found
             .iter()
+            .filter(|it| (self.lineage.as_ref()).is_none_or(|own| !it.is_part_of(&own.history)))
             .filter(|it| it.is_finished || status.job.is_none());
         let lost = settled.map(|it| &it.lost).filter(|it| it.may_be_missed());
         let problem = |lost: &LostCommits| {
             let remedy = match lost.saved {
                 _ if lost.directory.is_none() => "",
                 Saved::Rows | Saved::SomeRows if !lost.tables.is_empty() => {
-                    ". Run `psql -h LEADER -f load.sql` there, take the rows that you need, and remove the directory"
+                    ". Run `psql -h LEADER -f load.sql` there, take the rows that you need, and remove the directory. If other members have one \
+                     of the same name, they overlap: use only the most complete"
                 }
                 _ => ". Remove the directory when you no longer need it",
             };

@@ -6,11 +6,11 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
-use primacy_model::{LostCommits, readable_size};
+use primacy_model::{LostCommits, Lsn, Timeline, readable_size};
 use tokio::time::Instant;
 
 use super::report::Report;
-use crate::{Error, Server, Settings};
+use crate::{Error, HistoryLine, Server, Settings};
 
 const REPORT: &str = "report.json";
 
@@ -28,6 +28,18 @@ pub struct Salvaged {
     pub lost: LostCommits,
     /// Otherwise the agent is still at work, or was interrupted.
     pub is_finished: bool,
+    pub(super) last_commit: Option<(Timeline, Lsn)>,
+}
+
+impl Salvaged {
+    /// Returns whether this history has the commits after all: the repair did not happen, and their member has led again.
+    pub fn is_part_of(&self, history: &[HistoryLine]) -> bool {
+        self.last_commit.is_some_and(|(timeline, position)| {
+            // A restore can go back to before an earlier switch.
+            let from_own = history.iter().skip_while(|it| it.timeline != timeline);
+            from_own.map(|it| it.switch_lsn).min() > Some(position)
+        })
+    }
 }
 
 /// Returns the places for the directories, the preferred one first.
@@ -167,8 +179,12 @@ impl Server {
                     tracing::info!("removed {path}, which is older than postgresql.salvage.keep");
                     continue;
                 }
-                let (lost, is_finished) = (report.summary(Some(&path)), report.finished);
-                found.push((report.saved_at, Salvaged { lost, is_finished }));
+                let salvaged = Salvaged {
+                    lost: report.summary(Some(&path)),
+                    is_finished: report.finished,
+                    last_commit: report.last_commit_position(),
+                };
+                found.push((report.saved_at, salvaged));
             }
             found.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
             Ok(found.into_iter().map(|(_, it)| it).collect())

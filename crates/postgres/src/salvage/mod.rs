@@ -245,6 +245,10 @@ impl Server {
         report.system = system.map(|it| it.to_string()).unwrap_or_default();
         (report.timeline, report.lsn) = (fork.timeline.0, fork.lsn.to_string());
         (report.first_commit, report.last_commit) = commits.period.unzip();
+        // A fork that only the content shows can be before the end of the leader's timeline.
+        let is_in_history = fork.is_last_promotion && fork.timeline == segments.timeline();
+        let last = report.commits.map(|_| commits.last.to_string());
+        report.last_commit_lsn = last.filter(|_| is_in_history);
         Ok(Some(Diverged {
             segments,
             fork,
@@ -313,6 +317,7 @@ impl Server {
         let unwritten = Salvaged {
             lost: lost.clone(),
             is_finished: true,
+            last_commit: report.last_commit_position(),
         };
         self.memory(|memory| {
             memory.lost_commits += lost.count.unwrap_or(0);

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use itertools::Itertools;
 use jiff::Timestamp;
-use primacy_model::{LostCommits, Promotion, Saved, chain};
+use primacy_model::{LostCommits, Lsn, Promotion, Saved, Timeline, chain};
 use serde::{Deserialize, Serialize};
 
 use super::places::Operation;
@@ -29,6 +29,8 @@ pub(super) struct Report {
     pub(super) commits: Option<u64>,
     pub(super) first_commit: Option<Timestamp>,
     pub(super) last_commit: Option<Timestamp>,
+    /// The position of the last commit, if a history file can show that a later leader has all of them.
+    pub(super) last_commit_lsn: Option<String>,
     pub(super) incomplete: Vec<Gap>,
     /// The names of the files.
     pub(super) wal: Vec<String>,
@@ -128,6 +130,13 @@ impl Report {
             reason,
         });
         None
+    }
+
+    pub(super) fn last_commit_position(&self) -> Option<(Timeline, Lsn)> {
+        Some((
+            Timeline(self.timeline),
+            self.last_commit_lsn.as_ref()?.parse().ok()?,
+        ))
     }
 
     pub(super) fn summary(&self, directory: Option<&Path>) -> LostCommits {
