@@ -86,16 +86,17 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
     if let Some((kind, text)) = &status.data_problem {
         report(*kind, name, text.clone());
     } else if status.may_have_diverged && status.job.is_none() && !cluster.is_unlocked() {
-        let cause = if config.postgresql.use_pg_rewind {
-            "pg_rewind has not succeeded"
-        } else {
-            "use_pg_rewind is off"
+        let state = match config.postgresql.use_pg_rewind {
+            true => {
+                "is not repaired yet (pg_rewind has failed, or waits for replay or for the leader). If that lasts, run"
+            }
+            false => "cannot be repaired (use_pg_rewind is off). Run",
         };
         report(
             ProblemKind::Diverged,
             name,
             format!(
-                "{name} has rows that the leader does not have, and cannot be repaired ({cause}). Run `primacy reinit {scope} {name}`, \
+                "{name} has rows that the leader does not have, and {state} `primacy reinit {scope} {name}`, \
                  which saves them as files, and replaces the data"
             ),
         );
