@@ -185,8 +185,9 @@ async fn a_cancel_at_each_point_of_a_hold_equals_a_direct_one() -> Result<()> {
     }
     let waiting = "FROM pg_stat_activity WHERE wait_event_type = 'Lock'";
     wait_true(direct, &format!("count(*) = {} {waiting}", cases.len())).await?;
+    // For a cancel request, the postmaster sends two signals. On a busy machine, the second can hit a later statement.
+    sql::execute(direct, &format!("SELECT pg_cancel_backend(pid) {waiting}")).await?;
     for run in &mut runs {
-        run.session.cancel(direct).await?;
         run.read(|result| result.contains("C57014")).await?;
     }
     drop(locker);
