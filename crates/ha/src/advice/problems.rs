@@ -1,4 +1,4 @@
-//! Tells operators why the data of a member is not used, and what they can do.
+//! Reports why the data of a member is not used, and what an operator can do.
 
 use primacy_model::ProblemKind;
 

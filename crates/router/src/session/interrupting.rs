@@ -1,4 +1,4 @@
-//! Cancels held requests without a server, and later brings the server into the state that the client was told.
+//! Cancels held requests without a server, and later brings the server into the state that the responses have reported.
 
 use std::future::poll_fn;
 use std::sync::atomic::Ordering::Release;
