@@ -107,6 +107,8 @@ kinds! {
         => "Run `primacy failover --candidate` with this member before you start the others. That discards the commits after the target.";
     LostCommits "member.lost-commits" Warning: "A member had commits that the leader lacks, and saved them before the repair of its data. Clients may have seen them succeed. It is reported until the directory is removed, or for `postgresql.salvage.keep`."
         => "On that member's host, run `psql -h LEADER -f load.sql` in the directory that the text names. Take the rows that you need from the new schema, then remove the directory.";
+    StepFails "member.step-fails" Warning: "A step of the agent, such as a change of PostgreSQL's configuration or a promotion, keeps failing. On the leader, this is critical."
+        => "Correct what the error in the text names. The agent keeps trying.";
     Unfenced "member.unfenced" Warning: "The fence does not run, or a required watchdog device cannot be used."
         => "The log of the agent contains the reason.";
 
@@ -128,6 +130,10 @@ kinds! {
         => "Run `primacy restart CLUSTER --rolling --pending`.";
     DiskSpace "postgres.disk-space" Warning: "Less than 5 % of the disk of the data or of the WAL is free."
         => "Enlarge the disk, or look for slots and an archive that retain WAL. Never delete files in `pg_wal`.";
+    CannotWrite "postgres.cannot-write" Critical: "A disk of the data, of the WAL, or of a tablespace is full, has no inodes left, or is read-only. Or the primary refuses all writing transactions."
+        => "Correct what the text names. If it concerns the leader, and a standby is healthy, run `primacy switchover`. Never delete files in `pg_wal`.";
+    CheckpointFails "postgres.checkpoint-fails" Warning: "The checkpoints of the primary fail. WAL accumulates, and a former primary cannot be rewound."
+        => "Correct what the error in the text names.";
 
     Expiring "credentials.expiring" Warning: "A certificate in use, one of its authorities, or the password of one of the agent's roles expires within 14 days. Certificates with a short lifetime are reported later."
         => "Renew the certificate and run `primacy reload`, or give the role a later `VALID UNTIL`.";
@@ -203,12 +209,15 @@ kinds! {
         => "Correct or remove the setting that the text names, with `primacy edit-config`. Keys of your own may begin with `x-`.";
     LeaderTtl "config.leader-ttl" Warning: "`leader_ttl` does not shorten a failover, because a member does not support it or the store grants no such lease."
         => "The text names the member, or the setting of the store.";
+    Leftover "config.leftover" Warning: "A command has changed a setting for the time of its work, and ended before it restored the setting. A check finds it."
+        => "Unless that command still runs, run the command in the text.";
     NoReplicationRule "config.no-replication-rule" Warning: "No line of `postgresql.pg_hba` permits replication, so a replica that restarts cannot connect."
         => "Add a line such as `host replication replicator 10.0.0.0/24 scram-sha-256`.";
 
     RouterCannotUse "router.cannot-use" Warning: "A router cannot use a member whose PostgreSQL runs. New clients of that router cannot log in there, also after a failover. On the leader, this is critical."
         => "The text contains the router's reason. Check `postgresql.authentication.router` and `pg_hba` of that member.";
-
+    RouterNoWrites "router.no-writes" Critical: "A member is the primary, but the clients of a router cannot write: the router cannot open a connection to it, or their transactions fail."
+        => "The text contains the router's error. Check the firewall between the two hosts, `pg_hba`, and `max_connections`.";
     RouterLost "router.lost" Critical:
         "A router uses PostgreSQL but does not reach the member's agent, so its clients cannot follow a failover. Or a router has vanished without a clean stop, which is reported for five minutes."
         => "Start the router, or read its log. Check its section `ctl`, `restapi.allowlist`, and the firewall, then reload it.";
