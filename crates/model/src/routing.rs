@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::Evidence;
+
 /// Version 2 only adds fields. Either side works without them.
 pub const VERSION: u32 = 2;
 
@@ -48,6 +50,14 @@ pub struct RoutingRequest {
     pub list: Option<(u64, SessionList)>,
     /// The router stops on request.
     pub stopping: bool,
+    /// The last [`RoutingResponse::trial`] whose result is in `problem`, or 0. Routers up to 0.3.0 send none.
+    pub tried: Option<u64>,
+    /// The router holds its sessions, and asks for [`RoutingResponse::primary`].
+    pub lacks_primary: bool,
+    /// Why the router's clients cannot reach a primary that runs.
+    pub outage: Option<String>,
+    /// Whether the writing transactions of the router's clients commit on the primary.
+    pub writes: Evidence,
 }
 
 /// What an operator should correct in a router that works.
@@ -163,6 +173,10 @@ pub struct RoutingResponse {
     pub outcomes: bool,
     /// The number of a request for the list of sessions.
     pub listing: Option<u64>,
+    /// The number of a request to open a new connection to this member.
+    pub trial: Option<u64>,
+    /// The member that has just passed the health check `/primary`. The agent looks only while a router lacks the primary.
+    pub primary: Option<String>,
     /// The cluster's `drain_timeout`.
     pub drain_timeout_ms: u64,
     pub drain: Option<DrainNotice>,

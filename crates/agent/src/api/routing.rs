@@ -127,6 +127,8 @@ impl Api {
                 && published.global.standby_cluster.is_none()
                 && !self.is_distributed,
             listing: notices.listing,
+            trial: None,
+            primary: None,
             drain_timeout_ms: milliseconds(published.global.drain_timeout),
             drain: notices.drain,
             members: others.chain([own]).collect(),
