@@ -19,7 +19,7 @@ pub struct MissingFile {
     pub file: String,
 }
 
-/// Adds the state of each file to the profile. `used` are the libraries of the databases' functions.
+/// Adds the state of each file to the profile. `used` are the libraries of functions, roles, and databases.
 pub(super) fn add(
     settings: &Settings,
     catalog: &Catalog,

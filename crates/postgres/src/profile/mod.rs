@@ -3,6 +3,7 @@
 //! The queries use sessions of their own, so the HA loop never waits for them. They run no script.
 
 mod databases;
+mod defaults;
 mod files;
 mod settings;
 
@@ -131,7 +132,8 @@ impl Server {
         with_databases: bool,
         deadline: Instant,
     ) -> Result<(Profile, Vec<MissingFile>), Error> {
-        let catalog: Catalog = document(&self.connect(deadline).await?, QUERY, deadline).await?;
+        let session = self.connect(deadline).await?;
+        let catalog: Catalog = document(&session, QUERY, deadline).await?;
         let mut profile = Profile {
             settings: catalog
                 .settings
@@ -149,10 +151,11 @@ impl Server {
                 .collect(),
             ..Profile::default()
         };
-        let libraries = match with_databases {
-            true => self.add_databases(&catalog, &mut profile, deadline).await,
-            false => Default::default(),
-        };
+        let mut libraries = defaults::add(&session, &mut profile, deadline).await;
+        drop(session);
+        if with_databases {
+            libraries.extend(self.add_databases(&catalog, &mut profile, deadline).await);
+        }
         let settings = self.settings();
         self.disk("looking for programs and libraries", deadline, move || {
             let missing = files::add(&settings, &catalog, &libraries, &mut profile);
