@@ -28,7 +28,7 @@ const OWN_HEADERS: [&str; 5] = [
 ];
 
 /// JSON fields that only Primacy reports.
-const OWN_KEYS: [&str; 3] = ["fence", "hang", "problems"];
+const OWN_KEYS: [&str; 4] = ["fence", "hang", "problems", "writes"];
 
 /// Requests as method, target, and body. Member names replace `LEADER` and `REPLICA`. Later requests cancel what earlier ones schedule.
 const REQUESTS: [(&str, &str, Option<&str>); 86] = [

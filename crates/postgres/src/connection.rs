@@ -49,7 +49,6 @@ impl Drop for Connection {
 const PARAMETERS: &[(&str, &str)] = &[
     ("search_path", "pg_catalog"),
     ("default_transaction_isolation", "read committed"),
-    ("default_transaction_read_only", "off"),
     ("default_transaction_deferrable", "off"),
     ("lock_timeout", "0"),
     ("idle_in_transaction_session_timeout", "0"),
@@ -86,6 +85,8 @@ pub(crate) struct SessionOptions {
     pub(crate) superuser: bool,
     /// The server cancels statements after two seconds.
     pub(crate) statement_timeout: bool,
+    /// The session overrides `default_transaction_read_only`.
+    pub(crate) is_writable: bool,
 }
 
 impl SessionOptions {
@@ -96,7 +97,8 @@ impl SessionOptions {
         let newer = PARAMETERS_SINCE.iter().chain(superuser);
         let newer = newer.filter(|(since, ..)| self.major >= *since);
         let parameters = [("statement_timeout", timeout)].into_iter();
-        let parameters = parameters.chain(PARAMETERS.iter().copied());
+        let writable = Some(("default_transaction_read_only", "off")).filter(|_| self.is_writable);
+        let parameters = parameters.chain(writable).chain(PARAMETERS.iter().copied());
         let parameters = parameters.chain(newer.map(|(_, name, value)| (*name, *value)));
         parameters
             .map(|(name, value)| format!("-c {name}={}", value.replace(' ', "\\ ")))
@@ -126,6 +128,7 @@ impl Connection {
             major: MIN_MAJOR,
             superuser: false,
             statement_timeout,
+            is_writable: true,
         };
         Self::open_with(target, credentials, application_name, options, deadline).await
     }
@@ -405,6 +408,7 @@ mod tests {
                 major,
                 superuser,
                 statement_timeout: true,
+                is_writable: true,
             };
             options.command_line()
         };

@@ -73,6 +73,7 @@ mod wal_receiver;
 mod walsender_client;
 mod wipe;
 mod working_settings;
+mod writes;
 
 pub use arguments::RaisedParameter;
 pub use bootstrap::Initialized;
@@ -119,3 +120,4 @@ pub use upgrade::{
 pub use wal_marker::WalMarker;
 pub use walsender_client::{SystemIdentity, WalsenderClient};
 pub use working_settings::start_error;
+pub use writes::{DiskError, DiskFault, DiskUse, Transactions, WriteTrials};

@@ -6,13 +6,12 @@
 //! 2. The query also shows whether processes wait for a WAL write while the flush position does not advance.
 //! 3. The time without a response accumulates per probe. Each round adds at most the maximum length of a round, so a frozen agent or a
 //!    suspended host does not make the server appear hung.
-//! 4. The disk probe runs on its own thread, which may hang forever. At most one such thread exists.
+//! 4. The disk probe runs on its own thread, which may hang forever. At most one such thread exists. Its errors count as a response, and
+//!    only [`crate::writes`] reports them.
 //! 5. Some rounds also log in. A server whose files or shared memory are damaged responds at once, and refuses every session.
 
-use std::io::{self, Write};
+use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
 use std::time::Duration;
 
 use primacy_model::{Lsn, PostmasterIdentity, Probes, Process};
@@ -20,9 +19,10 @@ use primacy_net::Duplex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::settings::{LocalAddress, Settings};
+use crate::writes::{SIGNS, Signs};
 use crate::{Error, Server, postmaster};
 
 /// Time between rounds while all probes succeed. Each round costs the server a new process, a query, and an fsync.
@@ -45,8 +45,8 @@ const TOO_MANY_CONNECTIONS: &str = "53300";
 /// The GSSENCRequest message. A new backend responds with one byte before it checks authentication, limits, or the database. Disconnecting
 /// at that point leaves no entry in the server log, whereas a server with TLS logs an abandoned SSLRequest.
 const GSS_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 48];
-/// Selects the flush position and the number of processes that wait for a WAL write. The wait event names cover all versions.
-const PROGRESS: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN NULL ELSE pg_current_wal_flush_lsn()::text END, \
+/// The columns with the flush position and the number of processes that wait for a WAL write. The wait event names cover all versions.
+const PROGRESS: &str = "CASE WHEN pg_is_in_recovery() THEN NULL ELSE pg_current_wal_flush_lsn()::text END, \
      (SELECT count(*) FROM pg_stat_activity \
       WHERE wait_event_type = 'IO' AND lower(wait_event) IN ('walsync', 'walwrite', 'walinitsync', 'walinitwrite') \
          OR wait_event_type = 'LWLock' AND wait_event IN ('WALWrite', 'WALWriteLock', 'WALBufMapping', 'WALBufMappingLock'))";
@@ -68,6 +68,7 @@ struct Progress {
     flushed: Option<Lsn>,
     /// A process waits for a WAL write.
     awaited: bool,
+    signs: Option<Signs>,
 }
 
 /// The results of one round.
@@ -160,7 +161,7 @@ impl Server {
                 probed = running;
                 tally = Tally::default();
             }
-            let before = tally.probes;
+            let (before, mut signs) = (tally.probes, None);
             if running.is_some() {
                 let began = Instant::now();
                 let logs_in = began >= next_login || before.login.is_some();
@@ -173,6 +174,11 @@ impl Server {
                 if self.last_postmaster() == probed {
                     tally.add(round, now - ended, now - began);
                 }
+                if let ProbeResult::Responded(progress) = round.query {
+                    signs = progress.signs;
+                }
+            } else {
+                self.forget_write_trials();
             }
             ended = Instant::now();
             *self.inner.probes.lock() = tally.probes;
@@ -185,12 +191,15 @@ impl Server {
                 }
                 changed();
             }
-            sleep(if is.is_empty() {
-                ROUND_INTERVAL
-            } else {
-                RETRY_INTERVAL
-            })
-            .await;
+            let interval = match is.is_empty() {
+                true => ROUND_INTERVAL,
+                false => RETRY_INTERVAL,
+            };
+            // This may need a login, which must not delay the next round.
+            if let Some(signs) = signs.filter(|_| is.is_empty()) {
+                self.try_transactions(signs, ended + interval).await;
+            }
+            sleep_until(ended + interval).await;
         }
     }
 
@@ -230,11 +239,8 @@ impl Server {
                 false => ProbeResult::Responded(()),
             }
         };
-        let ((connection, query), disk, login) = tokio::join!(
-            ask,
-            disk.ask(&settings.data_dir, began + DISK_TIMEOUT),
-            login
-        );
+        let ((connection, query), disk, login) =
+            tokio::join!(ask, disk.ask(self, began + DISK_TIMEOUT), login);
         Round {
             connection,
             query,
@@ -244,12 +250,14 @@ impl Server {
     }
 
     async fn probe_query(&self, deadline: Instant) -> ProbeResult<Progress> {
-        match self.query(PROGRESS, deadline).await {
+        let sql = format!("SELECT {PROGRESS}, {SIGNS}");
+        match self.query(&sql, deadline).await {
             Ok(rows) => {
                 let field = |index| rows.first().and_then(|row| row.get(index));
                 ProbeResult::Responded(Progress {
                     flushed: field(0).and_then(|text| text.parse().ok()),
                     awaited: field(1).is_some_and(|count| count != "0"),
+                    signs: rows.first().and_then(|row| Signs::read(row, 2)),
                 })
             }
             Err(Error::Refused { code, .. }) if code != TOO_MANY_CONNECTIONS => {
@@ -330,28 +338,12 @@ struct DiskProbe {
 }
 
 impl DiskProbe {
-    async fn ask(&mut self, data_dir: &Path, deadline: Instant) -> ProbeResult {
+    async fn ask(&mut self, server: &Server, deadline: Instant) -> ProbeResult {
         let mut pending = match self.pending.take() {
             Some(pending) => pending,
             None => {
                 let (done, pending) = oneshot::channel();
-                let directories = [data_dir.to_owned(), data_dir.join("pg_wal")];
-                let thread =
-                    std::thread::Builder::new()
-                        .name("disk-probe".into())
-                        .spawn(move || {
-                            for directory in &directories {
-                                // An error, such as a full disk or a missing directory, counts as a response.
-                                if let Err(error) = write_and_sync(directory) {
-                                    tracing::debug!(
-                                        "disk probe in {}: {error}",
-                                        directory.display()
-                                    );
-                                }
-                            }
-                            let _ = done.send(());
-                        });
-                if thread.is_err() {
+                if server.spawn_disk_trial(done, ()).is_err() {
                     return ProbeResult::Skipped;
                 }
                 pending
@@ -365,26 +357,6 @@ impl DiskProbe {
             }
         }
     }
-}
-
-/// Writes and syncs one block in an unnamed file, so that a crash leaves nothing behind.
-fn write_and_sync(directory: &Path) -> io::Result<()> {
-    let nameless = rustix::fs::OFlags::TMPFILE.bits().cast_signed();
-    let mut options = std::fs::OpenOptions::new();
-    options.write(true).mode(0o600);
-    let mut file = match options.clone().custom_flags(nameless).open(directory) {
-        Ok(file) => file,
-        // The file system does not support `O_TMPFILE`. Base backups skip files with this prefix.
-        Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-            let path = directory.join("pgsql_tmp.probe");
-            let file = options.create(true).truncate(true).open(&path)?;
-            std::fs::remove_file(&path)?;
-            file
-        }
-        Err(error) => return Err(error),
-    };
-    file.write_all(&[0; 512])?;
-    file.sync_all()
 }
 
 #[cfg(test)]
@@ -406,6 +378,7 @@ mod tests {
         ProbeResult::Responded(Progress {
             flushed: Some(Lsn(flushed)),
             awaited,
+            signs: None,
         })
     }
 
@@ -506,21 +479,13 @@ mod tests {
         assert_eq!(tally.probes.wal_still, Duration::ZERO);
     }
 
-    #[test]
-    fn a_write_and_fsync_leaves_nothing_behind() {
-        let directory = tempfile::tempdir().unwrap();
-        write_and_sync(directory.path()).unwrap();
-        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
-        assert!(write_and_sync(&directory.path().join("missing")).is_err());
-    }
-
     #[tokio::test]
     async fn a_disk_that_hangs_holds_one_thread() {
         let mut probe = DiskProbe::default();
         let (done, pending) = oneshot::channel();
         probe.pending = Some(pending);
         let soon = || Instant::now() + Duration::from_millis(10);
-        let nowhere = Path::new("/nonexistent");
+        let nowhere = &Server::new(Settings::new("pg1", "demo", "/nonexistent"));
         assert_eq!(probe.ask(nowhere, soon()).await, ProbeResult::TimedOut);
         assert_eq!(probe.ask(nowhere, soon()).await, ProbeResult::TimedOut);
         done.send(()).unwrap();

@@ -15,6 +15,7 @@ use crate::postmaster::ListenAddresses;
 use crate::server_log::StartLog;
 use crate::settings::{LoginRole, Settings};
 use crate::working_settings::WorkingSettings;
+use crate::writes::Writes;
 use crate::{Error, postmaster, stale_lock};
 
 /// Maximum concurrent disk operations. A hung disk blocks at most this many threads; further operations fail at their deadline.
@@ -37,6 +38,7 @@ pub(crate) struct Inner {
     pub(crate) session: Session,
     /// The latest probe results.
     pub(crate) probes: Mutex<Probes>,
+    pub(crate) writes: Writes,
 }
 
 /// State kept between operations.
@@ -123,6 +125,7 @@ impl Server {
                 writing: tokio::sync::Mutex::default(),
                 session: Session::default(),
                 probes: Mutex::default(),
+                writes: Writes::default(),
             }),
         }
     }

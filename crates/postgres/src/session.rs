@@ -218,6 +218,7 @@ impl Server {
             major,
             superuser: true,
             statement_timeout,
+            is_writable: true,
         };
         let settings = self.settings();
         let superuser = &settings.superuser;

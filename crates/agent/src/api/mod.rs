@@ -36,6 +36,7 @@ mod switchover;
 mod tests;
 mod time;
 mod upgrade;
+mod writes;
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use jiff::Timestamp;
 use primacy_model::{Observation, cluster_document, json_line};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -73,7 +73,11 @@ impl Api {
             }
         };
         self.respond_cached(&self.status_cache, &observed, JSON, |status| {
-            json_line(&status.to_json())
+            let mut document = status.to_json();
+            if let Some(writes) = self.writes(status) {
+                document["writes"] = json!(writes);
+            }
+            json_line(&document)
         })
     }
 

@@ -15,6 +15,7 @@ mod server;
 mod shutdown;
 mod store;
 pub(crate) mod verdict;
+mod writes;
 
 pub(crate) use monitor::{CheckRequest, Monitor};
 pub(crate) use shutdown::{warn_of_lost_majority, warn_of_lost_standby};

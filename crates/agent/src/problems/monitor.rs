@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 use super::cluster::{self, ExpiredSlots};
 use super::expiry::{self, Certificates};
 use super::list::{Change, ProblemList};
-use super::{server, store};
+use super::{server, store, writes};
 use crate::diagnosis::Diagnosis;
 use crate::journal::Journal;
 use crate::peers::route;
@@ -37,6 +37,8 @@ const COSTLY_INTERVAL: Duration = Duration::from_secs(600);
 const CHANGE_DELAY: Duration = Duration::from_secs(1);
 /// Maximum time for one test. A login is given up after three seconds.
 const TEST_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum time to wait for the write trials. They continue, and a disk that hangs must not delay the report of that.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `POST /check`.
 pub(crate) struct CheckRequest {
@@ -72,6 +74,8 @@ struct Memory {
     /// The last cluster view. Acknowledgements must outlast an outage of the store.
     cluster: Arc<Cluster>,
     has_new_configuration: bool,
+    /// The next round repeats the write trials, because a check or a new state of the server needs their results at once.
+    needs_trials: bool,
     /// `None` if the tests are due.
     costly: Option<CostlyResults>,
 }
@@ -91,6 +95,7 @@ impl Monitor {
         let mut memory = Memory::default();
         let mut seen = symptoms(&self.status());
         let mut due = Instant::now() + CHANGE_DELAY;
+        let mut trials = self.server.write_trials();
         loop {
             let check = tokio::select! {
                 () = sleep_until(due) => None,
@@ -101,15 +106,21 @@ impl Monitor {
                     due = Instant::now() + CHANGE_DELAY;
                     continue;
                 }
+                Ok(()) = trials.changed() => {
+                    due = due.min(Instant::now() + CHANGE_DELAY);
+                    continue;
+                }
                 Ok(()) = self.status.changed() => {
                     let current = symptoms(&self.status());
                     if seen != current {
                         seen = current;
+                        memory.needs_trials = true;
                         due = due.min(Instant::now() + CHANGE_DELAY);
                     }
                     continue;
                 }
             };
+            memory.needs_trials |= check.is_some();
             match check {
                 None => due = self.round(&mut memory, false).await,
                 Some(CheckRequest {
@@ -164,7 +175,16 @@ impl Monitor {
                 .test(&self.own_file, &effective, deadline())
                 .await;
         }
-        let ((of_store, majority), disk, ()) = tokio::join!(
+        let needs_trials = std::mem::take(&mut memory.needs_trials);
+        let trials = async {
+            if needs_trials
+                && status.state == State::Running
+                && status.observation.probes.is_answered()
+            {
+                self.server.try_writes(Instant::now() + TRIAL_TIMEOUT).await;
+            }
+        };
+        let ((of_store, majority), disk, (), ()) = tokio::join!(
             store::problems(
                 &status,
                 &effective.local.dcs,
@@ -173,6 +193,7 @@ impl Monitor {
             ),
             self.server.disk_space(deadline()),
             self.examine_server(memory, &status, &effective, is_check),
+            trials,
         );
         memory
             .backups
@@ -187,10 +208,12 @@ impl Monitor {
         (certificates.update(&effective.local, &settings, survey, is_thorough)).await;
         let (name, scope, wall) = (&status.name, &status.scope, Timestamp::now());
         let forecast = cluster::forecast(&status);
+        let trials = self.server.write_trials().borrow().clone();
         let mut findings = [
             of_store,
             cluster::problems(&status, &effective.local),
             server::problems(&status, &self.server, survey, disk.as_ref()),
+            writes::problems(&status, &trials),
             certificates.problems(name, scope, wall),
             survey.map_or_else(Vec::new, |it| expiry::of_passwords(scope, it, wall)),
             super::ignored::problems(&status, &self.server),

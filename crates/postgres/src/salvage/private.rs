@@ -204,6 +204,7 @@ impl PrivateServer {
             major: self.major,
             superuser: true,
             statement_timeout: false,
+            is_writable: true,
         }
     }
 
