@@ -11,6 +11,7 @@ use primacy_postgres::Survey;
 use tokio::time::Instant;
 
 use crate::clock;
+use crate::failing_steps::FailedStep;
 
 /// Time within which a second crash shows that restarting PostgreSQL does not help.
 const CRASH_MAX_AGE: Duration = Duration::from_secs(60);
@@ -67,6 +68,7 @@ pub struct Failures {
     pub refused_write: Option<String>,
     pub copy: Option<String>,
     pub start: Option<String>,
+    pub(crate) steps: Vec<FailedStep>,
     /// The last two times when PostgreSQL ended by itself, the older one first.
     crashes: [Option<Instant>; 2],
     /// When PostgreSQL was last shut down cleanly by another program.

@@ -10,6 +10,7 @@ mod consul_service;
 pub mod diagnosis;
 mod doubt;
 
+mod failing_steps;
 mod failsafe;
 mod fencing;
 mod jobs;

@@ -5,9 +5,10 @@ use primacy_model::{Process, chain};
 use primacy_postgres::{Server, TransientSettings};
 
 use crate::configuration::apply_deadline;
+use crate::failing_steps::{Attempt, FailingSteps, StepKind};
 
 /// Applies changed settings in the background. Call it before the machine's actions, so that each file that they write has the settings.
-pub(crate) fn follow(machine: &Machine, server: &Server) {
+pub(crate) fn follow(machine: &Machine, server: &Server, steps: &FailingSteps) {
     // A job may replace the data directory.
     if machine.job().is_some() || !matches!(machine.server().0.process, Process::Running(_)) {
         return;
@@ -20,10 +21,15 @@ pub(crate) fn follow(machine: &Machine, server: &Server) {
     if !server.set_transient_settings(wanted) {
         return;
     }
-    let server = server.clone();
+    let (server, steps) = (server.clone(), steps.clone());
     tokio::spawn(async move {
-        if let Err(error) = server.apply_transient_settings(apply_deadline()).await {
-            tracing::warn!("the new settings are not in effect: {}", chain(&error));
+        let applied = server.apply_transient_settings(apply_deadline()).await;
+        let error = applied.err().map(|error| chain(&error));
+        let attempt = Attempt::new(StepKind::TransientSettings, "change PostgreSQL's settings");
+        if steps.record(attempt, error.as_ref())
+            && let Some(error) = error
+        {
+            tracing::warn!("the new settings are not in effect: {error}");
         }
     });
 }

@@ -108,7 +108,8 @@ pub use slots::{LogicalSlotSession, SlotError};
 pub use start::{Spawning, StartRequest, Started, StartedState};
 pub use stop::{StopEvent, StopMode, StopRequest, Stopped};
 pub use survey::{
-    AlteredParameter, Archiver, DiskSpace, InvalidLine, ReplayBlocker, RetainedWal, Survey,
+    AlteredParameter, Archiver, DiskSpace, InvalidLine, OutdatedCheckpoint, ReplayBlocker,
+    RetainedWal, Survey,
 };
 pub use text_file::read_lossy;
 pub use transient::TransientSettings;

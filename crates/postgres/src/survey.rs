@@ -41,6 +41,15 @@ pub struct Survey {
     pub ssl_ca_file: Option<String>,
     /// `VALID UNTIL` of the agent's roles for which a password is configured.
     pub password_ends: BTreeMap<String, Timestamp>,
+    pub outdated_checkpoint: Option<OutdatedCheckpoint>,
+}
+
+/// The last checkpoint of a primary, if a transaction has ended since. An idle server skips its checkpoints.
+#[derive(Clone, Debug, Deserialize)]
+pub struct OutdatedCheckpoint {
+    pub position: String,
+    /// `checkpoint_timeout`.
+    pub timeout_seconds: u64,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -225,6 +234,10 @@ fn survey_query(settings: &Settings) -> String {
             WHERE f.sourcefile LIKE '%/postgresql.auto.conf' AND f.name IS NOT NULL) a), \
          'slots', (SELECT coalesce(json_agg(s), '[]') FROM ( \
             SELECT slot_name AS slot, active, greatest(lsn - restart_lsn, 0) AS bytes FROM pg_replication_slots WHERE NOT temporary) s), \
+         'outdated_checkpoint', (SELECT json_build_object('position', checkpoint_lsn, \
+            'timeout_seconds', extract(epoch FROM current_setting('checkpoint_timeout')::interval)::int) FROM pg_control_checkpoint() \
+            WHERE NOT pg_is_in_recovery() AND txid_snapshot_xmax(txid_current_snapshot()) \
+                > (split_part(next_xid, ':', 1)::bigint << 32) + split_part(next_xid, ':', 2)::bigint), \
          'max_wal_size', pg_size_bytes(current_setting('max_wal_size')), \
          'router_hosts', ARRAY(SELECT DISTINCT host(client_addr) FROM pg_stat_activity
                 WHERE application_name = '{APPLICATION_NAME}' AND client_addr IS NOT NULL),

@@ -86,20 +86,23 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
     if let Some((kind, text)) = &status.data_problem {
         report(*kind, name, text.clone());
     } else if status.may_have_diverged && status.job.is_none() && !cluster.is_unlocked() {
-        let state = match config.postgresql.use_pg_rewind {
-            true => {
-                "is not repaired yet (pg_rewind has failed, or waits for replay or for the leader). If that lasts, run"
-            }
-            false => "cannot be repaired (use_pg_rewind is off). Run",
-        };
-        report(
-            ProblemKind::Diverged,
-            name,
-            format!(
-                "{name} has rows that the leader does not have, and {state} `primacy reinit {scope} {name}`, \
-                 which saves them as files, and replaces the data"
-            ),
+        let reinit = format!(
+            "`primacy reinit {scope} {name}`, which saves them as files, and replaces the data"
         );
+        let awaited = cluster
+            .leader_member()
+            .filter(|it| it.data.checkpoint_pending);
+        let state = match (config.postgresql.use_pg_rewind, awaited) {
+            (true, Some(Member { name: leader, .. })) => format!(
+                "its rewind waits for the first checkpoint of {leader}. If that lasts, read PostgreSQL's log on {leader}"
+            ),
+            (true, None) => format!(
+                "is not repaired yet (pg_rewind has failed, or waits for replay or for the leader). If that lasts, run {reinit}"
+            ),
+            (false, _) => format!("cannot be repaired (use_pg_rewind is off). Run {reinit}"),
+        };
+        let text = format!("{name} has rows that the leader does not have, and {state}");
+        report(ProblemKind::Diverged, name, text);
     }
     if status.global.leader_ttl.is_some() && cluster.is_led_by(name) {
         for Member { name, .. } in members_without_short_lease(cluster) {

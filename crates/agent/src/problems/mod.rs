@@ -13,6 +13,7 @@ mod own_file;
 mod salvage;
 mod server;
 mod shutdown;
+mod steps;
 mod store;
 pub(crate) mod verdict;
 mod writes;

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 use super::cluster::{self, ExpiredSlots};
 use super::expiry::{self, Certificates};
 use super::list::{Change, ProblemList};
-use super::{server, store, writes};
+use super::{server, steps, store, writes};
 use crate::diagnosis::Diagnosis;
 use crate::journal::Journal;
 use crate::peers::route;
@@ -76,6 +76,7 @@ struct Memory {
     has_new_configuration: bool,
     /// The next round repeats the write trials, because a check or a new state of the server needs their results at once.
     needs_trials: bool,
+    checkpoints: steps::Checkpoints,
     /// `None` if the tests are due.
     costly: Option<CostlyResults>,
 }
@@ -214,6 +215,7 @@ impl Monitor {
             cluster::problems(&status, &effective.local),
             server::problems(&status, &self.server, survey, disk.as_ref()),
             writes::problems(&status, &trials),
+            steps::problems(&status),
             certificates.problems(name, scope, wall),
             survey.map_or_else(Vec::new, |it| expiry::of_passwords(scope, it, wall)),
             super::ignored::problems(&status, &self.server),
@@ -234,6 +236,13 @@ impl Monitor {
                 problem.text += &format!(" ({error})");
             }
             findings.push(problem);
+        }
+        if let Some(symptom) = memory.checkpoints.symptom(&status, survey) {
+            findings.push(steps::checkpoint_fails(
+                name,
+                &symptom,
+                &self.collected_log().await,
+            ));
         }
         let of_upgrade = status.upgrade_problem.clone();
         findings.extend(of_upgrade.map(|(kind, text)| Problem::new(kind, &status.name, text)));
@@ -515,6 +524,11 @@ fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
         (
             server.archive_failure.is_some(),
             status.failures.refused_write.is_some(),
+            failures
+                .steps
+                .iter()
+                .filter(|it| it.keeps_failing())
+                .count(),
         ),
         cluster::observed_slots(status).len(),
         cluster,

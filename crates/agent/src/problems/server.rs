@@ -45,7 +45,7 @@ pub(super) fn problems(
     findings.archive(server, survey);
     if let Some(survey) = survey {
         findings.files(&server.settings(), survey);
-        findings.replay(survey);
+        findings.replay(&server.settings(), survey);
         findings.slots(survey);
         findings.incomplete_slots(server, survey);
     }
@@ -345,7 +345,7 @@ impl Findings<'_> {
             .extend(overridden(name, &configured, settings, survey));
     }
 
-    fn replay(&mut self, survey: &Survey) {
+    fn replay(&mut self, settings: &Settings, survey: &Survey) {
         let Self { status, name, .. } = *self;
         let Some(wal) = status
             .observation
@@ -366,15 +366,18 @@ impl Findings<'_> {
                 .then(|| "is paused. Resume it: `SELECT pg_wal_replay_resume()`".to_owned()),
         };
         if status.holds_lock(Instant::now()) && status.global.standby_cluster.is_none() {
-            let cause = match (obstacle, &status.job) {
-                (Some(obstacle), _) => format!("replay {obstacle}"),
-                (None, Some(_)) => {
+            let failed = status.failures.steps.iter().rfind(|it| it.attempt.is_vital);
+            let cause = match (failed, obstacle) {
+                (Some(failed), _) => format!("{} fails: {}", failed.attempt.name, failed.error),
+                (None, Some(obstacle)) => format!("replay {obstacle}"),
+                _ if status.job.is_some() && settings.pre_promote.is_some() => {
                     "the promotion has not been requested yet. Check whether pre_promote hangs"
                         .into()
                 }
-                (None, None) => format!(
+                _ if wal.restore_command => format!(
                     "{lag} of WAL remain to be replayed. Check whether restore_command hangs"
                 ),
+                _ => format!("{lag} of WAL remain to be replayed. Read PostgreSQL's log"),
             };
             self.report(
                 ProblemKind::NotPromoted,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use primacy_config::parameters::Managed;
 use primacy_ha::{
     Action, BackgroundStep, CallbackEvent, Drain, Event, Job, JobReport, Lease, LocalStep,
-    LogLevel, Moment, RewindState, StoreStep, Upstream, shares_slot,
+    LogLevel, Moment, RewindState, Step, StepOutcome, StoreStep, Upstream, shares_slot,
 };
 use primacy_leases::Publication;
 use primacy_model::{JournalEvent, JournalKind, MemberName, Role, State, chain};
@@ -20,6 +20,7 @@ use super::requests::Reply;
 use super::{OBSERVATION_TIMEOUT, SYNCHRONOUS_STANDBY_NAMES, Shell};
 use crate::citus::CoordinatorClient;
 use crate::consul_service::Registration;
+use crate::failing_steps::{Attempt, StepKind};
 use crate::jobs::{self, JobContext};
 use crate::logging::OUTCOME;
 use crate::peers::ask_members;
@@ -201,6 +202,29 @@ impl Shell {
         });
     }
 
+    /// Like [`Self::report`], and remembers whether the step has failed.
+    fn attempt(
+        &self,
+        attempt: Option<Attempt>,
+        work: impl Future<Output = Event> + Send + 'static,
+    ) {
+        let steps = self.failing_steps.clone();
+        self.report(async move {
+            let event = work.await;
+            let error = match &event {
+                Event::StepDone(StepOutcome::Failed(error))
+                | Event::JobDone(JobReport::Failed(error))
+                | Event::CheckpointDone(Err(error)) => Some(error),
+                Event::LogicalSlotsChanged { failed, .. } => failed.as_ref(),
+                _ => None,
+            };
+            if let Some(attempt) = attempt {
+                steps.record(attempt, error);
+            }
+            event
+        });
+    }
+
     pub(super) fn observe(&mut self, sent: Moment, deadline: Instant, slots: bool) {
         self.observations.running += 1;
         let server = self.postgres.server.clone();
@@ -239,7 +263,9 @@ impl Shell {
         }
         self.postgres.is_changing_names = matches!(step, LocalStep::SetSynchronousStandbyNames(_));
         let context = self.step_context();
-        self.report(async move { Event::StepDone(steps::perform(step, &context, deadline).await) });
+        self.attempt(Attempt::of_step(&step), async move {
+            Event::StepDone(steps::perform(step, &context, deadline).await)
+        });
     }
 
     pub(super) fn queue(&self, publication: Publication) -> JoinHandle<bool> {
@@ -266,7 +292,16 @@ impl Shell {
     fn spawn(&self, step: BackgroundStep, deadline: Instant) {
         let server = self.postgres.server.clone();
         let upgrader = Arc::clone(&self.postgres.upgrader);
-        self.report(async move {
+        let kind = match &step {
+            BackgroundStep::Checkpoint => Some(StepKind::Checkpoint),
+            BackgroundStep::ChangeLogicalSlots { database, .. } => {
+                Some(StepKind::LogicalSlots(database.clone()))
+            }
+            // An upgrade has a problem of its own, and so has a login that the primary refuses.
+            BackgroundStep::Upgrade(_) | BackgroundStep::CompareLogicalSlots { .. } => None,
+        };
+        let attempt = kind.map(|it| Attempt::new(it, Step::Background(step.clone()).to_string()));
+        self.attempt(attempt, async move {
             match step {
                 BackgroundStep::Upgrade(task) => {
                     let result = upgrader.task(task, deadline).await;
@@ -416,14 +451,13 @@ impl Shell {
                 | Job::Rewind { .. }
         );
         let (events, programs) = (self.events.clone(), self.postgres.programs.clone());
-        tokio::spawn(async move {
+        self.attempt(Attempt::of_job(&job), async move {
             if is_other_version
                 && runs_postgres
                 && let Err(error) =
                     upgrade::find_programs(&context.server, job_role(&job), &programs).await
             {
-                let _ = events.send(Event::JobDone(JobReport::Failed(chain(&error))));
-                return;
+                return Event::JobDone(JobReport::Failed(chain(&error)));
             }
             let run = jobs::run(job, context);
             tokio::pin!(run);
@@ -435,7 +469,7 @@ impl Shell {
                     report = &mut run => break report,
                 }
             };
-            let _ = events.send(Event::JobDone(report));
+            Event::JobDone(report)
         });
     }
 

@@ -11,6 +11,7 @@ mod snapshot;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -33,6 +34,7 @@ use crate::configuration::Configuration;
 use crate::consul_service::Registrar;
 use crate::diagnosis::{Diagnosis, Failures};
 use crate::doubt::{SharedDoubt, Verifier};
+use crate::failing_steps::FailingSteps;
 use crate::fencing::{FenceSupervisor, Fencing};
 use crate::journal::Journal;
 use crate::logging::Logging;
@@ -67,6 +69,7 @@ pub(crate) struct Shell {
     /// The role after the last step.
     role: Role,
     failures: Failures,
+    failing_steps: FailingSteps,
     diagnosis: Arc<Diagnosis>,
     verdict: Option<Arc<primacy_model::Verdict>>,
     observations: Observations,
@@ -134,6 +137,8 @@ struct PendingSettings {
     reload: bool,
     /// The dynamic configuration has changed settings that the machine has not received.
     machine: bool,
+    /// Set by an attempt that has failed, when the next one is due.
+    retry: Arc<AtomicBool>,
 }
 
 /// The observations of the server, and the requests that wait for one.
@@ -277,6 +282,7 @@ impl Shell {
                     access_rules: true,
                     reload: false,
                     machine: false,
+                    retry: Arc::default(),
                 },
                 is_changing_names: false,
                 cancel_job: CancellationToken::new(),
@@ -304,6 +310,7 @@ impl Shell {
             peers: parts.peers,
             events,
             failures: Failures::default(),
+            failing_steps: FailingSteps::default(),
             diagnosis: Arc::default(),
             verdict: None,
             observations: Observations::default(),
@@ -438,7 +445,7 @@ impl Shell {
         let actions = self.machine.step(event, clock::now(), Timestamp::now());
         self.guards.lease.send_replace(self.machine.lease());
         self.follow_role();
-        crate::transient::follow(&self.machine, &self.postgres.server);
+        crate::transient::follow(&self.machine, &self.postgres.server, &self.failing_steps);
         for action in actions {
             self.perform(action);
         }
@@ -447,6 +454,8 @@ impl Shell {
         }
         self.publish();
         if is_observation {
+            let pending = &mut self.postgres.pending;
+            pending.parameters |= pending.retry.swap(false, Ordering::Relaxed);
             // The managed settings are unknown before the first read of the store. Without `hot_standby_feedback`, for example,
             // the primary could remove rows that this standby needs.
             let behind = match self.observations.last.wal {

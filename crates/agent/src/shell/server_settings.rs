@@ -1,5 +1,8 @@
 //! Applies a changed configuration to the machine and to PostgreSQL's files.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
 use primacy_config::Map;
 use primacy_config::parameters::Managed;
 use primacy_dcs::Credentials;
@@ -8,6 +11,7 @@ use primacy_model::{Process, Role, chain};
 
 use super::{Reread, SYNCHRONOUS_STANDBY_NAMES, Shell};
 use crate::configuration::{apply_deadline, apply_to_running, cache, restore_agent_access};
+use crate::failing_steps::{Attempt, StepKind};
 use crate::upgrade::FoundPrograms;
 use crate::{reconfigure, settings};
 
@@ -16,6 +20,9 @@ impl Shell {
     pub(super) fn follow_role(&mut self) {
         let now = self.machine.memory().role;
         let before = std::mem::replace(&mut self.role, now);
+        if now != before {
+            self.failing_steps.clear();
+        }
         let section = &self.configuration.effective().local.postgresql;
         let changed = section.overrides(now) != section.overrides(before);
         self.postgres.pending.parameters |= changed;
@@ -192,6 +199,11 @@ impl Shell {
         let events = self.events.clone();
         let configuration = self.configuration.dynamic().clone();
         let postmaster = self.observations.last.process.postmaster();
+        let (steps, retry) = (
+            self.failing_steps.clone(),
+            Arc::clone(&self.postgres.pending.retry),
+        );
+        let retry_delay = self.machine.global().loop_wait;
         tokio::spawn(async move {
             let deadline = apply_deadline();
             // In this order: the cached configuration marks a server that is managed.
@@ -213,7 +225,11 @@ impl Shell {
                 }
                 return;
             }
-            match apply_to_running(&server, always_reload, deadline).await {
+            let applied = apply_to_running(&server, always_reload, deadline).await;
+            let applied = applied.map_err(|error| chain(&error));
+            let attempt = Attempt::new(StepKind::Settings, "apply the configuration");
+            let is_new = steps.record(attempt, applied.as_ref().err());
+            match applied {
                 Ok(pending) => {
                     let pending = (!pending.is_empty())
                         .then_some(primacy_model::PendingRestart { reasons: pending });
@@ -223,7 +239,11 @@ impl Shell {
                     });
                 }
                 Err(error) => {
-                    tracing::warn!("the new settings are not in effect: {}", chain(&error))
+                    if is_new {
+                        tracing::warn!("the new settings are not in effect: {error}");
+                    }
+                    tokio::time::sleep(retry_delay).await;
+                    retry.store(true, Ordering::Relaxed);
                 }
             }
         });

@@ -30,6 +30,7 @@ impl Shell {
         let silence = memory.seal.silence.as_ref();
         let mut failures = self.failures.clone();
         failures.refused_write = self.store.leases.keys().refused_write();
+        failures.steps = self.failing_steps.current(global);
         self.outputs
             .published
             .send_replace(Arc::new(StatusSnapshot {
