@@ -16,6 +16,9 @@ static LIVE: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 /// For the data of a store's server. etcd reserves 64 MB for each of two log files, and ZooKeeper for each one.
 const SERVER_MEGABYTES: u32 = 300;
 
+/// For the files that are created while a limit is being set, which must not be below the number in use.
+const SPARE_INODES: u64 = 32;
+
 /// A disk that stays mounted until its scratch directory is dropped.
 #[derive(Debug)]
 pub struct Disk {
@@ -104,6 +107,30 @@ impl Disk {
     /// Undoes [`Self::fill`].
     pub fn free(&self) -> Result<()> {
         Ok(std::fs::remove_file(self.ballast())?)
+    }
+
+    /// Uses up all inodes, and no bytes. Works only for disks from [`Self::mount`].
+    pub fn exhaust_inodes(&self) -> Result<()> {
+        let disk = rustix::fs::statvfs(&self.path)?;
+        self.limit_inodes(disk.f_files - disk.f_ffree + SPARE_INODES)?;
+        for number in 0.. {
+            match File::create(self.path.join(format!("inode-{number}"))) {
+                Ok(_) => {}
+                Err(error) if error.kind() == std::io::ErrorKind::StorageFull => break,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Undoes [`Self::exhaust_inodes`].
+    pub fn free_inodes(&self) -> Result<()> {
+        self.limit_inodes(1 << 20)
+    }
+
+    fn limit_inodes(&self, count: u64) -> Result<()> {
+        let options = format!("remount,nr_inodes={count}");
+        run("mount", &["-o", &options], &self.path)
     }
 
     fn ballast(&self) -> PathBuf {

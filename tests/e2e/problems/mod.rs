@@ -12,6 +12,7 @@ mod server;
 mod silent;
 mod start;
 mod store;
+mod writes;
 
 use anyhow::{Context, Result, ensure};
 use primacy_model::{Problem, ProblemKind};
