@@ -1,4 +1,7 @@
 //! The network implementation for openraft.
+//!
+//! openraft abandons an append after one heartbeat interval, and repeats it. Large entries, a slow disk, or a busy host can make each
+//! attempt take longer, although the member stores the entries. So the next attempt first asks whether the member has them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +10,7 @@ use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
 };
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
-use openraft::{AnyError, BasicNode};
+use openraft::{AnyError, BasicNode, LogId};
 use tokio::time::Instant;
 
 use crate::message::{Reply, Request};
@@ -32,7 +35,11 @@ pub(crate) struct PeerClient {
     addr: String,
     peers: Arc<Peers>,
     replica: Replica,
+    /// The last entry of an append whose response has not arrived.
+    unconfirmed: Option<LogId<u64>>,
 }
+
+type AppendResult = Result<AppendResponse, RPCError<u64, BasicNode, RaftError<u64>>>;
 
 enum PeerError {
     Unreachable(Unreachable),
@@ -47,11 +54,23 @@ impl RaftNetworkFactory<Group> for Network {
             addr: node.addr.clone(),
             peers: self.peers.clone(),
             replica: self.replica.clone(),
+            unconfirmed: None,
         }
     }
 }
 
 impl PeerClient {
+    async fn append(&self, rpc: AppendRequest, option: &RPCOption) -> AppendResult {
+        let request = Request::Append {
+            group: self.replica.group(),
+            rpc,
+        };
+        match self.ask(Lane::Raft, &request, option).await? {
+            Reply::Appended(response) => Ok(response),
+            _ => Err(unexpected().into()),
+        }
+    }
+
     async fn ask(
         &self,
         lane: Lane,
@@ -97,19 +116,30 @@ impl From<PeerError> for StreamingError<Group, Fatal<u64>> {
 }
 
 impl RaftNetwork<Group> for PeerClient {
-    async fn append_entries(
-        &mut self,
-        rpc: AppendRequest,
-        option: RPCOption,
-    ) -> Result<AppendResponse, RPCError<u64, BasicNode, RaftError<u64>>> {
-        let request = Request::Append {
-            group: self.replica.group(),
-            rpc,
+    async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> AppendResult {
+        let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
+            return self.append(rpc, &option).await;
         };
-        match self.ask(Lane::Raft, &request, &option).await? {
-            Reply::Appended(response) => Ok(response),
-            _ => Err(unexpected().into()),
+        if let Some(sent) = self.unconfirmed
+            && rpc.entries.iter().any(|entry| entry.log_id == sent)
+        {
+            // An empty append succeeds only if the member has `prev_log_id` and all entries before it.
+            let question = AppendRequest {
+                vote: rpc.vote,
+                prev_log_id: Some(sent),
+                entries: Vec::new(),
+                leader_commit: rpc.leader_commit,
+            };
+            match self.append(question, &option).await? {
+                AppendResponse::Success => return Ok(AppendResponse::PartialSuccess(Some(sent))),
+                higher @ AppendResponse::HigherVote(_) => return Ok(higher),
+                AppendResponse::Conflict | AppendResponse::PartialSuccess(_) => {}
+            }
         }
+        self.unconfirmed = Some(last);
+        let response = self.append(rpc, &option).await?;
+        self.unconfirmed = None;
+        Ok(response)
     }
 
     async fn vote(

@@ -37,3 +37,17 @@ async fn a_silent_member_is_awaited_for_the_configured_time() {
     let reported = dialled.map(drop).unwrap_err().to_string();
     assert!(reported.contains("no answer within 90ms"), "{reported}");
 }
+
+mod full {
+    use super::super::{TestGroup, get, set};
+    use crate::machine::MAX_ITEM_BYTES;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_append_may_take_longer_than_a_heartbeat() {
+        let group = TestGroup::started(3).await;
+        // Without optimization, a member needs several heartbeat intervals to decode and store this.
+        let value = "x".repeat(MAX_ITEM_BYTES - 100);
+        set(&*group.store(0), "/large", &value).await;
+        assert!(get(&*group.store(1), "/large").await == Some(value));
+    }
+}
