@@ -114,6 +114,6 @@ impl Salvager {
         )?;
         let response = self.peers.get(&url, within(ASK_TIMEOUT)).await.ok()?;
         let records: Vec<JournalRecord> = serde_json::from_slice(&response.body).ok()?;
-        primacy_ctl::last_promotion(&records)
+        primacy_client::history::last_promotion(&records)
     }
 }

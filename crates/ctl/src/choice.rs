@@ -1,13 +1,14 @@
 //! Selects the members that a command acts on, and asks the operator for a confirmation.
 
 use itertools::Itertools;
+use primacy_client::Target;
+use primacy_client::members::{RoleFilter, names};
 use primacy_model::Member;
 
 use crate::Failure;
 use crate::clusters::Clusters;
-use crate::context::{Context, Target};
+use crate::context::Context;
 use crate::error::refuse;
-use crate::members::{RoleFilter, names};
 
 /// The operation for which members are selected.
 #[derive(Clone, Copy, Debug)]

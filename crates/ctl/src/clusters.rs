@@ -1,8 +1,9 @@
+use primacy_client::members::{RoleFilter, of_role};
+use primacy_client::{Remote, Target, store_deadline};
 use primacy_model::{CitusGroup, Cluster, Member, Problem};
 
 use crate::Failure;
-use crate::context::{Context, Remote, Target, store_deadline};
-use crate::members::{RoleFilter, of_role};
+use crate::context::Context;
 use crate::render::{Format, View};
 
 /// The subject of a command: one cluster, or all groups of a Citus cluster if no group is named.
@@ -69,7 +70,7 @@ impl Clusters {
 
     pub(crate) fn view(&self, target: &Target) -> View<'_> {
         match self {
-            Clusters::One(cluster) => target.view(cluster),
+            Clusters::One(cluster) => View::of(target, cluster),
             Clusters::Groups(groups) => View::Groups(groups),
         }
     }

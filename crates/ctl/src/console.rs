@@ -5,12 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 
 use parking_lot::Mutex;
+use primacy_client::escape;
 use primacy_config::file;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::sync::oneshot;
 
+use crate::Failure;
 use crate::schedule::log_timestamp;
-use crate::{Failure, escape};
 
 /// Maximum size of a file or of the standard input. It is far above any script or journal, and protects the memory of a database host.
 const MAX_INPUT_BYTES: usize = 256 << 20;

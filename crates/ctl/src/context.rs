@@ -1,29 +1,19 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
 
+use primacy_client::http::MemberApi;
+use primacy_client::{Remote, Target};
 use primacy_config::{
-    ClientConfig, ConfigError, DcsSection, GlobalConfig, Map, TimingLimits, from_environment,
-    layers,
+    ClientConfig, ConfigError, DcsSection, Map, TimingLimits, from_environment, layers,
 };
-use primacy_dcs::{ClusterStore, Majority, Store, StoreError};
-use primacy_model::{Cluster, Member, Problem, ProblemKind};
-use primacy_net::Method;
+use primacy_model::{Cluster, Member, MemberData, MemberName, Version};
 use serde_json::Value;
-use tokio::time::Instant;
 
 use crate::cli::{Options, Parsed};
 use crate::error::refuse;
-use crate::http::{Answer, MemberApi, REQUEST_TIMEOUT};
 use crate::render::{Format, Style, View, member_table};
 use crate::store::override_store;
 use crate::{Console, Failure, OpenStore, Program};
-
-/// Maximum time for one request to the store. It outlasts a leader election in the store.
-const STORE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time for the members of the store to respond, for which they need no leader.
-const STORE_MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The agent's file in the package's service, which `primacy` reads if nothing else names a store.
 const PACKAGED_FILE: &str = "/etc/primacy/primacy.yml";
@@ -87,23 +77,6 @@ impl Origin {
         }
         Ok(tree)
     }
-}
-
-/// The clients for the store and the members.
-pub(crate) struct Remote {
-    pub(crate) namespace: String,
-    pub(crate) store: Arc<dyn Store>,
-    pub(crate) members: MemberApi,
-    /// The smallest timings that the store allows.
-    pub(crate) limits: TimingLimits,
-}
-
-/// The cluster that a command is about.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Target {
-    pub(crate) scope: String,
-    /// The Citus group.
-    pub(crate) group: Option<u32>,
 }
 
 impl Context {
@@ -243,13 +216,38 @@ impl Context {
         })
     }
 
+    /// Returns the member that the configuration file describes, if it belongs to the target.
+    pub(crate) fn local_member(&self, target: &Target) -> Option<Member> {
+        if self.configured_scope()? != target.scope || self.configured_group() != target.group {
+            return None;
+        }
+        let restapi = self.section("restapi")?;
+        let address = restapi["connect_address"]
+            .as_str()
+            .or(restapi["listen"].as_str())?;
+        let scheme = if restapi["certfile"].is_string() {
+            "https"
+        } else {
+            "http"
+        };
+        Some(Member {
+            name: MemberName::new(self.section("name")?.as_str()?),
+            version: Version(0),
+            session: None,
+            data: MemberData {
+                api_url: Some(format!("{scheme}://{address}/patroni")),
+                ..MemberData::default()
+            },
+        })
+    }
+
     /// Draws the member table.
     pub(crate) fn show_members(
         &mut self,
         target: &Target,
         cluster: &Cluster,
     ) -> Result<(), Failure> {
-        self.show(target, target.view(cluster), Format::Pretty)
+        self.show(target, View::of(target, cluster), Format::Pretty)
     }
 
     pub(crate) fn show(
@@ -296,94 +294,6 @@ impl Context {
     pub(crate) async fn confirmed(&mut self, question: &str) -> Result<bool, Failure> {
         Ok(self.options.is_set("force") || self.console.confirm(question).await?)
     }
-}
-
-impl Target {
-    /// The same cluster's group of that number.
-    pub(crate) fn in_group(&self, group: u32) -> Target {
-        Target {
-            group: Some(group),
-            ..self.clone()
-        }
-    }
-
-    pub(crate) fn view<'a>(&self, cluster: &'a Cluster) -> View<'a> {
-        self.group
-            .map_or(View::Cluster(cluster), |group| View::Group(group, cluster))
-    }
-}
-
-impl Remote {
-    pub(crate) fn cluster(&self, target: &Target) -> ClusterStore {
-        let scope = match target.group {
-            Some(group) => format!("{}/{group}", target.scope),
-            None => target.scope.clone(),
-        };
-        ClusterStore::new(self.store.clone(), &self.namespace, &scope)
-    }
-
-    pub(crate) async fn read(&self, target: &Target) -> Result<Cluster, Failure> {
-        let error = match self.cluster(target).read(store_deadline()).await {
-            Err(error @ StoreError::Unavailable { .. }) => error,
-            result => return Ok(result?),
-        };
-        // If no member responds, the fault may be this host's, and the error names it.
-        let majority = self.majority().await.filter(|it| it.responding() > 0);
-        let divided = |it: &Majority| {
-            let text = format!(
-                "{} of {} members of the store respond, but no majority confirms a read. Check the network between them",
-                it.responding(),
-                it.members.len()
-            );
-            Problem::new(ProblemKind::StoreNoMajority, Problem::STORE, text)
-        };
-        Err(majority
-            .and_then(|it| it.loss().or_else(|| it.is_embedded.then(|| divided(&it))))
-            .map_or_else(|| error.into(), |it| Failure::NoMajority(Box::new(it))))
-    }
-
-    /// Sends a member a request that needs no long operation. See [`MemberApi::call`].
-    pub(crate) async fn request(
-        &self,
-        member: &Member,
-        method: Method,
-        path: &str,
-        body: Option<&Value>,
-    ) -> Result<Answer, String> {
-        let members = &self.members;
-        members
-            .call(member, method, path, body, REQUEST_TIMEOUT)
-            .await
-    }
-
-    pub(crate) async fn get(
-        &self,
-        member: &Member,
-        path: &str,
-        limit: Duration,
-    ) -> Result<Answer, String> {
-        let members = &self.members;
-        members.call(member, Method::GET, path, None, limit).await
-    }
-
-    /// Asks which members of the store respond.
-    pub(crate) async fn majority(&self) -> Option<Majority> {
-        Majority::of(self.store.as_ref(), Instant::now() + STORE_MEMBERS_TIMEOUT).await
-    }
-}
-
-pub(crate) fn store_deadline() -> Instant {
-    Instant::now() + STORE_TIMEOUT
-}
-
-/// The cluster-wide settings that commands look at.
-pub(crate) fn global_config(cluster: &Cluster) -> GlobalConfig {
-    let empty = Map::new();
-    let dynamic = cluster
-        .config
-        .as_ref()
-        .map_or(&empty, |config| &config.value);
-    GlobalConfig::from_dynamic(dynamic, TimingLimits::EMBEDDED).0
 }
 
 /// Loads the configuration. A missing file is an error unless it is the default file.

@@ -55,6 +55,15 @@ macro_rules! refuse {
 }
 pub(crate) use refuse;
 
+impl From<primacy_client::Error> for Failure {
+    fn from(error: primacy_client::Error) -> Self {
+        match error {
+            primacy_client::Error::Refused(text) => Failure::Refused(text),
+            primacy_client::Error::NoMajority(problem) => Failure::NoMajority(problem),
+        }
+    }
+}
+
 impl From<ConfigError> for Failure {
     fn from(error: ConfigError) -> Self {
         Failure::Refused(chain(&error))

@@ -2,13 +2,14 @@
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use primacy_client::history::MergedJournal;
 use primacy_model::{
     Cluster, DynamicConfig, FailoverRequest, History, Initialize, JournalRecord, Leader, Member,
     MemberData, Status, SyncState, Version,
 };
 use serde_json::Value;
 
-use crate::render::{Format, MergedJournal, Style, View, history, member_table};
+use crate::render::{Format, Style, View, history, member_table};
 use crate::{diff, schedule};
 
 const FORMATS: [Format; 4] = [Format::Pretty, Format::Tsv, Format::Json, Format::Yaml];
@@ -149,7 +150,7 @@ fn journals_and_histories() {
         let chosen = merged.without_idle_passes().about(&["pg1".to_owned()]);
         let chosen = chosen.between(Some(at), None, 3);
         for format in FORMATS {
-            let text = chosen.draw(&leaders, format, &TimeZone::UTC);
+            let text = crate::render::journal::draw(&chosen, &leaders, format, &TimeZone::UTC);
             is_data(&text, format);
         }
         is_some

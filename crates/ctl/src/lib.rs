@@ -6,7 +6,6 @@
 //! A typical command reads the cluster once, formats it with the pure functions of [`render`], prompts on the [`Console`], and then calls
 //! the REST API or writes to the store. Every request has a timeout.
 
-mod check;
 mod choice;
 mod cli;
 mod clusters;
@@ -15,15 +14,10 @@ mod console;
 mod context;
 mod diff;
 mod error;
-mod escape;
 #[cfg(test)]
 mod fuzz;
-mod history;
+mod haproxy;
 mod host;
-mod http;
-mod members;
-mod observe;
-mod operations;
 pub mod render;
 mod schedule;
 mod signals;
@@ -36,6 +30,4 @@ pub use commands::run;
 pub use console::Console;
 pub use context::CommandEnvironment;
 pub use error::Failure;
-pub use history::{completed_switchover, last_promotion};
-pub use observe::facts::routine_check;
 pub use store::{ConfiguredStore, OpenStore};

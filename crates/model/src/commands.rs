@@ -2,6 +2,9 @@
 
 use indexmap::IndexMap;
 
+/// The `archive_command` of a cluster without backups. With it, `archive_mode` is already on, so backups need no restart.
+pub const NO_ARCHIVE: &str = "/bin/true";
+
 /// Callback commands, split by shell words and run without a shell.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Callbacks {

@@ -34,7 +34,7 @@ mod verdict;
 
 pub use addresses::shared_addresses;
 pub use cluster::{Cluster, DynamicConfig, Initialize, Leader, Session, Version};
-pub use commands::{Callbacks, CustomBootstrap, ReplicaMethod, ToolOptions};
+pub use commands::{Callbacks, CustomBootstrap, NO_ARCHIVE, ReplicaMethod, ToolOptions};
 pub use document::{cluster_document, json_line};
 pub use errors::chain;
 pub use evidence::Evidence;

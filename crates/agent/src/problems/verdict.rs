@@ -63,7 +63,7 @@ async fn judge_forever(
             Arc::clone(&status.borrow()),
             Arc::clone(&configuration.borrow()),
         );
-        let found = primacy_ctl::routine_check(
+        let found = primacy_client::observe::facts::routine_check(
             &effective.local,
             store.clone(),
             settings::peer_client(&effective.local),

@@ -174,9 +174,9 @@ impl Shell {
                 if is_writable {
                     let journal = self.outputs.journal.clone();
                     tokio::spawn(async move {
-                        if let Some(summary) =
-                            primacy_ctl::completed_switchover(journal.newest(SWITCHOVER_ENTRIES))
-                        {
+                        if let Some(summary) = primacy_client::history::completed_switchover(
+                            journal.newest(SWITCHOVER_ENTRIES),
+                        ) {
                             tracing::info!("switchover complete: {summary}");
                         }
                     });

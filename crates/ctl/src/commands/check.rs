@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use primacy_client::check::{Failover, Incident, Report, judge, settle_time};
+use primacy_client::observe::facts::{Depth, RESPONSE_TIMEOUT, collect, examine};
+use primacy_client::{Error, Remote, Target, global_config};
 use primacy_model::{Cluster, MemberName};
 use tokio::time::{Instant, sleep};
 
-use crate::Failure;
-use crate::check::{Failover, Incident, Report, haproxy, judge, settle_time};
-use crate::context::{Context, Remote, Target, global_config};
+use crate::context::Context;
 use crate::error::refuse;
-use crate::observe::facts::{Depth, RESPONSE_TIMEOUT, collect, examine};
-use crate::observe::monitor::local_member;
+use crate::{Failure, haproxy};
 
 /// Time between two tests of a cluster that is changing. Each costs every member several logins.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,9 +47,9 @@ async fn failover_report(context: &Context) -> Result<Report, Failure> {
     let proxy = haproxy::Configuration::read(&files, &context.variables)?;
     let (target, remote) = (context.target_of_own_group()?, context.connect()?);
     let (cluster, mut report) = match failover_report_of(&remote, &target).await {
-        Err(Failure::NoMajority(problem)) => {
+        Err(Error::NoMajority(problem)) => {
             let mut documents = Vec::new();
-            if let Some(local) = local_member(context, &target)
+            if let Some(local) = context.local_member(&target)
                 && let Ok(answer) = remote.get(&local, "", RESPONSE_TIMEOUT).await
             {
                 documents.extend(serde_json::from_str(&answer.body).map(|it| (local.name, it)));
@@ -83,7 +83,7 @@ async fn failover_report(context: &Context) -> Result<Report, Failure> {
 pub(super) async fn failover_report_of(
     remote: &Remote,
     target: &Target,
-) -> Result<(Cluster, Report), Failure> {
+) -> Result<(Cluster, Report), Error> {
     let began = Instant::now();
     loop {
         let cluster = read(remote, target).await?;
@@ -121,10 +121,10 @@ async fn switchover_report(context: &Context) -> Result<Report, Failure> {
     })
 }
 
-async fn read(remote: &Remote, target: &Target) -> Result<Cluster, Failure> {
+async fn read(remote: &Remote, target: &Target) -> Result<Cluster, Error> {
     let cluster = remote.read(target).await?;
     match cluster.members.is_empty() {
-        true => Err(Failure::refused(format!(
+        true => Err(Error::Refused(format!(
             "cluster {} has no members in the store",
             target.scope
         ))),

@@ -1,8 +1,9 @@
+use primacy_client::members::address;
+
 use crate::Failure;
 use crate::clusters::Clusters;
 use crate::context::Context;
 use crate::error::refuse;
-use crate::members::address;
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let target = context.target()?;

@@ -1,3 +1,5 @@
+use primacy_client::members::leader_first;
+use primacy_client::{Remote, Target, store_deadline};
 use primacy_dcs::Expected;
 use primacy_model::{Cluster, FailoverRequest, Member};
 use primacy_net::Method;
@@ -6,8 +8,7 @@ use super::written;
 use crate::Failure;
 use crate::choice::{Purpose, choose_among, confirm};
 use crate::clusters::{COORDINATOR, Clusters};
-use crate::context::{Context, Remote, Target, store_deadline};
-use crate::members::leader_first;
+use crate::context::Context;
 use crate::schedule::precise_timestamp;
 
 /// `flush`: what to discard is the last argument.

@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
+use primacy_client::global_config;
+use primacy_client::http::REQUEST_TIMEOUT;
+use primacy_client::observe::facts::request_tests;
+use primacy_client::operations::overrides::Overrides;
 use primacy_model::slot_name;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use crate::Failure;
-use crate::context::{Context, global_config};
+use crate::context::Context;
 use crate::error::refuse;
-use crate::http::REQUEST_TIMEOUT;
-use crate::observe::facts::request_tests;
-use crate::operations::overrides::Overrides;
 use crate::signals::termination;
 
 /// Time between two reads of the store.

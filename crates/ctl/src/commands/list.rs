@@ -1,11 +1,13 @@
 use std::time::Duration;
 
+use primacy_client::check::problem_lines;
+use primacy_client::history::span;
+use primacy_client::{Remote, Target};
 use tokio::time::Instant;
 
 use crate::clusters::Clusters;
-use crate::context::{Context, Remote, Target};
-use crate::render::journal::span;
-use crate::render::{Format, Style, member_table, problem_lines};
+use crate::context::Context;
+use crate::render::{Format, Style, member_table};
 use crate::schedule::timestamp;
 use crate::{Failure, Program};
 
@@ -74,7 +76,7 @@ async fn show(
     let verdict = failing.map(|it| {
         format!(
             "{} Checked {} ago.",
-            crate::escape::line(&it.text),
+            primacy_client::escape::line(&it.text),
             span(jiff::Timestamp::now().duration_since(it.at).abs())
         )
     });

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use itertools::Itertools;
+use primacy_client::{Remote, Target, global_config, store_deadline};
 use primacy_dcs::{ClusterStore, Migration, Obstacle, Progress};
 use primacy_model::{Cluster, Initialize, MemberName};
 use tokio::time::{Instant, sleep};
 
 use super::pause;
 use crate::Failure;
-use crate::context::{Context, Remote, Target, global_config, store_deadline};
+use crate::context::Context;
 use crate::error::refuse;
 
 /// Time between two reads of the stores while agents are restarted.
@@ -80,7 +81,7 @@ impl Move {
                 context.warn(format!("the old store cannot be read: {error}"));
                 return self.finish(context).await;
             }
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.into()),
         };
         // A leader key without a lease closes the store.
         let is_closed = old.leader.as_ref().is_some_and(|it| it.session.is_none());

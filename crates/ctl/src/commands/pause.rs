@@ -1,15 +1,16 @@
 use std::time::Duration;
 
+use primacy_client::members::leader_first;
+use primacy_client::operations::{self, Status};
+use primacy_client::{Remote, Target, global_config};
 use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, Member, ReplicationState};
 
 use tokio::time::{Instant, sleep};
 
 use crate::Failure;
-use crate::context::{Context, Remote, Target, global_config};
+use crate::context::Context;
 use crate::error::refuse;
-use crate::members::leader_first;
-use crate::operations::{self, Status};
 
 pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failure> {
     let target = context.target_of_own_group()?;

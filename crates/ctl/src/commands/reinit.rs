@@ -1,6 +1,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use primacy_client::Remote;
+use primacy_client::http::REQUEST_TIMEOUT;
+use primacy_client::members::names;
+use primacy_client::operations::{self, Status};
 use primacy_model::{Member, MemberName};
 
 use serde_json::{Value, json};
@@ -10,11 +14,8 @@ use super::all_answered;
 use crate::Failure;
 use crate::choice::{Purpose, choose, confirm};
 use crate::clusters::Clusters;
-use crate::context::{Context, Remote};
+use crate::context::Context;
 use crate::error::refuse;
-use crate::http::REQUEST_TIMEOUT;
-use crate::members::names;
-use crate::operations::{self, Status};
 
 /// Time between two status requests.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

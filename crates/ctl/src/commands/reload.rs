@@ -1,10 +1,11 @@
+use primacy_client::global_config;
 use primacy_net::Method;
 
 use super::all_answered;
 use crate::Failure;
 use crate::choice::{Purpose, choose, confirm};
 use crate::clusters::Clusters;
-use crate::context::{Context, global_config};
+use crate::context::Context;
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let target = context.target()?;

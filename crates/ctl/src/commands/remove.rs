@@ -1,6 +1,9 @@
+use primacy_client::store_deadline;
+
 use crate::Failure;
-use crate::context::{Context, store_deadline};
+use crate::context::Context;
 use crate::error::refuse;
+use crate::render::View;
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let format = context.options.format()?;
@@ -10,7 +13,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     }
     let remote = context.connect()?;
     let cluster = remote.read(&target).await?;
-    context.show(&target, target.view(&cluster), format)?;
+    context.show(&target, View::of(&target, &cluster), format)?;
 
     let scope = &target.scope;
     if context

@@ -1,4 +1,7 @@
 use jiff::Zoned;
+use primacy_client::members::names;
+use primacy_client::operations::{self, Outcome, Status};
+use primacy_client::{Remote, global_config};
 use primacy_model::{Member, MemberName, Role, parse_server_version};
 
 use rand::seq::IndexedRandom;
@@ -10,10 +13,8 @@ use super::planned::rolling;
 use crate::Failure;
 use crate::choice::{Purpose, choose};
 use crate::clusters::Clusters;
-use crate::context::{Context, Remote, global_config};
+use crate::context::Context;
 use crate::error::refuse;
-use crate::members::names;
-use crate::operations::{self, Outcome, Status};
 use crate::schedule::{iso_8601, parse, suggestion};
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {

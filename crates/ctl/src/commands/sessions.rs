@@ -3,14 +3,15 @@
 use std::time::{Duration, Instant};
 
 use itertools::Itertools;
+use primacy_client::members::leader;
+use primacy_client::{Remote, global_config};
 use primacy_model::routing::{LONG_TRANSACTION_AGE, ListedSession, RouterSessions, RouterStatus};
 use primacy_model::{Cluster, Problem, ProblemKind};
 use primacy_net::Method;
 
 use crate::Failure;
-use crate::context::{Context, Remote, global_config};
+use crate::context::Context;
 use crate::error::refuse;
-use crate::members::leader;
 use crate::render::{Format, session_table};
 
 /// Maximum time to find out whether there are routers. A leader that does not respond must not delay its switchover.
@@ -71,7 +72,7 @@ pub(super) async fn announce(
         .concat(),
     );
     problems.retain(|it| it.is(ProblemKind::RouterLost) || it.is(ProblemKind::RouterCannotUse));
-    for line in crate::render::problem_lines(&problems) {
+    for line in primacy_client::check::problem_lines(&problems) {
         context.print(line)?;
     }
     if must_keep && !problems.is_empty() {

@@ -1,5 +1,7 @@
 use std::time::Duration;
 
+use primacy_client::members::leader;
+use primacy_client::{Remote, Target, global_config};
 use primacy_model::{Cluster, MemberName, Role, State};
 use primacy_net::Method;
 use serde_json::{Map, Value, json};
@@ -7,9 +9,8 @@ use tokio::time::{Instant, sleep};
 
 use super::planned::upstreams::promotion_risk;
 use crate::clusters::Clusters;
-use crate::context::{Context, Remote, Target, global_config};
+use crate::context::Context;
 use crate::error::refuse;
-use crate::members::leader;
 use crate::schedule::timestamp;
 use crate::{Failure, Program};
 

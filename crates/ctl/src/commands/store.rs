@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use itertools::Itertools;
+use primacy_client::store_deadline;
 use primacy_config::{DcsSection, HostPort};
 use primacy_dcs::{Majority, StoreMemberState};
 use primacy_model::chain;
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 
 use super::migrate;
 use crate::Failure;
-use crate::context::{Context, store_deadline};
+use crate::context::Context;
 use crate::error::refuse;
 use crate::render::{self, Format};
 

@@ -1,6 +1,10 @@
 use std::time::Instant;
 
 use itertools::Itertools;
+use primacy_client::members::leader;
+use primacy_client::operations::switchover::{Plan, confirmation, request};
+use primacy_client::operations::{Outcome, Status, failover, synchronous};
+use primacy_client::{Remote, Target, global_config, store_deadline};
 use primacy_config::SynchronousMode;
 use primacy_dcs::Expected;
 use primacy_model::{Cluster, FailoverRequest, Member, MemberData, MemberName};
@@ -8,15 +12,12 @@ use primacy_model::{Cluster, FailoverRequest, Member, MemberData, MemberName};
 use super::sessions;
 use crate::clusters::Clusters;
 use crate::console::ErrorStream;
-use crate::context::{Context, Remote, Target, global_config, store_deadline};
+use crate::context::Context;
 use crate::error::refuse;
-use crate::members::leader;
-pub(super) use crate::operations::switchover::Kind;
-use crate::operations::switchover::{Plan, confirmation, request};
-use crate::operations::{Outcome, Status, failover, synchronous};
 use crate::schedule::{iso_8601, parse, precise_timestamp, suggestion};
 use crate::signals::termination;
 use crate::{Failure, Program};
+pub(super) use primacy_client::operations::switchover::Kind;
 
 /// The leader's refusal of an asynchronous candidate.
 const NOT_SYNCHRONOUS: &str = "candidate name does not match with sync_standby";

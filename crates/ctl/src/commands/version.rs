@@ -1,10 +1,11 @@
+use primacy_client::Remote;
+use primacy_client::http::REQUEST_TIMEOUT;
+use primacy_client::members::RoleFilter;
 use primacy_model::{Member, PATRONI_VERSION};
 use serde_json::Value;
 
 use crate::clusters::Clusters;
-use crate::context::{Context, Remote};
-use crate::http::REQUEST_TIMEOUT;
-use crate::members::RoleFilter;
+use crate::context::Context;
 use crate::{Failure, Program};
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {

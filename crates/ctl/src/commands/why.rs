@@ -1,15 +1,13 @@
 use futures_util::future::join_all;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
+use primacy_client::history::{LeaderChange, MemberJournal, align, summary, time};
+use primacy_client::observe::journals::journal_of;
 use primacy_model::{Cluster, JournalRecord, Member};
 
 use crate::context::Context;
 use crate::error::refuse;
-use crate::history::{LeaderChange, MemberJournal, align, summary};
-use crate::observe::journals::journal_of;
-use crate::observe::monitor::local_member;
-use crate::render::Format;
-use crate::render::journal::time;
+use crate::render::{Format, journal};
 use crate::{Failure, schedule};
 
 /// Time to show before and after `--at`. It reaches back to the last renewal of an expired lease.
@@ -68,7 +66,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     });
     // An entry from before the period would seem to precede the first one that is shown.
     let chosen = chosen.between(since.filter(|_| omission.is_none()), until, limit);
-    let entries = chosen.draw(&whole.leaders(), format, &zone);
+    let entries = journal::draw(&chosen, &whole.leaders(), format, &zone);
     if format != Format::Pretty {
         omission
             .iter()
@@ -106,10 +104,10 @@ async fn ask(
 ) -> Result<(Vec<MemberJournal>, Option<Cluster>), Failure> {
     let target = context.target_of_own_group()?;
     let remote = context.connect()?;
-    let (members, cluster) = match (remote.read(&target).await, local_member(context, &target)) {
+    let (members, cluster) = match (remote.read(&target).await, context.local_member(&target)) {
         (Ok(cluster), _) => (cluster.members.clone(), Ok(cluster)),
         (Err(failure), Some(local)) => (vec![local], Err(failure)),
-        (Err(failure), None) => return Err(failure),
+        (Err(failure), None) => return Err(failure.into()),
     };
     if members.is_empty() {
         refuse!(
@@ -137,7 +135,7 @@ async fn ask(
         }
     }
     match cluster {
-        Err(failure) if records.is_empty() => Err(failure),
+        Err(failure) if records.is_empty() => Err(failure.into()),
         Err(failure) => {
             context.warn(format!("only {} was asked: {failure}", members[0].name));
             Ok((records, None))

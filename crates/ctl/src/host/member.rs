@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use primacy_client::members::address;
+use primacy_client::{Remote, Target};
 use primacy_config::{Effective, LocalConfig, Map, TimingLimits};
 use primacy_model::{Cluster, ConnUrl, Member, Timeline};
 use primacy_net::Method;
@@ -15,9 +17,8 @@ use super::{AGENT_TIMEOUT, Account};
 use crate::Failure;
 use crate::commands::query::connection::Connection;
 use crate::commands::query::libpq::Login;
-use crate::context::{Context, Remote, Target};
+use crate::context::Context;
 use crate::error::refuse;
-use crate::members::address;
 
 /// Maximum time for a statement that reads no table, and for `postgres --version`.
 const QUICK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -69,7 +70,7 @@ impl LocalMember {
     }
 
     pub(crate) async fn read(&self) -> Result<Cluster, Failure> {
-        self.remote.read(&self.target).await
+        Ok(self.remote.read(&self.target).await?)
     }
 
     pub(crate) fn data_dir(&self) -> &Path {

@@ -1,10 +1,10 @@
 use itertools::Itertools;
+use primacy_client::escape;
 use primacy_config::yaml;
 use primacy_model::json_line;
 use serde_json::{Map, Value};
 
 use super::{Align, Table};
-use crate::escape;
 
 /// The only column that keeps its line breaks in the format `tsv`, because `patronictl` prints one line for each reason.
 const MULTILINE_COLUMN: &str = "Pending restart reason";

@@ -1,17 +1,13 @@
-//! Merges and formats the members' journals.
-
-use std::collections::BTreeMap;
+//! Formats the members' journals.
 
 use itertools::Itertools;
+use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp};
-use primacy_model::{JournalEvent, JournalKind, JournalPeer, JournalRecord, MemberName};
+use primacy_client::history::{MergedJournal, span, time};
+use primacy_model::{JournalPeer, JournalRecord, MemberName};
 use serde_json::{Value, json};
 
 use super::format::{Column, Format, write_rows};
-
-/// Identical events from different members within this time are shown as one line.
-const MERGE_WINDOW: SignedDuration = SignedDuration::from_secs(3);
 
 const COLUMNS: [Column; 5] = [
     Column::left("Time"),
@@ -21,230 +17,91 @@ const COLUMNS: [Column; 5] = [
     Column::left("Reasons"),
 ];
 
-/// The members' journals as one.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct MergedJournal {
-    /// Oldest first.
-    records: Vec<JournalRecord>,
-}
-
-impl MergedJournal {
-    /// Merges by time.
-    pub fn new(mut records: Vec<JournalRecord>) -> Self {
-        records
-            .iter_mut()
-            .for_each(JournalRecord::derive_released_event);
-        records.sort_by_key(|record| record.at);
-        MergedJournal { records }
-    }
-
-    /// Returns the changes of leader that the members observed. `None` means no leader.
-    pub fn leaders(&self) -> Vec<(Timestamp, Option<MemberName>)> {
-        let mut seen: BTreeMap<&MemberName, Option<&MemberName>> = BTreeMap::new();
-        let mut leaders: Vec<(Timestamp, Option<MemberName>)> = Vec::new();
-        for record in self.records.iter().filter(|it| !omits_leader(it)) {
-            let leader = record.leader.as_ref();
-            let before = seen.insert(&record.member, leader);
-            let current = leaders.last().map(|(_, leader)| leader.as_ref());
-            let changed = before.is_some_and(|before| before != leader);
-            // A lagging member reports stale states. Accept "no leader" only from a member that knew the latest leader.
-            let news = match current {
-                None => leader.is_some(),
-                Some(current) => {
-                    changed && current != leader && (leader.is_some() || before == Some(current))
-                }
-            };
-            if news {
-                leaders.push((record.at, leader.cloned()));
-            }
+/// Formats the entries. The pretty format shows times in `zone`.
+pub(crate) fn draw(
+    journal: &MergedJournal,
+    leaders: &[(Timestamp, Option<MemberName>)],
+    format: Format,
+    zone: &TimeZone,
+) -> String {
+    match format {
+        Format::Pretty => sentences(journal, leaders, zone),
+        Format::Tsv => {
+            let rows: Vec<Vec<Value>> = journal.records().iter().map(row).collect();
+            write_rows(&COLUMNS, &rows, format, None, true)
         }
-        leaders
-    }
-
-    /// Returns the entries of a period, both ends included.
-    pub(crate) fn slice(&self, since: Timestamp, until: Timestamp) -> &[JournalRecord] {
-        let rest = &self.records[self.records.partition_point(|it| it.at < since)..];
-        &rest[..rest.partition_point(|it| it.at <= until)]
-    }
-
-    /// Keeps the entries that these members wrote or that mention them.
-    #[must_use]
-    pub fn about(mut self, names: &[String]) -> Self {
-        let mentions = |text: &str, name: &str| {
-            text.split(|c: char| !(c.is_alphanumeric() || "-_.".contains(c)))
-                .any(|word| word.trim_matches('.') == name)
-        };
-        self.records.retain(|record| {
-            names.iter().any(|name| {
-                record.member == **name
-                    || record.peers.contains_key(name.as_str())
-                    || mentions(&record.text, name)
-                    || record
-                        .reasons
-                        .iter()
-                        .any(|reason| mentions(&reason.text, name))
-            })
-        });
-        self
-    }
-
-    /// Keeps the newest `limit` entries of the period, and each member's last entry before it.
-    #[must_use]
-    pub fn between(
-        mut self,
-        since: Option<Timestamp>,
-        until: Option<Timestamp>,
-        limit: usize,
-    ) -> Self {
-        let mut before: BTreeMap<MemberName, JournalRecord> = BTreeMap::new();
-        for record in self
-            .records
-            .iter()
-            .filter(|record| since.is_some_and(|since| record.at < since))
-        {
-            before.insert(record.member.clone(), record.clone());
+        Format::Json => primacy_model::json_line(&json!(journal.records())) + "\n",
+        Format::Yaml => {
+            let document = json!(journal.records());
+            primacy_config::yaml::to_block(&document, primacy_config::yaml::KeyOrder::Sorted) + "\n"
         }
-        self.records.retain(|record| {
-            since.is_none_or(|since| record.at >= since)
-                && until.is_none_or(|until| record.at <= until)
-        });
-        let surplus = self.records.len().saturating_sub(limit);
-        self.records.drain(..surplus);
-        let mut records: Vec<JournalRecord> = before.into_values().collect();
-        records.append(&mut self.records);
-        MergedJournal::new(records)
-    }
-
-    /// Removes the passes that only waited and recorded no reason.
-    #[must_use]
-    pub fn without_idle_passes(mut self) -> Self {
-        self.records
-            .retain(|record| record.kind != JournalKind::Wait || !record.reasons.is_empty());
-        self
-    }
-
-    /// Formats the entries. The pretty format shows times in `zone`.
-    pub fn draw(
-        &self,
-        leaders: &[(Timestamp, Option<MemberName>)],
-        format: Format,
-        zone: &TimeZone,
-    ) -> String {
-        match format {
-            Format::Pretty => self.sentences(leaders, zone),
-            Format::Tsv => {
-                let rows: Vec<Vec<Value>> = self.records.iter().map(row).collect();
-                write_rows(&COLUMNS, &rows, format, None, true)
-            }
-            Format::Json => primacy_model::json_line(&json!(self.records)) + "\n",
-            Format::Yaml => {
-                let document = json!(self.records);
-                primacy_config::yaml::to_block(&document, primacy_config::yaml::KeyOrder::Sorted)
-                    + "\n"
-            }
-        }
-    }
-
-    fn sentences(&self, leaders: &[(Timestamp, Option<MemberName>)], zone: &TimeZone) -> String {
-        if self.records.is_empty() {
-            return "No journal entries for this period.\n".into();
-        }
-        let mut text = String::from("Who led\n");
-        for (index, (at, leader)) in leaders.iter().enumerate() {
-            let leader = leader.as_ref().map_or("none", |name| name.as_str());
-            let since = if index == 0 { "by" } else { "since" };
-            let lasted = leaders.get(index + 1).map_or(String::new(), |(until, _)| {
-                format!(", for {}", span(until.duration_since(*at)))
-            });
-            text.push_str(&format!(
-                "  {leader} {since} {}{lasted}\n",
-                time(*at, zone, true)
-            ));
-        }
-        if leaders.is_empty() {
-            text.push_str("  none, according to the journals\n");
-        }
-        text.push_str("\nWhat happened, and why\n");
-        let entries = self.entries();
-        let width = entries
-            .iter()
-            .map(|(members, _)| members.len())
-            .max()
-            .unwrap_or_default();
-        let mut day = String::new();
-        for (members, record) in entries {
-            let date = record
-                .at
-                .to_zoned(zone.clone())
-                .strftime("%Y-%m-%d")
-                .to_string();
-            if date != day {
-                text.push_str(&format!("{date}\n"));
-                day = date;
-            }
-            let indent = " ".repeat(2 + 12 + 2 + width + 2);
-            text.push_str(&format!(
-                "  {}  {members:width$}  {}\n",
-                time(record.at, zone, false),
-                sentence(record)
-            ));
-            for reason in &record.reasons {
-                text.push_str(&match sentence(record).contains(&reason.text) {
-                    true => format!("{indent}- [{}]\n", reason.rule),
-                    false => format!("{indent}- {reason}\n"),
-                });
-            }
-            if let Some(answers) = answers(record) {
-                text.push_str(&format!("{indent}{answers}\n"));
-            }
-            if record.repeated > 0 {
-                text.push_str(&format!(
-                    "{indent}({} similar entries omitted before this one)\n",
-                    record.repeated
-                ));
-            }
-        }
-        text
-    }
-
-    /// Returns each entry with the names of the members that recorded it.
-    pub(crate) fn entries(&self) -> Vec<(String, &JournalRecord)> {
-        let mut entries: Vec<(Vec<&str>, &JournalRecord)> = Vec::new();
-        for record in &self.records {
-            let earlier = entries.iter_mut().rev();
-            let mut recent =
-                earlier.take_while(|it| record.at.duration_since(it.1.at) <= MERGE_WINDOW);
-            let same = recent.find(|(_, earlier)| {
-                record.kind == JournalKind::Event
-                    && earlier.kind == JournalKind::Event
-                    && earlier.text == record.text
-            });
-            match same {
-                Some((members, _)) if !members.contains(&record.member.as_str()) => {
-                    members.push(&record.member)
-                }
-                _ => entries.push((vec![&record.member], record)),
-            }
-        }
-        let joined = entries.into_iter().map(|(mut members, record)| {
-            members.sort_unstable();
-            (members.join(", "), record)
-        });
-        joined.collect()
     }
 }
 
-/// Returns whether the entry is of a kind that earlier releases wrote without a leader, even if they knew one.
-fn omits_leader(record: &JournalRecord) -> bool {
-    record.leader.is_none()
-        && matches!(
-            record.event,
-            Some(
-                JournalEvent::AgentStarted
-                    | JournalEvent::Problem
-                    | JournalEvent::ClockJumped { .. }
-            )
-        )
+fn sentences(
+    journal: &MergedJournal,
+    leaders: &[(Timestamp, Option<MemberName>)],
+    zone: &TimeZone,
+) -> String {
+    if journal.records().is_empty() {
+        return "No journal entries for this period.\n".into();
+    }
+    let mut text = String::from("Who led\n");
+    for (index, (at, leader)) in leaders.iter().enumerate() {
+        let leader = leader.as_ref().map_or("none", |name| name.as_str());
+        let since = if index == 0 { "by" } else { "since" };
+        let lasted = leaders.get(index + 1).map_or(String::new(), |(until, _)| {
+            format!(", for {}", span(until.duration_since(*at)))
+        });
+        text.push_str(&format!(
+            "  {leader} {since} {}{lasted}\n",
+            time(*at, zone, true)
+        ));
+    }
+    if leaders.is_empty() {
+        text.push_str("  none, according to the journals\n");
+    }
+    text.push_str("\nWhat happened, and why\n");
+    let entries = journal.entries();
+    let width = entries
+        .iter()
+        .map(|(members, _)| members.len())
+        .max()
+        .unwrap_or_default();
+    let mut day = String::new();
+    for (members, record) in entries {
+        let date = record
+            .at
+            .to_zoned(zone.clone())
+            .strftime("%Y-%m-%d")
+            .to_string();
+        if date != day {
+            text.push_str(&format!("{date}\n"));
+            day = date;
+        }
+        let indent = " ".repeat(2 + 12 + 2 + width + 2);
+        text.push_str(&format!(
+            "  {}  {members:width$}  {}\n",
+            time(record.at, zone, false),
+            sentence(record)
+        ));
+        for reason in &record.reasons {
+            text.push_str(&match sentence(record).contains(&reason.text) {
+                true => format!("{indent}- [{}]\n", reason.rule),
+                false => format!("{indent}- {reason}\n"),
+            });
+        }
+        if let Some(answers) = answers(record) {
+            text.push_str(&format!("{indent}{answers}\n"));
+        }
+        if record.repeated > 0 {
+            text.push_str(&format!(
+                "{indent}({} similar entries omitted before this one)\n",
+                record.repeated
+            ));
+        }
+    }
+    text
 }
 
 /// Returns the text of an entry and its step. Omits one of them if both say the same.
@@ -315,29 +172,13 @@ fn row(record: &JournalRecord) -> Vec<Value> {
     ]
 }
 
-pub(crate) fn time(at: Timestamp, zone: &TimeZone, date: bool) -> String {
-    let format = if date {
-        "%Y-%m-%d %H:%M:%S.%3f"
-    } else {
-        "%H:%M:%S.%3f"
-    };
-    at.to_zoned(zone.clone()).strftime(format).to_string()
-}
-
-/// `1.4 s`, `2 min 5 s`, `3 h 10 min`.
-pub(crate) fn span(duration: SignedDuration) -> String {
-    let seconds = duration.as_secs();
-    match seconds {
-        ..60 => format!("{:.1} s", duration.as_secs_f64()),
-        60..3600 => format!("{} min {} s", seconds / 60, seconds % 60),
-        _ => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
-    use primacy_model::{JournalReason, Lsn, Timeline};
+    use jiff::SignedDuration;
+    use primacy_model::{JournalKind, JournalReason, Lsn, Timeline};
     use proptest::prelude::*;
 
     fn record(
@@ -440,9 +281,12 @@ mod tests {
     fn journal_entries_are_rendered_as_sentences() {
         let merged = night();
         let leaders = merged.leaders();
-        let text = merged
-            .without_idle_passes()
-            .draw(&leaders, Format::Pretty, &TimeZone::UTC);
+        let text = draw(
+            &merged.without_idle_passes(),
+            &leaders,
+            Format::Pretty,
+            &TimeZone::UTC,
+        );
         assert_eq!(
             text,
             "\
@@ -503,13 +347,16 @@ What happened, and why
 
     #[test]
     fn a_member_is_asked_about() {
-        let about = |name: &str| night().about(&[name.to_owned()]).records.len();
+        let about = |name: &str| night().about(&[name.to_owned()]).records().len();
         // The four entries of pg3, and the one in which another member queried it.
         assert_eq!(about("pg3"), 5);
         assert_eq!(about("pg"), 0);
-        let text = night()
-            .about(&["pg1".into()])
-            .draw(&[], Format::Tsv, &TimeZone::UTC);
+        let text = draw(
+            &night().about(&["pg1".into()]),
+            &[],
+            Format::Tsv,
+            &TimeZone::UTC,
+        );
         assert!(text.contains("PostgreSQL's process 7 is gone"), "{text}");
     }
 
@@ -518,13 +365,13 @@ What happened, and why
         let at = |milliseconds| record(milliseconds, "", None, JournalKind::Event, "").at;
         let merged = night().between(Some(at(31_100)), Some(at(31_250)), 10);
         let texts: Vec<&str> = merged
-            .records
+            .records()
             .iter()
             .map(|record| record.member.as_str())
             .collect();
         assert_eq!(texts, ["pg1", "pg2", "pg3", "pg3", "pg2"]);
         let limited = night().between(None, None, 2);
-        assert_eq!(limited.records.len(), 2);
+        assert_eq!(limited.records().len(), 2);
     }
 
     #[test]
@@ -586,7 +433,7 @@ What happened, and why
             let records = texts.iter().map(|(member, text, at)| record(*at, member, None, JournalKind::Event, text));
             let merged = MergedJournal::new(records.collect());
             for format in [Format::Pretty, Format::Tsv, Format::Json, Format::Yaml] {
-                prop_assert!(merged.draw(&merged.leaders(), format, &TimeZone::UTC).ends_with('\n'));
+                prop_assert!(draw(&merged, &merged.leaders(), format, &TimeZone::UTC).ends_with('\n'));
             }
         }
     }

@@ -1,4 +1,5 @@
 use itertools::Itertools;
+use primacy_client::Target;
 use primacy_config::yaml;
 use primacy_model::{Cluster, Initialize, Problem, ProblemKind, cluster_document};
 use serde_json::{Map, Value, json};
@@ -14,6 +15,14 @@ pub enum View<'a> {
     Group(u32, &'a Cluster),
     /// All groups of a Citus cluster, in ascending order.
     Groups(&'a [(u32, Cluster)]),
+}
+
+impl<'a> View<'a> {
+    pub(crate) fn of(target: &Target, cluster: &'a Cluster) -> Self {
+        target
+            .group
+            .map_or(View::Cluster(cluster), |group| View::Group(group, cluster))
+    }
 }
 
 /// How a member table is drawn.

@@ -5,9 +5,8 @@ mod format;
 mod history;
 pub(crate) mod journal;
 mod member_table;
-mod problems;
 mod result;
-mod routers;
+mod sessions;
 mod store;
 mod table;
 pub(crate) mod topology;
@@ -16,13 +15,9 @@ pub(crate) mod upgrade;
 pub(crate) use backups::backup_table;
 pub use format::Format;
 pub use history::history;
-pub use journal::MergedJournal;
 pub(crate) use journal::sentence as journal_sentence;
 pub use member_table::{Style, View, member_table};
-pub use problems::problem_lines;
 pub use result::write_result;
-pub(crate) use routers::{
-    distinct_routers, router_advice, router_line, router_sessions, session_table,
-};
+pub(crate) use sessions::session_table;
 pub use store::store_members;
 pub use table::{Align, Table};

@@ -2,6 +2,9 @@
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use primacy_client::check::{distinct_routers, router_line};
+use primacy_client::observe::rows;
+use primacy_client::observe::snapshot::Snapshot;
 use primacy_model::{JournalRecord, Severity};
 use ratatui::Frame;
 use ratatui::layout::Constraint::{Fill, Length};
@@ -13,9 +16,7 @@ use unicode_width::UnicodeWidthStr;
 
 use super::extension::{Extras, Panel};
 use super::view::View;
-use crate::observe::rows;
-use crate::observe::snapshot::Snapshot;
-use crate::render::{distinct_routers, journal_sentence, router_line};
+use crate::render::journal_sentence;
 
 /// Minimum width at which the journal and an extension's report are side by side.
 const WIDE: u16 = 130;

@@ -16,15 +16,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use primacy_client::observe::monitor::Monitor;
+use primacy_client::operations::Action;
+use primacy_client::{Remote, Target};
 use tokio::task::JoinSet;
 
 pub use self::extension::{Extension, Extras, Panel};
 use self::terminal::Terminal;
 use self::view::{Effect, View};
 use crate::cli::{Reading, read};
-use crate::context::{Context, Remote, Target};
-use crate::observe::monitor::{self, Monitor};
-use crate::operations::Action;
+use crate::context::Context;
 use crate::{CommandEnvironment, Failure, Program};
 
 /// Time between two frames if no key is pressed.
@@ -59,7 +60,7 @@ pub(crate) async fn run(
     let target = context.target_of_own_group()?;
     let remote = Arc::new(context.connect()?);
     let mut view = View::new(&target, context.options.is_set("read-only"));
-    let local = monitor::local_member(context, &target);
+    let local = context.local_member(&target);
     let monitor = Monitor::start(remote.clone(), target.clone(), local, interval);
     let mut terminal = Terminal::open()?;
     let mut requests = JoinSet::new();

@@ -1,5 +1,7 @@
 use std::time::{Duration, Instant};
 
+use primacy_client::Target;
+use primacy_client::observe::snapshot::{MemberResponse, Snapshot};
 use primacy_model::{Cluster, DynamicConfig, Leader, Member, MemberData, Version};
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
@@ -8,8 +10,6 @@ use serde_json::json;
 
 use super::view::{Effect, View};
 use super::{Extras, draw};
-use crate::context::Target;
-use crate::observe::snapshot::{MemberResponse, Snapshot};
 
 /// pg1 leads, pg2 lags and reports a problem, and pg3 does not respond.
 fn snapshot() -> Snapshot {

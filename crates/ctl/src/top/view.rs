@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use primacy_client::observe::snapshot::Snapshot;
+use primacy_client::operations::{Action, Operation};
+use primacy_client::{Target, global_config};
 use primacy_model::MemberName;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
-
-use crate::context::{Target, global_config};
-use crate::observe::snapshot::Snapshot;
-use crate::operations::{Action, Operation};
 
 /// Lines by which a page key scrolls. The journal has about this height in a small terminal.
 const SCROLL_LINES: isize = 5;

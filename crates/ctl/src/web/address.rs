@@ -2,11 +2,10 @@
 
 use std::fmt::{Display, Write as _};
 
+use primacy_client::Target;
+use primacy_client::operations::Operation;
 use primacy_model::CitusGroup;
 use serde::Deserialize;
-
-use crate::context::Target;
-use crate::operations::Operation;
 
 /// The query of a page.
 #[derive(Clone, Default, Deserialize)]

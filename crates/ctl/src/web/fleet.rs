@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use primacy_client::{Remote, Target, store_deadline};
 use primacy_config::{ClientConfig, DcsSection, Map};
 use primacy_dcs::{Credentials, Namespace, StoreError, WatchEvent};
 use primacy_model::{Member, chain};
@@ -19,8 +20,7 @@ use super::address::{name_of, target_of};
 use super::lag::LagHistory;
 use super::summary::{Health, Summary};
 use crate::Failure;
-use crate::context::{Context, Remote, Target, load, store_deadline};
-use crate::observe::monitor::local_member;
+use crate::context::{Context, load};
 
 /// Minimum time between two requests to a store.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -83,7 +83,7 @@ pub(super) fn stores(context: &mut Context) -> Result<Vec<Store>, Failure> {
         let source = Arc::new(Source {
             file,
             remote: Arc::new(context.connect()?),
-            local: target.as_ref().and_then(|it| local_member(context, it)),
+            local: target.as_ref().and_then(|it| context.local_member(it)),
             target,
         });
         let (section, prefix) = (context.store_section()?, source.namespace());
@@ -173,9 +173,10 @@ impl Store {
                 None => first.clone(),
             };
             let config = ClientConfig::from_local(&tree.into())?;
-            remote
-                .members
-                .replace(crate::http::MemberApi::new(&config, context.insecure));
+            remote.members.replace(primacy_client::http::MemberApi::new(
+                &config,
+                context.insecure,
+            ));
             remote.store.authenticate_as(Credentials::of(&config.dcs));
         }
         Ok(())

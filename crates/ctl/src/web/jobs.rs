@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use primacy_client::operations::Outcome;
 use serde_json::Value;
 
 use super::App;
@@ -13,7 +14,6 @@ use super::access::Viewer;
 use super::address::ClusterId;
 use super::secrets::scrub;
 use super::watched::Watched;
-use crate::operations::Outcome;
 
 /// Number of results that are kept, of all clusters together.
 const MAX_JOBS: usize = 50;

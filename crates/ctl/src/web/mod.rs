@@ -46,7 +46,7 @@ struct App {
 
 impl App {
     fn log(&self, text: &str) {
-        let line = format!("{} {}\n", timestamp(), crate::escape::line(text));
+        let line = format!("{} {}\n", timestamp(), primacy_client::escape::line(text));
         self.log.clone().write(&line);
     }
 }

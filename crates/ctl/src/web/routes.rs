@@ -12,6 +12,8 @@ use axum::routing::{get, post};
 use axum::{Extension, Router, middleware};
 use itertools::Itertools;
 use maud::Markup;
+use primacy_client::observe::facts::examine;
+use primacy_client::operations::{self, Action, Operation, Outcome, Status};
 use primacy_config::{Map, yaml};
 use primacy_model::{Cluster, Version};
 use serde::Deserialize;
@@ -24,8 +26,6 @@ use super::address::{Address, target_of};
 use super::pages::{self, Page, confirm, settings};
 use super::watched::Watched;
 use super::{App, jobs, live, secrets};
-use crate::observe::facts::examine;
-use crate::operations::{self, Action, Operation, Outcome, Status};
 
 /// Maximum time for which a page waits for its first data. Later data arrives as events.
 const FIRST_DATA_TIMEOUT: Duration = Duration::from_millis(1500);

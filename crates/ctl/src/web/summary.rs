@@ -2,15 +2,14 @@
 
 use itertools::Itertools;
 use jiff::Timestamp;
+use primacy_client::check::causes::{HOST, absent, grouped, is_lost_host};
+use primacy_client::global_config;
 use primacy_config::SynchronousMode;
 use primacy_model::{
     Cluster, Member, MemberData, Problem, ProblemKind, Role, Severity, State, cluster_document,
     slot_name,
 };
 use serde_json::Value;
-
-use crate::check::causes::{HOST, absent, grouped, is_lost_host};
-use crate::context::global_config;
 
 /// The worst one sorts first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

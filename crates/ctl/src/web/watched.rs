@@ -10,6 +10,12 @@ use futures_util::stream::poll_fn;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
+use primacy_client::check::Writes;
+use primacy_client::global_config;
+use primacy_client::history::{LeaderChange, MemberJournal, MergedJournal, align};
+use primacy_client::observe::facts::examine;
+use primacy_client::observe::journals::journal_of;
+use primacy_client::observe::overview::{MemberOverview, Observer, Overview};
 use primacy_model::{JournalEvent, MemberName, Problem, slot_name};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -17,13 +23,6 @@ use tokio::time::{Instant, sleep};
 use super::address::{ClusterId, target_of};
 use super::fleet::{Source, Store};
 use super::summary::{Health, add_conditions};
-use crate::check::Writes;
-use crate::context::global_config;
-use crate::history::{LeaderChange, MemberJournal, align};
-use crate::observe::facts::examine;
-use crate::observe::journals::journal_of;
-use crate::observe::overview::{MemberOverview, Observer, Overview};
-use crate::render::MergedJournal;
 
 /// Time between two requests to the store and to each member, as in `top`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -66,7 +65,7 @@ pub(super) struct Verdict {
     /// The rest of the report, without its problems.
     pub(super) notes: String,
     pub(super) at: Timestamp,
-    pub(super) backups: crate::check::Backups,
+    pub(super) backups: primacy_client::check::Backups,
     /// The problems that no member publishes.
     findings: Vec<Problem>,
 }

@@ -16,9 +16,6 @@ pub use lineage::{ArchivedTimeline, Lineage, RestorePlan};
 pub use replay::{Replay, ReplayState};
 pub use repository::{Repository, run};
 
-/// The `archive_command` of a cluster without backups. With it, `archive_mode` is already on, so backups need no restart.
-pub const NO_ARCHIVE: &str = "/bin/true";
-
 /// Formats a time for messages and for PostgreSQL.
 pub fn utc(time: jiff::Timestamp) -> String {
     time.strftime("%F %T%.f+00").to_string()

@@ -132,7 +132,7 @@ fn a_restore_to_before_a_switchover_discards_the_backups_between_them() {
 #[test]
 fn the_stanza_is_that_of_the_archive_command() {
     for (command, expected) in [
-        (NO_ARCHIVE, "pgbackrest --stanza=shop"),
+        (primacy_model::NO_ARCHIVE, "pgbackrest --stanza=shop"),
         (
             "/opt/pgbackrest --stanza main --config=/a.conf --archive-async archive-push \"%p\"",
             "/opt/pgbackrest --stanza=main --config=/a.conf",

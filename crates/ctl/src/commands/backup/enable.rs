@@ -1,8 +1,11 @@
 //! `backup enable`. Each step can be repeated.
 
+use primacy_client::http::REQUEST_TIMEOUT;
+use primacy_client::observe::facts::request_tests;
 use primacy_config::BackupConfig;
+use primacy_model::NO_ARCHIVE;
 use primacy_model::{Cluster, Timeline};
-use primacy_postgres::backup::{self, BackupKind, Catalog, NO_ARCHIVE, Repository};
+use primacy_postgres::backup::{self, BackupKind, Catalog, Repository};
 use serde_json::json;
 
 use super::{Primary, not_primary, take};
@@ -10,8 +13,6 @@ use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
 use crate::host::{self, AGENT_TIMEOUT, LocalMember, Progress, value};
-use crate::http::REQUEST_TIMEOUT;
-use crate::observe::facts::request_tests;
 
 pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Result<(), Failure> {
     let daily = context.options.parsed(

@@ -4,16 +4,17 @@ mod enable;
 
 use futures_util::future::join_all;
 use jiff::Timestamp;
+use primacy_client::global_config;
+use primacy_client::http::REQUEST_TIMEOUT;
+use primacy_client::observe::facts::request_tests;
 use primacy_model::{Cluster, Timeline, readable_size};
 use primacy_postgres::backup::{self, BackupKind, Lineage};
 use serde_json::json;
 
 use crate::Failure;
-use crate::context::{Context, global_config};
+use crate::context::Context;
 use crate::error::refuse;
 use crate::host::{LocalMember, Progress, run_command};
-use crate::http::REQUEST_TIMEOUT;
-use crate::observe::facts::request_tests;
 use crate::render::backup_table;
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {

@@ -15,6 +15,7 @@ mod state;
 mod window;
 
 use jiff::Timestamp;
+use primacy_client::{Remote, Target};
 
 use self::database::Database;
 use self::interrupt::Interrupt;
@@ -24,7 +25,7 @@ use self::rehearsal::Rehearsal;
 use self::report::{Report, Verdict};
 use crate::Failure;
 use crate::console::ErrorStream;
-use crate::context::{Context, Remote, Target};
+use crate::context::Context;
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let options = DrillOptions::read(&context.options)?;
@@ -95,7 +96,7 @@ async fn rehearse(
         plan: &plan,
         interrupt,
         client: client::Client::start(database),
-        overrides: crate::operations::overrides::Overrides::new(remote.cluster(target)),
+        overrides: primacy_client::operations::overrides::Overrides::new(remote.cluster(target)),
         progress: ErrorStream::of(&context.console),
         report,
     };

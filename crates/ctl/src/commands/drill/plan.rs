@@ -1,5 +1,9 @@
 //! Whether a drill may start, and what it will do.
 
+use primacy_client::check::Failover;
+use primacy_client::http::REQUEST_TIMEOUT;
+use primacy_client::observe::facts::examine;
+use primacy_client::{Remote, Target, global_config};
 use primacy_config::SynchronousMode;
 use primacy_config::scalar::parse_bool;
 use primacy_model::{Cluster, Member, MemberName};
@@ -9,11 +13,8 @@ use super::options::DrillOptions;
 use super::report::Report;
 use super::state;
 use crate::Failure;
-use crate::check::Failover;
-use crate::context::{Context, Remote, Target, global_config};
+use crate::context::Context;
 use crate::error::refuse;
-use crate::http::REQUEST_TIMEOUT;
-use crate::observe::facts::examine;
 
 pub(super) struct Plan {
     /// The cluster before the drill.

@@ -4,6 +4,11 @@
 
 use std::time::Duration;
 
+use primacy_client::check::Failover;
+use primacy_client::http::REQUEST_TIMEOUT;
+use primacy_client::observe::facts::examine;
+use primacy_client::operations::overrides::Overrides;
+use primacy_client::{Remote, Target, global_config};
 use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, Member, MemberName};
 use primacy_net::Method;
@@ -16,12 +21,7 @@ use super::options::DrillOptions;
 use super::plan::Plan;
 use super::report::{Report, Step, StepKind, Verdict};
 use super::state;
-use crate::check::Failover;
 use crate::console::ErrorStream;
-use crate::context::{Remote, Target, global_config};
-use crate::http::REQUEST_TIMEOUT;
-use crate::observe::facts::examine;
-use crate::operations::overrides::Overrides;
 use crate::schedule::timestamp;
 
 /// Time between two tests of a condition. The measured outage does not depend on it.

@@ -4,13 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use primacy_client::Target;
+use primacy_client::escape::{self, markdown, markdown_sentence};
 use primacy_model::MemberName;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::Failure;
-use crate::context::Target;
-use crate::escape::{self, markdown, markdown_sentence};
 
 #[derive(Serialize)]
 pub(super) struct Report {

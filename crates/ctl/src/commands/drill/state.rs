@@ -1,10 +1,8 @@
 //! Conditions on the cluster's keys that a drill waits for. Each error says what is still missing.
 
+use primacy_client::{Error, global_config};
 use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, Member, ReplicationState, Role, State};
-
-use crate::Failure;
-use crate::context::global_config;
 
 /// Returns the leader if it runs as a primary.
 pub(super) fn primary(cluster: &Cluster) -> Result<&Member, String> {
@@ -41,7 +39,7 @@ pub(super) fn complete(cluster: &Cluster, expected: &[Member]) -> Result<(), Str
 }
 
 /// Describes the cluster for the end of a report.
-pub(super) fn describe(cluster: &Result<Cluster, Failure>) -> String {
+pub(super) fn describe(cluster: &Result<Cluster, Error>) -> String {
     let cluster = match cluster {
         Ok(cluster) => cluster,
         Err(error) => return format!("Unknown, because the store cannot be read: {error}."),

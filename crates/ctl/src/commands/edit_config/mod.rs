@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
+use primacy_client::operations::{Outcome, Status, settings};
 use primacy_config::{Map, yaml};
 
 use serde_json::Value;
@@ -13,7 +14,6 @@ use crate::Failure;
 use crate::context::Context;
 use crate::diff::{coloured, unified};
 use crate::error::refuse;
-use crate::operations::{Outcome, Status, settings};
 
 /// The edited configuration.
 struct Edited {

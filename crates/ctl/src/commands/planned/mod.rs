@@ -10,6 +10,7 @@ pub(super) mod upstreams;
 
 use std::time::Duration;
 
+use primacy_client::{Remote, Target, store_deadline};
 use primacy_config::Map;
 use primacy_dcs::{Expected, Outcome, StoreError};
 use primacy_model::{DynamicConfig, Version, chain};
@@ -17,7 +18,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use self::snapshot::Snapshot;
 use crate::console::ErrorStream;
-use crate::context::{Remote, Target, store_deadline};
 use crate::schedule::timestamp;
 
 /// Shortest time between two reads. A client waits this long in addition for each step of an outage.
@@ -86,7 +86,7 @@ impl Site {
 
 /// Prints a step. The work continues if the terminal is gone.
 fn report(progress: &ErrorStream, text: impl AsRef<str>) {
-    let line = crate::escape::lines(text.as_ref());
+    let line = primacy_client::escape::lines(text.as_ref());
     progress.clone().write(&format!("{} {line}\n", timestamp()));
 }
 

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use jiff::{SignedDuration, Timestamp};
+use primacy_client::{Remote, global_config};
 use primacy_config::GlobalConfig;
 use primacy_model::{Cluster, Lsn, Member, MemberName, Timeline};
 use serde_json::Value;
 
 use super::{Site, require};
-use crate::context::{Remote, global_config};
 
 /// Maximum time for the status of a member. A leader race would not wait longer for it either.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);

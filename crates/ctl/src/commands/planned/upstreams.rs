@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use primacy_client::Remote;
 use primacy_config::StandbyCluster;
 use primacy_model::{Lsn, Member, readable_size};
 use primacy_net::Method;
@@ -9,7 +10,6 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::snapshot::Status;
-use crate::context::Remote;
 
 /// Maximum time for the response. The member gives up a login after three seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -4,6 +4,8 @@ mod value;
 
 use std::time::Duration;
 
+use primacy_client::members::{RoleFilter, address};
+use primacy_client::{Remote, Target};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -12,9 +14,8 @@ use self::libpq::Login;
 use crate::Failure;
 use crate::clusters::Clusters;
 use crate::console::read_file;
-use crate::context::{Context, Remote, Target};
+use crate::context::Context;
 use crate::error::refuse;
-use crate::members::{RoleFilter, address};
 use crate::render::write_result;
 use crate::schedule::timestamp;
 

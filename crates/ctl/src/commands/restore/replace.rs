@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 
 use jiff::Timestamp;
+use primacy_client::global_config;
 use primacy_model::{Cluster, Member, ProblemKind, Timeline};
 use primacy_net::Method;
 use primacy_postgres::backup::{tablespaces, utc};
@@ -18,7 +19,7 @@ use tokio::time::Instant;
 use super::marker::{FORMAT, Marker, Places};
 use super::preparation::{Preparation, Wanted, last_timeline, mark};
 use crate::Failure;
-use crate::context::{Context, global_config};
+use crate::context::Context;
 use crate::error::refuse;
 use crate::host::{AGENT_TIMEOUT, LocalMember, Progress, value};
 

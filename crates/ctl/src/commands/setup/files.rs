@@ -3,7 +3,7 @@
 use ipnet::IpNet;
 use itertools::Itertools;
 use primacy_config::{Map, yaml};
-use primacy_postgres::backup::NO_ARCHIVE;
+use primacy_model::NO_ARCHIVE;
 use serde_json::{Value, json};
 
 use super::invitation::{Invitation, Role, endpoint};

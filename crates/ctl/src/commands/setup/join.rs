@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use primacy_client::Target;
 use primacy_model::{Cluster, ConnUrl, ProblemKind, ReplicationState, slot_name};
 use primacy_net::{ClientOptions, HttpClient, TlsClientOptions, Verify};
 use tokio::time::Instant;
@@ -15,7 +16,7 @@ use crate::commands::check::failover_report_of;
 use crate::commands::query::connection::Connection;
 use crate::commands::query::libpq::Login;
 use crate::commands::store::STATUS_TIMEOUT;
-use crate::context::{Context, Target};
+use crate::context::Context;
 use crate::error::refuse;
 use crate::host::{AGENT_TIMEOUT, LocalMember, Progress, size_of};
 

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use itertools::Itertools;
+use primacy_client::http::Answer;
+use primacy_client::{Remote, Target};
 use primacy_model::{Cluster, MemberName, UPGRADE_FORMAT};
 use primacy_net::Method;
 use serde::Deserialize;
@@ -11,8 +13,7 @@ use serde_json::Value;
 
 use super::REFUSED;
 use crate::Failure;
-use crate::context::{Context, Remote, Target};
-use crate::http::Answer;
+use crate::context::Context;
 
 /// Maximum time for the checks of a member. The leader's rehearsal takes longer than the upgrade.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(6 * 3600);

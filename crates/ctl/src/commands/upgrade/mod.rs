@@ -7,6 +7,7 @@ mod progress;
 
 use std::time::Duration;
 
+use primacy_client::{Remote, Target, store_deadline};
 use primacy_config::scalar::difference;
 use primacy_dcs::{Expected, Outcome};
 use primacy_model::{Cluster, UpgradePhase, UpgradeRecord};
@@ -17,7 +18,7 @@ use self::check::Report;
 use super::edit_config;
 use crate::Failure;
 use crate::cli::Options;
-use crate::context::{Context, Remote, Target, store_deadline};
+use crate::context::Context;
 use crate::error::refuse;
 
 /// Minimum of the default of `--max-outage`, in seconds. A short estimate leaves no time for a slow stop.
@@ -257,6 +258,6 @@ fn record<'a>(target: &Target, cluster: &'a Cluster) -> Result<&'a UpgradeRecord
 }
 
 /// Gives a failure the exit code of a refusal.
-fn refused(failure: Failure) -> Failure {
+fn refused(failure: impl ToString) -> Failure {
     Failure::Untested(failure.to_string())
 }

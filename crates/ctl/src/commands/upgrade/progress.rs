@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use itertools::Itertools;
+use primacy_client::{Remote, Target};
 use primacy_model::{
     Cluster, Member, MemberName, Problem, ProblemKind, Role, State, UpgradePhase, UpgradeRecord,
     UpgradeState,
@@ -11,7 +12,7 @@ use primacy_model::{
 use tokio::time::Instant;
 
 use crate::Failure;
-use crate::context::{Context, Remote, Target};
+use crate::context::Context;
 use crate::error::refuse;
 use crate::render::upgrade::{activity, meaning, streams};
 use crate::signals::termination;

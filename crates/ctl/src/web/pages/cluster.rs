@@ -2,12 +2,12 @@
 
 use itertools::Itertools;
 use maud::{Markup, html};
+use primacy_client::observe::overview::MemberOverview;
 use primacy_config::yaml;
 use primacy_model::readable_size;
 
 use super::parts::{age, clock, findings, jobs, prose, verdict};
 use super::{diagram, progress};
-use crate::observe::overview::MemberOverview;
 use crate::web::App;
 use crate::web::address::Address;
 use crate::web::lag::LagHistory;

@@ -1,12 +1,12 @@
 //! The first page: one row for each cluster, the worst first.
 
 use maud::{Markup, html};
+use primacy_client::check::causes::is_lost_host;
 use primacy_model::readable_size;
 use tokio::time::Instant;
 
 use super::cluster_name;
 use super::parts::{age, badge, banner, clock, prose, symbol};
-use crate::check::causes::is_lost_host;
 use crate::web::App;
 use crate::web::address::{Address, ClusterId};
 use crate::web::fleet::{Listed, Listing};

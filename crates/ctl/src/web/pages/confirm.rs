@@ -1,11 +1,11 @@
 //! The question before a change. The operator answers with the name of the cluster.
 
 use maud::{Markup, html};
+use primacy_client::check::Report;
+use primacy_client::operations::Action;
 
 use super::frame;
 use super::parts::{banner, findings, prose, verdict};
-use crate::check::Report;
-use crate::operations::Action;
 use crate::web::App;
 use crate::web::address::ClusterId;
 use crate::web::summary::Health;

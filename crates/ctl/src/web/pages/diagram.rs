@@ -1,12 +1,12 @@
 //! Draws who streams from whom. The style sheet shows one of two layouts: columns for a desk, and a list for a phone.
 
 use maud::{Markup, html};
+use primacy_client::check::{router_line, router_sessions};
+use primacy_client::global_config;
+use primacy_client::observe::overview::{MemberOverview, Overview};
 use serde_json::Value;
 
-use crate::context::global_config;
-use crate::observe::overview::{MemberOverview, Overview};
 use crate::render::topology::{Node, tree};
-use crate::render::{router_line, router_sessions};
 
 const WIDTH: i32 = 220;
 const HEIGHT: i32 = 74;

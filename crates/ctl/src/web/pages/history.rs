@@ -2,14 +2,13 @@
 
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
+use primacy_client::history::{LeaderChange, MergedJournal, span, summary};
 use primacy_ha::Rule;
 use primacy_model::{JournalReason, JournalRecord};
 
 use super::parts::{clock, formatted, prose};
 use super::timeline::{self, RANGES};
-use crate::history::{LeaderChange, summary};
-use crate::render::MergedJournal;
-use crate::render::journal::{answers, sentence, span};
+use crate::render::journal::{answers, sentence};
 use crate::web::App;
 use crate::web::address::Address;
 use crate::web::watched::Picture;

@@ -11,13 +11,13 @@ pub(super) mod settings;
 mod timeline;
 
 use maud::{DOCTYPE, Markup, html};
+use primacy_client::global_config;
 
 use self::parts::{badge, banner, clock};
 use super::App;
 use super::address::{Address, ClusterId, target_of};
 use super::summary::Health;
 use super::watched::Picture;
-use crate::context::global_config;
 
 pub(super) const NO_SUCH_CLUSTER: &str = "The store has no such cluster.";
 
@@ -95,7 +95,7 @@ impl Page {
             div.heading data-key="heading" {
                 h1 { (cluster_name(&id.name)) }
                 (badge(picture.health))
-                @if let count @ 1.. = crate::check::causes::grouped(&picture.overview.findings).len() {
+                @if let count @ 1.. = primacy_client::check::causes::grouped(&picture.overview.findings).len() {
                     a href={ (id.url("cluster")) "#problems" } data-key="problems" { (count) " problem" @if count > 1 { "s" } }
                 }
                 @if let Some((label, url)) = button { a.button href=(url) data-key=(label) { (label) } }

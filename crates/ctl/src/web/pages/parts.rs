@@ -5,11 +5,11 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use maud::{Markup, html};
+use primacy_client::check::Writes;
+use primacy_client::check::causes::{Cause, grouped, is_lost_host};
+use primacy_client::operations::Status;
 use primacy_model::{Problem, ProblemKind};
 
-use crate::check::Writes;
-use crate::check::causes::{Cause, grouped, is_lost_host};
-use crate::operations::Status;
 use crate::web::App;
 use crate::web::summary::Health;
 use crate::web::watched::Picture;

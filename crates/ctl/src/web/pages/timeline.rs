@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
+use primacy_client::history::LeaderChange;
 
 use super::parts::formatted;
-use crate::history::LeaderChange;
 use crate::web::watched::Picture;
 
 /// The lengths of the timeline in minutes, and the minutes between two labels of its axis.

@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use jiff::Timestamp;
+use primacy_client::check::Failover;
+use primacy_client::observe::facts::examine;
+use primacy_client::operations::switchover;
 use primacy_config::SynchronousMode;
 use primacy_model::{MemberName, ProblemKind};
 use serde_json::{Value, json};
@@ -13,14 +16,11 @@ use serde_json::{Value, json};
 use self::plan::{Plan, Selection, Step};
 use super::{CHECK_TIMEOUT, Site, Snapshot, report, require, wait_for};
 use crate::Failure;
-use crate::check::Failover;
 use crate::cli::Options;
 use crate::commands::restart;
 use crate::console::ErrorStream;
 use crate::context::Context;
 use crate::error::refuse;
-use crate::observe::facts::examine;
-use crate::operations::switchover;
 use crate::schedule::past;
 use crate::signals::termination;
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all, pending};
 use itertools::Itertools;
+use primacy_client::Target;
 use primacy_model::{Member, chain};
 use primacy_net::Method;
 use tokio::time::{Instant, timeout};
@@ -19,7 +20,7 @@ use self::plan::{Marker, Stage};
 use super::{CHECK_TIMEOUT, Site, Snapshot, WRITE_ATTEMPTS, report, require, upstreams, wait_for};
 use crate::Failure;
 use crate::console::ErrorStream;
-use crate::context::{Context, Target};
+use crate::context::Context;
 use crate::error::refuse;
 use crate::signals::termination;
 
@@ -425,7 +426,7 @@ impl Switch<'_> {
             )
         });
         let (leader, _) = target.leader()?;
-        let address = crate::members::address(leader).map_err(|it| it.to_string())?;
+        let address = primacy_client::members::address(leader).map_err(|it| it.to_string())?;
         let address = format!(
             "{} (host {}, port {})",
             leader.name, address.host, address.port

@@ -297,7 +297,7 @@ fn possible_leaders(site: &Snapshot) -> impl Iterator<Item = &Member> {
 
 /// Returns the host and the port of each server that may become the site's primary.
 pub(super) fn addresses(site: &Snapshot) -> Result<Vec<(String, u16)>, String> {
-    let address = |member| crate::members::address(member).map_err(|it| it.to_string());
+    let address = |member| primacy_client::members::address(member).map_err(|it| it.to_string());
     possible_leaders(site)
         .map(address)
         .map_ok(|it| (it.host, it.port))

@@ -1,0 +1,574 @@
+//! Judges whether a failover would work now. There is no I/O here: the command collects the facts.
+
+pub mod causes;
+mod change;
+mod differences;
+mod incident;
+mod members;
+mod problems;
+mod report;
+mod routers;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use itertools::Itertools;
+use jiff::{SignedDuration, Timestamp};
+use primacy_config::scalar::parse_bool;
+use primacy_config::{GlobalConfig, SynchronousMode};
+use primacy_dcs::Majority;
+use primacy_ha::{Forecast, PeerReport, Rule, SilenceTimeout};
+use primacy_model::routing::RouterStatus;
+use primacy_model::{
+    Cluster, ConnUrl, Member, MemberName, PeerContact, Problem, ProblemKind, Profile, Severity,
+    shared_addresses,
+};
+use serde_json::Value;
+
+use crate::http::RequestError;
+pub use change::settle_time;
+pub use incident::{Incident, Writes};
+pub use problems::problem_lines;
+use report::Doubt;
+pub use report::{Backups, Failover, ProxyFindings, Report};
+use routers::router_advice;
+pub use routers::{distinct_routers, router_line, router_sessions};
+
+/// Time after which a failover counts as untested.
+const UNTESTED_AGE: SignedDuration = SignedDuration::from_hours(180 * 24);
+/// Time for the leader race and the promotion.
+const PROMOTION_TIME: Duration = Duration::from_secs(1);
+/// The limits of every test.
+const NEVER_TESTED: [&str; 2] = [
+    "the promotion itself, the results of scripts, and the time to replay WAL (`primacy drill` tests them)",
+    "passwords in pg_hba.conf, arguments of commands, and settings that sessions change themselves",
+];
+
+/// What is known about a cluster.
+pub struct Facts<'a> {
+    pub(crate) scope: &'a str,
+    pub(crate) cluster: &'a Cluster,
+    pub(crate) global: GlobalConfig,
+    /// The responses of the members, or why there are none.
+    pub(crate) members: BTreeMap<MemberName, Result<MemberFacts, RequestError>>,
+    pub(crate) store: StoreFacts,
+    pub(crate) now: Timestamp,
+}
+
+#[derive(Default)]
+pub(crate) struct MemberFacts {
+    /// The response to `GET /patroni`.
+    pub status: Value,
+    /// Seconds by which its clock is ahead of this host's.
+    pub clock_offset: Option<i64>,
+    /// The result of its own tests. `None` if its agent has none.
+    pub problems: Option<Vec<Problem>>,
+    /// What clients would find on it, or why that is unknown. `None` if its agent reports neither.
+    pub profile: Option<Result<Profile, String>>,
+    /// The results of its requests to the other agents.
+    pub peers: BTreeMap<MemberName, PeerContact>,
+    pub routers: Vec<RouterStatus>,
+    /// Its warnings that change no exit status.
+    pub advice: Vec<Problem>,
+    pub(crate) last_backup: Option<Timestamp>,
+    /// The last file that it has archived as the primary.
+    pub archived: Option<String>,
+    /// Whether its `restore_command` has delivered that file of the leader. `None` if it has not tried.
+    pub(crate) has_fetched: Option<bool>,
+    pub store: Option<primacy_model::StoreView>,
+}
+
+#[derive(Default)]
+pub(crate) struct StoreFacts {
+    pub majority: Option<Majority>,
+    pub(crate) read_time: Duration,
+    /// Roles or states changed while the members were asked, so their responses may not fit the cluster.
+    pub has_changed: bool,
+    pub problems: Vec<Problem>,
+}
+
+/// Judges the loss of the leader's host, or a switchover to `chosen`.
+pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
+    let (cluster, is_switchover) = (facts.cluster, chosen.is_some());
+    let forecast = facts.forecast(chosen);
+    let hidden = facts.hidden_candidates(&forecast, chosen);
+    let untested = facts
+        .members
+        .keys()
+        .filter(|name| facts.of(name).is_some_and(|it| it.problems.is_none()));
+    let untested: Vec<MemberName> = untested.cloned().collect();
+    let mut problems = Vec::new();
+    if !is_switchover && !cluster.is_unlocked() && !facts.global.pause {
+        match forecast.problem(facts.scope) {
+            Some(problem) => problems.extend(hidden.is_empty().then_some(problem)),
+            None => problems.extend(facts.unintended_exclusions(&forecast)),
+        }
+        problems.extend(facts.majority_lost_with_leader());
+    }
+    problems.extend(facts.store_problems());
+    problems.extend(shared_addresses(cluster));
+    problems.extend(
+        cluster
+            .members
+            .iter()
+            .flat_map(|it| facts.member_problems(it)),
+    );
+    // A copied file has two wrong addresses.
+    let addresses = problems
+        .extract_if(.., |it| it.is(ProblemKind::Address))
+        .collect();
+    problems.extend(Problem::joined(addresses));
+    problems.extend(facts.absent_members());
+    // The leader's own forecast rests on older facts. If this one agrees, it supplies the start time.
+    problems.retain(|it| !it.is(ProblemKind::NoCandidate) || forecast.winners.is_empty());
+    problems.retain(|it| {
+        !it.is(ProblemKind::Unreachable) || hidden.iter().all(|name| ***name != *it.member)
+    });
+    problems.extend(facts.differences(&problems));
+    problems.extend(facts.different_versions());
+    problems.extend(facts.unreadable_archives());
+    problems.extend(facts.untested_failover());
+    if let Some(config) = cluster.config.as_ref().filter(|_| !untested.is_empty()) {
+        problems.extend(Problem::joined(primacy_config::problems::of_cluster(
+            facts.scope,
+            &config.value,
+        )));
+    }
+    let problems = cluster.triage(causes::without_consequences(problems));
+    let is_failover_lossless = facts.is_synchronous() && facts.commits_wait();
+    // A switchover begins with a clean shutdown, which sends all WAL to the standbys.
+    let exceptions = match is_failover_lossless && !is_switchover {
+        true => facts.exceptions(&forecast),
+        false => Vec::new(),
+    };
+    let is_lossless = is_switchover || is_failover_lossless && exceptions.is_empty();
+    let mut report = Report {
+        failover: facts.failover(&forecast, &problems, is_switchover, is_lossless),
+        doubt: None,
+        incident: facts.incident(),
+        is_leader_new: !is_switchover && facts.is_fast() && !facts.is_leader_settled(),
+        backups: facts.backups(),
+        advice: cluster.triage(
+            facts
+                .members
+                .values()
+                .flatten()
+                .flat_map(|it| it.advice.clone())
+                .collect(),
+        ),
+        is_switchover,
+        awaits_repair: !is_switchover
+            && facts.is_fast()
+            && SilenceTimeout::awaits_repair(&facts.global, cluster),
+        exceptions,
+        unlogged: facts
+            .leaders_profile()
+            .map(|it| it.unlogged.clone())
+            .unwrap_or_default(),
+        problems,
+        not_tested: facts.not_tested(&untested),
+        untested,
+        routers: distinct_routers(facts.members.values().flatten().flat_map(|it| &it.routers)),
+    };
+    let is_critical = |it: &Problem| it.severity == Severity::Critical;
+    if let Some(Err(error)) = hidden.first().and_then(|it| facts.members.get(*it)) {
+        let names = hidden.iter().join(", ");
+        report.failover = Failover::Fails(format!(
+            "this command cannot reach the agents of {names}: {error}"
+        ));
+        report.doubt = Some(Doubt::Unreachable);
+        report.not_tested.clear();
+    } else if report.status() == 2
+        && !facts.global.pause
+        && report
+            .problems
+            .iter()
+            .filter(|it| is_critical(it))
+            .all(change::is_transient)
+        && let Some(sign) = facts.change()
+    {
+        let withheld = report
+            .problems
+            .extract_if(.., |it| is_critical(it))
+            .collect();
+        report.doubt = Some(Doubt::Change { sign, withheld });
+    }
+    report
+}
+
+impl Facts<'_> {
+    fn profile(&self, name: &MemberName) -> Option<&Profile> {
+        self.of(name)?.profile.as_ref()?.as_ref().ok()
+    }
+
+    fn backups(&self) -> Backups {
+        let section = self
+            .cluster
+            .config
+            .as_ref()
+            .and_then(|it| it.value.get("postgresql"));
+        match self
+            .members
+            .values()
+            .flatten()
+            .filter_map(|it| it.last_backup)
+            .max()
+        {
+            Some(end) => Backups::Last {
+                end,
+                age: self.now.duration_since(end),
+            },
+            None if section.is_some_and(|it| {
+                it["parameters"]["archive_command"] == primacy_model::NO_ARCHIVE
+            }) =>
+            {
+                Backups::NotEnabled
+            }
+            None => Backups::Unknown,
+        }
+    }
+
+    fn leaders_profile(&self) -> Option<&Profile> {
+        self.profile(self.cluster.leader_name()?)
+    }
+
+    /// Returns the running standbys that may lead, now or after the synchronous standby has changed.
+    fn possible_leaders(&self) -> impl Iterator<Item = &Member> {
+        let standbys = self
+            .cluster
+            .members
+            .iter()
+            .filter(|it| !self.cluster.is_led_by(&it.name));
+        standbys.filter(|it| self.is_running(it) && !it.data.tags.nofailover())
+    }
+
+    fn not_tested(&self, untested: &[MemberName]) -> Vec<String> {
+        let mut items = Vec::new();
+        if !untested.is_empty() {
+            let names = untested.iter().join(", ");
+            items.push(format!("logins, files, slots, disks, and the archive on {names} (Patroni, or an older release)"));
+        }
+        let mut parts = Vec::new();
+        for member in self
+            .cluster
+            .leader_member()
+            .into_iter()
+            .chain(self.possible_leaders())
+        {
+            let name = &member.name;
+            let unknown = match self.cluster.is_led_by(name) {
+                true => {
+                    "synchronous_commit of roles and databases, and differences from the standbys"
+                }
+                false => "differences from the leader in settings, access rules, and extensions",
+            };
+            match self.of(name).and_then(|it| it.profile.as_ref()) {
+                Some(Ok(profile)) => {
+                    parts.extend(profile.untested.iter().map(|it| (it.clone(), name)))
+                }
+                Some(Err(error)) => parts.push((format!("{unknown} ({error})"), name)),
+                None => parts.push((unknown.to_owned(), name)),
+            }
+        }
+        for part in parts.iter().map(|(part, _)| part).unique() {
+            let names = parts
+                .iter()
+                .filter(|(it, _)| it == part)
+                .map(|(_, name)| name)
+                .join(", ");
+            items.push(format!("on {names}: {part}"));
+        }
+        if let Some((file, exists)) = self.archived() {
+            let is_open = |it: &&Member| {
+                self.of(&it.name)
+                    .is_some_and(|it| it.has_fetched.is_none_or(|has| !has && !exists))
+            };
+            let names = self
+                .possible_leaders()
+                .filter(is_open)
+                .map(|it| &it.name)
+                .join(", ");
+            items.extend((!names.is_empty()).then(|| {
+                format!("on {names}: the archive (no restore_command has returned {file})")
+            }));
+        }
+        items.extend(NEVER_TESTED.map(String::from));
+        items
+    }
+
+    fn is_synchronous(&self) -> bool {
+        let leader = self.cluster.leader_name();
+        self.global.synchronous_mode != SynchronousMode::Off
+            && leader.is_some_and(|it| self.cluster.sync.has_leader(it))
+    }
+
+    /// Returns whether commits wait for a standby by default. Without a profile, only the cluster's configuration is known.
+    fn commits_wait(&self) -> bool {
+        let in_effect = self
+            .leaders_profile()
+            .and_then(|it| it.settings.get("synchronous_commit"));
+        let section = self
+            .cluster
+            .config
+            .as_ref()
+            .and_then(|it| it.value.get("postgresql"));
+        let level = match in_effect {
+            Some(setting) => setting.value.to_lowercase().into(),
+            None => section.map_or(Value::Null, |it| {
+                it["parameters"]["synchronous_commit"].clone()
+            }),
+        };
+        level != "local" && parse_bool(&level) != Some(false)
+    }
+
+    /// Returns the commits that a failover may lose although commits wait by default.
+    fn exceptions(&self, forecast: &Forecast) -> Vec<String> {
+        let mut exceptions = self
+            .leaders_profile()
+            .map(|it| it.unconfirmed_commits.clone())
+            .unwrap_or_default();
+        let skips_fsync = |name: &&MemberName| {
+            let setting = self.profile(name).and_then(|it| it.settings.get("fsync"));
+            setting.is_some_and(|it| it.value == "off")
+        };
+        let servers = self
+            .cluster
+            .leader_name()
+            .into_iter()
+            .chain(&forecast.winners);
+        let names = servers.filter(skips_fsync).join(", ");
+        if !names.is_empty() {
+            exceptions.push(format!("before a power failure (fsync = off on {names})"));
+        }
+        exceptions
+    }
+
+    pub fn forecast(&self, chosen: Option<&MemberName>) -> Forecast {
+        let report = |name: &MemberName| {
+            (
+                name.clone(),
+                self.of(name)
+                    .and_then(|it| PeerReport::from_json(&it.status)),
+            )
+        };
+        Forecast::new(
+            self.cluster,
+            &self.global,
+            &self.members.keys().map(report).collect(),
+            chosen,
+        )
+    }
+
+    /// Returns whether the standbys would replace the leader before its lease has expired.
+    fn is_fast(&self) -> bool {
+        self.has_fast_failover() && self.agents_cooperate()
+    }
+
+    /// The standbys replace no leader in its first `ttl`.
+    fn is_leader_settled(&self) -> bool {
+        self.cluster
+            .leader_member()
+            .is_some_and(|it| it.data.is_settled)
+            || self.last_promotion().is_none_or(|at| {
+                self.now.duration_since(at).unsigned_abs() > self.global.ttl + self.global.loop_wait
+            })
+    }
+
+    fn incident(&self) -> Option<Incident> {
+        let known = self
+            .members
+            .iter()
+            .filter(|(name, _)| !self.is_hidden(name));
+        Incident::of(
+            Some(self.cluster),
+            &known
+                .map(|(name, it)| (name, it.as_ref().ok().map(|it| &it.status)))
+                .collect(),
+        )
+    }
+
+    /// Returns the leader's last archived file, and whether the leader itself can fetch it. If not, the archive may have expired it.
+    fn archived(&self) -> Option<(&str, bool)> {
+        let leader = self.of(self.cluster.leader_name()?)?;
+        Some((
+            leader.archived.as_deref()?,
+            leader.has_fetched == Some(true),
+        ))
+    }
+
+    fn unreadable_archives(&self) -> impl Iterator<Item = Problem> {
+        self.possible_leaders().filter_map(|Member { name, .. }| {
+let (file, exists) = self.archived()?;
+let text = format!("restore_command on {name} does not return {file}, which the leader has archived and can fetch. The agent's log has its error");
+(exists && !self.of(name)?.has_fetched?).then(|| Problem::new(ProblemKind::ArchiveUnreadable, name, text))
+})
+    }
+
+    fn has_fast_failover(&self) -> bool {
+        self.is_synchronous()
+            && !self.global.primary_silence_timeout.is_zero()
+            && self.cluster.members.iter().all(|it| it.data.seals)
+    }
+
+    fn failover(
+        &self,
+        forecast: &Forecast,
+        problems: &[Problem],
+        is_switchover: bool,
+        is_lossless: bool,
+    ) -> Failover {
+        let Self {
+            cluster, global, ..
+        } = self;
+        let Some(leader) = cluster.leader_name() else {
+            return Failover::Fails(
+                "the cluster has no leader; `primacy why` prints the reason".into(),
+            );
+        };
+        let state = self.of(leader).and_then(|it| it.status["state"].as_str());
+        if let Some(state @ ("stopping" | "restarting")) = state {
+            return Failover::Fails(format!(
+                "the leader {leader} is {state}: it refuses clients, and still holds the leader lock"
+            ));
+        }
+        if global.pause && !is_switchover {
+            return Failover::Fails(
+                "the cluster is paused; `primacy resume` ends the pause".into(),
+            );
+        }
+        let Some(candidate) = forecast.winners.first() else {
+            return Failover::Fails(match forecast.losers.first().filter(|_| is_switchover) {
+                Some((name, reason)) => format!("{name} {}", reason.text),
+                None => "no member can take over".into(),
+            });
+        };
+        if is_switchover && self.of(leader).is_none() {
+            return Failover::Fails(format!("the leader {leader} does not respond"));
+        }
+        // Any of the winners may be the fastest. That one of them could not follow another member does not keep it from leading.
+        let is_fatal = |problem: &&Problem| {
+            let concerns_winner = forecast.winners.iter().any(|it| **it == *problem.member)
+                && !problem.is(ProblemKind::CannotFollow);
+            problem.severity == Severity::Critical
+                && (concerns_winner
+                    || problem.is(ProblemKind::StoreNoMajority)
+                    || problem.is(ProblemKind::StoreRefusesWrites))
+        };
+        if let Some(Problem { member, id, .. }) = problems.iter().find(is_fatal) {
+            return Failover::Fails(match *id == ProblemKind::StoreNoMajority.id() {
+                true => format!("the store would have no majority without {leader} [{id}]"),
+                false => format!("{member} has a critical problem [{id}]"),
+            });
+        }
+        let time = match (is_switchover, self.is_fast() && self.is_leader_settled()) {
+            (true, _) => PROMOTION_TIME,
+            (false, true) => {
+                SilenceTimeout::of(global, cluster, jiff::Timestamp::now()).effective
+                    + PROMOTION_TIME
+            }
+            (false, false) => {
+                primacy_ha::short_lease(global, cluster).unwrap_or(global.ttl)
+                    + global.primary_race_backoff.min(global.loop_wait)
+            }
+        };
+        Failover::Works {
+            candidate: candidate.clone(),
+            seconds: time.as_secs_f64().ceil() as u64,
+            is_lossless,
+        }
+    }
+
+    fn unintended_exclusions(&self, forecast: &Forecast) -> Vec<Problem> {
+        let faults = [
+            Rule::RaceLag,
+            Rule::RaceTimeline,
+            Rule::RaceNotResponding,
+            Rule::RaceDiverged,
+            Rule::RaceWatchdog,
+            Rule::RaceFailsafe,
+        ];
+        let should_lead = |name: &MemberName| {
+            self.of(name).is_some() && self.possible_leaders().any(|it| it.name == *name)
+        };
+        let withdrew = |name: &MemberName| {
+            self.cluster
+                .member(name)
+                .is_some_and(|it| it.data.withdrawn.is_some() && self.is_running(it))
+        };
+        let losers = forecast.losers.iter().filter(|(name, it)| {
+            faults.contains(&it.rule) && (should_lead(name) || withdrew(name))
+        });
+        let problems = losers.map(|(name, it)| {
+            Problem::new(
+                ProblemKind::CannotTakeOver,
+                name,
+                format!("cannot take over: it {} [{}]", it.text, it.rule.id()),
+            )
+        });
+        problems.collect()
+    }
+
+    fn different_versions(&self) -> Option<Problem> {
+        let version = |name| Some((name, self.of(name)?.status["server_version"].as_u64()?));
+        let versions: Vec<_> = self.members.keys().filter_map(version).collect();
+        let list = versions
+            .iter()
+            .map(|(name, it)| format!("{name} {}.{}", it / 10_000, it % 10_000))
+            .join(", ");
+        let text = format!(
+            "the members run different releases of PostgreSQL: {list}. Complete the update"
+        );
+        versions
+            .windows(2)
+            .any(|pair| pair[0].1 != pair[1].1)
+            .then(|| Problem::new(ProblemKind::Versions, self.scope, text))
+    }
+
+    fn start_time(&self, name: &MemberName) -> Option<Timestamp> {
+        timestamp(self.of(name)?.status["postmaster_start_time"].as_str()?)
+    }
+
+    /// Without a history, the first leader has led at least since its server started.
+    fn last_promotion(&self) -> Option<Timestamp> {
+        match self
+            .cluster
+            .history
+            .as_ref()
+            .and_then(|it| it.entries.last())
+        {
+            Some(entry) => timestamp(entry.timestamp.as_ref()?),
+            None => self.start_time(self.cluster.leader_name()?),
+        }
+    }
+
+    fn untested_failover(&self) -> Option<Problem> {
+        let age = self.now.duration_since(self.last_promotion()?);
+        let text = format!(
+            "the leader last changed {} days ago. Test it: `primacy drill {}`",
+            age.as_hours() / 24,
+            self.scope
+        );
+        (age > UNTESTED_AGE).then(|| Problem::new(ProblemKind::Untested, self.scope, text))
+    }
+}
+
+fn timestamp(text: &str) -> Option<Timestamp> {
+    text.replacen(' ', "T", 1).parse().ok()
+}
+
+/// Reads `[scheme://]host:port[/path]`.
+pub fn endpoint(address: &str) -> Option<ConnUrl> {
+    let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
+    ConnUrl::parse(&format!("postgres://{rest}"))
+}
+
+pub fn is_local(host: &str) -> bool {
+    host == "localhost"
+        || host
+            .parse()
+            .is_ok_and(|it: IpAddr| it.is_loopback() || it.is_unspecified())
+}

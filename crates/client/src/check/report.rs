@@ -1,0 +1,327 @@
+//! The result of `check`, as text and JSON.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use itertools::Itertools;
+use jiff::{SignedDuration, Timestamp};
+use primacy_model::routing::RouterStatus;
+use primacy_model::{Cluster, MemberName, Problem, ProblemKind, Severity, Verdict};
+use serde_json::{Value, json};
+
+use super::{Incident, Writes, causes, problem_lines, router_advice, router_line};
+use crate::escape;
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct Report {
+    pub incident: Option<Incident>,
+    pub failover: Failover,
+    /// The leader is too new for a fast failover.
+    pub is_leader_new: bool,
+    /// Why `failover` is no verdict.
+    pub doubt: Option<Doubt>,
+    /// The question was about a switchover.
+    pub is_switchover: bool,
+    /// The standbys wait longer, because the leader could not rejoin by itself.
+    pub awaits_repair: bool,
+    /// The commits that may be lost although replication is synchronous: `in database shop (synchronous_commit = off)`.
+    pub exceptions: Vec<String>,
+    /// The databases that have unlogged tables.
+    pub unlogged: Vec<String>,
+    pub problems: Vec<Problem>,
+    /// Members whose agents cannot test their servers.
+    pub untested: Vec<MemberName>,
+    /// Everything that the verdict does not cover.
+    pub not_tested: Vec<String>,
+    pub routers: Vec<RouterStatus>,
+    /// Warnings that change no exit status.
+    pub advice: Vec<Problem>,
+    pub backups: Backups,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Backups {
+    /// Another tool may take them, or a problem names the obstacle.
+    #[default]
+    Unknown,
+    NotEnabled,
+    Last {
+        end: Timestamp,
+        age: SignedDuration,
+    },
+}
+
+impl Backups {
+    pub fn sentence(self) -> Option<String> {
+        match self {
+            Backups::Unknown => None,
+            Backups::NotEnabled => Some(
+                "There are no backups, and no WAL is archived: run `primacy backup enable`.".into(),
+            ),
+            Backups::Last { age, .. } if age.as_hours() < 2 => Some(format!(
+                "The last backup ended {} min ago.",
+                age.as_mins().max(0)
+            )),
+            Backups::Last { age, .. } => {
+                Some(format!("The last backup ended {} h ago.", age.as_hours()))
+            }
+        }
+    }
+}
+
+/// What would happen if the primary's host were lost now.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Failover {
+    Works {
+        candidate: MemberName,
+        seconds: u64,
+        is_lossless: bool,
+    },
+    Fails(String),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Doubt {
+    /// The cluster is changing. The `withheld` problems are critical only if they last.
+    Change {
+        sign: String,
+        withheld: Vec<Problem>,
+    },
+    /// This command cannot reach agents that probably run.
+    Unreachable,
+}
+
+/// What the tests of HAProxy add to a report.
+#[derive(Debug, Default)]
+pub struct ProxyFindings {
+    pub problems: Vec<Problem>,
+    /// What was not tested, and why.
+    pub untested: Vec<String>,
+    /// Members that would not get the writes as the primary.
+    pub unreached: BTreeSet<MemberName>,
+    /// Time until HAProxy has seen a change of the roles.
+    pub delay: Duration,
+}
+
+impl Report {
+    /// Returns a report without problems.
+    pub fn new(failover: Failover) -> Self {
+        Report {
+            failover,
+            incident: None,
+            is_leader_new: false,
+            doubt: None,
+            is_switchover: false,
+            awaits_repair: false,
+            exceptions: Vec::new(),
+            unlogged: Vec::new(),
+            problems: Vec::new(),
+            untested: Vec::new(),
+            not_tested: Vec::new(),
+            routers: Vec::new(),
+            advice: Vec::new(),
+            backups: Backups::Unknown,
+        }
+    }
+
+    pub fn is_changing(&self) -> bool {
+        matches!(self.doubt, Some(Doubt::Change { .. }))
+    }
+
+    /// Treats the present state as lasting, even if the cluster is changing.
+    pub fn settled(mut self) -> Self {
+        if let Some(Doubt::Change { withheld, .. }) =
+            self.doubt.take_if(|it| *it != Doubt::Unreachable)
+        {
+            self.problems = Problem::distinct([withheld, self.problems].concat());
+        }
+        self
+    }
+
+    pub fn add_haproxy(&mut self, found: ProxyFindings, cluster: &Cluster) {
+        if let Failover::Works {
+            candidate, seconds, ..
+        } = &mut self.failover
+        {
+            *seconds += found.delay.as_secs_f64().ceil() as u64;
+            if found.unreached.contains(candidate) {
+                self.failover = Failover::Fails(format!(
+                    "{candidate} would take over, but HAProxy would not follow"
+                ));
+            }
+        }
+        self.problems =
+            cluster.triage([std::mem::take(&mut self.problems), found.problems].concat());
+        self.not_tested.extend(found.untested);
+    }
+
+    /// Returns the exit status for monitoring.
+    pub fn status(&self) -> u8 {
+        let has = |severity| self.problems.iter().any(|it| it.severity == severity);
+        match (&self.doubt, &self.failover) {
+            _ if has(Severity::Critical) => 2,
+            (Some(Doubt::Unreachable), _) => 3,
+            (Some(Doubt::Change { .. }), _) => 1,
+            (None, Failover::Works { .. }) => u8::from(has(Severity::Warning)),
+            (None, Failover::Fails(_)) => 2,
+        }
+    }
+
+    /// Returns whether the change of leader would work, if there is a verdict.
+    pub fn works(&self) -> Option<bool> {
+        self.doubt
+            .is_none()
+            .then_some(matches!(self.failover, Failover::Works { .. }))
+    }
+
+    pub(crate) fn to_verdict(&self, at: Timestamp) -> Option<Verdict> {
+        let problems = self
+            .problems
+            .iter()
+            .filter(|it| it.since.is_none())
+            .cloned()
+            .collect();
+        Some(Verdict {
+            at,
+            works: self.works()?,
+            text: self.sentence(),
+            problems,
+        })
+    }
+
+    pub fn sentence(&self) -> String {
+        let change = if self.is_switchover {
+            "switchover"
+        } else {
+            "failover"
+        };
+        match (&self.doubt, &self.failover) {
+            (Some(Doubt::Change { sign, .. }), _) => format!("There is no verdict yet: {sign}."),
+            (Some(Doubt::Unreachable), Failover::Fails(reason)) => {
+                format!("A {change} could not be tested: {reason}.")
+            }
+            (_, Failover::Fails(reason)) => format!("A {change} would fail now: {reason}."),
+            (
+                _,
+                Failover::Works {
+                    candidate,
+                    seconds,
+                    is_lossless,
+                },
+            ) => {
+                let loss = match (is_lossless, self.exceptions.as_slice()) {
+                    (true, _) => "without losing an acknowledged commit".to_owned(),
+                    (false, []) => "and the last commits may be lost".to_owned(),
+                    (false, list) => format!(
+                        "and keep the acknowledged commits, except commits {}",
+                        list.join(", ")
+                    ),
+                };
+                let differs =
+                    |it: &Problem| it.is(ProblemKind::Differs) && it.severity == Severity::Warning;
+                let caveat = match self.problems.iter().any(differs) {
+                    true => " Clients may notice differences between the members.",
+                    false => "",
+                };
+                format!(
+                    "A {change} would work now: {candidate} would take over within about {seconds} s, {loss}.{caveat}"
+                )
+            }
+        }
+    }
+
+    /// Returns the lines that qualify the verdict.
+    pub fn notes(&self) -> String {
+        let mut text = String::new();
+        if self.works() == Some(true) {
+            if !self.unlogged.is_empty() {
+                let names = escape::line(&self.unlogged.join(", "));
+                text +=
+                    &format!("The unlogged tables in these databases would be empty: {names}.\n");
+            }
+            if self.is_leader_new {
+                text += "The leader is new. A failover is faster after its first ttl.\n";
+            } else if self.awaits_repair {
+                text += "The standbys wait 5 s for a silent leader, because a replaced one would need `reinit`. With use_pg_rewind, they wait 1 s.\n";
+            }
+        }
+        for router in &self.routers {
+            text += &format!("Router {}.\n", router_line(router));
+            text += &router_advice(router);
+        }
+        text
+    }
+
+    pub fn text(&self) -> String {
+        let first = self
+            .incident
+            .iter()
+            .map(ToString::to_string)
+            .chain([self.sentence()]);
+        let mut text = String::from_iter(first.map(|it| escape::line(&it) + "\n")) + &self.notes();
+        text.extend(self.backups.sentence().map(|it| it + "\n"));
+        let problems = [&self.problems[..], &self.advice].concat();
+        if !problems.is_empty() {
+            let causes = causes::grouped(&problems);
+            let lines = problem_lines(&causes.iter().map(|it| it.problem.clone()).collect_vec());
+            for (line, cause) in lines.iter().zip(&causes) {
+                text += &format!("\n{line}");
+                text.extend(
+                    cause
+                        .consequences
+                        .iter()
+                        .map(|it| format!("\n          - {it}")),
+                );
+            }
+            text += "\n";
+        }
+        if !self.not_tested.is_empty() {
+            let lines = self
+                .not_tested
+                .iter()
+                .map(|it| escape::line(it))
+                .join("\n- ");
+            text += &format!("\nNot tested:\n- {lines}\n");
+        }
+        text
+    }
+
+    pub fn json(&self) -> Value {
+        let failover = match (&self.doubt, &self.failover) {
+            (Some(Doubt::Change { sign: reason, .. }), _)
+            | (Some(Doubt::Unreachable), Failover::Fails(reason)) => {
+                json!({"works": null, "reason": reason})
+            }
+            (
+                _,
+                Failover::Works {
+                    candidate,
+                    seconds,
+                    is_lossless,
+                },
+            ) => {
+                json!({
+                    "works": true, "candidate": candidate, "seconds": seconds, "lossless": is_lossless,
+                    "exceptions": self.exceptions, "unlogged": self.unlogged,
+                })
+            }
+            (_, Failover::Fails(reason)) => json!({"works": false, "reason": reason}),
+        };
+        let incident = self.incident.as_ref().map(|it| {
+            let writes = match it.writes {
+                Writes::On(_) => Some(true),
+                Writes::Stopped => Some(false),
+                Writes::Unknown | Writes::Elsewhere => None,
+            };
+            json!({"writes": writes, "text": it.to_string()})
+        });
+        let released = self.problems.iter().filter_map(Problem::as_released);
+        let problems: Vec<Problem> = self.problems.iter().cloned().chain(released).collect();
+        json!({
+            "incident": incident, "failover": failover, "problems": problems, "untested": self.untested, "not_tested": self.not_tested,
+            "routers": self.routers,
+            "advice": self.advice,
+            "last_backup": match self.backups { Backups::Last { end, .. } => Some(end), _ => None },
+        })
+    }
+}

@@ -1,0 +1,256 @@
+//! Collects the facts from which `check` judges a failover. Each agent performs its own trials.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use itertools::Itertools;
+use jiff::Timestamp;
+use primacy_config::{LocalConfig, TimingLimits};
+use primacy_dcs::{Majority, Store};
+use primacy_model::routing::RouterStatus;
+use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind, Profile, Verdict};
+use primacy_net::{HttpClient, Method};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::check::{Facts, MemberFacts, Report, StoreFacts, judge};
+use crate::http::{Answer, ErrorKind, REQUEST_TIMEOUT, RequestError};
+use crate::{Remote, Target, global_config};
+
+/// Maximum time for the status of a member. A failover would not wait longer for it either.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Depth {
+    /// Only the trials that cost little.
+    Routine,
+    Thorough,
+}
+
+/// Runs the leader's regular check with the agent's own clients, and its view of the embedded store.
+/// Returns `None` if no verdict is possible.
+pub async fn routine_check(
+    config: &LocalConfig,
+    store: Arc<dyn Store>,
+    client: HttpClient,
+    embedded: Option<Majority>,
+) -> Option<Verdict> {
+    let remote = Remote {
+        namespace: config.namespace.clone(),
+        store,
+        members: client.into(),
+        limits: TimingLimits::of(&config.dcs),
+    };
+    let target = Target {
+        scope: config.scope.clone(),
+        group: config.citus.as_ref().map(|it| it.group.0),
+    };
+    let cluster = remote.read(&target).await.ok()?;
+    let mut facts = collect(&remote, &target, &cluster, Depth::Routine).await;
+    facts.store.majority = facts.store.majority.or(embedded);
+    judge(&facts, None).settled().to_verdict(facts.now)
+}
+
+/// Tests whether a failover would work now, or a switchover to `candidate`.
+pub async fn examine(
+    remote: &Remote,
+    target: &Target,
+    cluster: &Cluster,
+    candidate: Option<&MemberName>,
+) -> Report {
+    judge(
+        &collect(remote, target, cluster, Depth::Thorough).await,
+        candidate,
+    )
+}
+
+pub async fn collect<'a>(
+    remote: &Remote,
+    target: &'a Target,
+    cluster: &'a Cluster,
+    depth: Depth,
+) -> Facts<'a> {
+    // The first read included the connection and the login. This one comes before the members' tests, which would slow it.
+    let began = Instant::now();
+    let _ = remote.read(target).await;
+    let read_time = began.elapsed();
+    let members = cluster
+        .members
+        .iter()
+        .map(|member| async { (member.name.clone(), ask(remote, member, depth).await) });
+    let (members, majority) = tokio::join!(join_all(members), remote.majority());
+    let mut members = members.into_iter().collect();
+    fetch_archived(remote, cluster, &mut members).await;
+    let later = remote.read(target).await;
+    Facts {
+        scope: &target.scope,
+        cluster,
+        global: global_config(cluster),
+        members,
+        store: StoreFacts {
+            majority,
+            read_time,
+            has_changed: later.is_ok_and(|it| roles(&it) != roles(cluster)),
+            problems: remote.store.problems(),
+        },
+        now: Timestamp::now(),
+    }
+}
+
+/// Lets each member fetch the file that the leader has archived last.
+async fn fetch_archived(
+    remote: &Remote,
+    cluster: &Cluster,
+    members: &mut BTreeMap<MemberName, Result<MemberFacts, RequestError>>,
+) {
+    let Some(file) = cluster
+        .leader_name()
+        .and_then(|it| members.get(it)?.as_ref().ok()?.archived.clone())
+    else {
+        return;
+    };
+    let (body, mut requests) = (&json!({"fetch": file}), Vec::new());
+    for (name, facts) in members {
+        if let (Some(member), Ok(facts)) = (cluster.member(name), facts) {
+            requests.push(async move {
+                let response = request_tests(remote, member, body, REQUEST_TIMEOUT).await;
+                facts.has_fetched = response
+                    .ok()
+                    .flatten()
+                    .and_then(|it| it["fetched"].as_bool());
+            });
+        }
+    }
+    join_all(requests).await;
+}
+
+/// Returns the parts of the cluster that a switchover or a restart changes.
+fn roles(cluster: &Cluster) -> impl PartialEq {
+    let members = cluster.members.iter();
+    let members = members.map(|it| {
+        (
+            &it.name,
+            it.data.state,
+            it.data.role,
+            it.data.timeline,
+            &it.data.tags,
+        )
+    });
+    (
+        cluster.leader_name(),
+        &cluster.sync,
+        &cluster.failover,
+        members.collect::<Vec<_>>(),
+    )
+}
+
+/// Replaces the seconds since 1970, with which the TLS library reports an expired certificate, by dates.
+fn with_dates(error: String) -> String {
+    if !error.contains("(UNIX)") {
+        return error;
+    }
+    let date = |word: &str| {
+        let seconds = word.parse().ok().filter(|_| word.len() == 10)?;
+        Some(
+            Timestamp::from_second(seconds)
+                .ok()?
+                .strftime("%F %T UTC")
+                .to_string(),
+        )
+    };
+    let words = error
+        .split(' ')
+        .map(|it| date(it).unwrap_or_else(|| it.to_owned()));
+    words.format(" ").to_string().replace(" (UNIX)", "")
+}
+
+async fn ask(remote: &Remote, member: &Member, depth: Depth) -> Result<MemberFacts, RequestError> {
+    let response = remote
+        .members
+        .send(member, Method::GET, "", None, RESPONSE_TIMEOUT)
+        .await
+        .map_err(|it| RequestError {
+            text: with_dates(it.text),
+            ..it
+        })?;
+    let clock_offset = response
+        .date
+        .map(|it| it.as_second() - Timestamp::now().as_second());
+    let status: Value = serde_json::from_str(&response.body).map_err(|_| RequestError {
+        kind: ErrorKind::NoResponse,
+        text: format!("status code {} without JSON", response.status),
+    })?;
+    let tests = request_tests(
+        remote,
+        member,
+        &json!({"profile": true, "routine": depth == Depth::Routine}),
+        REQUEST_TIMEOUT,
+    )
+    .await;
+    let problems = match &tests {
+        Ok(tests) => tests
+            .as_ref()
+            .map(|it| Problem::list_from_json(&it["problems"])),
+        Err(error) => {
+            let text = format!(
+                "{} did not run its tests: {error}. Check ctl.authentication and restapi.allowlist",
+                member.name
+            );
+            let failure = Problem::new(ProblemKind::Unreachable, &member.name, text);
+            Some([vec![failure], Problem::list_from_json(&status["problems"])].concat())
+        }
+    };
+    let tests = tests.ok().flatten().unwrap_or_default();
+    let profile = match tests["profile_error"].as_str() {
+        Some(error) => Some(Err(error.to_owned())),
+        None => Profile::deserialize(&tests["profile"]).ok().map(Ok),
+    };
+    let routing = remote.get(member, "routing", RESPONSE_TIMEOUT).await.ok();
+    let routing = routing.and_then(|it| serde_json::from_str(&it.body).ok());
+    Ok(MemberFacts {
+        archived: tests["archived"].as_str().map(str::to_owned),
+        has_fetched: None,
+        store: Deserialize::deserialize(&tests["store"]).ok(),
+        advice: Problem::list_from_json(&tests["advice"]),
+        last_backup: Deserialize::deserialize(&tests["last_backup"]).ok(),
+        status,
+        clock_offset,
+        problems,
+        profile,
+        peers: Deserialize::deserialize(&tests["peers"]).unwrap_or_default(),
+        routers: RouterStatus::list_from_json(&routing.unwrap_or_default()),
+    })
+}
+
+/// Sends `POST /check`. Returns `None` if the agent does not know that request.
+pub async fn request_tests(
+    remote: &Remote,
+    member: &Member,
+    body: &Value,
+    limit: Duration,
+) -> Result<Option<Value>, String> {
+    let Answer { status, body, .. } = remote
+        .members
+        .call(member, Method::POST, "check", Some(body), limit)
+        .await?;
+    match (status, serde_json::from_str::<Value>(&body)) {
+        (200, Ok(document)) => Ok(Some(document)),
+        (501, _) => Ok(None),
+        _ => Err(format!("status code {status}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_times_of_an_expired_certificate_are_dates() {
+        let error = "verification time 1798285432 (UNIX), but certificate is not valid after 1798285000 (432 seconds ago)";
+        assert_eq!(
+            super::with_dates(error.into()),
+            "verification time 2026-12-26 11:43:52 UTC, but certificate is not valid after 2026-12-26 11:36:40 UTC (432 seconds ago)"
+        );
+    }
+}

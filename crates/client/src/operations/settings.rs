@@ -1,0 +1,102 @@
+//! Changes the cluster's configuration.
+
+use futures_util::future::join_all;
+use primacy_config::{Map, problems};
+use primacy_dcs::{Expected, Outcome as Written, StoreError};
+use primacy_model::{Cluster, Problem, Version, chain};
+use serde_json::json;
+
+use super::{Outcome, Status};
+use crate::observe::facts::{RESPONSE_TIMEOUT, request_tests};
+use crate::{Error, Remote, Target, store_deadline};
+
+/// Returns the warnings about an edit, or fails if the edit is invalid.
+pub async fn review(
+    remote: &Remote,
+    target: &Target,
+    cluster: &Cluster,
+    stored: &Map,
+    edited: &Map,
+) -> Result<Vec<String>, Error> {
+    refuse_during_upgrade(cluster)?;
+    let warnings = problems::of_edit(&target.scope, stored, edited, remote.limits)
+        .map_err(|error| Error::refused(format!("{error}. Nothing was changed")))?;
+    let mut warnings = Vec::from_iter(warnings.iter().map(ToString::to_string));
+    let changed = changed_parameters(stored, edited);
+    if !changed.is_empty() {
+        warnings.extend(
+            overridden(remote, cluster, changed)
+                .await
+                .iter()
+                .map(ToString::to_string),
+        );
+    }
+    Ok(warnings)
+}
+
+/// Replaces the configuration if it still has this version.
+pub async fn store(remote: &Remote, target: &Target, edited: &Map, version: Version) -> Outcome {
+    // An upgrade may have begun while the operator edited or read.
+    if let Err(failure) = remote
+        .read(target)
+        .await
+        .and_then(|it| refuse_during_upgrade(&it))
+    {
+        return Outcome::new(Status::Refused, failure);
+    }
+    match remote
+        .cluster(target)
+        .write_config(edited, Expected::Version(version), store_deadline())
+        .await
+    {
+        Ok(Written::Done(_)) => Outcome::new(Status::Done, "Configuration changed"),
+        Ok(Written::ConditionFailed) => Outcome::new(
+            Status::Refused,
+            "Config modification aborted due to concurrent changes",
+        ),
+        Err(error @ StoreError::Unknown { .. }) => Outcome::new(Status::Unknown, chain(&error)),
+        Err(error) => Outcome::new(Status::Refused, chain(&error)),
+    }
+}
+
+pub fn refuse_during_upgrade(cluster: &Cluster) -> Result<(), Error> {
+    match cluster.refusal_during_upgrade() {
+        Some(reason) => Err(Error::refused(format!("{reason}. Nothing was changed"))),
+        None => Ok(()),
+    }
+}
+
+fn changed_parameters(old: &Map, new: &Map) -> Map {
+    let parameters = |config: &Map| {
+        config
+            .get("postgresql")?
+            .get("parameters")?
+            .as_object()
+            .cloned()
+    };
+    let (old, mut new) = (
+        parameters(old).unwrap_or_default(),
+        parameters(new).unwrap_or_default(),
+    );
+    new.retain(|name, value| old.get(name) != Some(value));
+    new
+}
+
+/// Returns a problem for each of these parameters that `ALTER SYSTEM` overrides on a member that responds.
+async fn overridden(
+    remote: &Remote,
+    cluster: &Cluster,
+    parameters: primacy_config::Map,
+) -> Vec<Problem> {
+    let body = json!({"parameters": parameters});
+    let requests = cluster
+        .members
+        .iter()
+        .map(|it| request_tests(remote, it, &body, RESPONSE_TIMEOUT));
+    join_all(requests)
+        .await
+        .into_iter()
+        .filter_map(|it| it.ok()?)
+        .flat_map(|it| Problem::list_from_json(&it["problems"]))
+        .collect()
+}

@@ -1,0 +1,102 @@
+//! A switchover to an asynchronous standby in synchronous mode.
+//!
+//! No request makes one particular standby synchronous, so all of them become it for this step. The leader still refuses a candidate
+//! that `/sync` does not name, so no acknowledged commit is at risk, wherever this command ends.
+
+use std::time::Duration;
+
+use primacy_model::{Cluster, MemberName, ReplicationState};
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use super::overrides::Overrides;
+use super::switchover::switch_to;
+use super::{Outcome, Status};
+use crate::{Remote, Target, global_config};
+
+/// Maximum time for the candidate to become synchronous. Meanwhile, commits wait for the slowest standby.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time between two reads of the store.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Raises `synchronous_node_count`, switches over from `leader`, and restores the setting. `signal` gives up before the switchover.
+pub async fn switch_over(
+    remote: &Remote,
+    target: &Target,
+    leader: Option<&MemberName>,
+    candidate: &MemberName,
+    mut progress: impl FnMut(&str),
+    signal: impl Future<Output = ()>,
+) -> Outcome {
+    let mut overrides = Overrides::new(remote.cluster(target));
+    let steps = async {
+        let cluster = remote.read(target).await.map_err(|it| it.to_string())?;
+        require_possible(&cluster, candidate)?;
+        let standbys = cluster.members.len().saturating_sub(1);
+        if standbys > global_config(&cluster).synchronous_node_count as usize {
+            let change = overrides.set("synchronous_node_count", json!(standbys));
+            progress(&change.await?);
+        }
+        // A signal ends only the wait: a cancelled request would leave its outcome unknown.
+        let cluster = tokio::select! {
+            result = timeout(CONFIRMATION_TIMEOUT, confirmed(remote, target, leader, candidate)) => result.map_err(|_| {
+                let seconds = CONFIRMATION_TIMEOUT.as_secs();
+                format!("{candidate} did not become synchronous within {seconds} s. `primacy why` prints the reason")
+            })??,
+            () = signal => return Err("interrupted before the switchover".to_owned()),
+        };
+        let member = cluster
+            .member(candidate)
+            .ok_or_else(|| format!("{candidate} has left the cluster"))?;
+        Ok(switch_to(remote, &cluster, member.clone()).await)
+    };
+    let outcome = steps
+        .await
+        .unwrap_or_else(|reason| Outcome::new(Status::Refused, reason));
+    match overrides.restore().await {
+        Ok(()) => outcome,
+        Err(error) => Outcome::new(Status::Unknown, format!("{}; {error}", outcome.text)),
+    }
+}
+
+/// Waits until `/sync` names the candidate. A store that does not respond is asked again.
+async fn confirmed(
+    remote: &Remote,
+    target: &Target,
+    leader: Option<&MemberName>,
+    candidate: &MemberName,
+) -> Result<Cluster, String> {
+    loop {
+        match remote.read(target).await {
+            Ok(cluster) if cluster.leader_name() != leader => {
+                return Err(
+                    "the leader has changed meanwhile, so no switchover was requested".into(),
+                );
+            }
+            Ok(cluster) if cluster.sync.has_standby(candidate) => return Ok(cluster),
+            _ => sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+pub fn require_possible(cluster: &Cluster, candidate: &MemberName) -> Result<(), String> {
+    let obstacle = match cluster.member(candidate).map(|it| &it.data) {
+        None => "it has left the cluster",
+        Some(_) if global_config(cluster).pause => "the cluster is paused",
+        Some(data) if data.tags.nosync() => "it has the tag nosync",
+        Some(data) if data.replication_state != Some(ReplicationState::Streaming) => {
+            "it does not stream"
+        }
+        Some(data) => match data.tags.replicatefrom() {
+            Some(upstream)
+                if cluster.member(upstream).is_some() && !cluster.is_led_by(upstream) =>
+            {
+                "it streams from another standby (replicatefrom)"
+            }
+            _ => return Ok(()),
+        },
+    };
+    Err(format!(
+        "{candidate} cannot become a synchronous standby, because {obstacle}"
+    ))
+}
