@@ -140,6 +140,8 @@ fmt:
 
 lint: lint-scripts
 	@for patch in crates/sim/mutants/*.patch; do git apply --check $$patch || { echo "update the mutant $$patch" >&2; exit 1; }; done
+	@tree=$$($(CARGO) tree --locked -p primacy-agent -e normal --prefix none) && ! echo "$$tree" | grep -E '^(primacy-ctl|ratatui|axum) ' \
+	    || { echo "the agent must use primacy-client, and none of the front ends" >&2; exit 1; }
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --locked -- --deny warnings
 
