@@ -14,14 +14,17 @@ use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind, Profile, 
 use primacy_net::{HttpClient, Method};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use crate::check::{Facts, MemberFacts, Report, StoreFacts, judge};
+use crate::check::{Facts, MemberFacts, Report, StoreFacts, judge, settle_time};
 use crate::http::{Answer, ErrorKind, REQUEST_TIMEOUT, RequestError};
-use crate::{Remote, Target, global_config};
+use crate::{Error, Remote, Target, global_config};
 
 /// Maximum time for the status of a member. A failover would not wait longer for it either.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time between two tests of a cluster that is changing. Each costs every member several logins.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Depth {
@@ -52,6 +55,34 @@ pub async fn routine_check(
     let mut facts = collect(&remote, &target, &cluster, Depth::Routine).await;
     facts.store.majority = facts.store.majority.or(embedded);
     judge(&facts, None).settled().to_verdict(facts.now)
+}
+
+/// Tests a failover, after a change that is in progress has ended.
+pub async fn failover_report_of(
+    remote: &Remote,
+    target: &Target,
+) -> Result<(Cluster, Report), Error> {
+    let began = Instant::now();
+    loop {
+        let cluster = read_with_members(remote, target).await?;
+        let report = examine(remote, target, &cluster, None).await;
+        if !report.is_changing() || began.elapsed() > settle_time(&global_config(&cluster)) {
+            return Ok((cluster, report.settled()));
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Reads a cluster, and fails if it has no members.
+pub async fn read_with_members(remote: &Remote, target: &Target) -> Result<Cluster, Error> {
+    let cluster = remote.read(target).await?;
+    match cluster.members.is_empty() {
+        true => Err(Error::Refused(format!(
+            "cluster {} has no members in the store",
+            target.scope
+        ))),
+        false => Ok(cluster),
+    }
 }
 
 /// Tests whether a failover would work now, or a switchover to `candidate`.

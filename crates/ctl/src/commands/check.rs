@@ -1,19 +1,15 @@
 //! `check` and `switchover --dry-run`. They change nothing.
 
-use std::time::Duration;
-
-use primacy_client::check::{Failover, Incident, Report, judge, settle_time};
-use primacy_client::observe::facts::{Depth, RESPONSE_TIMEOUT, collect, examine};
-use primacy_client::{Error, Remote, Target, global_config};
-use primacy_model::{Cluster, MemberName};
-use tokio::time::{Instant, sleep};
+use primacy_client::Error;
+use primacy_client::check::{Failover, Incident, Report, judge};
+use primacy_client::observe::facts::{
+    Depth, RESPONSE_TIMEOUT, collect, failover_report_of, read_with_members,
+};
+use primacy_model::MemberName;
 
 use crate::context::Context;
 use crate::error::refuse;
 use crate::{Failure, haproxy};
-
-/// Time between two tests of a cluster that is changing. Each costs every member several logins.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let report = failover_report(context).await.map_err(untested)?;
@@ -79,25 +75,9 @@ async fn failover_report(context: &Context) -> Result<Report, Failure> {
     Ok(report)
 }
 
-/// Tests a failover, after a change that is in progress has ended.
-pub(super) async fn failover_report_of(
-    remote: &Remote,
-    target: &Target,
-) -> Result<(Cluster, Report), Error> {
-    let began = Instant::now();
-    loop {
-        let cluster = read(remote, target).await?;
-        let report = examine(remote, target, &cluster, None).await;
-        if !report.is_changing() || began.elapsed() > settle_time(&global_config(&cluster)) {
-            return Ok((cluster, report.settled()));
-        }
-        sleep(RETRY_INTERVAL).await;
-    }
-}
-
 async fn switchover_report(context: &Context) -> Result<Report, Failure> {
     let (target, remote) = (context.target_of_own_group()?, context.connect()?);
-    let cluster = read(&remote, &target).await?;
+    let cluster = read_with_members(&remote, &target).await?;
     let scope = &target.scope;
     if let Some(name) = context
         .options
@@ -119,15 +99,4 @@ async fn switchover_report(context: &Context) -> Result<Report, Failure> {
         is_switchover: true,
         ..judge(&facts, candidate.as_ref()).settled()
     })
-}
-
-async fn read(remote: &Remote, target: &Target) -> Result<Cluster, Error> {
-    let cluster = remote.read(target).await?;
-    match cluster.members.is_empty() {
-        true => Err(Error::Refused(format!(
-            "cluster {} has no members in the store",
-            target.scope
-        ))),
-        false => Ok(cluster),
-    }
 }

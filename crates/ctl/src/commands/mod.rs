@@ -1,32 +1,23 @@
 //! The commands, one per module.
 
-mod backup;
 mod check;
-mod drill;
 mod dsn;
 mod edit_config;
 mod flush;
-mod forget;
 mod history;
 mod list;
-
-mod migrate;
 mod pause;
-mod planned;
-pub(crate) mod query;
+mod query;
 mod reinit;
 mod reload;
 mod remove;
 mod restart;
-mod restore;
 mod sessions;
-mod setup;
 mod show_config;
 mod standby_cluster;
 mod store;
 mod switchover;
 mod top;
-mod upgrade;
 mod version;
 mod why;
 
@@ -41,6 +32,7 @@ use primacy_model::MemberName;
 
 use crate::cli::{Parsed, Reading, read, usage_text};
 use crate::context::Context;
+use crate::procedures::{backup, drill, forget, planned, restore, setup, upgrade};
 use crate::{CommandEnvironment, Failure, Program};
 
 /// Runs a command line. `arguments` excludes the program name.

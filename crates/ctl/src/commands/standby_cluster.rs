@@ -7,10 +7,10 @@ use primacy_net::Method;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::planned::upstreams::promotion_risk;
 use crate::clusters::Clusters;
 use crate::context::Context;
 use crate::error::refuse;
+use crate::procedures::planned::upstreams::promotion_risk;
 use crate::schedule::timestamp;
 use crate::{Failure, Program};
 

@@ -2,27 +2,20 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::time::Duration;
 
 use itertools::Itertools;
 use primacy_client::store_deadline;
-use primacy_config::{DcsSection, HostPort};
+use primacy_config::HostPort;
 use primacy_dcs::{Majority, StoreMemberState};
-use primacy_model::chain;
-use primacy_raft::{Backup, MemberChange, Overview, RaftClient, Remains};
+use primacy_raft::{Backup, MemberChange, Overview, Remains};
 use tokio::time::Instant;
 
-use super::migrate;
 use crate::Failure;
 use crate::context::Context;
+use crate::embedded::{CHANGE_TIMEOUT, STATUS_TIMEOUT, embedded};
 use crate::error::refuse;
+use crate::procedures::migrate;
 use crate::render::{self, Format};
-
-/// Maximum time for all members to respond.
-pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Maximum time to change the members: a new one copies the data of the store, which are a few megabytes.
-pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let action = context
@@ -47,16 +40,6 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
             text: format!("No such command 'store {action} {}'.", arguments.join(" ")),
         }),
     }
-}
-
-/// A client of the embedded store.
-pub(super) fn embedded(context: &Context) -> Result<RaftClient, Failure> {
-    let DcsSection::Raft(section) = context.store_section()? else {
-        refuse!(
-            "this command is for the embedded store (section raft): other stores have tools of their own for it"
-        );
-    };
-    RaftClient::new(&(&section).into()).map_err(|error| Failure::refused(chain(&error)))
 }
 
 async fn backup(context: &mut Context, path: &Path) -> Result<(), Failure> {

@@ -15,10 +15,10 @@ use tokio::time::{Instant, timeout};
 
 use super::{AGENT_TIMEOUT, Account};
 use crate::Failure;
-use crate::commands::query::connection::Connection;
-use crate::commands::query::libpq::Login;
 use crate::context::Context;
 use crate::error::refuse;
+use crate::sql::connection::Connection;
+use crate::sql::libpq::Login;
 
 /// Maximum time for a statement that reads no table, and for `postgres --version`.
 const QUICK_TIMEOUT: Duration = Duration::from_secs(20);

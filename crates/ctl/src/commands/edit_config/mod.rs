@@ -1,4 +1,3 @@
-pub(super) mod change;
 mod programs;
 
 use std::fs::File;
@@ -11,6 +10,7 @@ use primacy_config::{Map, yaml};
 use serde_json::Value;
 
 use crate::Failure;
+use crate::config_change;
 use crate::context::Context;
 use crate::diff::{coloured, unified};
 use crate::error::refuse;
@@ -98,13 +98,13 @@ async fn from_options(context: &mut Context, stored: &Map) -> Result<Edited, Fai
             config.clear();
         }
         let bytes = read(context, &path).await?;
-        change::apply(&mut config, &bytes, &path)?;
+        config_change::apply(&mut config, &bytes, &path)?;
     }
     for assignment in context.options.texts("set") {
-        change::set(&mut config, &assignment)?;
+        config_change::set(&mut config, &assignment)?;
     }
     for assignment in context.options.texts("pg") {
-        change::set_parameter(&mut config, &assignment)?;
+        config_change::set_parameter(&mut config, &assignment)?;
     }
     Ok(Edited {
         text: rendered(&config),
@@ -173,7 +173,7 @@ mod tests {
             unreachable!()
         };
         let mut config = stored.clone();
-        change::set_parameter(&mut config, "max_connections=60").unwrap();
+        config_change::set_parameter(&mut config, "max_connections=60").unwrap();
         assert_eq!(
             unified(&rendered(&stored), &rendered(&config)),
             "--- \n+++ \n@@ -2,7 +2,7 @@\n maximum_lag_on_failover: 1048576\n postgresql:\n   parameters:\n-    max_connections: 50\n+    max_connections: 60\n   use_pg_rewind: true\n retry_timeout: 10\n ttl: 30\n"

@@ -1,0 +1,355 @@
+//! `restart --rolling`: restarts the members one at a time, and replaces the restart of the leader by a switchover.
+
+mod plan;
+
+use std::time::Duration;
+
+use itertools::Itertools;
+use jiff::Timestamp;
+use primacy_client::check::Failover;
+use primacy_client::observe::facts::examine;
+use primacy_client::operations::switchover;
+use primacy_config::SynchronousMode;
+use primacy_model::{MemberName, ProblemKind};
+use serde_json::{Value, json};
+
+use self::plan::{Plan, Selection, Step};
+use super::{CHECK_TIMEOUT, Site, Snapshot, report, require, wait_for};
+use crate::Failure;
+use crate::cli::Options;
+use crate::console::ErrorStream;
+use crate::context::Context;
+use crate::error::refuse;
+use crate::procedures::restart;
+use crate::schedule::past;
+use crate::signals::termination;
+
+/// Maximum time for each wait, unless `--timeout` is given. It is the default of `primary_start_timeout`.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Time in which no further member may report a pending restart before `--pending` selects them. A script runs the command right after
+/// `edit-config`, and an agent needs about a second to apply a change.
+const SETTLE_DELAY: Duration = Duration::from_secs(2);
+
+const NODE_COUNT: &str = "synchronous_node_count";
+
+/// Refuses options that would be ignored. Without `--rolling`, a `--dry-run` would restart members.
+pub(crate) fn validate(options: &Options) -> Result<(), Failure> {
+    let is_given = |name: &&str| options.is_set(name) || options.text(name).is_some();
+    let first_of = |names: &[&'static str]| names.iter().copied().find(is_given);
+    if !options.is_set("rolling") {
+        return match first_of(&["no-switchover", "return", "since", "dry-run"]) {
+            Some(name) => Err(options.invalid(format!("'--{name}' needs '--rolling'."))),
+            None => Ok(()),
+        };
+    }
+    if !options.texts("MEMBER_NAMES").is_empty() {
+        return Err(options.invalid("'--rolling' takes no member names."));
+    }
+    for (option, excluded) in [
+        ("rolling", &["role", "any", "scheduled", "pg-version"][..]),
+        ("pending", &["since"]),
+        ("no-switchover", &["return"]),
+    ] {
+        if let Some(name) = first_of(excluded).filter(|_| is_given(&option)) {
+            return Err(options.invalid(format!("'--{option}' cannot be used with '--{name}'.")));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
+    let options = &context.options;
+    let timeout = options.seconds("timeout")?.unwrap_or(DEFAULT_TIMEOUT);
+    let since = options.text("since").map(past).transpose()?;
+    let selection = match options.is_set("pending") {
+        true => Selection::Pending,
+        false => since.map_or(Selection::All, Selection::StartedBefore),
+    };
+    let target = context.target_of_own_group()?;
+    let site = Site {
+        name: match target.group {
+            Some(group) => format!("group {group} of {}", target.scope),
+            None => target.scope.clone(),
+        },
+        remote: context.connect()?,
+        target,
+    };
+    let progress = ErrorStream::of(&context.console);
+    let checked = check(
+        &site,
+        &progress,
+        selection,
+        !options.is_set("no-switchover"),
+    )
+    .await;
+    let (snapshot, plan, steps) =
+        checked.map_err(|reason| Failure::refused(format!("{reason}. Nothing was changed")))?;
+    if steps.is_empty() {
+        return context.print(format!("No member of {} needs a restart.", site.name));
+    }
+    let first_leader = steps.iter().find_map(|step| match step {
+        Step::Switchover(leader) if options.is_set("return") => Some(leader),
+        _ => None,
+    });
+    let again = match selection {
+        Selection::Pending => "run the same command again".to_owned(),
+        _ => format!(
+            "run the same command with --since {:.3}",
+            since.unwrap_or_else(Timestamp::now)
+        ),
+    };
+
+    context.print(format!("Rolling restart of {}:", site.name))?;
+    let back = first_leader.map(|name| format!("switch back to {name}"));
+    for (number, step) in (1..).zip(steps.iter().map(Step::to_string).chain(back)) {
+        context.print(format!("  {number}. {step}"))?;
+    }
+    if let Some(name) = plan::indispensable_standby(&snapshot)
+        && plan.is_due(&snapshot, name)
+    {
+        context.print(format!(
+            "Warning: commits wait while {name} restarts, because synchronous_mode_strict is on and no other standby can replace it."
+        ))?;
+    }
+    if context.options.is_set("dry-run") {
+        return context.print("Nothing was changed.");
+    }
+    context.confirm("Continue?", "Aborted restart").await?;
+
+    let signal = termination()?;
+    context.console.set_terminal_in_use(true);
+    report(
+        &progress,
+        format!("to continue after an interruption, {again}"),
+    );
+    let mut rolling = Rolling {
+        site: &site,
+        plan,
+        timeout,
+        progress,
+        node_count: None,
+    };
+    let result = tokio::select! {
+        result = rolling.run(first_leader) => result,
+        () = signal => Err("interrupted. A request that was sent continues".into()),
+    };
+    if let Err(reason) = rolling.restore_node_count().await {
+        context.warn(reason);
+    }
+    match (result, first_leader) {
+        (Ok(snapshot), _) => finish(context, &site, &snapshot),
+        (Err(reason), None) => refuse!("{reason}\nTo continue, {again}"),
+        (Err(reason), Some(name)) => refuse!(
+            "{reason}\nTo continue, {again}. If {name} no longer leads, only `primacy switchover --candidate {name}` returns to it"
+        ),
+    }
+}
+
+/// Tests the cluster, and plans the steps.
+async fn check(
+    site: &Site,
+    progress: &ErrorStream,
+    selection: Selection,
+    may_switch_over: bool,
+) -> Result<(Snapshot, Plan, Vec<Step>), String> {
+    let healthy = async || {
+        let snapshot = Snapshot::read(site).await?;
+        plan::require_healthy(&snapshot).map(|()| snapshot)
+    };
+    let mut snapshot = wait_for(progress, CHECK_TIMEOUT, healthy).await?;
+    let mut may_grow = matches!(selection, Selection::Pending);
+    while may_grow {
+        let before = with_pending_restart(&snapshot).count();
+        tokio::time::sleep(SETTLE_DELAY).await;
+        snapshot = wait_for(progress, CHECK_TIMEOUT, healthy).await?;
+        may_grow = with_pending_restart(&snapshot).count() > before;
+    }
+    let cluster = snapshot.cluster;
+    // By themselves, the members look for a new release only every ten minutes.
+    let problems = examine(&site.remote, &site.target, &cluster, None)
+        .await
+        .problems;
+    let snapshot = wait_for(progress, CHECK_TIMEOUT, healthy).await?;
+    let outdated = problems.iter().filter(|it| it.is(ProblemKind::Outdated));
+    let outdated: Vec<&str> = outdated.map(|it| it.member.as_str()).collect();
+    let plan = Plan::new(&snapshot, selection, &outdated, may_switch_over);
+    let fatal = [ProblemKind::SettingsRefused, ProblemKind::InvalidFile];
+    for problem in &problems {
+        let is_due = plan.is_due(&snapshot, &problem.member.as_str().into());
+        require!(
+            !is_due || !fatal.iter().any(|it| problem.is(*it)),
+            "{}",
+            problem.text
+        );
+    }
+    let steps = plan.steps(&snapshot)?;
+    Ok((snapshot, plan, steps))
+}
+
+fn with_pending_restart(snapshot: &Snapshot) -> impl Iterator<Item = &MemberName> {
+    let names = snapshot.statuses.keys();
+    names.filter(|name| snapshot.status(name).is_ok_and(|it| it.has_pending_restart))
+}
+
+fn finish(context: &mut Context, site: &Site, snapshot: &Snapshot) -> Result<(), Failure> {
+    let (leader, _) = snapshot.leader().map_err(Failure::Refused)?;
+    context.print(format!(
+        "The rolling restart of {} is complete, and {} leads.",
+        site.name, leader.name
+    ))?;
+    match with_pending_restart(snapshot).join(", ") {
+        names if names.is_empty() => context.print("Nothing is left to do."),
+        names => context.print(format!(
+            "Still to do: a restart is pending on {names}. Run the command with --pending."
+        )),
+    }
+}
+
+struct Rolling<'a> {
+    site: &'a Site,
+    plan: Plan,
+    timeout: Duration,
+    progress: ErrorStream,
+    /// The temporary and the original `synchronous_node_count`, from before the write that changes it.
+    node_count: Option<(Value, Option<Value>)>,
+}
+
+impl Rolling<'_> {
+    /// Performs all steps, and returns the final state.
+    async fn run(&mut self, first_leader: Option<&MemberName>) -> Result<Snapshot, String> {
+        let mut snapshot = self.wait_until_ready(None).await?;
+        while let Some(step) = self.plan.steps(&snapshot)?.first() {
+            report(&self.progress, step.to_string());
+            let restarted = match step {
+                Step::RestartStandby(name) | Step::RestartLeader(name, _) => {
+                    let member = snapshot.cluster.member(name);
+                    let member = member.ok_or_else(|| format!("{name} has left the cluster"))?;
+                    let role = match snapshot.status(name)? {
+                        status if status.is_primary => "primary",
+                        status if status.is_standby_leader => "standby_leader",
+                        _ => "replica",
+                    };
+                    restart::restart_in_role(&self.site.remote, member, role).await?;
+                    Some(name)
+                }
+                Step::Switchover(leader) => {
+                    self.switch_over(leader, None).await?;
+                    None
+                }
+            };
+            snapshot = self.wait_until_ready(restarted).await?;
+        }
+        if let Some(name) = first_leader.filter(|it| !snapshot.cluster.is_led_by(it)) {
+            report(&self.progress, format!("switch back to {name}"));
+            self.make_synchronous(&snapshot, name).await?;
+            self.switch_over(&snapshot.leader()?.0.name, Some(name))
+                .await?;
+            self.restore_node_count().await?;
+            snapshot = self.wait_until_ready(None).await?;
+        }
+        Ok(snapshot)
+    }
+
+    async fn wait_until_ready(&self, restarted: Option<&MemberName>) -> Result<Snapshot, String> {
+        let mut mark = None;
+        wait_for(&self.progress, self.timeout, async || {
+            let snapshot = Snapshot::read(self.site).await?;
+            if let Some(name) = restarted {
+                snapshot.status(name)?;
+                require!(
+                    !self.plan.is_due(&snapshot, name),
+                    "{name} has not restarted"
+                );
+            }
+            let mark = *mark.get_or_insert(snapshot.leader()?.1.position);
+            self.plan.require_ready(&snapshot, mark).map(|()| snapshot)
+        })
+        .await
+    }
+
+    /// Switches over to `wanted`, or to the best standby that passes the tests of `switchover --dry-run`. Does nothing if another member
+    /// leads by now.
+    async fn switch_over(
+        &self,
+        leader: &MemberName,
+        wanted: Option<&MemberName>,
+    ) -> Result<(), String> {
+        let Site { remote, target, .. } = self.site;
+        let choice = wait_for(&self.progress, self.timeout, async || {
+            let snapshot = Snapshot::read(self.site).await?;
+            if snapshot.leader()?.0.name != *leader {
+                return Ok(None);
+            }
+            let mut obstacle = "no suitable standby is synchronous".to_owned();
+            let mut candidates = plan::candidates(&snapshot);
+            candidates.retain(|it| wanted.is_none_or(|name| *name == it.name));
+            for candidate in candidates {
+                let report = examine(remote, target, &snapshot.cluster, Some(&candidate.name));
+                match report.await.failover {
+                    Failover::Works { .. } => {
+                        return Ok(Some((snapshot.cluster.clone(), candidate.clone())));
+                    }
+                    Failover::Fails(reason) => obstacle = reason,
+                }
+            }
+            Err(format!("a switchover would fail: {obstacle}"))
+        });
+        if let Some((cluster, candidate)) = choice.await? {
+            report(
+                &self.progress,
+                switchover::confirmation(switchover::switch_to(remote, &cluster, candidate).await)?,
+            );
+        }
+        Ok(())
+    }
+
+    /// Only a synchronous standby can take over. No request makes one particular standby synchronous, so all of them become it.
+    async fn make_synchronous(&mut self, snapshot: &Snapshot, name: &str) -> Result<(), String> {
+        let Snapshot {
+            cluster, global, ..
+        } = snapshot;
+        if global.synchronous_mode != SynchronousMode::On || cluster.sync.has_standby(name) {
+            return Ok(());
+        }
+        let all = json!(snapshot.standbys().count());
+        let original = cluster
+            .config
+            .as_ref()
+            .and_then(|it| it.value.get(NODE_COUNT));
+        let undo = undo_command(original);
+        report(
+            &self.progress,
+            format!("{NODE_COUNT} is {all} for this step (manual undo: {undo})"),
+        );
+        self.node_count = Some((all.clone(), original.cloned()));
+        self.site
+            .edit_config(|it| drop(it.insert(NODE_COUNT.into(), all.clone())))
+            .await
+    }
+
+    async fn restore_node_count(&mut self) -> Result<(), String> {
+        let Some((temporary, original)) = &self.node_count else {
+            return Ok(());
+        };
+        let restored = self.site.edit_config(|config| {
+            if config.get(NODE_COUNT) == Some(temporary) {
+                match original {
+                    Some(value) => config.insert(NODE_COUNT.into(), value.clone()),
+                    None => config.shift_remove(NODE_COUNT),
+                };
+            }
+        });
+        let undo = undo_command(original.as_ref());
+        restored
+            .await
+            .map_err(|error| format!("{error}. Run {undo}"))?;
+        self.node_count = None;
+        Ok(())
+    }
+}
+
+fn undo_command(node_count: Option<&Value>) -> String {
+    let value = node_count.unwrap_or(&Value::Null);
+    format!("`primacy edit-config -s {NODE_COUNT}={value}`")
+}

@@ -1,0 +1,33 @@
+//! `restore`: replays a backup in a new directory, and then uses that copy beside the cluster or in its place.
+
+mod beside;
+mod marker;
+pub(crate) mod preparation;
+mod replace;
+
+use crate::Failure;
+use crate::context::Context;
+use crate::host::{self, LocalMember};
+
+pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
+    let options = &context.options;
+    let [beside, replace, abort] = ["beside", "replace", "abort"].map(|it| options.is_set(it));
+    if beside == (replace || abort) {
+        return Err(options.invalid("Choose one of '--beside', '--replace', and '--abort'."));
+    }
+    if !beside && (options.text("into").is_some() || !options.texts("COMMAND").is_empty()) {
+        return Err(options.invalid("'--into' and a command need '--beside'."));
+    }
+    let wanted = preparation::Wanted::read(options)?;
+    if wanted.time.is_none() && !abort {
+        return Err(options.invalid("Missing option '--to'."));
+    }
+    let mut member = LocalMember::of(context)?;
+    let _owner = member.owner()?.assume()?;
+    let _lock = host::lock(member.parent())?;
+    match (beside, abort) {
+        (true, _) => beside::run(context, &mut member, wanted).await,
+        (_, true) => replace::abort(context, &member).await,
+        _ => replace::run(context, &mut member, wanted).await,
+    }
+}

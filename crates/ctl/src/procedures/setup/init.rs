@@ -1,0 +1,228 @@
+//! `init`: creates the authorities, the store, and the first member.
+
+use ipnet::IpNet;
+use itertools::Itertools;
+use primacy_config::{DcsSection, Map};
+use primacy_model::chain;
+use primacy_net::Method;
+use primacy_raft::RaftNode;
+use serde_json::json;
+
+use super::invitation::{Authorities, Blueprint, Invitation, Role};
+use super::layout::Layout;
+use super::record::{FORMAT, Record, Stage};
+use super::{files, requirements, restored};
+use crate::Failure;
+use crate::cli::Options;
+use crate::context::Context;
+use crate::error::refuse;
+use crate::host::{AGENT_TIMEOUT, LocalMember, Progress};
+use crate::procedures::restore::preparation::Wanted;
+
+pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
+    let (options, progress) = (&context.options, Progress::of(context));
+    let (layout, clients, wanted) = (
+        Layout::new(options, Role::Member)?,
+        clients(options)?,
+        Wanted::read(options)?,
+    );
+    let restores = options.is_set("restore");
+    if !restores && (wanted.time.is_some() || wanted.timeline.is_some()) {
+        return Err(options.invalid("'--to' and '--timeline' need '--restore'."));
+    }
+    let requested = requested(options).await?;
+    let _lock = layout.lock()?;
+    let mut record = match Record::read(&layout)? {
+        Some(known) => continued(known, requested, &layout)?,
+        None => requirements::unused_host(&layout, &requested.invitation).map(|()| requested)?,
+    };
+    let (scope, name) = (record.invitation.cluster.scope.clone(), record.name.clone());
+    if record.stage > Stage::Installed {
+        return context.print(format!(
+            "This host is already the member {name} of {scope}. Nothing was changed."
+        ));
+    }
+    if record.stage == Stage::New {
+        let restore = if restores {
+            Some(restored::plan(context, &layout, &mut record, wanted).await?)
+        } else {
+            None
+        };
+        layout.prepare(&mut record)?;
+        let _owner = layout.account.assume()?;
+        if let Some(restore) = restore {
+            restored::replay(context, &restore).await?;
+        }
+        if let DcsSection::Raft(section) = DcsSection::parse(&files::tree(&layout, &record))? {
+            RaftNode::create_store(&(&section).into())
+                .map_err(|error| Failure::refused(chain(&error)))?;
+        }
+    }
+    if !layout.config().exists() {
+        let (mut bootstrap, former) = match restores {
+            true => restored::bootstrap(&layout, &record),
+            false => (
+                json!({"initdb": ["data-checksums", {"encoding": "UTF8"}]}),
+                Map::new(),
+            ),
+        };
+        bootstrap["dcs"] = files::cluster_settings(former, &clients, layout.account.name()).into();
+        layout.write_config(&mut record, Some(bootstrap))?;
+    }
+    progress.step(format!(
+        "Wrote {}, and the certificates in {}.",
+        layout.config().display(),
+        layout.tls.display()
+    ));
+    if !layout.start(context, &record.invitation).await? {
+        return Ok(());
+    }
+
+    let member = LocalMember::of(context)?;
+    let own = progress
+        .wait(Some(AGENT_TIMEOUT), async || {
+            let cluster = member.read().await.unwrap_or_default();
+            let leader = cluster.leader_member().filter(|_| {
+                cluster.initialize.system_identifier().is_some() && cluster.config.is_some()
+            });
+            let leader = leader.filter(|it| it.data.state == Some(primacy_model::State::Running));
+            Ok(leader.cloned().ok_or(format!(
+                "{name} does not lead yet. `journalctl -u primacy` has the log of its agent"
+            )))
+        })
+        .await?;
+    // With that section, a host that has lost its data would create an empty cluster after `store recover`.
+    layout.edit_config(|it| files::without_bootstrap(it).into())?;
+    member
+        .remote
+        .request(&own, Method::POST, "reload", None)
+        .await
+        .map_err(Failure::refused)?;
+    if restores {
+        let _owner = layout.account.assume()?;
+        restored::copy(&layout, &record)
+            .remove(&member.programs(None).await?)
+            .await?;
+    }
+    record.save(&layout, Stage::Finished)?;
+    context.print(format!(
+        "{name} leads the cluster {scope}, with PostgreSQL {}.",
+        record.invitation.major
+    ))?;
+    context.print("Next, add two hosts with `primacy invite` and `primacy join`. There are no backups until `primacy backup enable`.")
+}
+
+fn clients(options: &Options) -> Result<Vec<IpNet>, Failure> {
+    let parse = |text: &str| match text
+        .parse::<IpNet>()
+        .or_else(|_| text.parse::<std::net::IpAddr>().map(IpNet::from))
+    {
+        Ok(network) => Ok(network.trunc()),
+        Err(_) => refuse!("--clients has {text:?}. Name a network such as 10.0.0.0/24"),
+    };
+    options
+        .texts("clients")
+        .iter()
+        .flat_map(|it| it.split(','))
+        .map(str::trim)
+        .map(parse)
+        .collect()
+}
+
+/// Returns the record of a new cluster with these options.
+async fn requested(options: &Options) -> Result<Record, Failure> {
+    let port = |name, usual| {
+        let given = options.parsed(name, "a port from 1024 to 65534", |it| {
+            it.parse().ok().filter(|it| (1024..u16::MAX).contains(it))
+        });
+        given.map(|it| it.unwrap_or(usual))
+    };
+    let cluster = Blueprint {
+        scope: requirements::name("cluster", options.cluster().unwrap_or_default())?,
+        id: format!("{:032x}", rand::random::<u128>()),
+        data_dir: requirements::path(options, "data-dir")?,
+        port: port("port", 5432)?,
+        api_port: port("api-port", 8008)?,
+        store_port: port("store-port", 2380)?,
+        router_port: port("router-port", 5000)?,
+    };
+    if ![
+        cluster.port,
+        cluster.store_port,
+        cluster.api_port,
+        cluster.api_port + 1,
+        cluster.router_port,
+        cluster.router_port + 1,
+    ]
+    .iter()
+    .all_unique()
+    {
+        refuse!(
+            "the ports must differ. Routers also use the ones after --api-port and --router-port"
+        );
+    }
+    let (address, (_, major, bin_dir)) = (
+        requirements::address(options)?,
+        requirements::programs(options, None).await?,
+    );
+    let mut init = options.texts("clients");
+    init.extend(
+        [
+            options.is_set("restore").then_some("restore"),
+            options.text("to"),
+            options.text("timeline"),
+        ]
+        .into_iter()
+        .flatten()
+        .map(String::from),
+    );
+    let keys = Authorities::new(options, 0)?.issue(Role::Member, &address)?;
+    Ok(Record {
+        format: FORMAT,
+        stage: Stage::New,
+        name: requirements::member_name(options)?,
+        bin_dir,
+        init: Some(init),
+        invitation: Invitation {
+            cluster,
+            role: Role::Member,
+            address,
+            major,
+            contacts: Vec::new(),
+            keys,
+            backup_config: None,
+        },
+    })
+}
+
+/// Returns the record with which a repeated `init` continues. Until the first start, a restore may get another target.
+fn continued(mut known: Record, mut requested: Record, layout: &Layout) -> Result<Record, Failure> {
+    requested
+        .invitation
+        .cluster
+        .id
+        .clone_from(&known.invitation.cluster.id);
+    if known.stage == Stage::New && known.init.is_some() {
+        known.init.clone_from(&requested.init);
+    }
+    let identity = |it: &Record| {
+        (
+            it.name.clone(),
+            it.init.clone(),
+            it.invitation.cluster.clone(),
+            it.invitation.address.clone(),
+        )
+    };
+    let cluster = &known.invitation.cluster;
+    if identity(&known) != identity(&requested) {
+        refuse!(
+            "this host was set up as the member {} of {}, with other options. To begin again, stop its agent, and move away {}, {}, and {}",
+            known.name,
+            cluster.scope,
+            layout.config().display(),
+            layout.tls.display(),
+            layout.state(cluster).display()
+        );
+    }
+    Ok(known)
+}

@@ -1,0 +1,349 @@
+//! `join`: sets this host up from an invitation, or refreshes one that has joined.
+
+use std::path::Path;
+
+use primacy_client::Target;
+use primacy_client::observe::facts::failover_report_of;
+use primacy_model::{Cluster, ConnUrl, ProblemKind, ReplicationState, slot_name};
+use primacy_net::{ClientOptions, HttpClient, TlsClientOptions, Verify};
+use tokio::time::Instant;
+
+use super::invitation::{Invitation, Role, endpoint};
+use super::layout::Layout;
+use super::record::{FORMAT, Record, Stage};
+use super::{files, rekey, requirements, votes};
+use crate::Failure;
+use crate::context::Context;
+use crate::embedded::STATUS_TIMEOUT;
+use crate::error::refuse;
+use crate::host::{AGENT_TIMEOUT, LocalMember, Progress, size_of};
+use crate::sql::connection::Connection;
+use crate::sql::libpq::Login;
+
+pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
+    let invitation = Invitation::parse(&match context
+        .options
+        .text("FILE")
+        .filter(|it| *it != "-")
+        .map(Path::new)
+    {
+        Some(path) => String::from_utf8_lossy(
+            &crate::console::read_file(path).map_err(Failure::file("read", path))?,
+        )
+        .into(),
+        None if std::io::IsTerminal::is_terminal(&std::io::stdin()) => String::new(),
+        None => context.console.read_everything().await?,
+    })?;
+    let (layout, progress) = (
+        Layout::new(&context.options, invitation.role)?,
+        Progress::of(context),
+    );
+    let _lock = layout.lock()?;
+    let mut record = match Record::read(&layout)? {
+        Some(known) => refreshed(context, &layout, known, invitation).await?,
+        None => admitted(context, &layout, invitation).await?,
+    };
+    if record.stage == Stage::New {
+        layout.prepare(&mut record)?;
+    }
+    if !layout.config().exists() {
+        layout.write_config(&mut record, None)?;
+    }
+    layout.edit_config(|it| files::with_contacts(it, &record.invitation))?;
+    layout.write_backup_files(&record.invitation)?;
+    match record.stage {
+        Stage::Rekeying => return rekey::install(context, &layout, &mut record).await,
+        Stage::Finished => {
+            return context.print(
+                "This host has joined before. Its contacts and backup files are up to date.",
+            );
+        }
+        _ => progress.step(format!(
+            "Wrote {}, and the certificates in {}.",
+            layout.config().display(),
+            layout.tls.display()
+        )),
+    }
+    if !layout.start(context, &record.invitation).await? {
+        return Ok(());
+    }
+    let result = match layout.role {
+        Role::Router => wait_for_router(&progress, &layout, &record.invitation).await?,
+        _ => take_part(context, &record).await?,
+    };
+    record.save(&layout, Stage::Finished)?;
+    context.console.write(&result)
+}
+
+/// Returns the record of a new host, after all checks.
+async fn admitted(
+    context: &Context,
+    layout: &Layout,
+    invitation: Invitation,
+) -> Result<Record, Failure> {
+    requirements::unused_host(layout, &invitation)?;
+    let bin_dir = match layout.role {
+        Role::Member => {
+            requirements::programs(&context.options, Some(invitation.major))
+                .await?
+                .2
+        }
+        _ => None,
+    };
+    let record = Record {
+        format: FORMAT,
+        stage: Stage::New,
+        name: requirements::member_name(&context.options)?,
+        bin_dir,
+        init: None,
+        invitation,
+    };
+    let scratch =
+        tempfile::tempdir_in(&layout.etc).map_err(Failure::file("write in", &layout.etc))?;
+    let trial = Layout {
+        tls: scratch.path().into(),
+        ..layout.clone()
+    };
+    trial.write_keys(&record.invitation.keys)?;
+    let unreachable = |error: String| {
+        Failure::refused(format!(
+            "this host cannot use the cluster: {}. Check the firewall. After `primacy rekey`, an older invitation is void",
+            error.trim_end()
+        ))
+    };
+    reach_member(&trial, &record).await.map_err(unreachable)?;
+    if layout.role == Role::Router {
+        return Ok(record);
+    }
+    let remote = context.connect_by(&files::tree(&trial, &record))?;
+    let cluster = remote
+        .read(&Target {
+            scope: record.invitation.cluster.scope.clone(),
+            group: None,
+        })
+        .await
+        .map_err(|it| unreachable(it.to_string()))?;
+    if layout.role == Role::Witness && cluster.members.len() < 2 {
+        refuse!("a witness needs two members. Join the second member first");
+    }
+    for member in cluster
+        .members
+        .iter()
+        .filter(|it| layout.role == Role::Member && slot_name(&it.name) == slot_name(&record.name))
+    {
+        if remote.get(member, "liveness", STATUS_TIMEOUT).await.is_ok() {
+            refuse!(
+                "the member {} is running. Choose another name with --name",
+                member.name
+            );
+        }
+    }
+    Ok(record)
+}
+
+/// Tests the REST API and PostgreSQL of one member, with the new certificate.
+async fn reach_member(trial: &Layout, record: &Record) -> Result<(), String> {
+    let Invitation {
+        cluster,
+        contacts,
+        role,
+        ..
+    } = &record.invitation;
+    let tls = TlsClientOptions::of_files(
+        Some(trial.tls.join("members.pem")),
+        Some(trial.tls.join("host.pem")),
+        None,
+        Verify::Full,
+    );
+    let client = HttpClient::new(ClientOptions {
+        tls,
+        ..ClientOptions::default()
+    });
+    let login = Login::of_role(
+        &files::tree(trial, record),
+        if *role == Role::Router {
+            "router"
+        } else {
+            "superuser"
+        },
+        &Default::default(),
+    );
+    let reach = async |host: &String| {
+        let url = format!("https://{}/liveness", endpoint(host, cluster.api_port));
+        client
+            .get(&url, Instant::now() + STATUS_TIMEOUT)
+            .await
+            .map_err(|it| primacy_model::chain(&it))?;
+        if *role != Role::Witness {
+            Connection::open(
+                &ConnUrl {
+                    host: host.clone(),
+                    port: cluster.port,
+                    database: None,
+                },
+                &login,
+            )
+            .await
+            .map_err(|it| it.text)?;
+        }
+        Ok(())
+    };
+    let mut result = Err("the invitation names no other member".to_owned());
+    for host in contacts {
+        result = reach(host).await;
+        if result.is_ok() {
+            break;
+        }
+    }
+    result
+}
+
+/// Returns the record of a host that has one already. It keeps its keys, unless the authorities are new.
+async fn refreshed(
+    context: &mut Context,
+    layout: &Layout,
+    mut record: Record,
+    mut invitation: Invitation,
+) -> Result<Record, Failure> {
+    let known = &record.invitation;
+    let (scope, is_same) = (
+        &known.cluster.scope,
+        known.cluster.id == invitation.cluster.id,
+    );
+    // A router follows a cluster that `init --restore` has created again.
+    if known.address != invitation.address
+        || !is_same && (layout.role != Role::Router || *scope != invitation.cluster.scope)
+    {
+        refuse!(
+            "this host belongs to {scope} at {}, and the invitation is for another cluster or address. To use the invitation, stop {}, and move away {}, {}, and {}",
+            known.address,
+            layout.unit(),
+            layout.config().display(),
+            layout.tls.display(),
+            layout.state(&known.cluster).display()
+        );
+    }
+    let mut stage = record.stage;
+    if known.keys.members == invitation.keys.members {
+        invitation.keys = known.keys.clone();
+    } else if is_same && invitation.keys.generation < known.keys.generation {
+        refuse!(
+            "the invitation has older keys than this host. Run `primacy invite` where `primacy rekey` ran"
+        );
+    } else if !context.options.is_set("rekey") {
+        refuse!(
+            "the invitation is from other authorities than this host's certificate. If that is intended, add --rekey"
+        );
+    } else if stage != Stage::New {
+        rekey::require_pause(context, layout).await?;
+        stage = if is_same { Stage::Rekeying } else { Stage::New };
+        if !is_same && layout.root.is_none() {
+            layout.systemctl(&["stop"]).await?;
+        }
+    }
+    record.invitation = invitation;
+    record.save(layout, stage)?;
+    Ok(record)
+}
+
+async fn wait_for_router(
+    progress: &Progress,
+    layout: &Layout,
+    Invitation {
+        address, cluster, ..
+    }: &Invitation,
+) -> Result<String, Failure> {
+    let (client, url) = (
+        HttpClient::new(ClientOptions::default()),
+        format!(
+            "http://{}/readiness",
+            endpoint(address, cluster.api_port.saturating_add(1))
+        ),
+    );
+    progress
+        .wait(Some(AGENT_TIMEOUT), async || {
+            let is_ready = client
+                .get(&url, Instant::now() + STATUS_TIMEOUT)
+                .await
+                .is_ok_and(|it| it.status.is_success());
+            Ok(is_ready.then_some(()).ok_or(
+                "the router is not ready. `journalctl -u primacy-router` has its log".into(),
+            ))
+        })
+        .await?;
+    Ok(format!(
+        "The router is ready. Applications connect with:\n\n    host={address} port={} sslmode=verify-full sslrootcert={}\n",
+        cluster.router_port,
+        layout.tls.join("all.pem").display()
+    ))
+}
+
+/// Settles the votes, waits for a member's copy, and returns the verdict. The votes come first, because a copy may take hours.
+async fn take_part(context: &Context, record: &Record) -> Result<String, Failure> {
+    let (remote, target, progress) = (context.connect()?, context.target()?, Progress::of(context));
+    let (name, invitation) = (record.name.as_str(), &record.invitation);
+    let is_member = invitation.role == Role::Member;
+    let own = |cluster: &Cluster| {
+        cluster
+            .member(name)
+            .filter(|it| {
+                it.data
+                    .connection()
+                    .is_some_and(|it| it.host == invitation.address)
+            })
+            .cloned()
+    };
+    let absent =
+        || format!("the agent of {name} is not in the store. `journalctl -u primacy` has its log");
+    let cluster = progress
+        .wait(Some(AGENT_TIMEOUT), async || {
+            Ok(remote
+                .read(&target)
+                .await
+                .ok()
+                .filter(|it| !is_member || own(it).is_some())
+                .ok_or_else(absent))
+        })
+        .await?;
+    let has_votes = votes::settle(context, invitation, &cluster).await?;
+    if is_member {
+        let local = LocalMember::of(context)?;
+        progress.step("Copying the data.");
+        progress
+            .wait(None, async || {
+                let Ok(cluster) = remote.read(&target).await else {
+                    return Ok(Err("the store does not respond".into()));
+                };
+                let member = own(&cluster).ok_or_else(|| Failure::refused(absent()))?;
+                if let Some(problem) =
+                    member.data.problems.iter().find(|it| {
+                        it.is(ProblemKind::CopyFailed) || it.is(ProblemKind::StartFailed)
+                    })
+                {
+                    refuse!(
+                        "{problem}. The agent keeps trying. Correct that, and run the command again"
+                    );
+                }
+                let streams = member.data.replication_state == Some(ReplicationState::Streaming)
+                    && local.status(&member).await["state"] == "running";
+                Ok(if streams || cluster.is_led_by(name) {
+                    Ok(())
+                } else {
+                    Err(member.data.problems.first().map_or_else(
+                        || format!("{} are here", size_of(local.data_dir())),
+                        ToString::to_string,
+                    ))
+                })
+            })
+            .await?;
+        progress.step(format!("{name} streams from the leader."));
+    }
+    if !has_votes {
+        return Ok(
+            "Two hosts are not highly available. Add a third member, or a witness.\n".into(),
+        );
+    }
+    let mut report = failover_report_of(&remote, &target).await?.1;
+    report.not_tested.clear();
+    Ok(report.text())
+}

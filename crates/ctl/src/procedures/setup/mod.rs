@@ -1,0 +1,17 @@
+//! `init`, `invite`, `join`, and `rekey`: a cluster whose hosts know each other by certificates.
+//!
+//! Every host is set up from an [`invitation`]; `init` and `rekey` write one for their own host. The host keeps it in its [`record`],
+//! with the stage that it has reached, so an interrupted command continues with the same keys. The agents read only ordinary files.
+
+mod files;
+pub(crate) mod init;
+mod installation;
+mod invitation;
+pub(crate) mod invite;
+pub(crate) mod join;
+mod layout;
+mod record;
+pub(crate) mod rekey;
+mod requirements;
+mod restored;
+mod votes;
