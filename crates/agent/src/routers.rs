@@ -1,6 +1,7 @@
 //! The routers that poll this agent, and their drain before a planned stop. Nothing is stored, and nothing runs without a router.
 
 mod absence;
+mod primary;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,11 +13,12 @@ use primacy_ha::{Drain, DrainReport, Lease};
 use primacy_model::routing::{
     DrainNotice, DrainPhase, HbaHistory, RouterSessions, RouterStatus, RoutingRequest,
 };
-use primacy_model::{MemberName, Problem, ProblemKind, Severity, State};
+use primacy_model::{Evidence, MemberName, Problem, ProblemKind, Severity, State};
 use primacy_postgres::{HbaCheck, Server, Survey};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+pub(crate) use self::primary::PRIMARY_MAX_AGE;
 use crate::clock;
 use crate::journal::Journal;
 use crate::published::StatusSnapshot;
@@ -27,6 +29,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) const MAX_POLLS: usize = 256;
 /// Maximum time for the routers to list their sessions. It allows for one lost response.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time for the routers to open a new connection. They give a login up after 5 s.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time between two steps of a drain while no request arrives.
 const STEP_INTERVAL: Duration = Duration::from_millis(25);
 /// Time between two reads of `pg_hba.conf`. Routers look for new rules equally often.
@@ -47,6 +51,10 @@ struct Shared {
     notices: watch::Sender<Notices>,
     /// Held while the routers are asked for their sessions.
     listing: tokio::sync::Mutex<()>,
+    /// Held during a search for the primary.
+    primary_test: Arc<tokio::sync::Mutex<()>>,
+    /// Signals that the writes of a router's clients have stopped, or work again.
+    outages: Notify,
 }
 
 /// The parts of a response that are not in the status snapshot.
@@ -56,6 +64,9 @@ pub(crate) struct Notices {
     pub(crate) hba_ok: bool,
     pub(crate) hba_history: HbaHistory,
     pub(crate) listing: Option<u64>,
+    pub(crate) trial: Option<u64>,
+    /// The member that has last passed the health check of a primary, and when.
+    pub(crate) primary: Option<(String, Instant)>,
     /// `hba_ok` is not current yet.
     pub(crate) awaits_hba: bool,
 }
@@ -69,6 +80,14 @@ struct Router {
     sent: Option<(u64, Option<DrainNotice>)>,
     open_polls: usize,
     last_poll_ended: Option<Instant>,
+}
+
+/// Returns why the clients of a router cannot write.
+fn outage(request: &RoutingRequest) -> Option<&String> {
+    match &request.writes {
+        Evidence::Refuted(error) => Some(error),
+        _ => request.outage.as_ref(),
+    }
 }
 
 /// An open request. The router is forgotten if no other one follows its end.
@@ -109,6 +128,9 @@ impl Routers {
         let router = known.entry(id.clone()).or_default();
         let confirmed = router.sent.filter(|(seq, _)| request.seen == Some(*seq));
         router.seen = confirmed.and_then(|(_, drain)| drain);
+        if outage(&router.request).is_some() != outage(&request).is_some() {
+            self.0.outages.notify_one();
+        }
         router.request = request;
         router.open_polls += 1;
         self.0.requested.notify_waiters();
@@ -184,12 +206,57 @@ impl Routers {
         task.await.unwrap_or_default()
     }
 
-    /// Returns why routers cannot use this member. A server that does not run has a problem of its own.
+    /// Makes each router open a new connection to this member, and waits until [`Self::problems`] has the results.
+    pub(crate) async fn test_connections(&self) {
+        let routers = self.clone();
+        // The request must end even if the caller leaves.
+        let task = tokio::spawn(async move {
+            let number = clock::now().0.as_micros() as u64;
+            let is_pending = |it: &Router| it.request.tried.is_some_and(|tried| tried < number);
+            routers.announce(|it| it.trial = it.trial.max(Some(number)));
+            let _ = timeout(TRIAL_TIMEOUT, async {
+                while routers.each(is_pending).contains(&true) {
+                    sleep(STEP_INTERVAL).await;
+                }
+            })
+            .await;
+            routers.announce(|it| it.trial = it.trial.filter(|later| *later > number));
+        });
+        let _ = task.await;
+    }
+
+    /// Returns whether the transactions of the routers' clients commit on the primary, which may be another member. Routers report the
+    /// last 5 s, and are forgotten soon after their last request. A router that cannot reach the primary says nothing about it.
+    pub(crate) fn writes(&self) -> Evidence {
+        let reports = self.each(|it| it.request.writes.clone());
+        match reports.contains(&Evidence::Confirmed) {
+            true => Evidence::Confirmed,
+            false => reports.into_iter().fold(Evidence::Unknown, Evidence::or),
+        }
+    }
+
+    /// Waits until the writes of a router's clients have stopped, or work again. It serves one caller.
+    pub(crate) async fn outages_changed(&self) {
+        self.0.outages.notified().await;
+    }
+
     pub(crate) fn problems(
         &self,
         status: &StatusSnapshot,
         survey: Option<&Survey>,
     ) -> Vec<Problem> {
+        // All agents report it alike, because the router may not reach the leader's.
+        let stopped = self.each(|Router { request, .. }| {
+            let text = format!("{} (router {})", outage(request)?, request.address);
+            let problem = Problem::new(ProblemKind::RouterNoWrites, &status.scope, text);
+            Some(problem.about(&request.address))
+        });
+        let stopped = stopped.into_iter().flatten();
+        stopped.chain(self.obstacles(status, survey)).collect()
+    }
+
+    /// Returns why routers cannot use this member. A server that does not run has a problem of its own.
+    fn obstacles(&self, status: &StatusSnapshot, survey: Option<&Survey>) -> Vec<Problem> {
         if status.state != State::Running {
             return Vec::new();
         }

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 pub(crate) use primacy_model::routing::Port;
 
-use crate::members::Directory;
+use crate::members::{Directory, Outage};
 pub(crate) use crate::server::Server;
 use crate::topology::Topology;
 
@@ -74,6 +74,7 @@ pub(crate) struct Routes {
     targets: [watch::Sender<Vec<Arc<Server>>>; 2],
     is_stopping: watch::Sender<bool>,
     is_cut_off: watch::Sender<bool>,
+    pub(crate) outage: Mutex<Outage>,
     hold_timeout: Duration,
     /// The address to which the primary port is bound.
     listen: SocketAddr,
@@ -95,6 +96,7 @@ impl Routes {
             targets: Default::default(),
             is_stopping: watch::Sender::new(false),
             is_cut_off: watch::Sender::new(false),
+            outage: Mutex::default(),
             hold_timeout: config.hold_timeout,
             listen,
         }
@@ -143,7 +145,8 @@ impl Routes {
     }
 
     /// Returns why a client should use another router. A failover is no reason, because every router would have it.
-    pub(crate) fn why_unready(&self) -> Option<&'static str> {
+    pub(crate) fn why_unready(&self) -> Option<String> {
+        let outage = self.outage.lock().unready.clone();
         let state = self.state.lock();
         let primary = state.primary.as_ref().and_then(|name| {
             state
@@ -151,21 +154,22 @@ impl Routes {
                 .get(name)
                 .zip(state.directory.members.get(name))
         });
-        match primary {
-            _ if self.is_stopping() => Some("stopping"),
-            _ if !state.has_had_primary => Some("it has not reached a primary yet"),
-            _ if *self.is_cut_off.borrow() => Some("it reaches no member"),
+        let why = match primary {
+            _ if self.is_stopping() => return Some("stopping".to_owned()),
+            _ if !state.has_had_primary => "it has not reached a primary yet",
+            _ if *self.is_cut_off.borrow() => "it reaches no member",
             _ if state.directory.is_uninformed(CUT_OFF_DELAY) => {
-                Some("it can use no agent, and would not follow a failover")
+                "it can use no agent, and would not follow a failover"
             }
             Some((server, member))
                 if server.order(Port::Primary) == Order::Relay
                     && !(member.postgresql.is_up && server.admission.admits()) =>
             {
-                Some("it cannot admit clients to the primary")
+                "it cannot admit clients to the primary"
             }
-            _ => None,
-        }
+            _ => return outage,
+        };
+        Some(outage.map_or_else(|| why.to_owned(), |cause| format!("{why}: {cause}")))
     }
 
     pub(crate) async fn ready(&self) {

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use primacy_model::routing::HbaHistory;
 use tokio::sync::watch;
 
-use crate::members::{Connector, Facts, Sighting};
+use crate::members::{Connector, Facts, Sighting, Trials, Writes};
 use crate::routes::{Order, Port};
 
 /// Delay before a login tests whether a server runs. A crashed backend closes its socket just before the postmaster notices the crash.
@@ -40,6 +40,10 @@ pub(crate) struct Server {
     pub(crate) extension_settings: Vec<String>,
     /// The login's cache of this server's `pg_hba.conf`, and its pending lookups.
     pub(crate) admission: crate::login::Admission,
+    pub(crate) trials: Trials,
+    pub(crate) writes: Writes,
+    /// The router's role, unless it is a superuser.
+    pub(crate) own_role: Option<Vec<u8>>,
     local_address: Option<IpAddr>,
     orders: [watch::Sender<Order>; 2],
     has_contact: AtomicBool,
@@ -66,6 +70,9 @@ impl Server {
             version_num: facts.version_num,
             extension_settings: facts.extension_settings.clone(),
             admission: crate::login::Admission::default(),
+            trials: Trials::default(),
+            writes: Writes::default(),
+            own_role: facts.own_role.clone(),
             local_address: facts.local_address,
             orders: [Order::Hold; 2].map(watch::Sender::new),
             has_contact: AtomicBool::new(false),

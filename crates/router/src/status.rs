@@ -188,7 +188,7 @@ fn metrics(router: &Router) -> String {
         );
         by_member(
             "member_refuses_logins",
-            "1 if the router cannot evaluate the member's pg_hba.conf.",
+            "1 if the router cannot evaluate the member's pg_hba.conf, or that admits no client from the router.",
             &|name| {
                 state
                     .servers

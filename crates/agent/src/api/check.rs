@@ -128,8 +128,13 @@ impl Api {
                 false => None,
             }
         };
-        let (problems, (peers, of_logins), profile) =
-            tokio::join!(self.monitored(None, is_routine), peers.run(), profile);
+        let monitored = async {
+            if !is_routine {
+                self.routers.test_connections().await;
+            }
+            self.monitored(None, is_routine).await
+        };
+        let (problems, (peers, of_logins), profile) = tokio::join!(monitored, peers.run(), profile);
         let (profile, of_profile) = profile.unzip();
         // The monitor's text of a problem has the better remedy.
         let others = Problem::joined([of_logins, of_profile.unwrap_or_default()].concat());

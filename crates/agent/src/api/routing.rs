@@ -12,11 +12,11 @@ use super::answer::{Answer, ErrorPage};
 use super::route::Query;
 use super::status::Status;
 use super::{Api, health};
-use crate::routers::{MAX_POLLS, Notices};
+use crate::routers::{MAX_POLLS, Notices, PRIMARY_MAX_AGE};
 
 /// Maximum time for which a request waits for a change. Each response extends the leader's claim.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same during a drain, which needs the reports in the requests, and during a doubt, whose end publishes no snapshot.
+/// The same during a drain or a trial, which need the reports in the requests, and during a doubt, whose end publishes no snapshot.
 const SHORT_POLL_TIMEOUT: Duration = Duration::from_millis(50);
 
 impl Api {
@@ -27,7 +27,7 @@ impl Api {
             .problems(&status, status.diagnosis.survey.as_ref());
         Answer::json(
             200,
-            json!({"routers": self.routers.statuses(), "problems": problems}),
+            json!({"routers": self.routers.statuses(), "problems": problems, "writes": self.routers.writes()}),
         )
     }
 
@@ -45,7 +45,11 @@ impl Api {
         let request = request
             .filter(|it| !it.router.is_empty())
             .ok_or(Answer::Page(ErrorPage::BadRequest))?;
-        let seen = request.seen;
+        let (seen, tried) = (request.seen, request.tried);
+        if request.lacks_primary {
+            self.routers
+                .look_for_primary(&self.published(), self.peers());
+        }
         let poll = self.routers.poll(request, caller).ok_or_else(|| {
             Answer::text(503, format!("an agent serves at most {MAX_POLLS} routers"))
         })?;
@@ -60,7 +64,8 @@ impl Api {
             let notices = changes.borrow_and_update().clone();
             let is_doubted = self.standbys.doubt.is_doubted();
             let response = self.routing_response(&notices, is_doubted, arrived);
-            let awaits_reports = notices.drain.is_some_and(|it| it.phase != DrainPhase::Stop);
+            let awaits_reports = notices.drain.is_some_and(|it| it.phase != DrainPhase::Stop)
+                || tried.is_some() && tried < notices.trial;
             let deadline = match awaits_reports || is_doubted {
                 true => arrived + SHORT_POLL_TIMEOUT,
                 false => arrived + POLL_TIMEOUT,
@@ -127,8 +132,10 @@ impl Api {
                 && published.global.standby_cluster.is_none()
                 && !self.is_distributed,
             listing: notices.listing,
-            trial: None,
-            primary: None,
+            trial: notices.trial,
+            primary: (notices.primary.clone())
+                .filter(|(_, at)| now < *at + PRIMARY_MAX_AGE)
+                .map(|(name, _)| name),
             drain_timeout_ms: milliseconds(published.global.drain_timeout),
             drain: notices.drain,
             members: others.chain([own]).collect(),

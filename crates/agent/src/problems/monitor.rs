@@ -100,6 +100,7 @@ impl Monitor {
         loop {
             let check = tokio::select! {
                 () = sleep_until(due) => None,
+                () = self.routers.outages_changed() => None,
                 Some(check) = checks.recv() => Some(check),
                 Ok(()) = self.configuration.changed() => {
                     memory.costly = None;

@@ -16,7 +16,7 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Row, Statement};
 
 use super::Failure;
-use super::hba::Rule;
+use super::hba::{self, Rule};
 use super::origin::Origin;
 use super::refusal::Refusal;
 use super::secret::Verifier;
@@ -82,6 +82,8 @@ struct State {
     has_tls: Option<bool>,
     needs_tls13: bool,
     problem: Option<String>,
+    /// Why the server would refuse each client of this router under the accepted rules.
+    exclusion: Option<String>,
     /// [`ROLE`], prepared on this control connection.
     statement: Option<(Weak<Client>, Statement)>,
 }
@@ -129,11 +131,13 @@ pub(super) fn control(server: &Server) -> Result<Arc<Client>, Failure> {
 impl Admission {
     /// Returns why the router admits no client to this server.
     pub(crate) fn problem(&self) -> Option<String> {
-        self.state.lock().problem.clone()
+        let state = self.state.lock();
+        state.problem.clone().or(state.exclusion.clone())
     }
 
     pub(crate) fn admits(&self) -> bool {
-        self.state.lock().accepted.is_some()
+        let state = self.state.lock();
+        state.accepted.is_some() && state.exclusion.is_none()
     }
 
     /// Returns the setting `ssl`, once it has been read.
@@ -277,6 +281,7 @@ impl Admission {
         state.problem = result.as_ref().err().map(Failure::to_string);
         if let Ok(accepted) = &result {
             state.accepted = Some(accepted.clone());
+            state.exclusion = exclusion(server, accepted);
         }
         result
     }
@@ -356,6 +361,21 @@ impl Admission {
             )),
         }
     }
+}
+
+/// Tests the address from which the server sees the router. With two networks, two address families, or NAT, it is not the clients' one.
+fn exclusion(server: &Server, accepted: &Accepted) -> Option<String> {
+    let address = server.local_address()?.to_canonical();
+    let own_role = server.own_role.as_deref();
+    let admits = |rules: &Arc<[Rule]>| hba::may_admit_clients(rules, address, own_role);
+    (!accepted.rules.iter().any(admits)).then(|| {
+        format!(
+            "pg_hba.conf of {} admits no client's password from {address}, the address from which the router connects. \
+             Add a line such as `hostssl all all {} scram-sha-256` to postgresql.pg_hba",
+            server.name,
+            ipnet::IpNet::from(address)
+        )
+    })
 }
 
 /// Returns the rules that the files have now, and the files.

@@ -103,6 +103,28 @@ pub(super) fn ignores(rules: &[Rule], applicant: &Applicant<'_>) -> bool {
     }
 }
 
+/// Returns false only if the rules certainly admit none of the logins that a router at this address makes for its clients.
+/// A line that names only `own_role` is not for clients.
+pub(super) fn may_admit_clients(rules: &[Rule], address: IpAddr, own_role: Option<&[u8]>) -> bool {
+    let has_all = |names: &[Vec<u8>]| names.iter().any(|it| it == b"all");
+    [true, false].into_iter().any(|is_encrypted| {
+        let decide = |rule: &Rule| {
+            let applies = rule.has_kind(is_encrypted).min(rule.has_address(address));
+            let takes_password = rule.strictness().is_some()
+                || matches!(rule.method.as_str(), "ldap" | "pam") && !rule.needs_certificate;
+            let is_for_clients = rule.databases.iter().any(|it| it != b"replication")
+                && rule.users.iter().any(|it| Some(&it[..]) != own_role);
+            match applies {
+                Match::No => None,
+                _ if takes_password => is_for_clients.then_some(true),
+                Match::Yes if has_all(&rule.databases) && has_all(&rule.users) => Some(false),
+                _ => None,
+            }
+        };
+        rules.iter().find_map(decide).unwrap_or(false)
+    })
+}
+
 impl Rule {
     /// Ranks the methods so that a client that passes one would also pass the lower ones. Other methods cannot be compared.
     fn strictness(&self) -> Option<usize> {
@@ -110,15 +132,19 @@ impl Rule {
         methods.position(|method| method == self.method && !self.needs_certificate)
     }
 
-    fn matches(&self, applicant: &Applicant<'_>) -> Match {
-        let kind = match self.kind.as_str() {
+    fn has_kind(&self, is_encrypted: bool) -> Match {
+        match self.kind.as_str() {
             // The router offers no GSSAPI encryption.
             "local" | "hostgssenc" => Match::No,
             "host" | "hostnogssenc" => Match::Yes,
-            "hostssl" => applicant.is_encrypted.into(),
-            "hostnossl" => (!applicant.is_encrypted).into(),
+            "hostssl" => is_encrypted.into(),
+            "hostnossl" => (!is_encrypted).into(),
             _ => Match::Maybe,
-        };
+        }
+    }
+
+    fn matches(&self, applicant: &Applicant<'_>) -> Match {
+        let kind = self.has_kind(applicant.is_encrypted);
         let database = self
             .databases
             .iter()

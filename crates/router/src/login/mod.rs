@@ -275,6 +275,7 @@ impl Identity {
         router: &Router,
         target: &Target,
     ) -> Result<(Backend, Arc<Origin>), Failure> {
+        target.server.trials.note_attempt(self.port);
         let mut orders = target.server.orders(self.port);
         let lost = async {
             let _ = orders.wait_for(|order| *order == Order::Gone).await;
@@ -365,7 +366,10 @@ impl Identity {
             }
         };
         match backend::log_in(logins, self, target, is_delegated, &options).await {
-            Ok(Outcome::Ready(backend)) => Ok(backend),
+            Ok(Outcome::Ready(backend)) => {
+                server.trials.note_login();
+                Ok(backend)
+            }
             Ok(Outcome::NeedsPassword { is_cleartext: true }) => {
                 Err(Failure::NeedsSecret(Challenge::Cleartext))
             }

@@ -1,4 +1,4 @@
-use super::hba::{Applicant, Rule, Selection, select};
+use super::hba::{Applicant, Rule, Selection, may_admit_clients, select};
 use super::secret::{Md5Hash, Secret, Verifier};
 use super::startup::{self, Packet, Replication, Startup};
 
@@ -30,6 +30,27 @@ pub(super) fn applicant(roles: &[Vec<u8>]) -> Applicant<'_> {
         user: b"ann",
         database: Some(b"staff"),
         roles,
+    }
+}
+
+#[test]
+fn a_router_needs_a_line_for_the_passwords_of_its_clients() {
+    let other = "hostssl all all 192.168.7.0/255.255.255.0 scram-sha-256";
+    for (text, expected) in [
+        ("hostssl all postgres,router all cert", false),
+        (
+            "host postgres router all md5; host replication all all md5",
+            false,
+        ),
+        ("host all all all reject; host all all all md5", false),
+        ("hostnossl all all all reject; host all all all md5", true),
+        ("host all bob all reject; host shop ann samenet ldap", true),
+        ("host all all samehost reject; host all all all md5", true),
+        ("hostssl all all 10.0.0.0/255.0.0.0 scram-sha-256", true),
+    ] {
+        let rules = rules(&format!("{text}; {other}"));
+        let admits = may_admit_clients(&rules, [10, 0, 0, 20].into(), Some(b"router"));
+        assert_eq!(admits, expected, "{text}");
     }
 }
 

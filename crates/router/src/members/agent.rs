@@ -187,8 +187,12 @@ impl Agents {
     }
 
     fn request(&self) -> RoutingRequest {
+        let outage = self.router.routes.outage.lock().clone();
         RoutingRequest {
             v: VERSION,
+            lacks_primary: outage.lacks_primary,
+            outage: outage.stopped,
+            writes: outage.writes,
             stopping: self.router.routes.is_stopping(),
             router: self.id.clone(),
             address: self.router.routes.address().to_string(),
@@ -235,6 +239,12 @@ impl Agents {
             let member = state.directory.members.get(name)?;
             member.refusal.clone().or(member.postgresql.error.clone())
         });
+        // Without a control connection, there is no trial, and `error` has the reason.
+        let trial = last.and_then(|last| last.trial);
+        let tried = match server.as_ref().filter(|it| it.control().is_some()) {
+            Some(server) => server.trials.answer(trial),
+            None => trial.unwrap_or(0),
+        };
         RoutingRequest {
             // A long poll would delay the report that the last session has stopped.
             seen: last
@@ -249,7 +259,11 @@ impl Agents {
             list: last
                 .and_then(|last| last.listing)
                 .map(|number| (number, sessions.list())),
-            problem: error.or_else(|| server?.admission.problem()),
+            tried: Some(tried),
+            problem: error.or_else(|| {
+                let server = server?;
+                (server.admission.problem()).or_else(|| server.trials.problem())
+            }),
             ..self.request()
         }
     }

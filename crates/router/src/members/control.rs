@@ -17,13 +17,13 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config, Error, Statement};
 
-use super::{POLL_INTERVAL, URGENT_POLL_INTERVAL, outcome, pause};
+use super::{POLL_INTERVAL, URGENT_POLL_INTERVAL, outcome, pause, trials, writes};
 use crate::Router;
 use crate::routes::{Order, Port, Routes, Server, State};
 use crate::topology::Observation;
 
 /// Maximum time for a login and the first queries. It allows for an overloaded server.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum time for which a host may acknowledge no packet before its server counts as gone. It outlasts a live migration.
 const HOST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -54,7 +54,8 @@ const OPTIONS: &str = "-c search_path=pg_catalog,pg_temp -c role=none -c stateme
 const FACTS: &str = "SELECT current_setting('server_version_num')::int4, pg_postmaster_start_time(), inet_client_addr(), \
     (SELECT system_identifier FROM pg_control_system()), \
     (SELECT count(set_config(name, '0', false)) FROM pg_settings WHERE name IN ('idle_session_timeout', 'transaction_timeout', 'jit')), \
-    ARRAY(SELECT lower(name) FROM pg_settings WHERE name LIKE '%.%')";
+    ARRAY(SELECT lower(name) FROM pg_settings WHERE name LIKE '%.%'), \
+    CASE current_setting('is_superuser') WHEN 'off' THEN convert_to(session_user::text, 'SQL_ASCII') END";
 
 const ROLE_WITHOUT_STATISTICS: &str = "SELECT CASE WHEN NOT pg_has_role('pg_read_all_stats', 'USAGE') THEN quote_ident(current_user) END";
 
@@ -71,6 +72,8 @@ pub(crate) struct Facts {
     pub(crate) version_num: u32,
     pub(crate) local_address: Option<IpAddr>,
     pub(crate) extension_settings: Vec<String>,
+    /// The router's role, unless it is a superuser, which clients may use too.
+    pub(crate) own_role: Option<Vec<u8>>,
     started: SystemTime,
     system_identifier: i64,
 }
@@ -91,9 +94,9 @@ struct Control {
 
 /// Why a login failed.
 pub(super) struct Failure {
-    text: String,
+    pub(super) text: String,
     /// The server refused the login for another reason than a start or a shutdown.
-    is_running: bool,
+    pub(super) is_running: bool,
 }
 
 impl Failure {
@@ -183,6 +186,7 @@ impl Connector {
                 local_address: row.try_get(2)?,
                 system_identifier: row.try_get(3)?,
                 extension_settings: row.try_get(5)?,
+                own_role: row.try_get(6)?,
             };
             let observation = client.prepare(OBSERVATION).await?;
             let first = observe(&client, &observation).await?;
@@ -359,6 +363,8 @@ impl Member<'_> {
             () = self.routes.wait_until(|_| server.order(Port::Primary) == Order::Gone) => None,
             replacement = self.poll(server, &client, &observation) => replacement,
             never = refresh => never,
+            never = trials::repeat(self.routes, server) => never,
+            never = writes::judge(server, &client) => never,
         }
     }
 

@@ -69,6 +69,8 @@ pub(crate) struct Directory {
     pub(crate) drain_timeout: Duration,
     /// In a pause, all agents may be stopped on purpose.
     is_paused: bool,
+    /// The last member that an agent has reported as a running primary, and when.
+    pub(super) seen_primary: Option<(String, Instant)>,
 }
 
 impl Directory {
@@ -81,6 +83,7 @@ impl Directory {
             new: Vec::new(),
             listed_at: None,
             is_paused: false,
+            seen_primary: None,
             drain_timeout: GlobalConfig::default().drain_timeout,
         }
     }
@@ -138,6 +141,9 @@ impl Directory {
                 .iter()
                 .filter_map(|it| it.parse().ok())
                 .collect();
+        }
+        if let Some(name) = &report.primary {
+            self.seen_primary = Some((name.clone(), now));
         }
         // An agent without `/routing` reports no version and no settings.
         if report.v > 0 {

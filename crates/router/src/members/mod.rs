@@ -5,7 +5,10 @@ mod barrier;
 mod control;
 mod directory;
 mod memory;
+mod outage;
 mod outcome;
+mod trials;
+mod writes;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +21,10 @@ pub(crate) use self::barrier::is_unconfirmed_commit;
 pub(crate) use self::control::{Connector, Facts};
 pub(crate) use self::directory::Directory;
 use self::memory::Memory;
+pub(crate) use self::outage::Outage;
 pub(crate) use self::outcome::{Commit, Outcome, Sighting};
+pub(crate) use self::trials::Trials;
+pub(crate) use self::writes::{WriteError, Writes};
 use crate::Router;
 use crate::routes::{Routes, State};
 
@@ -59,7 +65,9 @@ pub(crate) async fn follow(
     }
     let watcher = agents.clone();
     tasks.spawn(async move { watcher.watch_seeds().await });
+    let mut outage = outage::Watch::default();
     loop {
+        outage.update(&router);
         for name in router.routes.update(|state, _| state.directory.take_new()) {
             let (router, agents, connector) = (router.clone(), agents.clone(), connector.clone());
             tasks.spawn(async move {

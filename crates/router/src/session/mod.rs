@@ -40,6 +40,7 @@ mod tracker;
 mod transaction;
 mod vocabulary;
 mod words;
+mod writing;
 
 use std::fmt::Display;
 use std::sync::Arc;

@@ -240,6 +240,12 @@ impl Sessions {
         activity
     }
 
+    /// Returns whether a session of the primary port is on this server. It may visit all sessions.
+    pub(crate) fn has_writer_on(&self, server: &Server) -> bool {
+        let entries = self.entries.lock();
+        (entries.values()).any(|it| it.program.key.port == Port::Primary && it.is_on(server))
+    }
+
     /// Lets one held request pass a drain, if an open transaction may be waiting for it.
     pub(crate) fn pass_one(&self, server: &Server) {
         let entries = self.entries.lock();

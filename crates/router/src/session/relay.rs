@@ -14,7 +14,7 @@ use super::registry::Phase;
 use super::tracker::{Errand, Objection};
 use super::transaction::Course;
 use super::{Session, TERMINATE};
-use crate::routes::Order;
+use crate::routes::{Order, Port};
 use crate::wire::{self, request};
 
 /// The time for which a changed session must be idle before it is probed, so that a probe rarely delays a request.
@@ -136,6 +136,7 @@ impl Session {
                     });
             if has_responded {
                 link.server.note_contact();
+                self.report_writes(link);
             }
             if self.responses.outgoing.has_failed {
                 return Some(Stop::ClientLeft);
@@ -197,6 +198,19 @@ impl Session {
                     && !has_last_request)
                     .then_some(Stop::ClientLeft);
             }
+        }
+    }
+
+    fn report_writes(&mut self, link: &Link) {
+        let (writing, writes) = (&mut self.tracker.exchange.writing, &link.server.writes);
+        if self.port != Port::Primary {
+            return;
+        }
+        if std::mem::take(&mut writing.has_committed) {
+            writes.note_commit();
+        }
+        if let Some(error) = writing.error.take() {
+            writes.note_error(*error, &self.identity.database);
         }
     }
 

@@ -18,6 +18,7 @@ use super::obstacle::Obstacle;
 use super::state::State;
 use super::statements::Statement;
 use super::transaction::{Course, Lone, Loss, Recent};
+use super::writing::Writing;
 use crate::wire::{self, Status, response};
 
 type Name = Box<[u8]>;
@@ -169,6 +170,7 @@ impl Tracker {
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
     pub(super) state: State,
+    pub(super) writing: Writing,
     owed: VecDeque<Owed>,
     /// The last `ReadyForQuery` reported a transaction, or a `Bind` has begun one since.
     is_in_transaction: bool,

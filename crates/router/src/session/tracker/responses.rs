@@ -174,6 +174,7 @@ impl Exchange {
             (COMMAND_COMPLETE, owed @ (Owed::Query(_) | Owed::Execute(_))) => {
                 let is_done = matches!(owed, Owed::Execute(_));
                 self.state.complete(body);
+                self.writing.complete(body, self.is_copying_in);
                 self.end_copy();
                 is_done
             }
@@ -185,6 +186,7 @@ impl Exchange {
                     _ => {}
                 }
                 (self.has_failed, self.portal) = (true, None);
+                self.writing.fail(body);
                 self.spare_ready = self.end_copy();
                 if skips {
                     let sync = self.owed.iter().position(|owed| matches!(owed, Owed::Sync));
@@ -213,6 +215,7 @@ impl Exchange {
             self.course = Course::Usual;
         }
         self.state.ready();
+        self.writing.ready(status);
     }
 
     fn finish_request(&mut self) {
