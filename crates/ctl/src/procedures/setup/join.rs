@@ -262,13 +262,14 @@ async fn wait_for_router(
     );
     progress
         .wait(Some(AGENT_TIMEOUT), async || {
-            let is_ready = client
-                .get(&url, Instant::now() + STATUS_TIMEOUT)
-                .await
-                .is_ok_and(|it| it.status.is_success());
-            Ok(is_ready.then_some(()).ok_or(
-                "the router is not ready. `journalctl -u primacy-router` has its log".into(),
-            ))
+            let why = match client.get(&url, Instant::now() + STATUS_TIMEOUT).await {
+                Ok(answer) if answer.status.is_success() => return Ok(Ok(())),
+                Ok(answer) => String::from_utf8_lossy(&answer.body).trim().to_owned(),
+                Err(error) => error.to_string(),
+            };
+            Ok(Err(format!(
+                "the router is not ready: {why}. `journalctl -u primacy-router` has its log"
+            )))
         })
         .await?;
     Ok(format!(
