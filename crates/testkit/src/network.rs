@@ -145,6 +145,12 @@ impl Network {
         self.machines[to].filter(&self.rules(Some(from), ports, 100))
     }
 
+    /// Drops the packets that open a connection to a port of `to`, as a stateful firewall does. Without `from`, it affects the routers.
+    pub fn drop_new_connections(&self, from: Option<usize>, to: usize, port: u16) -> Result<()> {
+        let only = format!("tcp dport {port} tcp flags & (syn|ack) == syn drop");
+        self.machines[to].filter(&self.rules(from, None, 100).replace(" drop", &only))
+    }
+
     /// Replaces all cuts with `losses`. Each machine changes its rules in one step, so a cut that stays lets no packet through.
     pub fn set_losses(&self, losses: &[Loss]) -> Result<()> {
         for (index, machine) in self.machines.iter().enumerate() {

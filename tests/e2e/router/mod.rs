@@ -25,6 +25,7 @@ mod sessions;
 mod timeouts;
 mod topology;
 mod wire;
+mod writes;
 
 /// Maximum time for something that needs no failover. It allows for a busy machine.
 const SOON: Duration = Duration::from_secs(60);

@@ -48,7 +48,7 @@ async fn idle_session(router: &Router) -> Result<Client> {
     Ok(client)
 }
 
-fn on_network() -> ClusterBuilder {
+pub(super) fn on_network() -> ClusterBuilder {
     crate::cluster(StoreKind::Embedded)
         .on_network()
         .postgresql("pg_hba", json!(NETWORK_RULES))
