@@ -315,6 +315,7 @@ fn auxiliary(program: Auxiliary, arguments: Vec<OsString>) -> ExitCode {
     })
 }
 
+/// The large programs return a boxed future. Otherwise, this crate would compile all of their async functions, after any change.
 fn run(runtime: std::io::Result<Runtime>, program: impl Future<Output = ExitCode>) -> ExitCode {
     match runtime {
         Ok(runtime) => {

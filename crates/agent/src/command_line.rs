@@ -1,6 +1,7 @@
 //! The agent's command line, which is Patroni's.
 
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::process::ExitCode;
 
 use crate::{config_commands, startup};
@@ -50,7 +51,11 @@ pub struct AgentArgs {
 const RELAY: &[&str] = &["/proc/self/exe", "agent", "--relay-server-log"];
 
 /// Runs the requested mode. The caller handles `--version`, because it knows the program's name.
-pub async fn run(args: AgentArgs) -> ExitCode {
+pub fn run(args: AgentArgs) -> Pin<Box<dyn Future<Output = ExitCode>>> {
+    Box::pin(run_mode(args))
+}
+
+async fn run_mode(args: AgentArgs) -> ExitCode {
     if args.validate_config {
         config_commands::validate(
             args.configfile.as_deref(),

@@ -2,6 +2,7 @@
 //! machine.
 
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -20,7 +21,11 @@ use crate::supervisor::SystemdNotifier;
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the witness, configured from `path` and the environment, until it is stopped.
-pub async fn run(path: Option<PathBuf>) -> ExitCode {
+pub fn run(path: Option<PathBuf>) -> Pin<Box<dyn Future<Output = ExitCode>>> {
+    Box::pin(run_witness(path))
+}
+
+async fn run_witness(path: Option<PathBuf>) -> ExitCode {
     exit_code(witness(path).await)
 }
 

@@ -17,6 +17,7 @@ mod writer;
 use std::fmt;
 use std::io::{IsTerminal, stdin, stdout};
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -78,7 +79,11 @@ pub struct DemoArgs {
 ///
 /// # Errors
 /// The demo could not run. A scenario that runs and fails returns a failure exit code instead.
-pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
+pub fn run(args: DemoArgs) -> Pin<Box<dyn Future<Output = anyhow::Result<ExitCode>>>> {
+    Box::pin(run_demo(args))
+}
+
+async fn run_demo(args: DemoArgs) -> anyhow::Result<ExitCode> {
     if let Some(directory) = &args.clean_up {
         cleanup::wait_and_clean_up(directory, args.keep)?;
         return Ok(ExitCode::SUCCESS);

@@ -8,6 +8,7 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
+use std::pin::Pin;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,8 +36,8 @@ const REPLACED_DELAY: Duration = Duration::from_secs(3);
 const FAREWELL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs a router, configured from `path` and the environment, until it is stopped.
-pub async fn run(path: Option<&Path>) -> ExitCode {
-    exit_code(route(path).await)
+pub fn run(path: Option<&Path>) -> Pin<Box<dyn Future<Output = ExitCode> + '_>> {
+    Box::pin(async move { exit_code(route(path).await) })
 }
 
 /// Reads the configuration and its certificates as a start would, and connects to nothing.

@@ -22,6 +22,7 @@ mod version;
 mod why;
 
 use std::ffi::OsString;
+use std::pin::Pin;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,7 +40,15 @@ use crate::{CommandEnvironment, Failure, Program};
 ///
 /// Exit codes: 0 for success, even if members refused; 1 if the command failed or was aborted; 2 for a usage error. `check`, `drill`,
 /// and `upgrade` have their own codes.
-pub async fn run(
+pub fn run(
+    program: Program,
+    arguments: Vec<OsString>,
+    surroundings: CommandEnvironment,
+) -> Pin<Box<dyn Future<Output = ExitCode>>> {
+    Box::pin(run_line(program, arguments, surroundings))
+}
+
+async fn run_line(
     program: Program,
     arguments: Vec<OsString>,
     mut surroundings: CommandEnvironment,
