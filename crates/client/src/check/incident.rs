@@ -1,10 +1,13 @@
 //! The first line during an incident: whether writes work, what is happening, and what to do.
+//!
+//! A role proves nothing. The line says that writes work only if the primary's agent has [`Evidence`] for it.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use itertools::Itertools;
-use primacy_model::{Cluster, MemberName, Problem, ProblemKind, ScheduledAt, slot_name};
+use primacy_model::{Cluster, Evidence, MemberName, Problem, ProblemKind, ScheduledAt, slot_name};
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::global_config;
@@ -17,10 +20,37 @@ type Documents<'a> = BTreeMap<&'a MemberName, Option<&'a Value>>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Writes {
     On(MemberName),
+    /// This primary runs, and nothing shows whether it can write. Patroni and releases before 0.4.0 do not try.
+    Untested(MemberName),
+    /// The primary has a fault that affects only some writes.
+    Endangered,
+    /// The primary answers them with an error.
+    Failing,
+    /// For the clients of these routers.
+    StoppedFor(String),
     Stopped,
-    Unknown,
+    /// There is a sign that they have stopped.
+    Doubtful,
     /// The cluster follows another one.
     Elsewhere,
+}
+
+impl Writes {
+    pub fn work(&self) -> Option<bool> {
+        match self {
+            Writes::On(_) => Some(true),
+            Writes::Failing | Writes::StoppedFor(_) | Writes::Stopped => Some(false),
+            Writes::Untested(_) | Writes::Endangered | Writes::Doubtful | Writes::Elsewhere => None,
+        }
+    }
+
+    /// Returns whether clients are probably affected.
+    pub fn is_alarming(&self) -> bool {
+        !matches!(
+            self,
+            Writes::On(_) | Writes::Untested(_) | Writes::Elsewhere
+        )
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,42 +63,49 @@ pub struct Incident {
 impl Incident {
     /// Returns `None` on a calm day. There is no `cluster` while the store does not respond.
     pub fn of(cluster: Option<&Cluster>, documents: &Documents<'_>) -> Option<Self> {
-        let mut primaries = documents
-            .iter()
-            .filter_map(|(name, it)| Some((name, it.filter(|it| is_primary(it))?)));
-        let primary = primaries
-            .next()
-            .map(|(name, document)| match obstacle(document) {
-                Some(_) => Writes::Stopped,
-                None if has_silent_standbys(document, documents) => Writes::Unknown,
-                None => Writes::On((*name).clone()),
-            });
-        let (writes, happening, remedy) = match cluster {
-            Some(cluster) => with_store(cluster, documents, primary)?,
-            None => (
-                primary.unwrap_or(Writes::Unknown),
-                "the store does not respond, so no failover is possible".into(),
-                "Start the store's members: `primacy store status` names the missing ones.",
-            ),
+        let mut incident = match cluster {
+            Some(cluster) => with_store(cluster, documents)?,
+            None => {
+                let happening = "the store does not respond, so no failover is possible";
+                let remedy =
+                    "Start the store's members: `primacy store status` names the missing ones.";
+                match any_primary(documents) {
+                    Some(Ok(writes)) => Incident::new(writes, happening, remedy),
+                    Some(Err(fault)) => Incident {
+                        happening: format!("{}, and {happening}", fault.happening),
+                        remedy,
+                        ..fault
+                    },
+                    None => Incident::new(Writes::Doubtful, happening, remedy),
+                }
+            }
         };
-        let is_standby = cluster.is_some_and(|it| global_config(it).standby_cluster.is_some());
-        Some(Incident {
-            writes: if is_standby {
-                Writes::Elsewhere
-            } else {
-                writes
-            },
-            happening,
+        if cluster.is_some_and(|it| global_config(it).standby_cluster.is_some()) {
+            incident.writes = Writes::Elsewhere;
+        }
+        Some(incident)
+    }
+
+    fn new(writes: Writes, happening: impl Into<String>, remedy: &'static str) -> Self {
+        Incident {
+            writes,
+            happening: happening.into(),
             remedy,
-        })
+        }
     }
 
     pub fn headline(&self) -> String {
         let happening = &self.happening;
         match &self.writes {
             Writes::On(name) => format!("Writes work on {name}, but {happening}."),
+            Writes::Untested(name) => format!("{name} is the primary, but {happening}."),
+            Writes::Endangered => format!("Some writes may fail: {happening}."),
+            Writes::Failing => format!("Writes fail: {happening}."),
+            Writes::StoppedFor(routers) => {
+                format!("Writes have stopped for the clients of router {routers}: {happening}.")
+            }
             Writes::Stopped => format!("Writes have stopped: {happening}."),
-            Writes::Unknown => format!("Writes may have stopped: {happening}."),
+            Writes::Doubtful => format!("Writes may have stopped: {happening}."),
             Writes::Elsewhere => format!("In this standby cluster, {happening}."),
         }
     }
@@ -80,11 +117,7 @@ impl fmt::Display for Incident {
     }
 }
 
-fn with_store(
-    cluster: &Cluster,
-    documents: &Documents<'_>,
-    primary: Option<Writes>,
-) -> Option<(Writes, String, &'static str)> {
+fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> {
     let global = global_config(cluster);
     let is_requested = cluster.failover.as_ref().is_some_and(|it| !matches!(it.scheduled_at, Some(ScheduledAt::At { timestamp, .. }) if timestamp > jiff::Timestamp::now()));
     let wait = if global.pause {
@@ -92,82 +125,79 @@ fn with_store(
     } else {
         WAIT
     };
-    let stopped = |happening: String| {
+    let stopped = |happening: &str| {
         Some(
             match cluster.upgrade_record().filter(|it| !it.phase.is_over()) {
-                Some(_) => (
-                    Writes::Stopped,
-                    "a major upgrade is in progress".into(),
-                    WAIT,
-                ),
+                Some(_) => Incident::new(Writes::Stopped, "a major upgrade is in progress", WAIT),
                 None if is_requested => {
-                    (Writes::Stopped, "a switchover is in progress".into(), WAIT)
+                    Incident::new(Writes::Stopped, "a switchover is in progress", WAIT)
                 }
-                None => (Writes::Stopped, happening, wait),
+                None => Incident::new(Writes::Stopped, happening, wait),
             },
         )
     };
+    let doubtful =
+        |happening: &str, remedy| Some(Incident::new(Writes::Doubtful, happening, remedy));
     let Some(leader) = cluster.leader_name() else {
-        return match primary {
-            Some(writes) => Some((writes, "no member holds the leader lock".into(), wait)),
-            None if global.pause => stopped("no member leads".into()),
-            None if cluster
-                .problems()
-                .iter()
-                .any(|it| it.is(ProblemKind::NoLeader)) =>
-            {
-                Some((
-                    Writes::Stopped,
-                    "no member has taken over".into(),
-                    "`primacy why` prints what each member waits for.",
+        let is_lasting = cluster
+            .problems()
+            .iter()
+            .any(|it| it.is(ProblemKind::NoLeader));
+        return match any_primary(documents) {
+            Some(primary) => {
+                let writes = primary.unwrap_or_else(|fault| fault.writes);
+                Some(Incident::new(
+                    writes,
+                    "no member holds the leader lock",
+                    wait,
                 ))
             }
-            None => stopped("a failover is in progress".into()),
+            None if global.pause => stopped("no member leads"),
+            None if is_lasting => Some(Incident::new(
+                Writes::Stopped,
+                "no member has taken over",
+                "`primacy why` prints what each member waits for.",
+            )),
+            None => stopped("a failover is in progress"),
         };
     };
     let Some(document) = documents.get(leader)? else {
-        return Some(match documents.values().any(Option::is_some) {
-            true if !global.pause => (
-                Writes::Unknown,
-                format!("the leader {leader} does not respond"),
+        let happening = format!("the leader {leader} does not respond");
+        return match documents.values().any(Option::is_some) {
+            true if !global.pause => doubtful(
+                &happening,
                 "If its host is lost, a failover follows by itself.",
             ),
-            true => (
-                Writes::Unknown,
-                format!("the leader {leader} does not respond"),
-                wait,
-            ),
-            false => (
-                Writes::Unknown,
-                "no agent responds to this host".into(),
+            true => doubtful(&happening, wait),
+            false => doubtful(
+                "no agent responds to this host",
                 "Check the agents, the network, and the section `ctl`.",
             ),
-        });
-    };
-    if let Some(kind) = obstacle(document) {
-        let happening = match kind {
-            ProblemKind::Hang => format!("PostgreSQL on {leader} does not respond"),
-            _ => "commits wait for a synchronous standby".into(),
         };
-        return Some((Writes::Stopped, happening, kind.remedy()));
+    };
+    if let Some(incident) = blockage(leader, document) {
+        return Some(incident);
     }
-    match document["state"].as_str()? {
-        "running" if is_primary(document) || global.standby_cluster.is_some() => {}
+    let writes = match document["state"].as_str()? {
+        "running" if is_primary(document) => match of_primary(leader, document, documents) {
+            Ok(writes) => writes,
+            Err(fault) => return Some(fault),
+        },
+        "running" if global.standby_cluster.is_some() => Writes::Elsewhere,
         "running" if document["role"].is_null() => return None,
-        "running" => return stopped(format!("{leader} is being promoted")),
+        "running" => return stopped(&format!("{leader} is being promoted")),
         "unknown" => {
-            return Some((
-                Writes::Unknown,
-                format!("PostgreSQL on {leader} does not respond to its agent"),
+            return doubtful(
+                &format!("PostgreSQL on {leader} does not respond to its agent"),
                 wait,
-            ));
+            );
         }
         state => {
-            return stopped(format!(
+            return stopped(&format!(
                 "PostgreSQL on the leader {leader} has the state '{state}'"
             ));
         }
-    }
+    };
     let silent = documents
         .iter()
         .filter(|(_, it)| it.is_none())
@@ -181,12 +211,63 @@ fn with_store(
         lost.join(" and "),
         if lost.len() == 1 { "is" } else { "are" }
     );
-    (!lost.is_empty()).then(|| {
-        (
-            Writes::On(leader.clone()),
-            happening,
-            "Start the host, or replace it.",
-        )
+    (!lost.is_empty()).then(|| Incident::new(writes, happening, "Start the host, or replace it."))
+}
+
+fn any_primary(documents: &Documents<'_>) -> Option<Result<Writes, Incident>> {
+    documents.iter().find_map(|(name, it)| {
+        let document = it.filter(|it| is_primary(it))?;
+        Some(blockage(name, document).map_or_else(|| of_primary(name, document, documents), Err))
+    })
+}
+
+/// Returns what is known about the writes on a running primary, or the fault that affects them.
+fn of_primary(
+    name: &MemberName,
+    document: &Value,
+    documents: &Documents<'_>,
+) -> Result<Writes, Incident> {
+    let evidence = Evidence::deserialize(&document["writes"]).unwrap_or_default();
+    let has_healthy_standby = documents.values().flatten().any(|it| {
+        it["replication_state"] == "streaming" && problem(it, ProblemKind::CannotWrite).is_none()
+    });
+    let repair = match has_healthy_standby {
+        true => "Correct that, or run `primacy switchover` if only this host is affected.",
+        false => "Correct that. `primacy list` prints the error.",
+    };
+    if let Evidence::Refuted(reason) = evidence {
+        return Err(Incident::new(Writes::Failing, reason, repair));
+    }
+    // A router that cannot reach the primary's host reports to the other agents.
+    let reports = documents
+        .values()
+        .flatten()
+        .filter_map(|it| problem(it, ProblemKind::RouterNoWrites))
+        .collect_vec();
+    if let Some(first) = reports.first() {
+        let routers = reports
+            .iter()
+            .flat_map(|it| &it.subjects)
+            .unique()
+            .join(" and ");
+        let remedy = ProblemKind::RouterNoWrites.remedy();
+        return Err(Incident::new(
+            Writes::StoppedFor(routers),
+            first.text.as_str(),
+            remedy,
+        ));
+    }
+    if has_silent_standbys(document, documents) {
+        let happening = format!("no synchronous standby of {name} responds");
+        return Err(Incident::new(Writes::Doubtful, happening, WAIT));
+    }
+    if problem(document, ProblemKind::CannotWrite).is_some() {
+        let happening = format!("{name} cannot write to one of its directories");
+        return Err(Incident::new(Writes::Endangered, happening, repair));
+    }
+    Ok(match evidence {
+        Evidence::Confirmed => Writes::On(name.clone()),
+        Evidence::Refuted(_) | Evidence::Unknown => Writes::Untested(name.clone()),
     })
 }
 
@@ -210,10 +291,23 @@ fn has_silent_standbys(primary: &Value, documents: &Documents<'_>) -> bool {
         })
 }
 
-/// Returns the problem for which a running primary acknowledges no commit.
-fn obstacle(document: &Value) -> Option<ProblemKind> {
-    let problems = Problem::list_from_json(&document["problems"]);
-    [ProblemKind::Hang, ProblemKind::CommitsWait]
+/// Returns the reason why a server answers no commit.
+fn blockage(name: &MemberName, document: &Value) -> Option<Incident> {
+    let hang = format!("PostgreSQL on {name} does not respond");
+    let causes = [
+        (ProblemKind::Hang, hang.as_str()),
+        (
+            ProblemKind::CommitsWait,
+            "commits wait for a synchronous standby",
+        ),
+    ];
+    let (kind, happening) = causes
         .into_iter()
-        .find(|kind| problems.iter().any(|it| it.is(*kind)))
+        .find(|it| problem(document, it.0).is_some())?;
+    Some(Incident::new(Writes::Stopped, happening, kind.remedy()))
+}
+
+fn problem(document: &Value, kind: ProblemKind) -> Option<Problem> {
+    let problems = Problem::list_from_json(&document["problems"]);
+    problems.into_iter().find(|it| it.is(kind))
 }

@@ -9,7 +9,7 @@ use primacy_model::routing::RouterStatus;
 use primacy_model::{Cluster, MemberName, Problem, ProblemKind, Severity, Verdict};
 use serde_json::{Value, json};
 
-use super::{Incident, Writes, causes, problem_lines, router_advice, router_line};
+use super::{Incident, causes, problem_lines, router_advice, router_line};
 use crate::escape;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -307,14 +307,10 @@ impl Report {
             }
             (_, Failover::Fails(reason)) => json!({"works": false, "reason": reason}),
         };
-        let incident = self.incident.as_ref().map(|it| {
-            let writes = match it.writes {
-                Writes::On(_) => Some(true),
-                Writes::Stopped => Some(false),
-                Writes::Unknown | Writes::Elsewhere => None,
-            };
-            json!({"writes": writes, "text": it.to_string()})
-        });
+        let incident = self
+            .incident
+            .as_ref()
+            .map(|it| json!({"writes": it.writes.work(), "text": it.to_string()}));
         let released = self.problems.iter().filter_map(Problem::as_released);
         let problems: Vec<Problem> = self.problems.iter().cloned().chain(released).collect();
         json!({

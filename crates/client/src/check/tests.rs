@@ -376,10 +376,58 @@ fn the_first_line_says_whether_writes_work() {
     );
     let [primary, replica] =
         ["primary", "replica"].map(|role| json!({"state": "running", "role": role}));
-    let mut waiting = primary.clone();
-    waiting["problems"] = json!([Problem::new(ProblemKind::CommitsWait, "pg1", "")]);
-    let (primary, replica) = (Some(&primary), Some(&replica));
+    let with = |document: &Value, key: &str, value: Value| {
+        let mut document = document.clone();
+        document[key] = value;
+        document
+    };
+    let problem = |kind| json!([Problem::new(kind, "pg1", "timeout").about("r:5432")]);
+    let waiting = with(&primary, "problems", problem(ProblemKind::CommitsWait));
+    let without_inodes = with(&primary, "problems", problem(ProblemKind::CannotWrite));
+    let informed = with(&replica, "problems", problem(ProblemKind::RouterNoWrites));
+    let full = with(
+        &primary,
+        "writes",
+        json!({"holds": false, "reason": "the disk of pg1 is full"}),
+    );
+    let tried = with(&primary, "writes", json!({"holds": true}));
+    let synchronous = with(
+        &tried,
+        "replication",
+        json!([{"application_name": "pg3", "sync_state": "sync"}]),
+    );
+    let (untested, primary, replica) = (Some(&primary), Some(&tried), Some(&replica));
     for (view, documents, expected) in [
+        (
+            Some(&cluster),
+            [untested, replica, None],
+            "pg1 is the primary, but pg3 is missing.",
+        ),
+        (
+            Some(&cluster),
+            [Some(&full), replica, replica],
+            "Writes fail: the disk of pg1 is full.",
+        ),
+        (
+            None,
+            [Some(&full), None, None],
+            "Writes fail: the disk of pg1 is full, and the store",
+        ),
+        (
+            Some(&cluster),
+            [Some(&without_inodes), replica, replica],
+            "Some writes may fail",
+        ),
+        (
+            Some(&cluster),
+            [primary, Some(&informed), None],
+            "Writes have stopped for the clients of router r:5432: timeout.",
+        ),
+        (
+            Some(&cluster),
+            [Some(&synchronous), replica, None],
+            "Writes may have stopped: no synchronous standby",
+        ),
         (Some(&cluster), [primary, replica, replica], "calm"),
         (
             Some(&cluster),

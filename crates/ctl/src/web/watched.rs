@@ -162,7 +162,7 @@ impl Watched {
             _ if overview
                 .incident
                 .as_ref()
-                .is_some_and(|it| it.writes == Writes::Stopped) =>
+                .is_some_and(|it| it.writes.work() == Some(false)) =>
             {
                 Health::Critical
             }
@@ -222,7 +222,7 @@ impl Watched {
             let is_urgent = overview
                 .incident
                 .as_ref()
-                .is_some_and(|it| matches!(it.writes, Writes::Stopped | Writes::Unknown));
+                .is_some_and(|it| matches!(it.writes, Writes::Stopped | Writes::Doubtful));
             if is_urgent || is_known && Instant::now() < due {
                 continue;
             }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use maud::{Markup, html};
-use primacy_client::check::Writes;
 use primacy_client::check::causes::{Cause, grouped, is_lost_host};
 use primacy_client::operations::Status;
 use primacy_model::{Problem, ProblemKind};
@@ -68,7 +67,7 @@ pub(super) fn verdict(picture: &Picture) -> Markup {
     let verdict = picture.verdict.as_ref();
     let incident = picture.overview.incident.as_ref();
     let health = match incident.map(|it| &it.writes) {
-        Some(Writes::Stopped | Writes::Unknown) => Health::Critical,
+        Some(writes) if writes.is_alarming() => Health::Critical,
         Some(_) => picture.health.min(Health::Warning),
         None => Health::of_verdict(verdict.and_then(|it| it.works)),
     };
