@@ -78,6 +78,10 @@ async fn judge_forever(
             Some(it) if it.works => INTERVAL,
             _ => FAILING_INTERVAL,
         };
+        // An old promise must not outlast its evidence.
+        if found.is_none() && previous.is_none() && before.verdict.is_some() {
+            let _ = shell.send(Request::Judged(None)).await;
+        }
         previous = found;
         if let Some(mut verdict) = verdict {
             match (

@@ -67,6 +67,8 @@ pub(crate) struct MemberFacts {
     pub clock_offset: Option<i64>,
     /// The result of its own tests. `None` if its agent has none.
     pub problems: Option<Vec<Problem>>,
+    /// Why an agent that has tests has not run them.
+    pub(crate) trial_error: Option<String>,
     /// What clients would find on it, or why that is unknown. `None` if its agent reports neither.
     pub profile: Option<Result<Profile, String>>,
     /// The results of its requests to the other agents.
@@ -88,6 +90,8 @@ pub(crate) struct StoreFacts {
     pub(crate) read_time: Duration,
     /// Roles or states changed while the members were asked, so their responses may not fit the cluster.
     pub has_changed: bool,
+    /// The store did not confirm the leader after the members' trials.
+    pub(crate) is_outdated: bool,
     pub problems: Vec<Problem>,
 }
 
@@ -180,8 +184,13 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
         report.failover = Failover::Fails(format!(
             "this command cannot reach the agents of {names}: {error}"
         ));
-        report.doubt = Some(Doubt::Unreachable);
+        report.doubt = Some(Doubt::Untested);
         report.not_tested.clear();
+    } else if let Failover::Works { .. } = report.failover
+        && let Some((doubt, reason)) = facts.missing_evidence(&forecast)
+    {
+        report.failover = Failover::Fails(reason);
+        report.doubt = Some(doubt);
     } else if report.status() == 2
         && !facts.global.pause
         && report
@@ -201,6 +210,22 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
 }
 
 impl Facts<'_> {
+    /// Returns why these facts cannot support the promise that a change of leader would work.
+    fn missing_evidence(&self, forecast: &Forecast) -> Option<(Doubt, String)> {
+        if self.store.is_outdated {
+            let reason = "the leader changed during the tests, or the store stopped responding";
+            return Some((Doubt::Outdated, reason.into()));
+        }
+        let mut needed = forecast.winners.iter().chain(self.cluster.leader_name());
+        needed.find_map(|name| {
+            let error = self.of(name)?.trial_error.as_ref()?;
+            Some((
+                Doubt::Untested,
+                format!("{name} did not run its tests: {error}"),
+            ))
+        })
+    }
+
     fn profile(&self, name: &MemberName) -> Option<&Profile> {
         self.of(name)?.profile.as_ref()?.as_ref().ok()
     }

@@ -87,8 +87,10 @@ pub enum Doubt {
         sign: String,
         withheld: Vec<Problem>,
     },
-    /// This command cannot reach agents that probably run.
-    Unreachable,
+    /// This command cannot reach agents that probably run, or they have not run their trials.
+    Untested,
+    /// The facts may describe an earlier cluster. Another test can succeed.
+    Outdated,
 }
 
 /// What the tests of HAProxy add to a report.
@@ -128,10 +130,14 @@ impl Report {
         matches!(self.doubt, Some(Doubt::Change { .. }))
     }
 
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.doubt == Some(Doubt::Outdated)
+    }
+
     /// Treats the present state as lasting, even if the cluster is changing.
     pub fn settled(mut self) -> Self {
         if let Some(Doubt::Change { withheld, .. }) =
-            self.doubt.take_if(|it| *it != Doubt::Unreachable)
+            self.doubt.take_if(|it| matches!(it, Doubt::Change { .. }))
         {
             self.problems = Problem::distinct([withheld, self.problems].concat());
         }
@@ -160,7 +166,7 @@ impl Report {
         let has = |severity| self.problems.iter().any(|it| it.severity == severity);
         match (&self.doubt, &self.failover) {
             _ if has(Severity::Critical) => 2,
-            (Some(Doubt::Unreachable), _) => 3,
+            (Some(Doubt::Untested | Doubt::Outdated), _) => 3,
             (Some(Doubt::Change { .. }), _) => 1,
             (None, Failover::Works { .. }) => u8::from(has(Severity::Warning)),
             (None, Failover::Fails(_)) => 2,
@@ -197,7 +203,7 @@ impl Report {
         };
         match (&self.doubt, &self.failover) {
             (Some(Doubt::Change { sign, .. }), _) => format!("There is no verdict yet: {sign}."),
-            (Some(Doubt::Unreachable), Failover::Fails(reason)) => {
+            (Some(Doubt::Untested | Doubt::Outdated), Failover::Fails(reason)) => {
                 format!("A {change} could not be tested: {reason}.")
             }
             (_, Failover::Fails(reason)) => format!("A {change} would fail now: {reason}."),
@@ -289,7 +295,7 @@ impl Report {
     pub fn json(&self) -> Value {
         let failover = match (&self.doubt, &self.failover) {
             (Some(Doubt::Change { sign: reason, .. }), _)
-            | (Some(Doubt::Unreachable), Failover::Fails(reason)) => {
+            | (Some(Doubt::Untested | Doubt::Outdated), Failover::Fails(reason)) => {
                 json!({"works": null, "reason": reason})
             }
             (

@@ -275,6 +275,24 @@ fn agents_that_only_the_command_cannot_reach_allow_no_verdict() {
 }
 
 #[test]
+fn a_promise_needs_the_trials_of_the_leader_and_the_candidate() {
+    let cluster = synchronous();
+    for (name, status) in [("pg1", 3), ("pg2", 3), ("pg3", 0)] {
+        let mut facts = facts(&cluster, [9, 9, 9]);
+        member(&mut facts, name).trial_error = Some("too late".into());
+        let report = judge(&facts, None).settled();
+        let refusal =
+            format!("A failover could not be tested: {name} did not run its tests: too late.");
+        assert_eq!(report.status(), status);
+        assert_eq!(report.sentence() == refusal, status == 3);
+        assert_eq!(report.to_verdict(facts.now).is_none(), status == 3);
+    }
+    let mut facts = facts(&cluster, [9, 9, 9]);
+    facts.store.is_outdated = true;
+    assert_eq!(judge(&facts, None).settled().works(), None);
+}
+
+#[test]
 fn a_stopped_member_is_one_warning() {
     let mut cluster = cluster();
     cluster.status.retain_slots = ["pg1", "pg2", "pg3"].map(String::from).into();

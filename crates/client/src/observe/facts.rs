@@ -23,6 +23,10 @@ use crate::{Error, Remote, Target, global_config};
 /// Maximum time for the status of a member. A failover would not wait longer for it either.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Maximum age of a member's status at the end of the trials. They take longer only if something hangs.
+const STATUS_MAX_AGE: Duration = Duration::from_secs(5);
+/// Maximum characters of an error's body. A proxy may respond with a whole page.
+const MAX_REASON_LENGTH: usize = 200;
 /// Time between two tests of a cluster that is changing. Each costs every member several logins.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -62,13 +66,15 @@ pub async fn failover_report_of(
     remote: &Remote,
     target: &Target,
 ) -> Result<(Cluster, Report), Error> {
-    let began = Instant::now();
+    let (began, mut is_first) = (Instant::now(), true);
     loop {
         let cluster = read_with_members(remote, target).await?;
         let report = examine(remote, target, &cluster, None).await;
-        if !report.is_changing() || began.elapsed() > settle_time(&global_config(&cluster)) {
+        let has_time = began.elapsed() <= settle_time(&global_config(&cluster));
+        if !(report.is_changing() && has_time || report.is_outdated() && (has_time || is_first)) {
             return Ok((cluster, report.settled()));
         }
+        is_first = false;
         sleep(RETRY_INTERVAL).await;
     }
 }
@@ -115,6 +121,9 @@ pub async fn collect<'a>(
     let (members, majority) = tokio::join!(join_all(members), remote.majority());
     let mut members = members.into_iter().collect();
     fetch_archived(remote, cluster, &mut members).await;
+    if began.elapsed() > STATUS_MAX_AGE {
+        refresh_statuses(remote, cluster, &mut members).await;
+    }
     let later = remote.read(target).await;
     Facts {
         scope: &target.scope,
@@ -124,11 +133,28 @@ pub async fn collect<'a>(
         store: StoreFacts {
             majority,
             read_time,
-            has_changed: later.is_ok_and(|it| roles(&it) != roles(cluster)),
+            has_changed: later.as_ref().is_ok_and(|it| roles(it) != roles(cluster)),
+            is_outdated: !later.is_ok_and(|it| it.leader_name() == cluster.leader_name()),
             problems: remote.store.problems(),
         },
         now: Timestamp::now(),
     }
+}
+
+async fn refresh_statuses(
+    remote: &Remote,
+    cluster: &Cluster,
+    members: &mut BTreeMap<MemberName, Result<MemberFacts, RequestError>>,
+) {
+    let requests = members.iter_mut().map(|(name, response)| async move {
+        if let (Some(member), Ok(facts)) = (cluster.member(name), &mut *response) {
+            match request_status(remote, member).await {
+                Ok((status, _)) => facts.status = status,
+                Err(error) => *response = Err(error),
+            }
+        }
+    });
+    join_all(requests).await;
 }
 
 /// Lets each member fetch the file that the leader has archived last.
@@ -198,7 +224,11 @@ fn with_dates(error: String) -> String {
     words.format(" ").to_string().replace(" (UNIX)", "")
 }
 
-async fn ask(remote: &Remote, member: &Member, depth: Depth) -> Result<MemberFacts, RequestError> {
+/// Returns the response to `GET /patroni`, and the seconds by which the member's clock is ahead.
+async fn request_status(
+    remote: &Remote,
+    member: &Member,
+) -> Result<(Value, Option<i64>), RequestError> {
     let response = remote
         .members
         .send(member, Method::GET, "", None, RESPONSE_TIMEOUT)
@@ -214,6 +244,11 @@ async fn ask(remote: &Remote, member: &Member, depth: Depth) -> Result<MemberFac
         kind: ErrorKind::NoResponse,
         text: format!("status code {} without JSON", response.status),
     })?;
+    Ok((status, clock_offset))
+}
+
+async fn ask(remote: &Remote, member: &Member, depth: Depth) -> Result<MemberFacts, RequestError> {
+    let (status, clock_offset) = request_status(remote, member).await?;
     let tests = request_tests(
         remote,
         member,
@@ -226,14 +261,12 @@ async fn ask(remote: &Remote, member: &Member, depth: Depth) -> Result<MemberFac
             .as_ref()
             .map(|it| Problem::list_from_json(&it["problems"])),
         Err(error) => {
-            let text = format!(
-                "{} did not run its tests: {error}. Check ctl.authentication and restapi.allowlist",
-                member.name
-            );
+            let text = format!("{} did not run its tests: {error}", member.name);
             let failure = Problem::new(ProblemKind::Unreachable, &member.name, text);
             Some([vec![failure], Problem::list_from_json(&status["problems"])].concat())
         }
     };
+    let trial_error = tests.as_ref().err().cloned();
     let tests = tests.ok().flatten().unwrap_or_default();
     let profile = match tests["profile_error"].as_str() {
         Some(error) => Some(Err(error.to_owned())),
@@ -250,6 +283,7 @@ async fn ask(remote: &Remote, member: &Member, depth: Depth) -> Result<MemberFac
         status,
         clock_offset,
         problems,
+        trial_error,
         profile,
         peers: Deserialize::deserialize(&tests["peers"]).unwrap_or_default(),
         routers: RouterStatus::list_from_json(&routing.unwrap_or_default()),
@@ -270,7 +304,19 @@ pub async fn request_tests(
     match (status, serde_json::from_str::<Value>(&body)) {
         (200, Ok(document)) => Ok(Some(document)),
         (501, _) => Ok(None),
-        _ => Err(format!("status code {status}")),
+        (401 | 403, _) => Err(format!(
+            "status code {status}. Check ctl.authentication and restapi.allowlist"
+        )),
+        _ => {
+            let reason: String = body
+                .lines()
+                .next()
+                .unwrap_or_default()
+                .chars()
+                .take(MAX_REASON_LENGTH)
+                .collect();
+            Err(format!("status code {status} ({reason})"))
+        }
     }
 }
 

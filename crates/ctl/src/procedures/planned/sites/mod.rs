@@ -167,9 +167,8 @@ impl Switch<'_> {
         for (Member { name, data, .. }, result) in
             members.iter().zip(join_all(members.iter().map(test)).await)
         {
-            let result = result.map_err(|error| {
-                format!("{name} did not test its logins: {error}. Check ctl.authentication and restapi.allowlist")
-            })?;
+            let result =
+                result.map_err(|error| format!("{name} did not test its logins: {error}"))?;
             untested.extend(result.is_none().then_some(name));
             // Only a leader streams from the other site.
             let may_lead = !data.tags.nofailover() || source.cluster.is_led_by(name);
