@@ -8,7 +8,6 @@ use anyhow::{Context, Result};
 pub fn answer<'a>(output: &'a str, question: &str) -> Result<&'a str> {
     let line = output
         .lines()
-        .take(5)
         .find_map(|it| it.strip_prefix(question)?.strip_prefix(':'));
     Ok(line
         .with_context(|| format!("no {question:?} in {output}"))?

@@ -213,3 +213,31 @@ async fn an_outage_without_a_failover_is_explained() -> Result<()> {
     cluster.pass();
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_earlier_change_does_not_explain_the_present_outage() -> Result<()> {
+    let mut cluster = members(2)
+        .witness()
+        .failover(Failover::Lease)
+        .dynamic("synchronous_mode", json!(false))
+        .dynamic("ttl", json!(60))
+        .start()
+        .await?;
+    cluster.control_ok(&["switchover", "--force"]).await?;
+    let leader = cluster.wait_healthy().await?;
+    cluster.agents[leader].kill_node().await?;
+    let (why, check) = (
+        run(&cluster, "why").await?.1,
+        run(&cluster, "check").await?.1,
+    );
+    let first = "Writes may have stopped: the leader";
+    ensure!(
+        why.lines()
+            .any(|it| it.starts_with(first) && check.starts_with(it)),
+        "{why}{check}"
+    );
+    contains(&why, "The last change of leader was ")?;
+    ensure!(!why::answer(&why, "To do")?.contains("nothing"), "{why}");
+    cluster.pass();
+    Ok(())
+}

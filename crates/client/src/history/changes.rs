@@ -167,7 +167,7 @@ impl LeaderChange {
     }
 
     /// Returns whether the journals show that no successor has accepted writes.
-    pub(super) fn is_unfinished(&self) -> bool {
+    pub fn is_unfinished(&self) -> bool {
         self.to.is_none() || self.is_blocked
     }
 

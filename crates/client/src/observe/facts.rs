@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::check::{Facts, MemberFacts, Report, StoreFacts, judge, settle_time};
+use crate::check::{Facts, Incident, MemberFacts, Report, StoreFacts, judge, settle_time};
 use crate::http::{Answer, ErrorKind, REQUEST_TIMEOUT, RequestError};
 use crate::{Error, Remote, Target, global_config};
 
@@ -77,6 +77,20 @@ pub async fn failover_report_of(
         is_first = false;
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Asks these members whether there is an incident. There is no `cluster` while the store does not respond.
+pub async fn incident(
+    remote: &Remote,
+    cluster: Option<&Cluster>,
+    members: &[Member],
+) -> Option<Incident> {
+    let statuses = join_all(members.iter().map(|it| request_status(remote, it))).await;
+    let documents = members
+        .iter()
+        .zip(&statuses)
+        .map(|(member, status)| (&member.name, status.as_ref().ok().map(|it| &it.0)));
+    Incident::of(cluster, &documents.collect())
 }
 
 /// Reads a cluster, and fails if it has no members.

@@ -1,9 +1,9 @@
 //! `check` and `switchover --dry-run`. They change nothing.
 
 use primacy_client::Error;
-use primacy_client::check::{Failover, Incident, Report, judge};
+use primacy_client::check::{Failover, Report, judge};
 use primacy_client::observe::facts::{
-    Depth, RESPONSE_TIMEOUT, collect, failover_report_of, read_with_members,
+    Depth, collect, failover_report_of, incident, read_with_members,
 };
 use primacy_model::MemberName;
 
@@ -44,20 +44,9 @@ async fn failover_report(context: &Context) -> Result<Report, Failure> {
     let (target, remote) = (context.target_of_own_group()?, context.connect()?);
     let (cluster, mut report) = match failover_report_of(&remote, &target).await {
         Err(Error::NoMajority(problem)) => {
-            let mut documents = Vec::new();
-            if let Some(local) = context.local_member(&target)
-                && let Ok(answer) = remote.get(&local, "", RESPONSE_TIMEOUT).await
-            {
-                documents.extend(serde_json::from_str(&answer.body).map(|it| (local.name, it)));
-            }
+            let local = context.local_member(&target);
             return Ok(Report {
-                incident: Incident::of(
-                    None,
-                    &documents
-                        .iter()
-                        .map(|(name, it)| (name, Some(it)))
-                        .collect(),
-                ),
+                incident: incident(&remote, None, local.as_slice()).await,
                 problems: vec![*problem],
                 ..Report::new(Failover::Fails("the store has no majority".into()))
             });

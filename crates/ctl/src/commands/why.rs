@@ -1,7 +1,11 @@
 use futures_util::future::join_all;
+use itertools::Itertools;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-use primacy_client::history::{LeaderChange, MemberJournal, align, summary, time};
+use primacy_client::check::Incident;
+use primacy_client::escape;
+use primacy_client::history::{LeaderChange, MemberJournal, align, span, summary, time};
+use primacy_client::observe::facts::incident;
 use primacy_client::observe::journals::journal_of;
 use primacy_model::{Cluster, JournalRecord, Member};
 
@@ -14,6 +18,13 @@ use crate::{Failure, schedule};
 const AT_MARGIN: SignedDuration = SignedDuration::from_secs(60);
 /// Default for `--limit`.
 const LIMIT: usize = 100;
+
+#[derive(Default)]
+struct Responses {
+    journals: Vec<MemberJournal>,
+    cluster: Option<Cluster>,
+    incident: Option<Incident>,
+}
 
 /// `why`: explains what the members did or did not do. Patroni has no such command.
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
@@ -30,11 +41,18 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     };
     let names = context.options.texts("MEMBER_NAMES");
     let files = context.options.texts("file");
-    let (journals, cluster) = if files.is_empty() {
-        ask(context, since, until).await?
+    let Responses {
+        journals,
+        cluster,
+        incident,
+    } = if files.is_empty() {
+        let wants_incident = format == Format::Pretty && until.is_none();
+        ask(context, since, until, wants_incident).await?
     } else {
-        let read = files.iter().map(|path| read(path));
-        (read.collect::<Result<Vec<_>, _>>()?, None)
+        Responses {
+            journals: files.iter().map(|path| read(path)).try_collect()?,
+            ..Responses::default()
+        }
     };
     let (merged, clocks) = align(journals);
     let zone = TimeZone::system();
@@ -44,10 +62,15 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         since.is_none_or(|since| it.to.is_none() || it.ended() >= since)
             && until.is_none_or(|until| it.began <= until)
     });
+    // The journals may know nothing of the present outage yet, or it has no change of leader.
+    let earlier = changes.last().filter(|it| {
+        !it.is_unfinished() && incident.as_ref().is_some_and(|it| it.writes.is_alarming())
+    });
     let present = cluster
         .as_ref()
-        .filter(|_| changes.last() == newest.as_ref());
-    let changes = describe(&changes, present, &zone)
+        .filter(|_| changes.last() == newest.as_ref() && earlier.is_none());
+    let changes = introduce(incident.as_ref(), earlier)
+        + &describe(&changes, present, &zone)
         + &String::from_iter(clocks.iter().map(|it| format!("{it}\n\n")));
     let whole = merged.clone().between(since, until, usize::MAX);
     let mut chosen = merged.without_idle_passes();
@@ -79,6 +102,14 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     context.console.write(&text)
 }
 
+/// Returns the first line of `check`, and separates it from an `earlier` change.
+fn introduce(incident: Option<&Incident>, earlier: Option<&LeaderChange>) -> String {
+    let age = earlier.map(|it| span(Timestamp::now().duration_since(it.ended())));
+    let age = age.map(|it| format!("The last change of leader was {it} ago:\n"));
+    let first = incident.map(|it| format!("{}\n\n", escape::line(&it.to_string())));
+    first.into_iter().chain(age).collect()
+}
+
 /// Returns five lines for the last change of leader, and one for each change.
 fn describe(changes: &[LeaderChange], present: Option<&Cluster>, zone: &TimeZone) -> String {
     let Some(last) = changes.last() else {
@@ -101,7 +132,8 @@ async fn ask(
     context: &mut Context,
     since: Option<Timestamp>,
     until: Option<Timestamp>,
-) -> Result<(Vec<MemberJournal>, Option<Cluster>), Failure> {
+    wants_incident: bool,
+) -> Result<Responses, Failure> {
     let target = context.target_of_own_group()?;
     let remote = context.connect()?;
     let (members, cluster) = match (remote.read(&target).await, context.local_member(&target)) {
@@ -118,8 +150,15 @@ async fn ask(
     let requests = members
         .iter()
         .map(|it| journal_of(&remote, it, since.or(until.map(|_| Timestamp::MIN))));
+    let present = async {
+        match wants_incident {
+            true => incident(&remote, cluster.as_ref().ok(), &members).await,
+            false => None,
+        }
+    };
+    let (answers, incident) = tokio::join!(join_all(requests), present);
     let mut records = Vec::new();
-    for (Member { name, .. }, answer) in members.iter().zip(join_all(requests).await) {
+    for (Member { name, .. }, answer) in members.iter().zip(answers) {
         match answer {
             Ok(entries) => {
                 if let Some(first) = entries.records.first().filter(|it| since.is_some_and(|since| it.at > since)) {
@@ -134,14 +173,19 @@ async fn ask(
             )),
         }
     }
-    match cluster {
-        Err(failure) if records.is_empty() => Err(failure.into()),
+    let cluster = match cluster {
+        Err(failure) if records.is_empty() => return Err(failure.into()),
         Err(failure) => {
             context.warn(format!("only {} was asked: {failure}", members[0].name));
-            Ok((records, None))
+            None
         }
-        Ok(cluster) => Ok((records, Some(cluster))),
-    }
+        Ok(cluster) => Some(cluster),
+    };
+    Ok(Responses {
+        journals: records,
+        cluster,
+        incident,
+    })
 }
 
 fn read(path: &str) -> Result<MemberJournal, Failure> {

@@ -99,6 +99,7 @@ async fn without_store() -> World {
         format!("name: pg0\n{config}"),
     )
     .unwrap();
+    world.report(json!({"state": "running", "role": "replica"}));
     world.store.set_fault(primacy_dcs::Fault::Unavailable);
     world
 }
@@ -109,6 +110,8 @@ async fn the_local_agent_is_asked_without_the_store() {
     world.answer(200, &entries(0..3));
     let printed = world.run_as(Program::Primacy, "why", "").await;
     assert!(printed.output.contains("entry 2"), "{printed:?}");
+    let first = "Writes may have stopped: the store does not respond";
+    assert!(printed.output.starts_with(first), "{printed:?}");
     assert!(
         printed.errors.contains("only pg0 was asked: "),
         "{printed:?}"
@@ -122,6 +125,7 @@ async fn the_local_agent_is_asked_without_the_store() {
 async fn a_long_period_is_read_completely_and_omissions_are_named() {
     let world = World::empty().await;
     world.member("pg0", json!({})).await;
+    world.report(json!({"state": "running", "role": "replica"}));
     for (format, stream) in [("pretty", 0), ("json", 1)] {
         world.answer(200, &entries(500..2500));
         world.answer(200, &entries(0..501));
