@@ -19,7 +19,12 @@ impl Api {
         let trials = server.write_trials().borrow().clone();
         let responds = status.wal.is_some_and(can_commit) && status.probes.is_answered();
         let name = &status.published.name;
-        Some(by_trials(name, &trials, responds, status.now))
+        let own = by_trials(name, &trials, responds, status.now);
+        // The results of real clients count first, but a trial names the cause better than their error.
+        Some(match (self.routers.writes(), own) {
+            (Evidence::Refuted(_), cause @ Evidence::Refuted(_)) => cause,
+            (clients, own) => clients.or(own),
+        })
     }
 }
 

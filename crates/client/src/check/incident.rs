@@ -250,7 +250,8 @@ fn of_primary(
             .flat_map(|it| &it.subjects)
             .unique()
             .join(" and ");
-        let remedy = ProblemKind::RouterNoWrites.remedy();
+        let remedy =
+            "Check the firewall between its host and the primary, `pg_hba`, and `max_connections`.";
         return Err(Incident::new(
             Writes::StoppedFor(routers),
             first.text.as_str(),
