@@ -6,8 +6,9 @@ use std::time::Duration;
 use itertools::Itertools;
 use primacy_ha::citus::CitusEvent;
 use primacy_ha::{
-    DemotionMode, Job, JobProgress, JobReport, Lease, LogicalSlot, PROMOTION_WAKE_INTERVAL, Source,
-    StartOptions, StopMode, StopReason, Upstream, ends_promotion_blockers,
+    Comparison, DemotionMode, Job, JobProgress, JobReport, Lease, LogicalSlot,
+    PROMOTION_WAKE_INTERVAL, Source, StartOptions, StopMode, StopReason, Upstream,
+    ends_promotion_blockers,
 };
 use primacy_model::{ControlData, ControlState, CustomBootstrap, Lsn, PendingRestart, chain};
 use primacy_postgres as postgres;
@@ -146,20 +147,20 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
         }
         Job::CheckDivergence { source } => {
             let (primary, deadline) = (conninfo(&source.connection), within(COMPARISON_TIMEOUT));
-            let has_diverged = match server.check_divergence(&primary, deadline).await {
-                Divergence::Diverged => Some(true),
-                Divergence::Same => Some(false),
+            let comparison = match server.check_divergence(&primary, deadline).await {
+                Divergence::Diverged => Comparison::Diverged,
+                Divergence::Same => Comparison::Same,
                 Divergence::SameToEnd => return Ok(JobReport::SameToEnd),
                 Divergence::OtherSystem(system) => return Ok(JobReport::OtherSystem(system)),
-                Divergence::Undecided => None,
+                Divergence::Undecided => Comparison::Undecided,
             };
             let deadline = within(COMPARISON_TIMEOUT);
-            if has_diverged == Some(true)
+            if comparison == Comparison::Diverged
                 && let Err(error) = server.mark_wal(WalMarker::Diverged, deadline).await
             {
                 tracing::warn!("{}", chain(&error));
             }
-            Ok(JobReport::Compared(has_diverged))
+            Ok(JobReport::Compared(comparison))
         }
         Job::Rewind {
             source,

@@ -61,8 +61,8 @@ pub use lease::short::{members_without_short_lease, short_lease};
 pub use lease::state::{FenceState, Lease};
 pub use lost_wal::state::OwnWal;
 pub use machine::{
-    Action, Answer, CallbackEvent, Event, FenceOrder, JobProgress, JobReport, JournalEntry,
-    Machine, OperatorRequest, PrimarySlots, RenewalResult, StepOutcome, StoreKey,
+    Action, Answer, CallbackEvent, Comparison, Event, FenceOrder, JobProgress, JobReport,
+    JournalEntry, Machine, OperatorRequest, PrimarySlots, RenewalResult, StepOutcome, StoreKey,
 };
 pub use operation::other_scope::{becomes_primary, rival};
 pub use operation::state::{PendingOperation, Shutdown};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_ha::{Event, Job, JobProgress, JobReport, StopMode};
+use primacy_ha::{Comparison, Event, Job, JobProgress, JobReport, StopMode};
 
 use crate::invariants;
 use crate::node::{AgentTask, upstream_of};
@@ -115,11 +115,12 @@ impl World {
                 let delay = self.millis(10, 200);
                 self.later(run, delay, move |world| {
                     let leader = World::node_of(&source.connection.host);
-                    let report = leader.map_or(JobReport::Compared(None), |leader| {
-                        world.compare(node, leader)
-                    });
+                    let report = leader
+                        .map_or(JobReport::Compared(Comparison::Undecided), |leader| {
+                            world.compare(node, leader)
+                        });
                     let server = &mut world.servers[node];
-                    if report == JobReport::Compared(Some(true)) && server.full == 0 {
+                    if report == JobReport::Compared(Comparison::Diverged) && server.full == 0 {
                         server.disk.diverged = true;
                     }
                     world.done(run, report);

@@ -229,7 +229,7 @@ fn diverged(leader: &str, follower: &str) -> Driver {
     (world.wal().receiver, world.wal().replay_timeline) = (None, Some(Timeline(1)));
     world.local.remove_on_rewind_failure = true;
     let mut driver = Driver::starting(world);
-    driver.diverged = Some(true);
+    driver.comparison = crate::Comparison::Diverged;
     driver
 }
 

@@ -170,8 +170,8 @@ pub enum JobReport {
         /// The final WAL position, if the shutdown was clean.
         shutdown_lsn: Option<Lsn>,
     },
-    /// Whether the local WAL has diverged from the leader's, or `None` if the comparison was not possible.
-    Compared(Option<bool>),
+    /// The local WAL was compared with the leader's.
+    Compared(Comparison),
     /// All WAL in the files of a standby that accepts no connections is the leader's, also what it has not replayed.
     SameToEnd,
     /// The source of a comparison or a rewind has this system identifier, which is not the local one.
@@ -244,4 +244,14 @@ pub enum OperatorRequest {
     DeleteScheduledRestart {
         id: u64,
     },
+}
+
+/// The result of a comparison of the local WAL with the leader's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Comparison {
+    Diverged,
+    /// The WAL that the server has replayed is part of the leader's history.
+    Same,
+    /// The comparison was not possible.
+    Undecided,
 }

@@ -45,8 +45,8 @@ use crate::situation::{Local, Memory};
 use crate::time::Moment;
 pub use action::{Action, Answer, CallbackEvent, FenceOrder};
 pub use event::{
-    Event, JobProgress, JobReport, OperatorRequest, PrimarySlots, RenewalResult, StepOutcome,
-    StoreKey,
+    Comparison, Event, JobProgress, JobReport, OperatorRequest, PrimarySlots, RenewalResult,
+    StepOutcome, StoreKey,
 };
 pub use journal_entry::JournalEntry;
 

@@ -5,7 +5,7 @@ use primacy_model::{
     FailoverRequest, JournalEvent, JournalKind, Process, Readiness, ScheduledAt, WalStatus,
 };
 
-use super::{Action, JobReport, Machine, OperatorRequest, StepOutcome};
+use super::{Action, Comparison, JobReport, Machine, OperatorRequest, StepOutcome};
 use crate::decision::{Job, Step};
 use crate::time::Moment;
 
@@ -252,13 +252,13 @@ impl Machine {
                 shutdown_lsn: Some(lsn),
             } => format!("PostgreSQL has stopped, its WAL ends at {lsn}"),
             JobReport::Stopped { shutdown_lsn: None } => "PostgreSQL has stopped".into(),
-            JobReport::Compared(Some(true)) => {
+            JobReport::Compared(Comparison::Diverged) => {
                 "the local WAL has diverged from the leader's".into()
             }
-            JobReport::Compared(Some(false)) | JobReport::SameToEnd => {
+            JobReport::Compared(Comparison::Same) | JobReport::SameToEnd => {
                 "the local WAL is part of the leader's".into()
             }
-            JobReport::Compared(None) => "the comparison could not be made".into(),
+            JobReport::Compared(Comparison::Undecided) => "the comparison could not be made".into(),
             JobReport::OtherSystem(system) => format!("the source belongs to the system {system}"),
             JobReport::RewindLater(reason) => format!("not now: {reason}"),
             JobReport::PrePromoteFailed => "pre_promote forbade it".into(),

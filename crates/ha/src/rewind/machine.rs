@@ -8,7 +8,7 @@ use primacy_model::{Cluster, ControlState, DataDirectory, Member, Role, WalStatu
 use super::state::{Divergence, LeaderKey, RewindState};
 use crate::decision::Job;
 use crate::machine::observation::comes_from;
-use crate::machine::{Action, JobReport, Machine};
+use crate::machine::{Action, Comparison, JobReport, Machine};
 use crate::time::Moment;
 
 /// Minimum time between comparisons with the primary while a member receives no WAL.
@@ -57,7 +57,7 @@ impl Machine {
             return;
         }
         let key = leader_key(leader);
-        let restarts = key.1.is_none();
+        let restarts = key.timeline.is_none();
         let known = &self.memory.divergence;
         let last = known.compared_with.as_ref();
         let compared = last.is_some_and(|with| answers_for(with, &key));
@@ -78,7 +78,8 @@ impl Machine {
         if self.streams_from(leader, wal) {
             self.memory.promotion.attempts = 0;
             let known = &mut self.memory.divergence;
-            (known.compared_with, known.compared_at) = (Some(key), Some(now));
+            known.compared_with = Some(key);
+            known.compared_at = Some(now);
             known.former_primary = false;
             known.streamed();
         } else if !compared || !restarts && is_outdated {
@@ -117,11 +118,13 @@ impl Machine {
         let known = &mut self.memory.divergence;
         known.former_primary &= !matches!(
             report,
-            JobReport::Compared(Some(false)) | JobReport::SameToEnd
+            JobReport::Compared(Comparison::Same) | JobReport::SameToEnd
         );
         match &report {
             JobReport::OtherSystem(system) => known.other_system = Some(system.clone()),
-            JobReport::Compared(Some(_)) | JobReport::SameToEnd => known.other_system = None,
+            JobReport::Compared(Comparison::Diverged | Comparison::Same) | JobReport::SameToEnd => {
+                known.other_system = None
+            }
             _ => {}
         }
         let failures = match known.state {
@@ -131,9 +134,9 @@ impl Machine {
             _ => 0,
         };
         known.state = match report {
-            JobReport::Compared(Some(true)) => RewindState::Needed,
-            JobReport::Compared(Some(false)) if is_at_rest => RewindState::AwaitingReplay,
-            JobReport::Compared(Some(false)) | JobReport::SameToEnd => RewindState::NotNeeded,
+            JobReport::Compared(Comparison::Diverged) => RewindState::Needed,
+            JobReport::Compared(Comparison::Same) if is_at_rest => RewindState::AwaitingReplay,
+            JobReport::Compared(Comparison::Same) | JobReport::SameToEnd => RewindState::NotNeeded,
             _ => RewindState::Check {
                 undecided: Some((now, failures.saturating_add(1))),
             },
@@ -184,13 +187,13 @@ impl Machine {
 
     /// Whether the data is a copy of this leader that began before the leader had published its timeline. It needs no comparison,
     /// and it may have to stream from the leader before anybody can connect.
-    fn is_copy_of(&self, (leader, timeline): &LeaderKey) -> bool {
+    fn is_copy_of(&self, leader: &LeaderKey) -> bool {
         let control = self.server.control.as_ref();
-        let is_from = |(source, then): &LeaderKey| source == leader && then.is_none();
+        let is_from = |source: &LeaderKey| source.name == leader.name && source.timeline.is_none();
         self.memory.start.copied
             && (self.memory.divergence.compared_with.as_ref()).is_some_and(is_from)
-            && timeline.is_some()
-            && control.is_some_and(|control| control.checkpoint_timeline == *timeline)
+            && leader.timeline.is_some()
+            && control.is_some_and(|control| control.checkpoint_timeline == leader.timeline)
     }
 
     /// Returns whether the server is stopped and its control file shows a standby.
@@ -208,7 +211,8 @@ impl Machine {
 
 impl Divergence {
     fn compare_again(&mut self, key: LeaderKey, now: Moment) {
-        (self.compared_with, self.compared_at) = (Some(key), Some(now));
+        self.compared_with = Some(key);
+        self.compared_at = Some(now);
         if !self.has_diverged() && !matches!(self.state, RewindState::Check { .. }) {
             self.state = RewindState::Check { undecided: None };
         }
@@ -220,11 +224,15 @@ fn is_due(compared_at: Option<Moment>, now: Moment) -> bool {
 }
 
 fn leader_key(leader: &Member) -> LeaderKey {
-    (leader.name.clone(), leader.data.timeline)
+    LeaderKey {
+        name: leader.name.clone(),
+        timeline: leader.data.timeline,
+    }
 }
 
 /// Returns whether a comparison is still valid. A restarting leader publishes no timeline, which must not invalidate the comparison: if
 /// that leader fails, this member may be the only candidate.
-fn answers_for((name, timeline): &LeaderKey, (leader, now): &LeaderKey) -> bool {
-    name == leader && (now.is_none() || timeline == now)
+fn answers_for(compared: &LeaderKey, current: &LeaderKey) -> bool {
+    compared.name == current.name
+        && (current.timeline.is_none() || compared.timeline == current.timeline)
 }

@@ -29,7 +29,12 @@ pub enum RewindState {
 }
 
 /// The leader and timeline for which a comparison is valid.
-pub(super) type LeaderKey = (MemberName, Option<Timeline>);
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct LeaderKey {
+    pub(super) name: MemberName,
+    /// A leader publishes none while it restarts.
+    pub(super) timeline: Option<Timeline>,
+}
 
 /// Everything that a member knows about the question whether its WAL has diverged. Other modules only report what has happened.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -72,7 +77,7 @@ impl Divergence {
 
     /// Returns the leader with whose WAL the local one was last compared.
     pub(crate) fn compared_with(&self) -> Option<&MemberName> {
-        self.compared_with.as_ref().map(|(name, _)| name)
+        self.compared_with.as_ref().map(|it| &it.name)
     }
 
     /// Returns whether this agent has found a divergence that is not repaired.

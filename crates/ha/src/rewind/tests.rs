@@ -6,7 +6,7 @@ use primacy_model::{ControlState, FailoverRequest, Role, SyncState, Timeline, Ve
 
 use crate::tests::driver::{Driver, synchronous};
 use crate::tests::world::{self, World};
-use crate::{Action, Event, Job, JobReport, LocalStep, RewindState, Upstream};
+use crate::{Action, Comparison, Event, Job, JobReport, LocalStep, RewindState, Upstream};
 
 const CYCLE: Duration = Duration::from_secs(11);
 
@@ -141,7 +141,7 @@ fn race_replaced_primary_until_its_wal_was_compared() {
     assert!(!is_former(&driver));
     driver.die();
     driver.server.control = Some(world::control(ControlState::InProduction));
-    driver.diverged = None;
+    driver.comparison = Comparison::Undecided;
     leader_is(&mut driver, "pg3", 2);
     driver.pass_time(CYCLE, |_| false);
     assert!(is_former(&driver), "nothing could be compared");
@@ -159,7 +159,7 @@ fn race_replaced_primary_until_its_wal_was_compared() {
         assert_eq!(tags.nofailover(), withdraws, "quorum {quorum}");
     }
     leader_is(&mut driver, "pg3", 2);
-    driver.diverged = Some(false);
+    driver.comparison = Comparison::Same;
     driver.pass_time(CYCLE, |_| false);
     assert!(!is_former(&driver), "it fits");
 
@@ -256,7 +256,7 @@ fn divergence_start_first_for_a_copy() {
     driver.die();
     driver.server.control = Some(world::control(ControlState::InProduction));
     driver.server.backup_label = true;
-    driver.diverged = None;
+    driver.comparison = Comparison::Undecided;
     leader_is(&mut driver, "pg3", 2);
     driver.seen.clear();
     assert!(driver.pass_time(CYCLE, compares));
@@ -322,7 +322,7 @@ fn divergence_compare_is_repeated_for_a_later_leader() {
     leader_is(&mut driver, "pg3", 2);
     driver.pass_time(CYCLE, |_| false);
     driver.seen.clear();
-    let actions = driver.step(Event::JobDone(JobReport::Compared(Some(false))));
+    let actions = driver.step(Event::JobDone(JobReport::Compared(Comparison::Same)));
     driver.finish(actions);
     assert!(driver.saw(compares), "not with pg3");
 }

@@ -9,8 +9,8 @@ use primacy_model::{Cluster, Lsn, MemberName, Observation, Process};
 
 use crate::tests::world::{self, World};
 use crate::{
-    Action, BackgroundStep, Event, FailsafeReply, Job, JobReport, LocalStep, Machine, Moment,
-    PeerReport, RenewalResult, Step, StepOutcome, StoreStep, Upstream,
+    Action, BackgroundStep, Comparison, Event, FailsafeReply, Job, JobReport, LocalStep, Machine,
+    Moment, PeerReport, RenewalResult, Step, StepOutcome, StoreStep, Upstream,
 };
 
 pub(crate) const TTL: Duration = Duration::from_secs(30);
@@ -31,7 +31,7 @@ pub(crate) struct Driver {
     /// A requested promotion completes immediately.
     pub(crate) promotes: bool,
     /// The result of a comparison with the leader.
-    pub(crate) diverged: Option<bool>,
+    pub(crate) comparison: Comparison,
     pub(crate) seen: Vec<Action>,
 }
 
@@ -53,7 +53,7 @@ impl Driver {
             replies: BTreeMap::new(),
             peers: world.peers.unwrap_or_default(),
             promotes: true,
-            diverged: Some(false),
+            comparison: Comparison::Same,
             seen: Vec::new(),
         }
     }
@@ -205,7 +205,7 @@ impl Driver {
                     shutdown_lsn: Some(Lsn(7)),
                 }
             }
-            Job::CheckDivergence { .. } => JobReport::Compared(self.diverged),
+            Job::CheckDivergence { .. } => JobReport::Compared(self.comparison),
             Job::Promote => {
                 if self.promotes {
                     self.server.wal = Some(world::primary_wal());

@@ -1,6 +1,6 @@
 //! What an agent observes of a server, and comparisons of WAL.
 
-use primacy_ha::JobReport;
+use primacy_ha::{Comparison, JobReport};
 use primacy_model::{
     ControlData, ControlState, DataDirectory, Lsn, Observation, Process, Readiness,
     SystemIdentifier, WalReceiver, WalSender, WalStatus,
@@ -199,7 +199,11 @@ impl World {
     /// Models `Server::check_divergence`. A standby that accepts no connections is also compared by the end of its files, unless reading them
     /// takes too long.
     pub(crate) fn compare(&mut self, node: NodeId, leader: NodeId) -> JobReport {
-        let found = self.diverged(node, leader);
+        let found = match self.diverged(node, leader) {
+            Some(true) => Comparison::Diverged,
+            Some(false) => Comparison::Same,
+            None => Comparison::Undecided,
+        };
         if self.servers[node].has_crashed_as_primary() {
             let (mine, theirs) = (&self.servers[node].disk, &self.servers[leader].disk);
             let is_same = self.network.connects(node, leader)
@@ -209,10 +213,10 @@ impl World {
                     .contains(theirs.branch, theirs.flushed, mine.branch, mine.flushed);
             return match is_same {
                 true => JobReport::SameToEnd,
-                false => JobReport::Compared(None),
+                false => JobReport::Compared(Comparison::Undecided),
             };
         }
-        if self.servers[node].answers() || found != Some(false) {
+        if self.servers[node].answers() || found != Comparison::Same {
             return JobReport::Compared(found);
         }
         let is_read = !self.chance(200);
@@ -222,9 +226,11 @@ impl World {
             self.history
                 .contains(theirs.branch, theirs.flushed, mine.branch, mine.flushed);
         match running {
-            Some(running) if running.receiver.is_some() || !is_read => JobReport::Compared(None),
+            Some(running) if running.receiver.is_some() || !is_read => {
+                JobReport::Compared(Comparison::Undecided)
+            }
             _ if is_read && is_same => JobReport::SameToEnd,
-            Some(_) => JobReport::Compared(Some(true)),
+            Some(_) => JobReport::Compared(Comparison::Diverged),
             None => JobReport::Compared(found),
         }
     }
