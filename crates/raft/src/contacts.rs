@@ -1,6 +1,8 @@
 //! The addresses that a host has learned. They are saved, so that it finds the store after all its configured partners were replaced.
 
 use std::collections::BTreeSet;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,10 +89,14 @@ fn path(config: &RaftConfig) -> Option<PathBuf> {
     Some(config.data_dir.join(name).with_extension("contacts"))
 }
 
+/// The umask decides who may read the file.
 fn write(path: &Path, content: &Saved) -> std::io::Result<()> {
-    let new = path.with_added_extension("new");
-    let file = std::fs::File::create(&new)?;
+    let file = tempfile::Builder::new()
+        .suffix(".new")
+        .permissions(Permissions::from_mode(0o666))
+        .tempfile_in(path.parent().unwrap_or(path))?;
     serde_json::to_writer(&file, content)?;
-    file.sync_all()?;
-    std::fs::rename(new, path)
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    Ok(())
 }

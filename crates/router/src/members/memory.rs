@@ -1,5 +1,7 @@
 //! Remembers the members in a file, so that a router can start after all those in `router.members` were replaced.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -63,11 +65,15 @@ impl Memory {
         }
     }
 
+    /// The umask decides who may read the file.
     fn write(&self, path: &Path) -> std::io::Result<()> {
-        let new = path.with_added_extension(std::process::id().to_string());
-        let file = std::fs::File::create(&new)?;
+        let file = tempfile::Builder::new()
+            .suffix(".new")
+            .permissions(Permissions::from_mode(0o666))
+            .tempfile_in(path.parent().unwrap_or(path))?;
         serde_json::to_writer(&file, self)?;
-        file.sync_all()?;
-        std::fs::rename(new, path)
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        Ok(())
     }
 }
