@@ -116,6 +116,7 @@ pub use transient::TransientSettings;
 pub use trials::is_archived_name;
 pub use upgrade::{
     CheckScope, Finding, FindingLevel, Programs, UpgradeMarker, UpgradePlan, UpgradeReport,
+    rename_durably,
 };
 
 pub use wal_marker::WalMarker;

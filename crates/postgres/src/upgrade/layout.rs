@@ -270,8 +270,8 @@ pub(super) fn joined<T>(thread: std::thread::ScopedJoinHandle<'_, T>) -> T {
     result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Renames durably.
-pub(super) fn rename(from: &Path, to: &Path) -> Result<(), Error> {
+/// Renames durably. Never replaces a directory that has content.
+pub fn rename(from: &Path, to: &Path) -> Result<(), Error> {
     fs::rename(from, to).map_err(Error::file("rename", from))?;
     sync_parent(to)?;
     match from.parent() == to.parent() {

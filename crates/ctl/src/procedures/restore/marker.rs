@@ -1,6 +1,6 @@
 //! The record of a `restore --replace` whose replay has ended. Together with the directories, it shows the next step.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use primacy_model::Timeline;
@@ -76,17 +76,5 @@ impl Places {
 
     pub(super) fn forget(&self) -> Result<(), Failure> {
         fs::remove_file(&self.marker).map_err(Failure::file("delete", &self.marker))
-    }
-
-    /// Never replaces a directory that has content.
-    pub(super) fn rename(&self, from: &Path, to: &Path) -> Result<(), Failure> {
-        let rename = || {
-            fs::rename(from, to)?;
-            [from, to]
-                .iter()
-                .filter_map(|it| it.parent())
-                .try_for_each(|it| File::open(it)?.sync_all())
-        };
-        rename().map_err(Failure::file("move", from))
     }
 }

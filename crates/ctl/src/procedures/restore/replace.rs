@@ -13,6 +13,7 @@ use primacy_client::global_config;
 use primacy_model::{Cluster, Member, ProblemKind, Timeline};
 use primacy_net::Method;
 use primacy_postgres::backup::{tablespaces, utc};
+use primacy_postgres::rename_durably;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -264,7 +265,7 @@ impl Replacement<'_> {
             self.places.write(&self.marker)?;
             self.stop().await?;
             member.owner()?.provide(&self.places.data)?;
-            self.places.rename(&self.places.data, &self.places.before)?;
+            rename_durably(&self.places.data, &self.places.before)?;
         }
         member.patch_config(json!({"backup": {"restored_at": Timestamp::now().as_second(), "discarded_timeline": self.marker.discarded}})).await?;
         // A restarted agent must not find the settings of the backup, which lack the pause.
@@ -277,7 +278,7 @@ impl Replacement<'_> {
             &settings.to_string(),
             0o600,
         )?;
-        self.places.rename(&copy, &self.places.data)
+        Ok(rename_durably(&copy, &self.places.data)?)
     }
 
     /// Locks the clients out, and returns the point after their last commit. The shutdown archives it.
@@ -514,10 +515,10 @@ pub(super) async fn abort(context: &mut Context, member: &LocalMember) -> Result
     if places.awaits_promotion() && places.before.exists() {
         replacement.pause().await?;
         replacement.stop().await?;
-        places.rename(&places.data, &places.copy.data())?;
+        rename_durably(&places.data, &places.copy.data())?;
     }
     if places.before.exists() && crate::host::Account::is_unused(&places.data) {
-        places.rename(&places.before, &places.data)?;
+        rename_durably(&places.before, &places.data)?;
     }
     replacement.end().await?;
     if places.before.exists() {
