@@ -2,13 +2,13 @@
 
 use futures_util::future::join_all;
 use primacy_config::{Map, problems};
-use primacy_dcs::{Expected, Outcome as Written, StoreError};
+use primacy_dcs::StoreError;
 use primacy_model::{Cluster, Problem, Version, chain};
 use serde_json::json;
 
-use super::{Outcome, Status};
+use super::{Outcome, Status, config};
 use crate::observe::facts::{RESPONSE_TIMEOUT, request_tests};
-use crate::{Error, Remote, Target, store_deadline};
+use crate::{Error, Remote, Target};
 
 /// Returns the warnings about an edit, or fails if the edit is invalid.
 pub async fn review(
@@ -44,13 +44,10 @@ pub async fn store(remote: &Remote, target: &Target, edited: &Map, version: Vers
     {
         return Outcome::new(Status::Refused, failure);
     }
-    match remote
-        .cluster(target)
-        .write_config(edited, Expected::Version(version), store_deadline())
-        .await
-    {
-        Ok(Written::Done(_)) => Outcome::new(Status::Done, "Configuration changed"),
-        Ok(Written::ConditionFailed) => Outcome::new(
+    // A repetition could not tell its own first attempt from another client's change.
+    match config::replace_once(remote, target, edited, version).await {
+        Ok(true) => Outcome::new(Status::Done, "Configuration changed"),
+        Ok(false) => Outcome::new(
             Status::Refused,
             "Config modification aborted due to concurrent changes",
         ),

@@ -28,7 +28,7 @@ pub async fn switch_over(
     mut progress: impl FnMut(&str),
     signal: impl Future<Output = ()>,
 ) -> Outcome {
-    let mut overrides = Overrides::new(remote.cluster(target));
+    let mut overrides = Overrides::new(remote, target);
     let steps = async {
         let cluster = remote.read(target).await.map_err(|it| it.to_string())?;
         require_possible(&cluster, candidate)?;

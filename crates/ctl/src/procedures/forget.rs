@@ -50,7 +50,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         .await?;
     let signal = termination()?;
     context.console.set_terminal_in_use(true);
-    let mut overrides = Overrides::new(remote.cluster(&target));
+    let mut overrides = Overrides::new(&remote, &target);
     let dropped = async {
         while !remote
             .read(&target)

@@ -15,6 +15,7 @@ mod state;
 mod window;
 
 use jiff::Timestamp;
+use primacy_client::operations::overrides::Overrides;
 use primacy_client::{Remote, Target};
 
 use self::database::Database;
@@ -96,7 +97,7 @@ async fn rehearse(
         plan: &plan,
         interrupt,
         client: client::Client::start(database),
-        overrides: primacy_client::operations::overrides::Overrides::new(remote.cluster(target)),
+        overrides: Overrides::new(remote, target),
         progress: ErrorStream::of(&context.console),
         report,
     };

@@ -38,7 +38,7 @@ pub(super) struct Rehearsal<'a> {
     pub(super) plan: &'a Plan,
     pub(super) interrupt: Interrupt,
     pub(super) client: Client,
-    pub(super) overrides: Overrides,
+    pub(super) overrides: Overrides<'a>,
     pub(super) progress: ErrorStream,
     pub(super) report: &'a mut Report,
 }

@@ -10,10 +10,11 @@ pub(crate) mod upstreams;
 
 use std::time::Duration;
 
-use primacy_client::{Remote, Target, store_deadline};
+use primacy_client::operations::config::{self, IfUnchanged, WRITE_ATTEMPTS};
+use primacy_client::{Remote, Target};
 use primacy_config::Map;
-use primacy_dcs::{Expected, Outcome, StoreError};
-use primacy_model::{DynamicConfig, Version, chain};
+use primacy_dcs::StoreError;
+use primacy_model::Version;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::snapshot::Snapshot;
@@ -28,8 +29,6 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum time until a cluster is fit for the first step. It covers the step that an interrupted run has left in progress.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Attempts of one write. Together, they outlast an election in the store.
-const WRITE_ATTEMPTS: usize = 3;
 
 /// One cluster, with the clients that reach it.
 struct Site {
@@ -40,47 +39,14 @@ struct Site {
 }
 
 impl Site {
-    /// Replaces `/config` if it has this version. After `Ok(false)`, only a read shows whether an earlier attempt was applied, but none
-    /// can be applied later.
-    ///
-    /// # Errors
-    /// The error [is unknown](StoreError::is_unknown) if any attempt may have been applied, or may still be.
     async fn replace_config(&self, config: &Map, version: Version) -> Result<bool, StoreError> {
-        let store = self.remote.cluster(&self.target);
-        let write = async || {
-            let outcome = store.write_config(config, Expected::Version(version), store_deadline());
-            Ok(matches!(outcome.await?, Outcome::Done(_)))
-        };
-        let first: Result<bool, StoreError> = write().await;
-        if first.as_ref().is_err_and(StoreError::is_unknown) {
-            for _ in 1..WRITE_ATTEMPTS {
-                if let Ok(is_done) = write().await {
-                    return Ok(is_done);
-                }
-            }
-        }
-        first
+        config::replace(&self.remote, &self.target, config, version).await
     }
 
-    /// Changes `/config`, and keeps what other clients write meanwhile.
     async fn edit_config(&self, edit: impl Fn(&mut Map)) -> Result<(), String> {
-        let failed = |reason| format!("cannot change the configuration of {}: {reason}", self.name);
-        for _ in 0..WRITE_ATTEMPTS {
-            let cluster = self.remote.read(&self.target).await;
-            let stored = cluster.map_err(|error| failed(error.to_string()))?.config;
-            let DynamicConfig { value, version } =
-                stored.ok_or_else(|| failed("the store has none".into()))?;
-            let mut config = value.clone();
-            edit(&mut config);
-            if config == value {
-                return Ok(());
-            }
-            let is_done = self.replace_config(&config, version).await;
-            if is_done.map_err(|error| failed(chain(&error)))? {
-                return Ok(());
-            }
-        }
-        Err(failed("another client keeps changing it".into()))
+        let edited = config::edit(&self.remote, &self.target, IfUnchanged::Skip, edit).await;
+        edited
+            .map_err(|reason| format!("cannot change the configuration of {}: {reason}", self.name))
     }
 }
 
