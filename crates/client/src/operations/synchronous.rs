@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, MemberName, ReplicationState};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -19,6 +20,8 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two reads of the store.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+const NODE_COUNT: &str = "synchronous_node_count";
+
 /// Raises `synchronous_node_count`, switches over from `leader`, and restores the setting. `signal` gives up before the switchover.
 pub async fn switch_over(
     remote: &Remote,
@@ -32,10 +35,8 @@ pub async fn switch_over(
     let steps = async {
         let cluster = remote.read(target).await.map_err(|it| it.to_string())?;
         require_possible(&cluster, candidate)?;
-        let standbys = cluster.members.len().saturating_sub(1);
-        if standbys > global_config(&cluster).synchronous_node_count as usize {
-            let change = overrides.set("synchronous_node_count", json!(standbys));
-            progress(&change.await?);
+        if let Some(change) = raise(&mut overrides, &cluster).await? {
+            progress(&change);
         }
         // A signal ends only the wait: a cancelled request would leave its outcome unknown.
         let cluster = tokio::select! {
@@ -57,6 +58,24 @@ pub async fn switch_over(
         Ok(()) => outcome,
         Err(error) => Outcome::new(Status::Unknown, format!("{}; {error}", outcome.text)),
     }
+}
+
+/// Returns whether [`raise`] must precede a switchover to `candidate`.
+pub fn needs_raise(cluster: &Cluster, candidate: &MemberName) -> bool {
+    global_config(cluster).synchronous_mode == SynchronousMode::On
+        && !cluster.sync.has_standby(candidate)
+}
+
+/// Asks for all standbys to become synchronous. Returns the sentence of [`Overrides::set`], unless the setting is high enough.
+pub async fn raise(
+    overrides: &mut Overrides<'_>,
+    cluster: &Cluster,
+) -> Result<Option<String>, String> {
+    let standbys = cluster.members.len().saturating_sub(1);
+    if standbys <= global_config(cluster).synchronous_node_count as usize {
+        return Ok(None);
+    }
+    overrides.set(NODE_COUNT, json!(standbys)).await.map(Some)
 }
 
 /// Waits until `/sync` names the candidate. A store that does not respond is asked again.

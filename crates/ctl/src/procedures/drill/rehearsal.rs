@@ -8,6 +8,7 @@ use primacy_client::check::Failover;
 use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::observe::facts::examine;
 use primacy_client::operations::overrides::Overrides;
+use primacy_client::operations::synchronous;
 use primacy_client::{Remote, Target, global_config};
 use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, Member, MemberName};
@@ -221,15 +222,10 @@ impl Rehearsal<'_> {
         let original = &self.plan.leader.name;
         let cluster = self.read().await?;
         let mode = global_config(&cluster).synchronous_mode;
-        if mode == SynchronousMode::On && !cluster.sync.has_standby(original) {
-            let standbys = cluster.members.len().saturating_sub(1);
-            if standbys > global_config(&cluster).synchronous_node_count as usize {
-                let change = self
-                    .overrides
-                    .set("synchronous_node_count", json!(standbys))
-                    .await?;
-                self.record(change);
-            }
+        if synchronous::needs_raise(&cluster, original)
+            && let Some(change) = synchronous::raise(&mut self.overrides, &cluster).await?
+        {
+            self.record(change);
         }
         self.wait(Duration::ZERO, async || {
             let cluster = self.read().await?;

@@ -8,10 +8,9 @@ use itertools::Itertools;
 use jiff::Timestamp;
 use primacy_client::check::Failover;
 use primacy_client::observe::facts::examine;
-use primacy_client::operations::switchover;
-use primacy_config::SynchronousMode;
+use primacy_client::operations::overrides::Overrides;
+use primacy_client::operations::{switchover, synchronous};
 use primacy_model::{MemberName, ProblemKind};
-use serde_json::{Value, json};
 
 use self::plan::{Plan, Selection, Step};
 use super::{CHECK_TIMEOUT, Site, Snapshot, report, require, wait_for};
@@ -30,8 +29,6 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time in which no further member may report a pending restart before `--pending` selects them. A script runs the command right after
 /// `edit-config`, and an agent needs about a second to apply a change.
 const SETTLE_DELAY: Duration = Duration::from_secs(2);
-
-const NODE_COUNT: &str = "synchronous_node_count";
 
 /// Refuses options that would be ignored. Without `--rolling`, a `--dry-run` would restart members.
 pub(crate) fn validate(options: &Options) -> Result<(), Failure> {
@@ -128,13 +125,13 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         plan,
         timeout,
         progress,
-        node_count: None,
+        overrides: Overrides::new(&site.remote, &site.target),
     };
     let result = tokio::select! {
         result = rolling.run(first_leader) => result,
         () = signal => Err("interrupted. A request that was sent continues".into()),
     };
-    if let Err(reason) = rolling.restore_node_count().await {
+    if let Err(reason) = rolling.overrides.restore().await {
         context.warn(reason);
     }
     match (result, first_leader) {
@@ -211,8 +208,7 @@ struct Rolling<'a> {
     plan: Plan,
     timeout: Duration,
     progress: ErrorStream,
-    /// The temporary and the original `synchronous_node_count`, from before the write that changes it.
-    node_count: Option<(Value, Option<Value>)>,
+    overrides: Overrides<'a>,
 }
 
 impl Rolling<'_> {
@@ -242,10 +238,15 @@ impl Rolling<'_> {
         }
         if let Some(name) = first_leader.filter(|it| !snapshot.cluster.is_led_by(it)) {
             report(&self.progress, format!("switch back to {name}"));
-            self.make_synchronous(&snapshot, name).await?;
+            if synchronous::needs_raise(&snapshot.cluster, name)
+                && let Some(change) =
+                    synchronous::raise(&mut self.overrides, &snapshot.cluster).await?
+            {
+                report(&self.progress, change);
+            }
             self.switch_over(&snapshot.leader()?.0.name, Some(name))
                 .await?;
-            self.restore_node_count().await?;
+            self.overrides.restore().await?;
             snapshot = self.wait_until_ready(None).await?;
         }
         Ok(snapshot)
@@ -303,53 +304,4 @@ impl Rolling<'_> {
         }
         Ok(())
     }
-
-    /// Only a synchronous standby can take over. No request makes one particular standby synchronous, so all of them become it.
-    async fn make_synchronous(&mut self, snapshot: &Snapshot, name: &str) -> Result<(), String> {
-        let Snapshot {
-            cluster, global, ..
-        } = snapshot;
-        if global.synchronous_mode != SynchronousMode::On || cluster.sync.has_standby(name) {
-            return Ok(());
-        }
-        let all = json!(snapshot.standbys().count());
-        let original = cluster
-            .config
-            .as_ref()
-            .and_then(|it| it.value.get(NODE_COUNT));
-        let undo = undo_command(original);
-        report(
-            &self.progress,
-            format!("{NODE_COUNT} is {all} for this step (manual undo: {undo})"),
-        );
-        self.node_count = Some((all.clone(), original.cloned()));
-        self.site
-            .edit_config(|it| drop(it.insert(NODE_COUNT.into(), all.clone())))
-            .await
-    }
-
-    async fn restore_node_count(&mut self) -> Result<(), String> {
-        let Some((temporary, original)) = &self.node_count else {
-            return Ok(());
-        };
-        let restored = self.site.edit_config(|config| {
-            if config.get(NODE_COUNT) == Some(temporary) {
-                match original {
-                    Some(value) => config.insert(NODE_COUNT.into(), value.clone()),
-                    None => config.shift_remove(NODE_COUNT),
-                };
-            }
-        });
-        let undo = undo_command(original.as_ref());
-        restored
-            .await
-            .map_err(|error| format!("{error}. Run {undo}"))?;
-        self.node_count = None;
-        Ok(())
-    }
-}
-
-fn undo_command(node_count: Option<&Value>) -> String {
-    let value = node_count.unwrap_or(&Value::Null);
-    format!("`primacy edit-config -s {NODE_COUNT}={value}`")
 }
