@@ -177,6 +177,7 @@ mod tests {
             (answer(200, "Successfully switched over"), Status::Done),
             (answer(202, "Switchover scheduled"), Status::Requested),
             (answer(503, "Switchover status unknown"), Status::Unknown),
+            (answer(504, "Gateway Timeout"), Status::Unknown),
             (answer(503, "Switchover failed"), Status::Refused),
             (error(ErrorKind::NotSent), Status::Refused),
             (error(ErrorKind::NoResponse), Status::Unknown),

@@ -8,7 +8,7 @@ use primacy_client::check::Failover;
 use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::observe::facts::examine;
 use primacy_client::operations::overrides::Overrides;
-use primacy_client::operations::synchronous;
+use primacy_client::operations::{Outcome, Status, switchover, synchronous};
 use primacy_client::{Remote, Target, global_config};
 use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, Member, MemberName};
@@ -116,27 +116,27 @@ impl Rehearsal<'_> {
 
     async fn switch_over(&mut self, from: &Member, to: &MemberName) -> Result<(), String> {
         self.record(format!("switching over from {} to {to}", from.name));
-        let body = json!({"leader": from.name, "candidate": to});
-        let members = &self.remote.members;
-        match members
-            .call(
-                from,
-                Method::POST,
-                "switchover",
-                Some(&body),
-                REQUEST_TIMEOUT,
-            )
-            .await
-        {
-            Ok(response) if response.status == 200 => {}
-            Ok(response) if response.body.contains("status unknown") => self.record(response.body),
-            Ok(response) => {
-                return Err(format!(
-                    "{} did not switch over: {} (status {})",
-                    from.name, response.body, response.status
-                ));
+        let cluster = &self.plan.cluster;
+        let candidate = cluster
+            .member(to)
+            .ok_or_else(|| format!("{to} is not a member"))?;
+        let request = switchover::Plan {
+            kind: switchover::Kind::Switchover,
+            leader: Some(from.clone()),
+            candidate: Some(candidate.clone()),
+            scheduled_at: None,
+        };
+        let Outcome { status, code, text } =
+            switchover::request(self.remote, cluster, &request).await;
+        match status {
+            Status::Done | Status::Requested => {}
+            Status::Unknown => {
+                self.record(format!("the outcome of the request is unknown: {text}"))
             }
-            Err(error) => self.record(format!("the outcome of the request is unknown: {error}")),
+            Status::Refused => {
+                let code = code.map(|it| format!(" (status {it})")).unwrap_or_default();
+                return Err(format!("{} did not switch over: {text}{code}", from.name));
+            }
         }
         Ok(())
     }
