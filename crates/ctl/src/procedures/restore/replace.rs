@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 
 use jiff::Timestamp;
-use primacy_client::global_config;
+use primacy_client::{global_config, operations};
 use primacy_model::{Cluster, Member, ProblemKind, Timeline};
 use primacy_net::Method;
 use primacy_postgres::backup::{tablespaces, utc};
@@ -448,15 +448,14 @@ impl Replacement<'_> {
                         // An agent refuses this request during a rewind.
                         if is_stuck
                             && !copied.contains_key(name)
-                            && member
-                                .request(
-                                    standby,
-                                    Method::POST,
-                                    "reinitialize",
-                                    json!({"from_leader": true}),
-                                )
-                                .await
-                                .is_ok()
+                            && operations::reinitialize(
+                                &member.remote,
+                                standby,
+                                &json!({"from_leader": true}),
+                            )
+                            .await
+                            .status
+                                == operations::Status::Requested
                         {
                             self.progress
                                 .step(format!("{name} cannot rewind, and makes a new copy."));
