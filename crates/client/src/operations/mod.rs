@@ -4,6 +4,7 @@ mod action;
 pub mod config;
 pub mod failover;
 pub mod overrides;
+pub mod pause;
 pub mod settings;
 pub mod switchover;
 pub mod synchronous;
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use primacy_model::Member;
 use primacy_net::Method;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 pub use self::action::{Action, Operation};
 use crate::Remote;
@@ -122,32 +123,6 @@ pub async fn reinitialize(remote: &Remote, member: &Member, options: &Value) -> 
         begun if begun.status == Status::Done => Outcome {
             status: Status::Requested,
             ..begun
-        },
-        other => other,
-    }
-}
-
-pub async fn pause(remote: &Remote, member: &Member, is_paused: bool) -> Outcome {
-    let patch = json!({"pause": is_paused.then_some(true)});
-    match Outcome::of(
-        remote
-            .members
-            .send(
-                member,
-                Method::PATCH,
-                "config",
-                Some(&patch),
-                REQUEST_TIMEOUT,
-            )
-            .await,
-    ) {
-        // The response is the whole configuration, which may contain passwords.
-        done if done.status == Status::Done => Outcome {
-            text: format!(
-                "cluster management is {}",
-                if is_paused { "paused" } else { "resumed" }
-            ),
-            ..done
         },
         other => other,
     }

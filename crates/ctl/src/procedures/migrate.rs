@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use itertools::Itertools;
+use primacy_client::operations::pause::unaware;
 use primacy_client::{Remote, Target, global_config, store_deadline};
 use primacy_dcs::{ClusterStore, Migration, Obstacle, Progress};
 use primacy_model::{Cluster, Initialize, MemberName};
@@ -161,16 +162,13 @@ impl Move {
             Instant::now() + 3 * global_config(before).loop_wait + Duration::from_secs(5);
         loop {
             let now = self.old.read(&self.target).await?;
-            let members = now.members.iter().filter(|member| member.session.is_some());
-            let late = members.filter(|member| !member.data.pause);
-            let late: Vec<&str> = late.map(|member| member.name.as_str()).collect();
+            let late = unaware(&now).join(", ");
             if late.is_empty() {
                 return Ok(());
             }
             if Instant::now() > deadline {
                 refuse!(
-                    "{} did not notice that the cluster is paused. Check the agent there, and run this command again",
-                    late.join(", ")
+                    "{late} did not notice that the cluster is paused. Check the agent there, and run this command again"
                 );
             }
             sleep(POLL_INTERVAL).await;

@@ -233,11 +233,9 @@ impl Replacement<'_> {
             .wait(Some(AGENT_TIMEOUT), async || {
                 let cluster = member.read().await?;
                 require_lead(member, &cluster)?;
-                let late = cluster
-                    .members
-                    .iter()
-                    .find(|it| !it.data.pause)
-                    .map(|it| format!("{} has not noticed the pause", it.name));
+                let late = operations::pause::unaware(&cluster)
+                    .next()
+                    .map(|it| format!("{it} has not noticed the pause"));
                 Ok(late.map_or(Ok(cluster), Err))
             })
             .await
