@@ -11,6 +11,7 @@ pub mod members;
 pub mod observe;
 pub mod operations;
 mod remote;
+pub mod status;
 
 pub use error::Error;
 pub use remote::{Remote, Target, global_config, store_deadline};

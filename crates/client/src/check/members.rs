@@ -7,6 +7,7 @@ use primacy_model::{Member, MemberName, PeerContact, Problem, ProblemKind, State
 use super::causes::{self, HOST};
 use super::{Facts, MemberFacts, endpoint, is_local};
 use crate::http::ErrorKind;
+use crate::status::Status;
 
 /// The problems that explain why a server does not run.
 const EXPLANATIONS: [ProblemKind; 4] = [
@@ -216,10 +217,10 @@ impl Facts<'_> {
     fn patroni_problems(&self, member: &Member, facts: &MemberFacts) -> Vec<Problem> {
         let name = &member.name;
         let mut problems = Vec::new();
-        let status = &facts.status;
-        if status["role"] == "replica"
-            && status["state"] == "running"
-            && status["replication_state"] != "streaming"
+        let status = Status::parse(&facts.status);
+        if status.role.as_deref() == Some("replica")
+            && status.state.as_deref() == Some("running")
+            && !status.streams
             && !member.data.tags.nostream()
         {
             problems.push(Problem::new(
@@ -231,7 +232,7 @@ impl Facts<'_> {
             ));
         }
         // Without a leader, the server may be a restore at its target, which would promote itself.
-        if status["xlog"]["paused"] == true && !self.cluster.is_unlocked() {
+        if status.is_replay_paused && !self.cluster.is_unlocked() {
             problems.push(Problem::new(
                 ProblemKind::ReplayDelayed,
                 name,

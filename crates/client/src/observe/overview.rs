@@ -92,7 +92,7 @@ fn member(snapshot: &Snapshot, status: &MemberStatus) -> MemberOverview {
         None => it.is_primary(),
     };
     let leader = snapshot.members.values().find(|it| leads(it));
-    let replayed = rows::position(status, "replayed_location").filter(|_| !leads(status));
+    let replayed = rows::replayed(status).filter(|_| !leads(status));
     let leader_end = leader.and_then(rows::wal_end);
     let [
         _,

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use super::snapshot::{MemberStatus, Silence, Snapshot};
 use crate::check::causes::HOST;
 use crate::global_config;
+use crate::status::Status;
 
 pub const COLUMNS: [&str; 8] = [
     "Member",
@@ -84,27 +85,27 @@ pub fn member(snapshot: &Snapshot, status: &MemberStatus, note: Option<&String>)
     let lag = |position: Option<Lsn>| Some(size(position?.behind(leader_end?)));
     [
         Some(status.member.name.to_string()),
-        role(snapshot, status).map(str::to_owned),
+        role(snapshot, status),
         Some(status.state().to_owned()),
-        status.document["timeline"]
-            .as_u64()
+        Status::parse(&status.document)
+            .timeline
             .map(|it| it.to_string()),
         wal_end(status).map(|it| it.to_string()),
         lag(wal_end(status)),
-        lag(position(status, "replayed_location")),
+        lag(replayed(status)),
         Some(notes(status, note)),
     ]
     .map(|cell| cell.unwrap_or_else(|| "-".into()))
 }
 
 /// Returns the role as `list` names it, or the member's own report if the store does not respond.
-fn role<'a>(snapshot: &Snapshot, status: &'a MemberStatus) -> Option<&'a str> {
+fn role(snapshot: &Snapshot, status: &MemberStatus) -> Option<String> {
     let name = &status.member.name;
     let Some(cluster) = snapshot.current_cluster() else {
-        return status.document["role"].as_str();
+        return Status::parse(&status.document).role;
     };
     let global = global_config(cluster);
-    Some(match global.synchronous_mode {
+    let role = match global.synchronous_mode {
         _ if cluster.is_led_by(name) && global.standby_cluster.is_some() => "Standby Leader",
         _ if cluster.is_led_by(name) => "Leader",
         _ if status.is_primary() => "Primary, no lock",
@@ -112,7 +113,8 @@ fn role<'a>(snapshot: &Snapshot, status: &'a MemberStatus) -> Option<&'a str> {
         SynchronousMode::On if cluster.sync.has_standby(name) => "Sync Standby",
         SynchronousMode::Quorum if cluster.sync.has_standby(name) => "Quorum Standby",
         _ => "Replica",
-    })
+    };
+    Some(role.into())
 }
 
 fn notes(status: &MemberStatus, extra: Option<&String>) -> String {
@@ -130,17 +132,14 @@ fn notes(status: &MemberStatus, extra: Option<&String>) -> String {
     Vec::from_iter(extra.map(String::as_str).into_iter().chain(flags)).join(", ")
 }
 
-pub fn position(status: &MemberStatus, key: &str) -> Option<Lsn> {
-    status.document["xlog"][key]
-        .as_u64()
-        .and_then(|bytes| Lsn(bytes).known())
+/// Returns the end of the WAL that a standby has replayed.
+pub(crate) fn replayed(status: &MemberStatus) -> Option<Lsn> {
+    let status = Status::parse(&status.document);
+    status.replayed.known().filter(|_| !status.is_primary)
 }
 
 pub(crate) fn wal_end(status: &MemberStatus) -> Option<Lsn> {
-    let keys = ["location", "received_location", "replayed_location"];
-    keys.into_iter()
-        .filter_map(|key| position(status, key))
-        .max()
+    Status::parse(&status.document).position.known()
 }
 
 fn size(bytes: u64) -> String {
@@ -189,8 +188,7 @@ pub fn problems(snapshot: &Snapshot) -> Vec<Problem> {
 /// Prefers the members' responses to their keys: they are newer, and available without the store.
 fn reported_problems(snapshot: &Snapshot) -> Vec<Problem> {
     let members = snapshot.members.values();
-    let responses =
-        members.flat_map(|status| Problem::list_from_json(&status.document["problems"]));
+    let responses = members.flat_map(|status| Status::parse(&status.document).problems);
     let keys = snapshot.current_cluster().map(|cluster| cluster.problems());
     Problem::distinct(responses.chain(keys.unwrap_or_default()).collect())
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use primacy_client::members::address;
+use primacy_client::status::Status;
 use primacy_client::{Remote, Target};
 use primacy_config::{Effective, LocalConfig, Map, TimingLimits};
 use primacy_model::{Cluster, ConnUrl, Member, Timeline};
@@ -22,9 +23,6 @@ use crate::sql::libpq::Login;
 
 /// Maximum time for a statement that reads no table, and for `postgres --version`.
 const QUICK_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Maximum time for the status of a member, as in a leader race.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) struct LocalMember {
     pub(crate) config: LocalConfig,
@@ -151,13 +149,9 @@ impl LocalMember {
             .ok_or_else(|| Failure::refused(format!("the agent of {name} does not run. Start it")))
     }
 
-    /// Returns the response to `GET /patroni`, or null.
-    pub(crate) async fn status(&self, member: &Member) -> Value {
-        let answer = self.remote.get(member, "", STATUS_TIMEOUT).await;
-        answer
-            .ok()
-            .and_then(|it| serde_json::from_str(&it.body).ok())
-            .unwrap_or_default()
+    /// Returns the status of a member, which is empty if the member does not respond.
+    pub(crate) async fn status(&self, member: &Member) -> Status {
+        Status::read(&self.remote, member).await.unwrap_or_default()
     }
 
     /// Sends a request that must succeed.

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use primacy_client::global_config;
 use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::observe::facts::request_tests;
-use primacy_model::{Cluster, Timeline, readable_size};
+use primacy_model::{Cluster, readable_size};
 use primacy_postgres::backup::{self, BackupKind, Lineage};
 use serde_json::json;
 
@@ -61,19 +61,14 @@ impl Primary {
             return Ok(None);
         }
         let status = member.status(own).await;
-        let timeline = status["timeline"]
-            .as_u64()
-            .and_then(Timeline::known)
-            .filter(|_| status["xlog"]["location"].is_u64());
-        let (Some(timeline), Some(system)) =
-            (timeline, status["database_system_identifier"].as_str())
+        let (Some(timeline), Some(system)) = (status.primary_timeline(), status.system_identifier)
         else {
             refuse!(
                 "{name} leads, but its agent reports no running primary. `primacy check` prints the reason"
             );
         };
         Ok(Some(Primary {
-            system: system.into(),
+            system,
             lineage: member.lineage(timeline).await?,
         }))
     }

@@ -1,19 +1,14 @@
 //! The keys of a cluster, together with what each member reports now. Member keys alone can be `loop_wait` old.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use futures_util::future::join_all;
-use jiff::{SignedDuration, Timestamp};
+pub(super) use primacy_client::status::Status;
 use primacy_client::{Remote, global_config};
 use primacy_config::GlobalConfig;
-use primacy_model::{Cluster, Lsn, Member, MemberName, Timeline};
-use serde_json::Value;
+use primacy_model::{Cluster, Member, MemberName};
 
 use super::{Site, require};
-
-/// Maximum time for the status of a member. A leader race would not wait longer for it either.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Snapshot {
     /// The cluster's name in messages.
@@ -24,34 +19,11 @@ pub(super) struct Snapshot {
     pub(super) statuses: BTreeMap<MemberName, Result<Status, String>>,
 }
 
-/// A running server, from `GET /patroni`.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Status {
-    pub(super) is_primary: bool,
-    /// The agent holds the leader lock, and knows that the cluster is a standby cluster.
-    pub(super) is_standby_leader: bool,
-    pub(super) timeline: Option<Timeline>,
-    /// The end of the WAL that the server has written, received, or replayed.
-    pub(super) position: Lsn,
-    pub(super) replayed: Lsn,
-    pub(super) streams: bool,
-    /// The server's own WAL may extend beyond `position`.
-    pub(super) is_replaying_local_wal: bool,
-    pub(super) is_replay_paused: bool,
-    /// The start of the postmaster, on the member's clock.
-    pub(super) started_at: Timestamp,
-    /// The time by which the member's clock is ahead of this host's.
-    pub(super) clock_offset: SignedDuration,
-    pub(super) has_pending_restart: bool,
-    /// Each pending parameter, with its `old_value` and `new_value`.
-    pub(super) pending: Value,
-}
-
 impl Snapshot {
     pub(super) async fn read(site: &Site) -> Result<Self, String> {
         let cluster = site.remote.read(&site.target).await;
         let cluster = cluster.map_err(|error| format!("cannot read {}: {error}", site.name))?;
-        let ask = async |it: &Member| (it.name.clone(), Status::read(&site.remote, it).await);
+        let ask = async |it: &Member| (it.name.clone(), running_status(&site.remote, it).await);
         let statuses = join_all(cluster.members.iter().map(ask)).await;
         Ok(Snapshot {
             name: site.name.clone(),
@@ -91,54 +63,25 @@ impl Snapshot {
     }
 }
 
-impl Status {
-    pub(super) async fn read(remote: &Remote, member: &Member) -> Result<Self, String> {
-        let (name, sent) = (&member.name, Timestamp::now());
-        let answer = remote.get(member, "", STATUS_TIMEOUT).await;
-        let answer = answer.map_err(|error| format!("{name} does not respond: {error}"))?;
-        let offset = answer
-            .date
-            .map(|it| clock_offset(it, sent, Timestamp::now()));
-        let document: Value = serde_json::from_str(&answer.body).unwrap_or_default();
-        Self::parse(&document, offset.unwrap_or_default()).ok_or_else(|| {
-            let state = document["state"].as_str().unwrap_or("unknown");
-            format!("{name} is in the state '{state}'. `primacy list` shows its problems")
-        })
-    }
-
-    fn parse(document: &Value, clock_offset: SignedDuration) -> Option<Self> {
-        let wal = &document["xlog"];
-        let lsn = |key: &str| wal[key].as_u64().map(Lsn);
-        let replayed = lsn("location").or(lsn("replayed_location"))?;
-        let started_at = document["postmaster_start_time"].as_str()?.parse().ok()?;
-        (document["state"] == "running").then(|| Status {
-            is_primary: lsn("location").is_some(),
-            is_standby_leader: document["role"] == "standby_leader",
-            timeline: document["timeline"].as_u64().and_then(Timeline::known),
-            position: replayed.max(lsn("received_location").unwrap_or_default()),
-            replayed,
-            streams: document["replication_state"] == "streaming",
-            is_replaying_local_wal: wal["replaying_local_wal"] == true,
-            is_replay_paused: wal["paused"] == true,
-            started_at,
-            clock_offset,
-            has_pending_restart: document["pending_restart"] == true,
-            pending: document["pending_restart_reason"].clone(),
-        })
-    }
-}
-
-/// Returns the smallest offset of a member's clock that explains the `Date` of its response, which has whole seconds.
-fn clock_offset(date: Timestamp, sent: Timestamp, received: Timestamp) -> SignedDuration {
-    let least = date.duration_since(received);
-    let most = date.duration_since(sent) + SignedDuration::from_secs(1);
-    SignedDuration::ZERO.max(least).min(most)
+/// Returns the status of a member whose server runs.
+pub(super) async fn running_status(remote: &Remote, member: &Member) -> Result<Status, String> {
+    let name = &member.name;
+    let status = Status::read(remote, member).await;
+    let status = status.map_err(|error| format!("{name} does not respond: {error}"))?;
+    let state = status.state.as_deref().unwrap_or("unknown");
+    require!(
+        status.is_running,
+        "{name} is in the state '{state}'. `primacy list` shows its problems"
+    );
+    Ok(status)
 }
 
 #[cfg(test)]
 pub(super) mod tests {
-    use primacy_model::{DynamicConfig, Initialize, Leader, MemberData, Tags, Version};
-    use serde_json::json;
+    use primacy_model::{
+        DynamicConfig, Initialize, Leader, Lsn, MemberData, Tags, Timeline, Version,
+    };
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -217,14 +160,5 @@ pub(super) mod tests {
         let obstacle = result.err().unwrap_or_default();
         let is_expected = obstacle.contains(expected) && obstacle.is_empty() == expected.is_empty();
         assert!(is_expected, "expected {expected:?}, got {obstacle:?}");
-    }
-
-    #[test]
-    fn clocks_count_as_equal_unless_the_date_contradicts_it() {
-        let at = |millis| Timestamp::from_millisecond(millis).unwrap();
-        for (date, expected) in [(100_000, 0), (160_000, 59_300), (40_000, -59_600)] {
-            let offset = clock_offset(at(date), at(100_600), at(100_700));
-            assert_eq!(offset.as_millis(), expected);
-        }
     }
 }

@@ -9,7 +9,7 @@ use primacy_net::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::snapshot::Status;
+use super::snapshot::{Status, running_status};
 
 /// Maximum time for the response. The member gives up a login after three seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ pub(crate) async fn promotion_risk(
     let addresses = addresses(section);
     let (upstreams, status) = tokio::join!(
         test(remote, leader, &addresses),
-        Status::read(remote, leader)
+        running_status(remote, leader)
     );
     let upstreams = upstreams.ok().flatten().unwrap_or_default();
     risk(&leader.name, &status.ok()?, &upstreams)

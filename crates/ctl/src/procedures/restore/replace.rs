@@ -326,15 +326,12 @@ impl Replacement<'_> {
         self.progress
             .wait(None, async || {
                 let status = member.status(own).await;
-                match (
-                    status["xlog"]["paused"] == true || status["xlog"]["location"].is_u64(),
-                    runs().await,
-                ) {
+                match (status.is_replay_paused || status.is_primary, runs().await) {
                     (true, _) => Ok(Ok(())),
-                    (_, true) => Ok(Err(status["problems"][0]["text"]
-                        .as_str()
-                        .unwrap_or("PostgreSQL is replaying WAL")
-                        .into())),
+                    (_, true) => Ok(Err(status
+                        .problems
+                        .first()
+                        .map_or("PostgreSQL is replaying WAL".into(), |it| it.text.clone()))),
                     (_, false) => {
                         refuse!("PostgreSQL has stopped. The log of the agent has the reason")
                     }
@@ -403,11 +400,7 @@ impl Replacement<'_> {
         let Some(leader) = cluster.leader_member() else {
             return Ok(None);
         };
-        let status = self.member.status(leader).await;
-        Ok(status["timeline"]
-            .as_u64()
-            .and_then(Timeline::known)
-            .filter(|_| status["xlog"]["location"].is_u64()))
+        Ok(self.member.status(leader).await.primary_timeline())
     }
 
     /// Waits for every standby whose agent runs. One that has stopped or cannot rewind gets a new copy.
@@ -424,20 +417,17 @@ impl Replacement<'_> {
                     .filter(|it| !cluster.is_led_by(&it.name) && !it.data.tags.nostream())
                 {
                     let (name, status) = (&standby.name, member.status(standby).await);
+                    let state = status.state.as_deref().unwrap_or("not responding");
                     let problem = |kind| standby.data.problems.iter().find(|it| it.is(kind));
-                    if status["replication_state"] == "streaming"
-                        && status["timeline"].as_u64() >= Some(timeline.0.into())
-                    {
+                    if status.streams && status.timeline >= Some(timeline) {
                         if std::mem::take(&mut is_paused) {
                             self.resume().await?;
                         }
                     } else if let Some(problem) = problem(ProblemKind::CopyFailed).filter(|_| {
-                        status["state"] == "stopped"
-                            && copied.get(name).is_some_and(|at| has_waited(*at))
+                        state == "stopped" && copied.get(name).is_some_and(|at| has_waited(*at))
                     }) {
                         refuse!("{problem}");
                     } else {
-                        let state = status["state"].as_str().unwrap_or("not responding");
                         late.push(format!("{name} is {state}"));
                         let is_stuck = [ProblemKind::Diverged, ProblemKind::StartFailed]
                             .into_iter()

@@ -326,7 +326,7 @@ async fn take_part(context: &Context, record: &Record) -> Result<String, Failure
                     );
                 }
                 let streams = member.data.replication_state == Some(ReplicationState::Streaming)
-                    && local.status(&member).await["state"] == "running";
+                    && local.status(&member).await.is_running;
                 Ok(if streams || cluster.is_led_by(name) {
                     Ok(())
                 } else {
