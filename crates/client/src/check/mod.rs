@@ -30,6 +30,7 @@ use primacy_model::{
 use serde_json::Value;
 
 use crate::http::RequestError;
+use crate::operations::overrides::leftovers;
 pub use change::settle_time;
 pub use incident::{Incident, Writes};
 pub use problems::problem_lines;
@@ -136,6 +137,7 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
     problems.extend(facts.different_versions());
     problems.extend(facts.unreadable_archives());
     problems.extend(facts.untested_failover());
+    problems.extend(leftovers(facts.scope, cluster, facts.now));
     if let Some(config) = cluster.config.as_ref().filter(|_| !untested.is_empty()) {
         problems.extend(Problem::joined(primacy_config::problems::of_cluster(
             facts.scope,

@@ -36,6 +36,15 @@ impl Kind {
     }
 }
 
+/// Returns the maximum time for a request. The member itself waits for the outcome: twice the longer of ten seconds and `loop_wait`.
+pub fn request_timeout(cluster: &Cluster) -> Duration {
+    let global = global_config(cluster);
+    global.loop_wait.max(Duration::from_secs(10)) * 2
+        + primacy_ha::bridge_delay(cluster)
+        + primacy_ha::Drain::longest(global.drain_timeout)
+        + REQUEST_TIMEOUT
+}
+
 /// Sends the request to the leader, or else to the candidate. Falls back to `/failover` for old Patroni versions.
 pub async fn request(remote: &Remote, cluster: &Cluster, plan: &Plan) -> Outcome {
     let name = |member: &Option<Member>| {
@@ -55,14 +64,7 @@ pub async fn request(remote: &Remote, cluster: &Cluster, plan: &Plan) -> Outcome
     let Some(asked) = plan.leader.as_ref().or(plan.candidate.as_ref()) else {
         return Outcome::new(Status::Refused, "the cluster has no leader");
     };
-    // The member itself waits for the outcome: twice the longer of ten seconds and loop_wait.
-    let timeout = global_config(cluster)
-        .loop_wait
-        .max(Duration::from_secs(10))
-        * 2
-        + primacy_ha::bridge_delay(cluster)
-        + primacy_ha::Drain::longest(global_config(cluster).drain_timeout)
-        + REQUEST_TIMEOUT;
+    let timeout = request_timeout(cluster);
     let post = |endpoint| {
         remote
             .members

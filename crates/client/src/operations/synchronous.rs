@@ -10,8 +10,8 @@ use primacy_model::{Cluster, MemberName, ReplicationState};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use super::overrides::Overrides;
-use super::switchover::switch_to;
+use super::overrides::{Overrides, Setting};
+use super::switchover::{request_timeout, switch_to};
 use super::{Outcome, Status};
 use crate::{Remote, Target, global_config};
 
@@ -20,7 +20,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two reads of the store.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-const NODE_COUNT: &str = "synchronous_node_count";
+const NODE_COUNT: Setting = Setting::SynchronousNodeCount;
 
 /// Raises `synchronous_node_count`, switches over from `leader`, and restores the setting. `signal` gives up before the switchover.
 pub async fn switch_over(
@@ -35,7 +35,7 @@ pub async fn switch_over(
     let steps = async {
         let cluster = remote.read(target).await.map_err(|it| it.to_string())?;
         require_possible(&cluster, candidate)?;
-        if let Some(change) = raise(&mut overrides, &cluster).await? {
+        if let Some(change) = raise(&mut overrides, &cluster, CONFIRMATION_TIMEOUT).await? {
             progress(&change);
         }
         // A signal ends only the wait: a cancelled request would leave its outcome unknown.
@@ -60,22 +60,30 @@ pub async fn switch_over(
     }
 }
 
-/// Returns whether [`raise`] must precede a switchover to `candidate`.
+/// Returns whether [`raise`] must precede a switchover to `candidate`. It may be synchronous only because of another command.
 pub fn needs_raise(cluster: &Cluster, candidate: &MemberName) -> bool {
     global_config(cluster).synchronous_mode == SynchronousMode::On
-        && !cluster.sync.has_standby(candidate)
+        && (!cluster.sync.has_standby(candidate) || NODE_COUNT.is_temporary(cluster))
 }
 
-/// Asks for all standbys to become synchronous. Returns the sentence of [`Overrides::set`], unless the setting is high enough.
+/// Asks for all standbys to become synchronous, for a switchover and at most `waits` besides. Returns the sentence of
+/// [`Overrides::set`], unless the operator's own value is high enough.
 pub async fn raise(
     overrides: &mut Overrides<'_>,
     cluster: &Cluster,
+    waits: Duration,
 ) -> Result<Option<String>, String> {
     let standbys = cluster.members.len().saturating_sub(1);
-    if standbys <= global_config(cluster).synchronous_node_count as usize {
+    if standbys <= global_config(cluster).synchronous_node_count as usize
+        && !NODE_COUNT.is_temporary(cluster)
+    {
         return Ok(None);
     }
-    overrides.set(NODE_COUNT, json!(standbys)).await.map(Some)
+    let limit = waits + request_timeout(cluster);
+    overrides
+        .set(NODE_COUNT, json!(standbys), limit)
+        .await
+        .map(Some)
 }
 
 /// Waits until `/sync` names the candidate. A store that does not respond is asked again.

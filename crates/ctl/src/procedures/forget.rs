@@ -5,7 +5,7 @@ use std::time::Duration;
 use primacy_client::global_config;
 use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::observe::facts::request_tests;
-use primacy_client::operations::overrides::Overrides;
+use primacy_client::operations::overrides::{Overrides, Setting};
 use primacy_model::slot_name;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -63,13 +63,20 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         sleep(global.loop_wait).await;
         let _ = request_tests(&remote, leader, &json!({"routine": true}), REQUEST_TIMEOUT).await;
     };
-    let outcome = match overrides.set("forgotten_member", json!(slot)).await {
-        Ok(_) => tokio::select! {
-            result = timeout(global.ttl + REQUEST_TIMEOUT, dropped) => {
-                result.map_err(|_| format!("{} still retains the slot. The leader needs Primacy 0.3.0 or later", leader.name))
+    let limit = global.ttl + REQUEST_TIMEOUT;
+    let outcome = match overrides
+        .set(Setting::ForgottenMember, json!(slot), limit)
+        .await
+    {
+        Ok(change) => {
+            context.console.error(&format!("{change}\n"));
+            tokio::select! {
+                result = timeout(limit, dropped) => {
+                    result.map_err(|_| format!("{} still retains the slot. The leader needs Primacy 0.3.0 or later", leader.name))
+                }
+                () = signal => Err("interrupted".to_owned()),
             }
-            () = signal => Err("interrupted".to_owned()),
-        },
+        }
         Err(error) => Err(error),
     };
     overrides

@@ -4,6 +4,7 @@ mod check;
 mod command_line;
 mod edit_config;
 mod groups;
+mod interrupted;
 mod members;
 mod query;
 mod render;

@@ -3,6 +3,7 @@
 use primacy_client::check::Failover;
 use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::observe::facts::examine;
+use primacy_client::operations::overrides::Setting;
 use primacy_client::{Remote, Target, global_config};
 use primacy_config::SynchronousMode;
 use primacy_config::scalar::parse_bool;
@@ -122,7 +123,7 @@ impl Plan {
         if !options.kill {
             steps.push(format!("switch over from {leader} to {candidate}"));
         } else {
-            if !global.primary_start_timeout.is_zero() {
+            if needs_immediate_failover(&self.cluster) {
                 steps.push("set primary_start_timeout to 0 until another member leads".into());
             }
             steps.push(format!(
@@ -161,6 +162,13 @@ impl Plan {
             .flatten();
         sections.find_map(|section| parse_bool(&section["use_pg_rewind"])) == Some(true)
     }
+}
+
+/// Returns whether `--kill` must set `primary_start_timeout` to 0. With any other value, the agent would restart PostgreSQL and keep the
+/// leader lock. The 0 of a drill that was killed is set again, so that this drill restores the original.
+pub(super) fn needs_immediate_failover(cluster: &Cluster) -> bool {
+    !global_config(cluster).primary_start_timeout.is_zero()
+        || Setting::PrimaryStartTimeout.is_temporary(cluster)
 }
 
 fn suitable_leader<'a>(cluster: &'a Cluster, options: &DrillOptions) -> Result<&'a Member, String> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use primacy_client::check::Failover;
 use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::observe::facts::examine;
-use primacy_client::operations::overrides::Overrides;
+use primacy_client::operations::overrides::{Overrides, Setting};
 use primacy_client::operations::{Outcome, Status, switchover, synchronous};
 use primacy_client::{Remote, Target, global_config};
 use primacy_config::SynchronousMode;
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::client::Client;
 use super::interrupt::Interrupt;
 use super::options::DrillOptions;
-use super::plan::Plan;
+use super::plan::{Plan, needs_immediate_failover};
 use super::report::{Report, Step, StepKind, Verdict};
 use super::state;
 use crate::console::ErrorStream;
@@ -142,15 +142,12 @@ impl Rehearsal<'_> {
     }
 
     async fn kill(&mut self, leader: &Member) -> Result<(), String> {
-        // With any other value, the agent would restart PostgreSQL and keep the leader lock.
-        if !global_config(&self.read().await?)
-            .primary_start_timeout
-            .is_zero()
-        {
+        if needs_immediate_failover(&self.read().await?) {
+            let limit = self.override_limit() + REQUEST_TIMEOUT;
             let change = self
                 .overrides
-                .set("primary_start_timeout", json!(0))
-                .await?;
+                .set(Setting::PrimaryStartTimeout, json!(0), limit);
+            let change = change.await?;
             self.record(change);
         }
         self.record(format!("killing PostgreSQL on {}", leader.name));
@@ -222,8 +219,9 @@ impl Rehearsal<'_> {
         let original = &self.plan.leader.name;
         let cluster = self.read().await?;
         let mode = global_config(&cluster).synchronous_mode;
+        let waits = self.override_limit();
         if synchronous::needs_raise(&cluster, original)
-            && let Some(change) = synchronous::raise(&mut self.overrides, &cluster).await?
+            && let Some(change) = synchronous::raise(&mut self.overrides, &cluster, waits).await?
         {
             self.record(change);
         }
@@ -260,6 +258,11 @@ impl Rehearsal<'_> {
                 group.unwrap_or_default()
             ));
         }
+    }
+
+    /// A temporary setting lasts for two waits: until the change of leader can begin, and for the successor.
+    fn override_limit(&self) -> Duration {
+        2 * self.options.timeout
     }
 
     fn may_continue(&self) -> Result<(), String> {

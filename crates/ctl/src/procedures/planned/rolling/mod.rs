@@ -240,7 +240,7 @@ impl Rolling<'_> {
             report(&self.progress, format!("switch back to {name}"));
             if synchronous::needs_raise(&snapshot.cluster, name)
                 && let Some(change) =
-                    synchronous::raise(&mut self.overrides, &snapshot.cluster).await?
+                    synchronous::raise(&mut self.overrides, &snapshot.cluster, self.timeout).await?
             {
                 report(&self.progress, change);
             }
