@@ -20,7 +20,8 @@ pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failur
         warn_before_maintenance(context, &remote, &cluster).await;
     }
     let wait = context.options.is_set("wait");
-    set(context, &remote, &target, &cluster, pause, wait).await
+    set(context, &remote, &target, &cluster, pause, wait).await?;
+    Ok(())
 }
 
 /// Warns if the cluster cannot spare a host. Operators pause it in order to stop one.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use itertools::Itertools;
+use primacy_client::operations::Status;
 use primacy_client::operations::pause::unaware;
 use primacy_client::{Remote, Target, global_config, store_deadline};
 use primacy_dcs::{ClusterStore, Migration, Obstacle, Progress};
@@ -111,7 +112,11 @@ impl Move {
             if !context.confirmed(question).await? {
                 return Err(Failure::Aborted);
             }
-            pause::set(context, &self.old, &self.target, &old, true, false).await?;
+            if pause::set(context, &self.old, &self.target, &old, true, false).await?
+                == Status::Refused
+            {
+                refuse!("the cluster was not paused. Correct that, and run this command again");
+            }
         }
         if !is_closed {
             self.wait_paused(&old).await?;
@@ -280,7 +285,12 @@ impl Move {
             return context
                 .print("The cluster is still paused. Run `resume` with the new configuration.");
         }
-        pause::set(context, &self.new, &self.target, &now, false, false).await
+        match pause::set(context, &self.new, &self.target, &now, false, false).await? {
+            Status::Done => Ok(()),
+            _ => refuse!(
+                "the cluster uses the new store, but no member has confirmed the end of its pause. Run `resume` with the new configuration"
+            ),
+        }
     }
 
     fn clusters(&self) -> (ClusterStore, ClusterStore) {

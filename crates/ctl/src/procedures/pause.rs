@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::Failure;
 use crate::context::Context;
 
-/// Sends the request to the first member that responds.
+/// Sends the request to the first member that responds, and prints the response. As in `patronictl`, a refusal is no error.
 pub(crate) async fn set(
     context: &mut Context,
     remote: &Remote,
@@ -19,29 +19,29 @@ pub(crate) async fn set(
     cluster: &Cluster,
     pause: bool,
     wait: bool,
-) -> Result<(), Failure> {
+) -> Result<Status, Failure> {
     let verb = if pause { "pause" } else { "resume" };
 
     for member in leader_first(cluster) {
         let answer = operations::pause::set(remote, &member, pause).await;
         match answer.code {
             _ if answer.status == Status::Done => {
+                let mut late = None;
                 if wait {
                     context.print(format!(
                         "'{verb}' request sent, waiting until it is recognized by all nodes"
                     ))?;
-                    if let Some(late) = wait_for(remote, target, cluster, pause).await? {
-                        return context.print(&late);
-                    }
+                    late = wait_for(remote, target, cluster, pause).await?;
                 }
-
-                return context.print(format!("Success: {}", answer.text));
+                context.print(late.unwrap_or_else(|| format!("Success: {}", answer.text)))?;
+                return Ok(Status::Done);
             }
             Some(code) => {
-                return context.print(format!(
-                    "Failed: {verb} cluster management status code={}, ({})",
-                    code, answer.text
-                ));
+                context.print(format!(
+                    "Failed: {verb} cluster management status code={code}, ({})",
+                    answer.text
+                ))?;
+                return Ok(answer.status);
             }
             None => {
                 context.warn(&answer.text);
