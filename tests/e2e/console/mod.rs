@@ -3,6 +3,7 @@
 mod browser;
 mod fleet;
 mod requests;
+mod stop;
 mod webdriver;
 
 use std::fs::File;

@@ -117,11 +117,13 @@ impl Action {
         Ok(cluster)
     }
 
+    /// `signal` ends only the wait of an action that [needs synchrony](Self::needs_synchrony), which then restores its setting.
     pub async fn perform(
         &self,
         remote: &Remote,
         target: &Target,
         progress: impl FnMut(&str),
+        signal: impl Future<Output = ()>,
     ) -> Outcome {
         let Action {
             cluster, member, ..
@@ -134,7 +136,7 @@ impl Action {
                     cluster.leader_name(),
                     &member.name,
                     progress,
-                    std::future::pending(),
+                    signal,
                 )
                 .await
             }

@@ -82,7 +82,9 @@ pub(crate) async fn run(
 }
 
 async fn perform(action: Box<Action>, remote: Arc<Remote>, target: Target) -> String {
-    let outcome = action.perform(&remote, &target, |_| ()).await;
+    let outcome = action
+        .perform(&remote, &target, |_| (), std::future::pending())
+        .await;
     format!(
         "{}: {}: {}",
         action.title,

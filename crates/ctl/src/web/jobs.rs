@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use primacy_client::operations::Outcome;
 use serde_json::Value;
+use tokio::sync::watch;
 
 use super::App;
 use super::access::Viewer;
@@ -19,7 +20,12 @@ use super::watched::Watched;
 const MAX_JOBS: usize = 50;
 
 #[derive(Default)]
-pub(super) struct Jobs(Mutex<VecDeque<Arc<Job>>>);
+pub(super) struct Jobs {
+    recent: Mutex<VecDeque<Arc<Job>>>,
+    stopping: watch::Sender<bool>,
+    /// Each job that must restore a setting holds a receiver.
+    restoring: watch::Sender<()>,
+}
 
 pub(super) struct Job {
     cluster: ClusterId,
@@ -32,11 +38,25 @@ pub(super) struct Job {
 impl Jobs {
     /// Returns the jobs of a cluster, the newest first.
     pub(super) fn of(&self, cluster: &ClusterId) -> Vec<Arc<Job>> {
-        let jobs = self.0.lock();
+        let jobs = self.recent.lock();
         jobs.iter()
             .filter(|it| it.cluster == *cluster)
             .cloned()
             .collect()
+    }
+
+    /// Completes when the console begins to stop.
+    pub(super) async fn stopping(&self) {
+        let _ = self.stopping.subscribe().wait_for(|it| *it).await;
+    }
+}
+
+/// Interrupts the jobs that have a temporary setting, and waits until they have restored it. Their requests have deadlines.
+pub(super) async fn stop(app: &App) {
+    app.jobs.stopping.send_replace(true);
+    if !app.jobs.restoring.is_closed() {
+        app.log("waiting until a switchover has restored synchronous_node_count");
+        app.jobs.restoring.closed().await;
     }
 }
 
@@ -46,6 +66,7 @@ pub(super) fn start(
     viewer: &Viewer,
     watched: &Watched,
     title: String,
+    has_temporary_setting: bool,
     operation: impl Future<Output = Outcome> + Send + 'static,
 ) {
     let subject = format!("cluster {}: {title}", watched.id.name);
@@ -57,7 +78,7 @@ pub(super) fn start(
         outcome: Mutex::default(),
     });
     {
-        let mut jobs = app.jobs.0.lock();
+        let mut jobs = app.jobs.recent.lock();
         jobs.push_front(job.clone());
         jobs.truncate(MAX_JOBS);
     }
@@ -68,6 +89,7 @@ pub(super) fn start(
             .cluster
             .and_then(|it| Some(it.config?.value)),
     );
+    let restoring = has_temporary_setting.then(|| app.jobs.restoring.subscribe());
     tokio::spawn(async move {
         let mut outcome = operation.await;
         scrub(&mut outcome.text, "", &stored);
@@ -77,5 +99,6 @@ pub(super) fn start(
             outcome.text
         ));
         *job.outcome.lock() = Some((Instant::now(), outcome));
+        drop(restoring);
     });
 }

@@ -33,6 +33,7 @@ use crate::Failure;
 use crate::console::ErrorStream;
 use crate::context::Context;
 use crate::schedule::timestamp;
+use crate::signals::termination;
 
 /// What all requests share.
 struct App {
@@ -82,10 +83,15 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let service = routes::router(app.clone()).into_make_service_with_connect_info::<SocketAddr>();
     // Only a tapped listener passes the client's address to the handlers.
     let served = axum::serve(listener.tap_io(|_| ()), service);
-    tokio::select! {
+    let result = tokio::select! {
         result = served.into_future() => Ok(result?),
         _ = join_all(app.stores.iter().map(Store::follow)) => Ok(()),
         () = app.watches.follow(opened, &app.stores) => Ok(()),
         () = signals.follow(context, &app, address, tls.as_ref()) => Ok(()),
+    };
+    tokio::select! {
+        () = jobs::stop(&app) => {}
+        () = termination()? => {}
     }
+    result
 }

@@ -209,19 +209,31 @@ async fn perform(
         target_of(&watched.id.name),
         app.clone(),
     );
-    jobs::start(app, &viewer, &watched, action.title.clone(), async move {
-        // The operator has confirmed the operation for the roles on the page.
-        let needs_roles = !matches!(action.operation, Operation::Pause | Operation::Resume);
-        if needs_roles && action.cluster.leader_name().map_or("", |it| it) != fields.leader {
-            return Outcome::new(
-                Status::Refused,
-                format!("Member {} is not the leader now", fields.leader),
-            );
-        }
-        action
-            .perform(&remote, &target, |text| logger.log(text))
-            .await
-    });
+    jobs::start(
+        app,
+        &viewer,
+        &watched,
+        action.title.clone(),
+        action.needs_synchrony,
+        async move {
+            // The operator has confirmed the operation for the roles on the page.
+            let needs_roles = !matches!(action.operation, Operation::Pause | Operation::Resume);
+            if needs_roles && action.cluster.leader_name().map_or("", |it| it) != fields.leader {
+                return Outcome::new(
+                    Status::Refused,
+                    format!("Member {} is not the leader now", fields.leader),
+                );
+            }
+            action
+                .perform(
+                    &remote,
+                    &target,
+                    |text| logger.log(text),
+                    logger.jobs.stopping(),
+                )
+                .await
+        },
+    );
     Ok(Redirect::to(&watched.id.url("cluster")))
 }
 
@@ -340,7 +352,7 @@ async fn store(
             .join(", ")
     );
     let (remote, target) = (watched.source.remote.clone(), target_of(&watched.id.name));
-    jobs::start(app, &viewer, &watched, title, async move {
+    jobs::start(app, &viewer, &watched, title, false, async move {
         operations::settings::store(&remote, &target, &config, Version(fields.version)).await
     });
     Ok(Redirect::to(&watched.id.url("settings")))
