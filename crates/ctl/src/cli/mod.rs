@@ -163,6 +163,14 @@ fn wrap(prefix: &str, words: &str) -> String {
     text
 }
 
+fn is_option(name: &str) -> bool {
+    let commands = subcommands(Program::Primacy, |_| true);
+    commands
+        .iter()
+        .flat_map(clap::Command::get_arguments)
+        .any(|it| it.get_id() == name)
+}
+
 /// The options and arguments of a command, by name.
 #[derive(Debug)]
 pub(crate) struct Options {
@@ -190,7 +198,12 @@ impl Options {
             .collect()
     }
 
+    /// Returns false also for a flag that only other commands have, because commands share code.
     pub(crate) fn is_set(&self, name: &str) -> bool {
+        debug_assert!(
+            matches!(self.matches.try_contains_id(name), Ok(true)) || is_option(name),
+            "no command has the option {name}"
+        );
         self.matches
             .try_get_one::<bool>(name)
             .ok()
@@ -395,6 +408,15 @@ mod tests {
         let parsed = options(Program::Primacy, "list -c x.yml demo");
         assert_eq!(parsed.options.text("config-file"), Some("x.yml"));
         assert!(failure(Program::Patronictl, "list -c x.yml").contains("No such option '-c'."));
+    }
+
+    #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic = "no command has the option dry_run"]
+    fn a_mistyped_flag_is_not_taken_for_an_absent_one() {
+        let options = options(Program::Primacy, "list").options;
+        assert!(!options.is_set("dry-run"));
+        options.is_set("dry_run");
     }
 
     #[test]
