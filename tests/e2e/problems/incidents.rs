@@ -117,21 +117,25 @@ async fn routine_work_looks_like_it() -> Result<()> {
         .start()
         .await?;
     let old = cluster.leader().await?;
-    let refusals = |cluster: &TestCluster, member: usize| {
-        let log = std::fs::read_to_string(cluster.agents[member].dir.join("log/postgresql.log"))
-            .unwrap_or_default();
-        let all = log.matches("FATAL:  the database system is").count();
-        let stopping = log.matches("the database system is shutting down").count();
-        [stopping, all - stopping]
+    let refusals = |cluster: &TestCluster| -> Result<Vec<[usize; 2]>> {
+        let mut counts = Vec::new();
+        for agent in &cluster.agents {
+            let log = std::fs::read_to_string(agent.dir.join("log/postgresql.log"))?;
+            let all = log.matches("FATAL:  the database system is").count();
+            let stopping = log.matches("the database system is shutting down").count();
+            counts.push([stopping, all - stopping]);
+        }
+        Ok(counts)
     };
-    let before = [0, 1, 2].map(|it| refusals(&cluster, it));
+    let before = refusals(&cluster)?;
     cluster.control_ok(&["switchover", "--force"]).await?;
     let new = cluster.wait_healthy().await?;
     wait_logged(&cluster, new, "switchover complete: ").await?;
     contains(&cluster.control_ok(&["why"]).await?, "none is missing")?;
+    let after = refusals(&cluster)?;
     // One login of the agent may cross the signal. If the postmaster starts slowly, an observation tries two.
     for (phase, allowed) in [1, 2].into_iter().enumerate() {
-        let counts = [0, 1, 2].map(|it| refusals(&cluster, it)[phase] - before[it][phase]);
+        let counts = [0, 1, 2].map(|it| after[it][phase] - before[it][phase]);
         // The standbys log the refusals of their WAL receivers too.
         let receivers: usize = cluster.others(old).iter().map(|it| counts[*it]).sum();
         println!("refused logins in phase {phase}: {counts:?}");
