@@ -8,7 +8,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use primacy_model::{HistoryEntry, MemberName};
 
-use super::evidence::Evidence;
+use super::evidence::LeadershipEnd;
 use super::losses::Loss;
 use super::restarts::restarts;
 use crate::history::{MergedJournal, span};
@@ -113,13 +113,13 @@ impl LeaderChange {
             let successor = later.next().and_then(|(at, it)| Some((*at, it.as_ref()?)));
             let until = later.next().map_or(Timestamp::MAX, |it| it.0);
 
-            let evidence = Evidence {
+            let end = LeadershipEnd {
                 before: journal.slice(*since, successor.map_or(until, |it| it.0)),
                 after: journal.slice(*lost, until),
                 from,
                 lost: *lost,
             };
-            let mut change = evidence.change(successor);
+            let mut change = end.change(successor);
             change.loss = Loss::after(&change, journal.slice(*lost, Timestamp::MAX), until);
             change.continues = changes
                 .last()

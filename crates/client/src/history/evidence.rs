@@ -3,7 +3,7 @@
 
 use jiff::{SignedDuration, Timestamp};
 use primacy_ha::Rule;
-use primacy_model::{JournalEvent as Event, JournalKind, JournalRecord, MemberName};
+use primacy_model::{JournalEvent as Event, JournalKind, JournalRecord, Lsn, MemberName};
 
 use super::changes::{Commits, LeaderChange, Outage};
 
@@ -37,7 +37,7 @@ macro_rules! is {
 }
 
 /// The entries around the end of one leadership.
-pub(super) struct Evidence<'a> {
+pub(super) struct LeadershipEnd<'a> {
     /// From its start until the successor had the lock.
     pub(super) before: &'a [JournalRecord],
     /// From its end until that of the next leadership.
@@ -46,9 +46,44 @@ pub(super) struct Evidence<'a> {
     pub(super) lost: Timestamp,
 }
 
-impl Evidence<'_> {
+/// What the entries show about the reason for the end.
+struct Cause<'a> {
+    /// The entry with which the leader began to step down.
+    stop: Option<&'a JournalRecord>,
+    /// When an operator's request became due.
+    requested: Option<Timestamp>,
+    /// The `ttl` of the lease, if it expired.
+    expired: Option<SignedDuration>,
+    is_requested: bool,
+    /// A standby took the lock from a silent leader.
+    is_deposed: bool,
+}
+
+impl Cause<'_> {
+    fn is_planned(&self) -> bool {
+        !self.is_deposed
+            && (self.is_requested || self.stop.is_some_and(|it| cites(it, Rule::AgentShutdown)))
+    }
+
+    fn text(&self, from: &MemberName, is_restore: bool) -> String {
+        match self.stop {
+            _ if is_restore => "an operator restored a backup".to_owned(),
+            _ if self.is_deposed => format!("{from} was silent"),
+            _ if self.is_requested => "an operator requested it".to_owned(),
+            Some(stop) => match CAUSES.iter().find(|(rule, _)| cites(stop, *rule)) {
+                Some((_, cause)) => format!("{from} {cause}"),
+                None => format!("{from} stepped down ({})", stop.text),
+            },
+            None if self.expired.is_some() => format!("the lease of {from} expired"),
+            None => format!("{from} stopped or could not be reached"),
+        }
+    }
+}
+
+impl LeadershipEnd<'_> {
     pub(super) fn change(mut self, successor: Option<(Timestamp, &MemberName)>) -> LeaderChange {
-        let (from, to) = (self.from, successor.map(|it| it.1));
+        let from = self.from;
+        let to = successor.map(|it| it.1);
         let mut others = self
             .after
             .iter()
@@ -64,6 +99,74 @@ impl Evidence<'_> {
             .before
             .partition_point(|it| it.at < earlier(horizon, CAUSE_MAX_AGE))..];
 
+        let cause = self.cause(witness);
+        let outage = self.outage(to, cause.stop.is_some());
+        let noticed = self
+            .last(to, is!(Event::RefusingWal), self.lost)
+            .filter(|_| cause.is_deposed)
+            .map_or(self.lost, |it| it.at);
+        let first_sign = self
+            .first_sign(&cause, witness, horizon, &without_store)
+            .map_or(noticed, |it| it.min(noticed));
+
+        // A standby cluster may be promoted days later.
+        let promoted_member =
+            to.filter(|_| !matches!(outage, Outage::StandbyCluster | Outage::LockOnly));
+        let promoting = self.first(promoted_member, is!(Event::Promoting { .. }));
+        let (position, last_commit) = match promoting.and_then(|it| it.event.as_ref()) {
+            Some(Event::Promoting {
+                position,
+                last_commit,
+                ..
+            }) => (Some(*position), *last_commit),
+            _ => (None, None),
+        };
+        let promoted = self
+            .first(promoted_member, is!(Event::Promoted))
+            .map(|it| it.at);
+        // If an agent before 0.3.0 has promoted the server, this event only shows when the agent was upgraded.
+        let writable = self
+            .first(promoted_member, is!(Event::Writable))
+            .map(|it| it.at)
+            .filter(|_| promoted.is_none() || promoting.is_some());
+        LeaderChange {
+            from: Some(from.clone()),
+            to: to.cloned(),
+            cause: Some(cause.text(from, outage == Outage::Restore)),
+            is_planned: cause.is_planned(),
+            // Writes have worked until the last commit, whatever happened before it.
+            began: last_commit
+                .filter(|at| (first_sign..=noticed).contains(at))
+                .unwrap_or(first_sign),
+            noticed,
+            acquired: successor.map(|it| it.0),
+            promoted,
+            writable,
+            outage,
+            began_earlier: cause.stop.is_none()
+                && self
+                    .last(
+                        witness,
+                        is!(Event::AgentStarted | Event::StreamBegan | Event::Writable),
+                        self.lost,
+                    )
+                    .is_some_and(|it| {
+                        is!(Event::AgentStarted)(it)
+                            && it.at >= earlier(first_sign, SILENCE_MAX_AGE)
+                    }),
+            is_blocked: promoting.is_some() && writable.is_none(),
+            repaired: self
+                .first(Some(from), is!(Event::StreamBegan))
+                .map(|it| it.at)
+                .filter(|_| to != Some(from)),
+            without_store,
+            commits: self.commits(to, cause.is_planned(), position),
+            ..LeaderChange::default()
+        }
+    }
+
+    fn cause(&self, witness: Option<&MemberName>) -> Cause<'_> {
+        let from = self.from;
         let requested = self
             .last(
                 witness,
@@ -105,25 +208,31 @@ impl Evidence<'_> {
             .before
             .iter()
             .any(|it| it.member != *from && cites(it, Rule::SealTakeover));
-        let outage = self.outage(to, stop.is_some());
-        let cause = match stop {
-            _ if outage == Outage::Restore => "an operator restored a backup".to_owned(),
-            _ if is_deposed => format!("{from} was silent"),
-            _ if is_requested => "an operator requested it".to_owned(),
-            Some(stop) => match CAUSES.iter().find(|(rule, _)| cites(stop, *rule)) {
-                Some((_, cause)) => format!("{from} {cause}"),
-                None => format!("{from} stepped down ({})", stop.text),
-            },
-            None if expired.is_some() => format!("the lease of {from} expired"),
-            None => format!("{from} stopped or could not be reached"),
-        };
-        let is_planned =
-            !is_deposed && (is_requested || stop.is_some_and(|it| cites(it, Rule::AgentShutdown)));
-        let noticed = self
-            .last(to, is!(Event::RefusingWal), self.lost)
-            .filter(|_| is_deposed)
-            .map_or(self.lost, |it| it.at);
+        Cause {
+            stop,
+            requested,
+            expired,
+            is_requested,
+            is_deposed,
+        }
+    }
 
+    /// Returns the earliest time at which an entry shows the failure or the request.
+    fn first_sign(
+        &self,
+        cause: &Cause<'_>,
+        witness: Option<&MemberName>,
+        horizon: Timestamp,
+        without_store: &[(Timestamp, Timestamp)],
+    ) -> Option<Timestamp> {
+        let from = self.from;
+        let Cause {
+            stop,
+            requested,
+            expired,
+            is_requested,
+            is_deposed,
+        } = *cause;
         // The successor may have confirmed another member's suspicion before its own timeout.
         let refusing = self
             .of(None)
@@ -137,7 +246,7 @@ impl Evidence<'_> {
             })
             .filter(|_| !is_requested);
         let last_renewal =
-            expired.map(|ttl| before_outages(earlier(self.lost, ttl), &without_store, ttl / 2));
+            expired.map(|ttl| before_outages(earlier(self.lost, ttl), without_store, ttl / 2));
         // Each pair has a failure, and the event that ends it.
         let lasting = [
             (Some(from), Event::ServerExited, Event::ServerStarted),
@@ -152,27 +261,18 @@ impl Evidence<'_> {
                 .or(last_renewal),
             silent,
         ];
-        let first_sign = signs
-            .into_iter()
-            .chain(lasting)
-            .flatten()
-            .fold(noticed, Timestamp::min);
+        signs.into_iter().chain(lasting).flatten().min()
+    }
 
-        // A standby cluster may be promoted days later.
-        let promoted_member =
-            to.filter(|_| !matches!(outage, Outage::StandbyCluster | Outage::LockOnly));
-        let promoting = self.first(promoted_member, is!(Event::Promoting { .. }));
-        let (position, last_commit) = match promoting.and_then(|it| it.event.as_ref()) {
-            Some(Event::Promoting {
-                position,
-                last_commit,
-                ..
-            }) => (Some(*position), *last_commit),
-            _ => (None, None),
-        };
+    /// Returns which commits the successor has, which was promoted at `position`.
+    fn commits(&self, to: Option<&MemberName>, is_planned: bool, position: Option<Lsn>) -> Commits {
         let event = |record: Option<&JournalRecord>| record.and_then(|it| it.event.clone());
-        let commits = match (
-            event(own(is!(Event::Releasing { .. }))),
+        match (
+            event(self.last(
+                Some(self.from),
+                is!(Event::Releasing { .. }),
+                Timestamp::MAX,
+            )),
             event(self.last(to, is!(Event::Acquiring { .. }), Timestamp::MAX)),
         ) {
             (Some(Event::Releasing { wal_end: Some(end) }), _)
@@ -183,48 +283,6 @@ impl Evidence<'_> {
             (_, Some(Event::Acquiring { is_confirmed: true })) => Commits::Synchronous,
             (_, Some(_)) => Commits::Unconfirmed,
             _ => Commits::Unknown,
-        };
-        let promoted = self
-            .first(promoted_member, is!(Event::Promoted))
-            .map(|it| it.at);
-        // If an agent before 0.3.0 has promoted the server, this event only shows when the agent was upgraded.
-        let writable = self
-            .first(promoted_member, is!(Event::Writable))
-            .map(|it| it.at)
-            .filter(|_| promoted.is_none() || promoting.is_some());
-        LeaderChange {
-            from: Some(from.clone()),
-            to: to.cloned(),
-            cause: Some(cause),
-            is_planned,
-            // Writes have worked until the last commit, whatever happened before it.
-            began: last_commit
-                .filter(|at| (first_sign..=noticed).contains(at))
-                .unwrap_or(first_sign),
-            noticed,
-            acquired: successor.map(|it| it.0),
-            promoted,
-            writable,
-            outage,
-            began_earlier: stop.is_none()
-                && self
-                    .last(
-                        witness,
-                        is!(Event::AgentStarted | Event::StreamBegan | Event::Writable),
-                        self.lost,
-                    )
-                    .is_some_and(|it| {
-                        is!(Event::AgentStarted)(it)
-                            && it.at >= earlier(first_sign, SILENCE_MAX_AGE)
-                    }),
-            is_blocked: promoting.is_some() && writable.is_none(),
-            repaired: self
-                .first(Some(from), is!(Event::StreamBegan))
-                .map(|it| it.at)
-                .filter(|_| to != Some(from)),
-            without_store,
-            commits,
-            ..LeaderChange::default()
         }
     }
 
