@@ -1,18 +1,20 @@
-//! This host, for the commands that work on its files: its users, its member, and the progress of long steps.
+//! This host, for the commands that work on its files: its users and its member.
 
 mod account;
 mod member;
-mod progress;
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
+use std::time::Duration;
 
 pub(crate) use account::Account;
 pub(crate) use member::{LocalMember, cached_settings, value};
-pub(crate) use progress::{AGENT_TIMEOUT, Progress, size_of};
 
 use crate::Failure;
 use crate::error::refuse;
+
+/// Maximum time for a step of an agent that does not depend on the size of the data. It covers an election and a lease.
+pub(crate) const AGENT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Admits one command for a directory, until the result is dropped or the process ends.
 pub(crate) fn lock(directory: &Path) -> Result<File, Failure> {
@@ -63,4 +65,15 @@ pub(crate) async fn run_command(
         Some(0) => Ok(()),
         code => Err(Failure::Reported(code.unwrap_or(1) as u8)),
     }
+}
+
+/// Returns the size of the files in a directory, as a text.
+pub(crate) fn size_of(directory: &Path) -> String {
+    let files = walkdir::WalkDir::new(directory).into_iter().flatten();
+    primacy_model::readable_size(
+        files
+            .filter_map(|it| it.metadata().ok())
+            .map(|it| it.len())
+            .sum(),
+    )
 }

@@ -9,4 +9,5 @@ pub(crate) mod planned;
 pub(crate) mod restart;
 pub(crate) mod restore;
 pub(crate) mod setup;
+mod steps;
 pub(crate) mod upgrade;

@@ -12,7 +12,8 @@ use super::{Primary, not_primary, take};
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
-use crate::host::{self, AGENT_TIMEOUT, LocalMember, Progress, value};
+use crate::host::{self, AGENT_TIMEOUT, LocalMember, value};
+use crate::procedures::steps::{Probe, Progress};
 
 pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Result<(), Failure> {
     let daily = context.options.parsed(
@@ -84,7 +85,7 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
     member.patch_config(patch).await?;
     progress.wait(Some(AGENT_TIMEOUT), async || {
         let is_in_effect = Repository::new("", &value(&session, "SHOW archive_command").await?).is_archive;
-        Ok(is_in_effect.then_some(()).ok_or("the new archive_command is not in effect: remove it from the members' files, and from ALTER SYSTEM".into()))
+        Ok(Probe::ready_if(is_in_effect, "the new archive_command is not in effect: remove it from the members' files, and from ALTER SYSTEM"))
     }).await?;
     drop(session);
 

@@ -14,7 +14,8 @@ use serde_json::json;
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
-use crate::host::{LocalMember, Progress, run_command};
+use crate::host::{LocalMember, run_command};
+use crate::procedures::steps::Progress;
 use crate::render::backup_table;
 
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {

@@ -9,7 +9,8 @@ use primacy_postgres::backup::RestoredCopy;
 use super::preparation::{Preparation, Wanted};
 use crate::Failure;
 use crate::context::Context;
-use crate::host::{LocalMember, Progress, run_command};
+use crate::host::{LocalMember, run_command};
+use crate::procedures::steps::Progress;
 
 pub(super) async fn run(
     context: &mut Context,

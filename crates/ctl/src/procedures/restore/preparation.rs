@@ -14,7 +14,8 @@ use crate::Failure;
 use crate::cli::Options;
 use crate::context::Context;
 use crate::error::refuse;
-use crate::host::{AGENT_TIMEOUT, LocalMember, Progress, size_of, value};
+use crate::host::{AGENT_TIMEOUT, LocalMember, size_of, value};
+use crate::procedures::steps::{Probe, Progress};
 use crate::sql::connection::Connection;
 
 /// Bytes that must stay free on the disk of the copy. The running server may need them for WAL, and stops if they run out.
@@ -157,8 +158,8 @@ async fn archive_now(
     progress
         .wait(Some(AGENT_TIMEOUT), async || {
             Ok(match value(session, &waiting).await?.as_str() {
-                "0" => Ok(point.timeline),
-                count => Err(format!("{count} WAL files wait for the archive")),
+                "0" => Probe::Ready(point.timeline),
+                count => Probe::Waiting(format!("{count} WAL files wait for the archive")),
             })
         })
         .await
@@ -237,11 +238,11 @@ impl Preparation {
             .wait(None, async || {
                 self.require_space(0)?;
                 Ok(match replay.state()? {
-                    ReplayState::Replaying => Err(format!(
+                    ReplayState::Replaying => Probe::Waiting(format!(
                         "at {}",
                         replay.file.as_deref().unwrap_or("the beginning")
                     )),
-                    _ => Ok(()),
+                    _ => Probe::Ready(()),
                 })
             })
             .await?;

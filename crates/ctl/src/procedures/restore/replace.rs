@@ -22,7 +22,8 @@ use super::preparation::{Preparation, Wanted, last_timeline, mark};
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
-use crate::host::{AGENT_TIMEOUT, LocalMember, Progress, value};
+use crate::host::{AGENT_TIMEOUT, LocalMember, value};
+use crate::procedures::steps::{Probe, Progress};
 
 const END_SESSIONS: &str = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity \
     WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
@@ -236,7 +237,7 @@ impl Replacement<'_> {
                 let late = operations::pause::unaware(&cluster)
                     .next()
                     .map(|it| format!("{it} has not noticed the pause"));
-                Ok(late.map_or(Ok(cluster), Err))
+                Ok(late.map_or(Probe::Ready(cluster), Probe::Waiting))
             })
             .await
     }
@@ -287,10 +288,11 @@ impl Replacement<'_> {
             .await?;
         self.progress
             .wait(Some(AGENT_TIMEOUT), async || {
-                Ok(match value(&session, END_SESSIONS).await?.as_str() {
-                    "0" => Ok(()),
-                    count => Err(format!("{count} sessions do not end")),
-                })
+                let count = value(&session, END_SESSIONS).await?;
+                Ok(Probe::ready_if(
+                    count == "0",
+                    format!("{count} sessions do not end"),
+                ))
             })
             .await?;
         Ok(mark(&session).await?.0)
@@ -298,11 +300,21 @@ impl Replacement<'_> {
 
     async fn stop(&self) -> Result<(), Failure> {
         // The signal fails if the server has just ended.
-        self.progress.wait(None, async || Ok(match self.member.pg_ctl(&["stop", "--mode=fast", "--no-wait"]).await {
-            Ok(false) => Ok(()),
-            Ok(true) => Err("PostgreSQL is writing its checkpoint, or waits for a standby or the archive".into()),
-            Err(error) => Err(error.to_string()),
-        })).await
+        let stopped = async || {
+            let obstacle =
+                "PostgreSQL is writing its checkpoint, or waits for a standby or the archive";
+            Ok(
+                match self
+                    .member
+                    .pg_ctl(&["stop", "--mode=fast", "--no-wait"])
+                    .await
+                {
+                    Ok(runs) => Probe::ready_if(!runs, obstacle),
+                    Err(error) => Probe::Waiting(error.to_string()),
+                },
+            )
+        };
+        self.progress.wait(None, stopped).await
     }
 
     /// Makes the paused agent start the data directory, and waits until replay has reached the target.
@@ -312,13 +324,13 @@ impl Replacement<'_> {
         self.progress
             .wait(Some(AGENT_TIMEOUT), async || {
                 Ok(match runs().await {
-                    true => Ok(()),
+                    true => Probe::Ready(()),
                     false => match member
                         .request(own, Method::POST, "restart", json!({}))
                         .await
                     {
-                        Err(error) if !runs().await => Err(error.to_string()),
-                        _ => Ok(()),
+                        Err(error) if !runs().await => Probe::Waiting(error.to_string()),
+                        _ => Probe::Ready(()),
                     },
                 })
             })
@@ -327,11 +339,13 @@ impl Replacement<'_> {
             .wait(None, async || {
                 let status = member.status(own).await;
                 match (status.is_replay_paused || status.is_primary, runs().await) {
-                    (true, _) => Ok(Ok(())),
-                    (_, true) => Ok(Err(status
-                        .problems
-                        .first()
-                        .map_or("PostgreSQL is replaying WAL".into(), |it| it.text.clone()))),
+                    (true, _) => Ok(Probe::Ready(())),
+                    (_, true) => Ok(Probe::Waiting(
+                        status
+                            .problems
+                            .first()
+                            .map_or("PostgreSQL is replaying WAL".into(), |it| it.text.clone()),
+                    )),
                     (_, false) => {
                         refuse!("PostgreSQL has stopped. The log of the agent has the reason")
                     }
@@ -354,7 +368,7 @@ impl Replacement<'_> {
                 let cluster = member.read().await?;
                 require_lead(member, &cluster)?;
                 if !self.places.awaits_promotion() {
-                    return Ok(Ok(()));
+                    return Ok(Probe::Ready(()));
                 }
                 Ok(member
                     .request(
@@ -364,7 +378,7 @@ impl Replacement<'_> {
                         json!({"candidate": own.name}),
                     )
                     .await
-                    .map_err(|it| it.to_string()))
+                    .into())
             })
             .await
     }
@@ -377,7 +391,8 @@ impl Replacement<'_> {
                 Ok(self
                     .primary_timeline()
                     .await?
-                    .ok_or("the cluster has no primary".into()))
+                    .ok_or("the cluster has no primary")
+                    .into())
             })
             .await?;
         if self
@@ -451,11 +466,7 @@ impl Replacement<'_> {
                         }
                     }
                 }
-                Ok(if late.is_empty() {
-                    Ok(())
-                } else {
-                    Err(late.join(", "))
-                })
+                Ok(Probe::ready_if(late.is_empty(), late.join(", ")))
             })
             .await
     }

@@ -16,8 +16,9 @@ use crate::Failure;
 use crate::cli::Options;
 use crate::context::Context;
 use crate::error::refuse;
-use crate::host::{AGENT_TIMEOUT, LocalMember, Progress};
+use crate::host::{AGENT_TIMEOUT, LocalMember};
 use crate::procedures::restore::preparation::Wanted;
+use crate::procedures::steps::{Probe, Progress};
 
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let (options, progress) = (&context.options, Progress::of(context));
@@ -86,9 +87,9 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
                 cluster.initialize.system_identifier().is_some() && cluster.config.is_some()
             });
             let leader = leader.filter(|it| it.data.state == Some(primacy_model::State::Running));
-            Ok(leader.cloned().ok_or(format!(
+            Ok(Probe::from(leader.cloned().ok_or(format!(
                 "{name} does not lead yet. `journalctl -u primacy` has the log of its agent"
-            )))
+            ))))
         })
         .await?;
     // With that section, a host that has lost its data would create an empty cluster after `store recover`.

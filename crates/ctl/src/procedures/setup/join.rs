@@ -16,7 +16,8 @@ use crate::Failure;
 use crate::context::Context;
 use crate::embedded::STATUS_TIMEOUT;
 use crate::error::refuse;
-use crate::host::{AGENT_TIMEOUT, LocalMember, Progress, size_of};
+use crate::host::{AGENT_TIMEOUT, LocalMember, size_of};
+use crate::procedures::steps::{Probe, Progress};
 use crate::sql::connection::Connection;
 use crate::sql::libpq::Login;
 
@@ -263,11 +264,11 @@ async fn wait_for_router(
     progress
         .wait(Some(AGENT_TIMEOUT), async || {
             let why = match client.get(&url, Instant::now() + STATUS_TIMEOUT).await {
-                Ok(answer) if answer.status.is_success() => return Ok(Ok(())),
+                Ok(answer) if answer.status.is_success() => return Ok(Probe::Ready(())),
                 Ok(answer) => String::from_utf8_lossy(&answer.body).trim().to_owned(),
                 Err(error) => error.to_string(),
             };
-            Ok(Err(format!(
+            Ok(Probe::Waiting(format!(
                 "the router is not ready: {why}. `journalctl -u primacy-router` has its log"
             )))
         })
@@ -303,7 +304,8 @@ async fn take_part(context: &Context, record: &Record) -> Result<String, Failure
                 .await
                 .ok()
                 .filter(|it| !is_member || own(it).is_some())
-                .ok_or_else(absent))
+                .ok_or_else(absent)
+                .into())
         })
         .await?;
     let has_votes = votes::settle(context, invitation, &cluster).await?;
@@ -313,7 +315,7 @@ async fn take_part(context: &Context, record: &Record) -> Result<String, Failure
         progress
             .wait(None, async || {
                 let Ok(cluster) = remote.read(&target).await else {
-                    return Ok(Err("the store does not respond".into()));
+                    return Ok(Probe::Waiting("the store does not respond".into()));
                 };
                 let member = own(&cluster).ok_or_else(|| Failure::refused(absent()))?;
                 if let Some(problem) =
@@ -328,9 +330,9 @@ async fn take_part(context: &Context, record: &Record) -> Result<String, Failure
                 let streams = member.data.replication_state == Some(ReplicationState::Streaming)
                     && local.status(&member).await.is_running;
                 Ok(if streams || cluster.is_led_by(name) {
-                    Ok(())
+                    Probe::Ready(())
                 } else {
-                    Err(member.data.problems.first().map_or_else(
+                    Probe::Waiting(member.data.problems.first().map_or_else(
                         || format!("{} are here", size_of(local.data_dir())),
                         ToString::to_string,
                     ))

@@ -10,7 +10,8 @@ use super::record::{Record, Stage};
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
-use crate::host::{AGENT_TIMEOUT, LocalMember, Progress, cached_settings, value};
+use crate::host::{AGENT_TIMEOUT, LocalMember, cached_settings, value};
+use crate::procedures::steps::{Probe, Progress};
 
 /// Maximum time for an agent to save a pause that was just requested.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -65,8 +66,9 @@ pub(super) async fn require_pause(context: &mut Context, layout: &Layout) -> Res
                 .and_then(primacy_config::scalar::parse_bool)
                 == Some(true);
             let is_harmless = is_paused || !member.pg_ctl(&["status"]).await?;
-            Ok(is_harmless.then_some(()).ok_or(
-                "this member is not paused. Run `primacy pause --wait`, or stop the member".into(),
+            Ok(Probe::ready_if(
+                is_harmless,
+                "this member is not paused. Run `primacy pause --wait`, or stop the member",
             ))
         })
         .await
@@ -116,7 +118,7 @@ async fn renew_sessions(context: &Context, invitation: &Invitation) -> Result<()
     };
     let session = Progress::of(context)
         .wait(Some(AGENT_TIMEOUT), async || {
-            Ok(member.log_in(&address).await.map_err(|it| it.to_string()))
+            Ok(member.log_in(&address).await.into())
         })
         .await?;
     value(&session, "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_ssl WHERE issuer_dn IS NOT NULL AND pid <> pg_backend_pid()").await.map(drop)

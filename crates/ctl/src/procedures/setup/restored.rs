@@ -13,8 +13,9 @@ use super::record::Record;
 use super::requirements;
 use crate::Failure;
 use crate::context::Context;
-use crate::host::{Progress, cached_settings};
+use crate::host::cached_settings;
 use crate::procedures::restore::preparation::{Preparation, Wanted};
+use crate::procedures::steps::{Probe, Progress};
 
 pub(super) fn copy(layout: &Layout, record: &Record) -> RestoredCopy {
     RestoredCopy {
@@ -61,9 +62,10 @@ pub(super) async fn replay(context: &Context, preparation: &Preparation) -> Resu
             server.stop();
             progress
                 .wait(None, async || {
-                    Ok((server.state()? == ReplayState::Stopped)
-                        .then_some(())
-                        .ok_or("PostgreSQL is writing its checkpoint".into()))
+                    Ok(Probe::ready_if(
+                        server.state()? == ReplayState::Stopped,
+                        "PostgreSQL is writing its checkpoint",
+                    ))
                 })
                 .await?;
             // `ALTER SYSTEM` would take precedence over the new cluster's settings.

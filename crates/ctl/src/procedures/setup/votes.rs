@@ -10,7 +10,7 @@ use super::invitation::{Invitation, endpoint};
 use crate::Failure;
 use crate::context::Context;
 use crate::embedded::{CHANGE_TIMEOUT, STATUS_TIMEOUT, embedded};
-use crate::host::Progress;
+use crate::procedures::steps::Progress;
 
 const VOTES: usize = 3;
 
