@@ -1,6 +1,9 @@
 //! All WAL ever written, as a tree in which each promotion starts a branch. Branches have their own numbers, because independent promotions
 //! can create timelines with the same number.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+
 use primacy_model::Timeline;
 
 /// The number of a branch.
@@ -16,6 +19,8 @@ struct Begun {
 #[derive(Debug, Default)]
 pub(crate) struct History {
     branches: Vec<Begun>,
+    /// The start of each shutdown checkpoint, by its branch and its end. Crash recovery ends with such a record too.
+    shutdown_checkpoints: BTreeMap<(Branch, u64), u64>,
 }
 
 impl History {
@@ -54,6 +59,33 @@ impl History {
             timeline: 1,
         });
         self.branches.len() - 1
+    }
+
+    /// Records that a clean shutdown or a crash recovery has written this checkpoint.
+    pub(crate) fn note_shutdown_checkpoint(&mut self, branch: Branch, record: Range<u64>) {
+        self.shutdown_checkpoints
+            .insert((branch, record.end), record.start);
+    }
+
+    /// Returns whether a standby with the WAL `mine` can stream the WAL `theirs`. Each is given as a branch and an end.
+    ///
+    /// That also holds if a primary has lost only shutdown checkpoints, and has written others in their place. They follow the same WAL, and
+    /// so describe the same data. The next record refers to them only by position. The WAL receiver starts at the beginning of the segment,
+    /// and replaces them. Until then, a comparison of the bytes finds a divergence.
+    pub(crate) fn can_continue(&self, mine: (Branch, u64), theirs: (Branch, u64)) -> bool {
+        let (mut branch, mut end) = mine;
+        while !self.contains(theirs.0, theirs.1, branch, end) {
+            let other = self.branch_at(theirs.0, end);
+            let start_on = |branch| self.shutdown_checkpoints.get(&(branch, end)).copied();
+            let is_replaced = end <= theirs.1
+                && self.timeline(other) == self.timeline(branch)
+                && start_on(other) == start_on(branch);
+            let Some(start) = start_on(branch).filter(|_| is_replaced) else {
+                return false;
+            };
+            (branch, end) = (self.branch_at(branch, start), start);
+        }
+        true
     }
 
     /// Returns PostgreSQL's timeline number for the branch.
@@ -155,5 +187,32 @@ mod tests {
         assert_eq!(on(2), Some((other, 170)));
         assert_eq!(on(1), Some((first, 150)));
         assert_eq!(on(4), None);
+    }
+
+    #[test]
+    fn a_standby_continues_after_another_shutdown_checkpoint_at_the_same_position() {
+        let mut history = History::default();
+        let first = history.found();
+        let mut recover = |parent, at| {
+            let branch = history.overwrite(parent, at);
+            history.note_shutdown_checkpoint(branch, at..at + 10);
+            branch
+        };
+        let (once, again) = (recover(first, 100), recover(first, 100));
+        let older = recover(first, 90);
+        let older_twice = recover(older, 100);
+        let promoted = history.fork(again, 110);
+        for (name, mine, theirs, expected) in [
+            ("a prefix", (first, 100), (again, 110), true),
+            ("a repeated recovery", (once, 110), (again, 110), true),
+            ("and a promotion", (once, 110), (promoted, 200), true),
+            ("a commit in its place", (first, 110), (again, 110), false),
+            ("a commit upstream", (once, 110), (first, 200), false),
+            ("a commit after it", (once, 120), (again, 200), false),
+            ("a commit before it", (once, 110), (older_twice, 110), false),
+            ("ahead", (once, 110), (again, 100), false),
+        ] {
+            assert_eq!(history.can_continue(mine, theirs), expected, "{name}");
+        }
     }
 }

@@ -344,6 +344,9 @@ impl World {
             running.inserted += CHECKPOINT_RECORD;
             server.disk.flushed = running.inserted;
             server.disk.state = Some(ControlState::ShutDown);
+            let disk = &server.disk;
+            self.history
+                .note_shutdown_checkpoint(disk.branch, disk.checkpoint..disk.flushed);
         } else {
             server.disk.state = Some(ControlState::ShutDownInRecovery);
             server.disk.min_recovery = server.disk.flushed;
@@ -492,6 +495,8 @@ impl World {
             disk.checkpoint = disk.flushed;
             disk.checkpoint_timeline = timeline;
             disk.flushed += CHECKPOINT_RECORD;
+            self.history
+                .note_shutdown_checkpoint(disk.branch, disk.checkpoint..disk.flushed);
         }
         possible
     }

@@ -101,7 +101,7 @@ impl World {
         let (mine, theirs) = (&self.servers[node].disk, &self.servers[upstream].disk);
         let fits = self
             .history
-            .contains(theirs.branch, theirs.flushed, mine.branch, mine.flushed);
+            .can_continue((mine.branch, mine.flushed), (theirs.branch, theirs.flushed));
         // PostgreSQL refuses a server of another major version by its system identifier.
         let same_number = mine.major() == theirs.major()
             && self.history.timeline(mine.branch) == self.history.timeline(theirs.branch);
