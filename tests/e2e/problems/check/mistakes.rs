@@ -53,7 +53,7 @@ async fn mistakes_of_other_people() -> Result<()> {
         (
             RESTAPI,
             "  allowlist: [127.0.0.9]",
-            1,
+            3,
             "refuses the requests of",
         ),
         (
