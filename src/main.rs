@@ -28,6 +28,8 @@ const COMPLETE: &str = "_PATRONICTL_COMPLETE";
 
 /// Maximum idle time of a blocking thread. The agent reads the server's files less often, so these threads exit in between.
 const DISK_THREAD_IDLE: Duration = Duration::from_secs(1);
+/// Stack size of the agent's threads. Without optimization, a job needs most of the default of 2 MB. Unused pages cost no memory.
+const STACK_BYTES: usize = 8 << 20;
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os();
@@ -145,6 +147,7 @@ fn agent(name: &'static str, called: OsString, arguments: Vec<OsString>) -> Exit
         Builder::new_multi_thread()
             .worker_threads(2)
             .thread_keep_alive(DISK_THREAD_IDLE)
+            .thread_stack_size(STACK_BYTES)
             .enable_all()
             .build(),
         primacy_agent::run(args),

@@ -173,7 +173,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
             };
             Ok(
                 match server
-                    .rewind_after(salvage, &source, context.until(COPY_TIMEOUT))
+                    .rewind_after(Box::pin(salvage), &source, context.until(COPY_TIMEOUT))
                     .await?
                 {
                     RewindOutcome::Rewound => JobReport::Done,

@@ -419,7 +419,8 @@ async fn read_lines(
             text.push('\n');
         }
     };
-    let mut buffer = [0; 8192];
+    // An array would be part of the future of every caller.
+    let mut buffer = vec![0; 8192];
     let mut rest = Vec::new();
     while let Ok(count @ 1..) = stream.read(&mut buffer).await {
         rest.extend_from_slice(&buffer[..count]);

@@ -459,8 +459,7 @@ impl Shell {
             {
                 return Event::JobDone(JobReport::Failed(chain(&error)));
             }
-            let run = jobs::run(job, context);
-            tokio::pin!(run);
+            let mut run = Box::pin(jobs::run(job, context));
             let report: JobReport = loop {
                 tokio::select! {
                     Some(progress) = news.recv() => {
