@@ -40,6 +40,7 @@ async fn why() {
     }
 
     // One member is unreachable, and one runs Patroni.
+    world.report(json!({"state": "running"}));
     world.answer(200, r#"{"state": "running"}"#);
     let printed = world
         .run_as(Program::Primacy, "why --since 02:00", "")
