@@ -55,7 +55,7 @@ kinds! {
         => "Start a standby, or accept commits without one: `primacy edit-config -s synchronous_mode_strict=false`.";
     NoCandidate "cluster.no-candidate" Critical: "No member would win the leader race if the leader were lost now."
         => "Remove the obstacle that the text names for one of the members, or add a member.";
-    NotPromoted "cluster.not-promoted" Critical: "The leader is still read-only, because replay has not ended or `pre_promote` still runs."
+    NotPromoted "cluster.not-promoted" Critical: "The leader is still read-only, because replay has not ended, `pre_promote` still runs, or a step fails."
         => "The agent ends queries that block replay. Check whether `restore_command` or a script hangs.";
     FalseAlarm "cluster.false-alarm" Warning: "Within the last hour, the standbys replaced a primary that was only silent for a short time. They wait longer for now."
         => "Set `primary_silence_timeout` to the value in the text, or remove the cause of the pauses.";
@@ -107,7 +107,7 @@ kinds! {
         => "Run `primacy failover --candidate` with this member before you start the others. That discards the commits after the target.";
     LostCommits "member.lost-commits" Warning: "A member had commits that the leader lacks, and saved them before the repair of its data. Clients may have seen them succeed. It is reported until the directory is removed, or for `postgresql.salvage.keep`."
         => "On that member's host, run `psql -h LEADER -f load.sql` in the directory that the text names. Take the rows that you need from the new schema, then remove the directory.";
-    StepFails "member.step-fails" Warning: "A step of the agent, such as a change of PostgreSQL's configuration or a promotion, keeps failing. On the leader, this is critical."
+    StepFails "member.step-fails" Warning: "A step of the agent, such as a change of PostgreSQL's configuration or a promotion, keeps failing. On the leader, this is critical, except for slots and the history."
         => "Correct what the error in the text names. The agent keeps trying.";
     Unfenced "member.unfenced" Warning: "The fence does not run, or a required watchdog device cannot be used."
         => "The log of the agent contains the reason.";
@@ -210,7 +210,7 @@ kinds! {
     LeaderTtl "config.leader-ttl" Warning: "`leader_ttl` does not shorten a failover, because a member does not support it or the store grants no such lease."
         => "The text names the member, or the setting of the store.";
     Leftover "config.leftover" Warning: "A command has changed a setting for the time of its work, and ended before it restored the setting. A check finds it."
-        => "Unless that command still runs, run the command in the text.";
+        => "Run the command in the text.";
     NoReplicationRule "config.no-replication-rule" Warning: "No line of `postgresql.pg_hba` permits replication, so a replica that restarts cannot connect."
         => "Add a line such as `host replication replicator 10.0.0.0/24 scram-sha-256`.";
 
