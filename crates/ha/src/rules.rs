@@ -626,7 +626,7 @@ rules! {
                     the lock.",
         reason: "It cannot run as a standby. As a primary, it would replace the intact copies of the other members.",
         remedy: "If another member has the data, let it lead, and run `primacy reinit` for this one. Otherwise delete `standby.signal`, and \
-                 start PostgreSQL with `pg_ctl`.",
+                 start PostgreSQL with `pg_ctl`. If it then does not lead, run the failover that `primacy list` names.",
     }
     StartRestartPrimary = "start.restart-primary" {
         condition: "A primary that crashed and still holds the leader lock is started again.",
