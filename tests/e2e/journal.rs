@@ -66,7 +66,7 @@ mod quick {
         let reported = cluster.control_ok(&["why", "--limit", "500"]).await?;
         let sentence = format!("{new_name} took over from {old_name} in ");
         ensure!(
-            reported.starts_with("When: ") && reported.contains(&sentence),
+            primacy_testkit::why::answer(&reported, "When").is_ok() && reported.contains(&sentence),
             "{reported}"
         );
         for expected in [
