@@ -362,7 +362,7 @@ server_test!(salvaging, changed_tables_are_named_and_have_their_rows, {
         "INSERT INTO widened VALUES (2)",
         "ALTER TABLE widened ADD w int",
         "DROP TABLE dropped",
-        "CREATE ROLE somebody PASSWORD 'not for files'",
+        "CREATE ROLE reporter PASSWORD 'not for files'",
     ] {
         old.sql(sql);
     }
