@@ -170,6 +170,7 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
         awaits_repair: !is_switchover
             && facts.is_fast()
             && SilenceTimeout::awaits_repair(&facts.global, cluster),
+        blocks_commits: !is_switchover && facts.leaves_no_standby(&forecast, &problems),
         exceptions,
         unlogged: facts
             .leaders_profile()
@@ -226,6 +227,23 @@ impl Facts<'_> {
                 format!("{name} did not run its tests: {error}"),
             ))
         })
+    }
+
+    /// Returns whether the winner of a failover would need a synchronous standby, and have none.
+    fn leaves_no_standby(&self, forecast: &Forecast, problems: &[Problem]) -> bool {
+        let cannot_write = |name: &MemberName| {
+            (problems.iter()).any(|it| it.is(ProblemKind::CannotWrite) && **name == *it.member)
+        };
+        let can_confirm = |it: &Member| {
+            !self.cluster.is_led_by(&it.name)
+                && forecast.winners.first() != Some(&it.name)
+                && self.is_running(it)
+                && !it.data.tags.nosync()
+                && !cannot_write(&it.name)
+        };
+        self.global.synchronous_mode_strict
+            && self.is_synchronous()
+            && !self.cluster.members.iter().any(can_confirm)
     }
 
     fn profile(&self, name: &MemberName) -> Option<&Profile> {

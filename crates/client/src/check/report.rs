@@ -24,6 +24,8 @@ pub struct Report {
     pub is_switchover: bool,
     /// The standbys wait longer, because the leader could not rejoin by itself.
     pub awaits_repair: bool,
+    /// The new primary would have no synchronous standby, and must not commit without one.
+    pub blocks_commits: bool,
     /// The commits that may be lost although replication is synchronous: `in database shop (synchronous_commit = off)`.
     pub exceptions: Vec<String>,
     /// The databases that have unlogged tables.
@@ -115,6 +117,7 @@ impl Report {
             doubt: None,
             is_switchover: false,
             awaits_repair: false,
+            blocks_commits: false,
             exceptions: Vec::new(),
             unlogged: Vec::new(),
             problems: Vec::new(),
@@ -229,8 +232,14 @@ impl Report {
                     true => " Clients may notice differences between the members.",
                     false => "",
                 };
+                let wait = match self.blocks_commits {
+                    true => {
+                        " Its commits would wait until a standby returns (synchronous_mode_strict)."
+                    }
+                    false => "",
+                };
                 format!(
-                    "A {change} would work now: {candidate} would take over within about {seconds} s, {loss}.{caveat}"
+                    "A {change} would work now: {candidate} would take over within about {seconds} s, {loss}.{wait}{caveat}"
                 )
             }
         }
@@ -308,7 +317,7 @@ impl Report {
             ) => {
                 json!({
                     "works": true, "candidate": candidate, "seconds": seconds, "lossless": is_lossless,
-                    "exceptions": self.exceptions, "unlogged": self.unlogged,
+                    "exceptions": self.exceptions, "unlogged": self.unlogged, "commits_wait": self.blocks_commits,
                 })
             }
             (_, Failover::Fails(reason)) => json!({"works": false, "reason": reason}),
