@@ -142,6 +142,7 @@ pub struct ClusterBuilder {
     with_certificates: bool,
     encrypted_store: bool,
     disk_megabytes: Option<u32>,
+    has_ext4_disks: bool,
     store_on_disks: bool,
     store_apart: bool,
     witness: bool,
@@ -191,6 +192,12 @@ impl ClusterBuilder {
     pub fn disks(mut self, megabytes: u32) -> Self {
         self.disk_megabytes = Some(megabytes);
         self
+    }
+
+    /// Like [`Self::disks`], with disks that can also become read-only.
+    pub fn ext4_disks(mut self, megabytes: u32) -> Self {
+        self.has_ext4_disks = true;
+        self.disks(megabytes)
     }
 
     /// Puts the data of each store server on a disk that can hang. For the embedded store, the disks are in [`TestCluster::disks`].
@@ -373,7 +380,10 @@ impl ClusterBuilder {
             scratch.account().create_dir(&dir)?;
             store.admit(&name, index).await?;
             if let Some(megabytes) = self.disk_megabytes {
-                disks.push(Disk::mount(&dir, megabytes, scratch.account())?);
+                disks.push(match self.has_ext4_disks {
+                    true => Disk::mount_file(&dir, megabytes, scratch.account())?,
+                    false => Disk::mount(&dir, megabytes, scratch.account())?,
+                });
             }
             if self.store_on_disks && is_embedded {
                 let data = [dir.join("raft")];
@@ -564,6 +574,7 @@ impl TestCluster {
             with_certificates: false,
             encrypted_store: false,
             disk_megabytes: None,
+            has_ext4_disks: false,
             store_on_disks: false,
             store_apart: false,
             witness: false,
@@ -809,7 +820,12 @@ impl TestCluster {
         succeeded(self.run_control(&control, arguments).await?, arguments)
     }
 
-    async fn run_control(&self, control: &CommandLine, arguments: &[&str]) -> Result<Output> {
+    /// Returns a command of the command line that can run repeatedly, and does not borrow the cluster.
+    pub fn control_command(&self, arguments: &[&str]) -> tokio::process::Command {
+        self.command_of(&self.control, arguments)
+    }
+
+    fn command_of(&self, control: &CommandLine, arguments: &[&str]) -> tokio::process::Command {
         let mut command = self.scratch.command(&control.program);
         command
             .args(&control.arguments)
@@ -821,13 +837,16 @@ impl TestCluster {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let mut command = tokio::process::Command::from(command);
-        let output = tokio::time::timeout(
-            Duration::from_secs(150),
-            command.kill_on_drop(true).output(),
-        )
-        .await
-        .map_err(|_| anyhow!("`{}` did not end", arguments.join(" ")))?
-        .with_context(|| format!("cannot run {}", control.program.display()))?;
+        command.kill_on_drop(true);
+        command
+    }
+
+    async fn run_control(&self, control: &CommandLine, arguments: &[&str]) -> Result<Output> {
+        let mut command = self.command_of(control, arguments);
+        let output = tokio::time::timeout(Duration::from_secs(150), command.output())
+            .await
+            .map_err(|_| anyhow!("`{}` did not end", arguments.join(" ")))?
+            .with_context(|| format!("cannot run {}", control.program.display()))?;
         Ok(output)
     }
 

@@ -1,4 +1,4 @@
-//! Mounts test disks that can fill up or hang.
+//! Mounts test disks that can fill up, hang, or fail.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
@@ -7,6 +7,7 @@ use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, bail, ensure};
+use rustix::fs::FallocateFlags;
 
 use crate::account::{Account, require_root};
 
@@ -19,10 +20,15 @@ const SERVER_MEGABYTES: u32 = 300;
 /// For the files that are created while a limit is being set, which must not be below the number in use.
 const SPARE_INODES: u64 = 32;
 
+/// The inodes of an ext4 image: enough for several small data directories, and few enough to use them up at once.
+const IMAGE_INODES: &str = "8192";
+
 /// A disk that stays mounted until its scratch directory is dropped.
 #[derive(Debug)]
 pub struct Disk {
     path: PathBuf,
+    /// `None` for a tmpfs.
+    image: Option<PathBuf>,
 }
 
 impl Disk {
@@ -42,9 +48,9 @@ impl Disk {
         File::create_new(&image)
             .and_then(|file| file.set_len(u64::from(megabytes) << 20))
             .with_context(|| format!("cannot create {}", image.display()))?;
-        run("mkfs.ext4", &["-q", "-F"], &image)?;
-        let image = image.to_string_lossy();
-        let disk = Self::mount_as(&["-o", "loop", &image], path, account)?;
+        run("mkfs.ext4", &["-q", "-F", "-N", IMAGE_INODES], &image)?;
+        let mut disk = Self::mount_as(&["-o", "loop", &image.to_string_lossy()], path, account)?;
+        disk.image = Some(image);
         // initdb requires an empty directory, and the servers require a private one.
         std::fs::remove_dir(path.join("lost+found"))?;
         run("chmod", &["0700"], path)?;
@@ -70,6 +76,7 @@ impl Disk {
         account.own(path)?;
         Ok(Self {
             path: path.to_owned(),
+            image: None,
         })
     }
 
@@ -82,6 +89,19 @@ impl Disk {
         run("fsfreeze", &["--unfreeze"], &self.path)
     }
 
+    /// Makes all writes fail, also on open files, as ext4 does after an I/O error. Works only for disks from [`Self::mount_file`].
+    pub fn make_read_only(&self) -> Result<()> {
+        run("mount", &["-o", "remount,abort"], &self.path)
+    }
+
+    /// Undoes [`Self::make_read_only`] as a reboot does: what was not synced is lost. Fails while a process uses the disk.
+    pub fn mount_again(&self) -> Result<()> {
+        let image = self.image.as_ref().context("the disk has no image")?;
+        run("umount", &[], &self.path)?;
+        let options = ["-o", "loop", &image.to_string_lossy()];
+        run("mount", &options, &self.path)
+    }
+
     /// Uses up all free space.
     pub fn fill(&self) -> Result<()> {
         let mut ballast = OpenOptions::new()
@@ -89,6 +109,10 @@ impl Disk {
             .append(true)
             .open(self.ballast())?;
         let mut block = vec![0; 1 << 20];
+        // This is only faster than writing.
+        let disk = rustix::fs::statvfs(&self.path)?;
+        let (start, bytes) = (ballast.metadata()?.len(), disk.f_bavail * disk.f_frsize);
+        let _ = rustix::fs::fallocate(&ballast, FallocateFlags::empty(), start, bytes);
         while !block.is_empty() {
             match ballast.write(&block) {
                 Ok(0) => bail!("the disk takes nothing"),
@@ -109,12 +133,16 @@ impl Disk {
         Ok(std::fs::remove_file(self.ballast())?)
     }
 
-    /// Uses up all inodes, and no bytes. Works only for disks from [`Self::mount`].
+    /// Uses up all inodes, and hardly any bytes.
     pub fn exhaust_inodes(&self) -> Result<()> {
-        let disk = rustix::fs::statvfs(&self.path)?;
-        self.limit_inodes(disk.f_files - disk.f_ffree + SPARE_INODES)?;
+        let directory = self.path.join("inodes");
+        std::fs::create_dir(&directory)?;
+        if self.image.is_none() {
+            let disk = rustix::fs::statvfs(&self.path)?;
+            self.limit_inodes(disk.f_files - disk.f_ffree + SPARE_INODES)?;
+        }
         for number in 0.. {
-            match File::create(self.path.join(format!("inode-{number}"))) {
+            match File::create(directory.join(number.to_string())) {
                 Ok(_) => {}
                 Err(error) if error.kind() == std::io::ErrorKind::StorageFull => break,
                 Err(error) => return Err(error.into()),
@@ -125,7 +153,10 @@ impl Disk {
 
     /// Undoes [`Self::exhaust_inodes`].
     pub fn free_inodes(&self) -> Result<()> {
-        self.limit_inodes(1 << 20)
+        if self.image.is_none() {
+            self.limit_inodes(1 << 20)?;
+        }
+        Ok(std::fs::remove_dir_all(self.path.join("inodes"))?)
     }
 
     fn limit_inodes(&self, count: u64) -> Result<()> {

@@ -27,6 +27,8 @@ const LEASES: &str = "/tmp/primacy-test-networks";
 const DELAY: &str = include_str!("delay.py");
 /// Marks the test's own packets, which have the same address as those of a router.
 const OWN_DSCP: u8 = 8;
+/// Ends a firewall rule that affects only new connections.
+const DROP_NEW: &str = " tcp flags & (syn|ack) == syn drop";
 /// Where `ip netns` keeps its names.
 const NAMESPACES: &str = "/run/netns";
 
@@ -60,6 +62,8 @@ pub struct Loss {
     /// Limits the loss to TCP packets from or to these ports.
     pub ports: Option<Vec<u16>>,
     pub percent: u8,
+    /// Limits the loss to the packets that open a connection, as a stateful firewall does.
+    pub spares_open_connections: bool,
 }
 
 impl Network {
@@ -147,7 +151,7 @@ impl Network {
 
     /// Drops the packets that open a connection to a port of `to`, as a stateful firewall does. Without `from`, it affects the routers.
     pub fn drop_new_connections(&self, from: Option<usize>, to: usize, port: u16) -> Result<()> {
-        let only = format!("tcp dport {port} tcp flags & (syn|ack) == syn drop");
+        let only = format!(" tcp dport {port}{DROP_NEW}");
         self.machines[to].filter(&self.rules(from, None, 100).replace(" drop", &only))
     }
 
@@ -155,7 +159,13 @@ impl Network {
     pub fn set_losses(&self, losses: &[Loss]) -> Result<()> {
         for (index, machine) in self.machines.iter().enumerate() {
             let incoming = losses.iter().filter(|loss| loss.to == index);
-            let rules = incoming.map(|it| self.rules(it.from, it.ports.as_deref(), it.percent));
+            let rules = incoming.map(|it| {
+                let rules = self.rules(it.from, it.ports.as_deref(), it.percent);
+                match it.spares_open_connections {
+                    true => rules.replace(" drop", DROP_NEW),
+                    false => rules,
+                }
+            });
             let rules: String = rules.collect();
             machine.filter(&format!("flush chain ip cut input\n{rules}"))?;
         }

@@ -220,6 +220,9 @@ fn classify(result: Result<(), Error>, has_sent_commit: bool) -> Result<Answer> 
         Some("57P01" | "57P03") if is_from_router => Answer::Closed,
         None | Some("08007" | "57P01" | "57P02") if has_sent_commit => Answer::Unknown,
         None | Some("08007" | "57P01" | "57P02") => Answer::Closed,
+        // The errors of a full and of a read-only disk. They are also those of a PANIC during the commit.
+        Some("53100" | "42501") if has_sent_commit => Answer::Unknown,
+        Some("53100" | "42501") => Answer::Closed,
         Some(_) => return Err(error).context("a client of the router got an unexpected error"),
     })
 }

@@ -24,6 +24,8 @@ pub enum Target {
     Server(u16),
     /// A load balancer.
     Port(u16),
+    /// A load balancer, with a new session for each transaction.
+    NewSessions(u16),
 }
 
 /// Time between transactions. It is short enough to reveal interleaved acknowledgements without overloading the machine.
@@ -140,6 +142,7 @@ async fn write_until_stopped(
                 RETRY_DELAY
             }
         };
+        client.take_if(|_| matches!(target, Target::NewSessions(_)));
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             _ = stopped.changed() => {}
@@ -204,7 +207,7 @@ async fn write(
 
 async fn port_of(target: &Target) -> Result<u16> {
     match target {
-        Target::Server(port) | Target::Port(port) => Ok(*port),
+        Target::Server(port) | Target::Port(port) | Target::NewSessions(port) => Ok(*port),
         Target::Primary(members) => {
             for (rest_port, postgres_port) in members {
                 let check =

@@ -98,6 +98,7 @@ async fn a_firewall_in_front_of_the_router_as_root() -> Result<()> {
         to: next,
         ports: None,
         percent: 100,
+        spares_open_connections: false,
     }])?;
     wait_outage(other, Some("cannot use the primary"), idle).await?;
     ensure!(router.get("/readiness").await?.status == 503);
