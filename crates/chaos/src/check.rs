@@ -10,13 +10,21 @@ use primacy_testkit::transactions::Audit;
 use primacy_testkit::{Ledger, TestCluster, Writer, wait_until};
 
 use crate::explanations::Explanations;
+use crate::verdicts::{Observations, Verdicts};
 use crate::{clock, log};
 
 /// Maximum time from the end of the last fault until the cluster is healthy. It allows for a lease, the 90 s that a member may wait for
 /// absent ones, and a new copy on a busy machine.
 const HEALING_TIMEOUT: Duration = Duration::from_secs(180);
 /// Maximum time for a healthy cluster to acknowledge a commit, or to replay it.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What a round has shown until the cluster has healed for the last time.
+pub(crate) struct Outcome {
+    pub(crate) longest_healing: Duration,
+    pub(crate) routed: Audit,
+    pub(crate) observations: Observations,
+}
 
 /// The figures of one round, or of several.
 #[derive(Debug, Default)]
@@ -31,6 +39,7 @@ pub(crate) struct Summary {
     new_copies: usize,
     routed: Audit,
     explanations: Explanations,
+    verdicts: Verdicts,
 }
 
 /// Waits until one member leads, all others stream, and the leader acknowledges commits. Returns how long that took.
@@ -52,13 +61,18 @@ pub(crate) async fn commits(
     cluster: &TestCluster,
     writers: Vec<Writer>,
     faults: usize,
-    outcome: Result<(Duration, Audit)>,
+    outcome: Result<Outcome>,
 ) -> Result<Summary> {
     let mut ledger = TestCluster::collect(writers).await?;
     // A cluster that has not healed may have lost commits as well.
     let durable = verify_rows(cluster, &ledger).await;
-    let (longest_healing, routed) = outcome?;
+    let Outcome {
+        longest_healing,
+        routed,
+        observations,
+    } = outcome?;
     durable?;
+    let verdicts = observations.judge(&ledger)?;
 
     let (rows, longest_outage) = (ledger.acknowledged.len(), ledger.longest_outage());
     ledger.remove_late_acknowledgements();
@@ -68,6 +82,7 @@ pub(crate) async fn commits(
     let pairs = ledger.acknowledged.windows(2);
     Ok(Summary {
         explanations: Explanations::audit(cluster, &ledger).await?,
+        verdicts,
         routed,
         faults,
         leader_changes: pairs.filter(|pair| pair[0].port != pair[1].port).count(),
@@ -127,6 +142,7 @@ impl Summary {
         self.new_copies += other.new_copies;
         self.routed += other.routed;
         self.explanations.add(other.explanations);
+        self.verdicts.add(other.verdicts);
     }
 }
 
@@ -137,7 +153,8 @@ impl fmt::Display for Summary {
             "{} faults, {} changes of the leader, {} attempts at a fast failover, {} acknowledged rows, none lost, \
              longest outage {:.1} s, longest healing {:.1} s. \
              Allowed by the manual: {} late acknowledgements of a deposed primary, {} new copies of a member. \
-             Through the router: {} commits, {} errors 40001, {} other rollbacks, {} unknown outcomes, no wrong answer. Outages in `why`: {}",
+             Through the router: {} commits, {} errors 40001, {} other rollbacks, {} unknown outcomes, no wrong answer. Outages in `why`: {}. \
+             `check`: {}",
             self.faults,
             self.leader_changes,
             self.takeovers,
@@ -151,6 +168,7 @@ impl fmt::Display for Summary {
             self.routed.closed,
             self.routed.unknown,
             self.explanations,
+            self.verdicts,
         )
     }
 }

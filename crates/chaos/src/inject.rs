@@ -8,16 +8,26 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use primacy_testkit::network::Loss;
-use primacy_testkit::{Pid, Signal, TestCluster, Writer, http, processes};
+use primacy_testkit::{Pid, Signal, TestCluster, Writer, http, processes, wait_until};
 use serde_json::json;
 
 use crate::log;
-use crate::schedule::{Direction, Fault, Kind, Part, Traffic};
+use crate::schedule::{Direction, DiskFault, Fault, Kind, Part, Traffic};
 
 /// Time between checks for faults that begin or end.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time for a switchover, or for an agent's exit after the last fault. PostgreSQL's shutdown may wait for a minute.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A fault that has hit a member.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Injected {
+    pub(crate) kind: Kind,
+    /// The port of the member's PostgreSQL.
+    pub(crate) port: u16,
+    pub(crate) at: Instant,
+    pub(crate) until: Instant,
+}
 
 struct Active {
     kind: Kind,
@@ -40,9 +50,9 @@ pub(crate) async fn run(
     cluster: &mut TestCluster,
     writers: &[Writer],
     burst: &[Fault],
-) -> Result<()> {
+) -> Result<Vec<Injected>> {
     let start = Instant::now();
-    let mut last_fault = start;
+    let (mut last_fault, mut injected) = (start, Vec::new());
     let mut injector = Injector::default();
     let mut faults = burst.iter().peekable();
     while faults.peek().is_some() || !injector.active.is_empty() || !injector.down.is_empty() {
@@ -53,17 +63,24 @@ pub(crate) async fn run(
             ranking.sort_by_key(|member| injector.has(*member, ends_host));
             let member = ranking[fault.rank % ranking.len()];
             log(&format!("{}: {fault}", cluster.agents[member].name));
+            let at = Instant::now();
+            injected.push(Injected {
+                kind: fault.kind,
+                port: cluster.agents[member].postgres_port,
+                at,
+                until: at + fault.lasts,
+            });
             injector.begin(cluster, fault, member, ranking[0]).await?;
-            last_fault = Instant::now();
+            last_fault = last_fault.max(at + fault.lasts);
         }
-        injector.end_due(cluster)?;
+        injector.end_due(cluster).await?;
         injector.restart_agents(cluster).await?;
         ensure!(
-            last_fault.elapsed() < 2 * cluster.timing.ttl + OPERATION_TIMEOUT,
+            last_fault.elapsed() < OPERATION_TIMEOUT,
             "an agent does not exit after SIGTERM"
         );
     }
-    Ok(())
+    Ok(injected)
 }
 
 /// Returns the member with the newest acknowledged commit, its synchronous standbys, and the others. Sends no request, which could hang.
@@ -94,6 +111,10 @@ impl Injector {
         leader: usize,
     ) -> Result<()> {
         let kind = fault.kind;
+        // A second fault could neither begin nor end on a read-only disk.
+        if is_disk_fault(kind) && self.has(member, is_disk_fault) {
+            return Ok(());
+        }
         let frozen = match kind {
             Kind::Freeze(part) => signal(cluster, member, part, Signal::SIGSTOP)?,
             _ => BTreeSet::new(),
@@ -121,7 +142,14 @@ impl Injector {
                     }
                 });
             }
-            Kind::Loss { .. } | Kind::CutRouter { .. } | Kind::Delay(_) | Kind::Freeze(_) => {}
+            Kind::Disk(DiskFault::Full) => cluster.disks[member].fill()?,
+            Kind::Disk(DiskFault::NoInodes) => cluster.disks[member].exhaust_inodes()?,
+            Kind::Disk(DiskFault::ReadOnly) => cluster.disks[member].make_read_only()?,
+            Kind::Loss { .. }
+            | Kind::CutRouter { .. }
+            | Kind::BlockConnections { .. }
+            | Kind::Delay(_)
+            | Kind::Freeze(_) => {}
         }
         if ends_agent(kind) {
             self.down.insert(member);
@@ -129,12 +157,32 @@ impl Injector {
         Ok(())
     }
 
-    fn end_due(&mut self, cluster: &TestCluster) -> Result<()> {
+    async fn end_due(&mut self, cluster: &TestCluster) -> Result<()> {
         let now = Instant::now();
         let ended: Vec<Active> = self.active.extract_if(.., |it| it.until <= now).collect();
         for pid in ended.iter().flat_map(|it| &it.frozen) {
             if !self.active.iter().any(|it| it.frozen.contains(pid)) {
                 processes::signal(*pid, Signal::SIGCONT);
+            }
+        }
+        for &Active { kind, member, .. } in &ended {
+            let disk = &cluster.disks[member];
+            match kind {
+                Kind::Disk(DiskFault::Full) => disk.free()?,
+                Kind::Disk(DiskFault::NoInodes) => disk.free_inodes()?,
+                Kind::Disk(DiskFault::ReadOnly) => {
+                    log(&format!(
+                        "{}: the host reboots",
+                        cluster.agents[member].name
+                    ));
+                    signal(cluster, member, Part::Host, Signal::SIGKILL)?;
+                    self.down.insert(member);
+                    wait_until("an unused disk", OPERATION_TIMEOUT, async || {
+                        disk.mount_again()
+                    })
+                    .await?;
+                }
+                _ => {}
             }
         }
         self.update_network(cluster)
@@ -153,7 +201,7 @@ impl Injector {
                 "the agent of {name} has exited by itself"
             );
             if !self.has(member, |it| {
-                ends_agent(it) || it == Kind::Freeze(Part::Host)
+                ends_agent(it) || is_disk_fault(it) || it == Kind::Freeze(Part::Host)
             }) {
                 log(&format!("{name}: the agent starts"));
                 let status = cluster.agents[member].wait_exit(OPERATION_TIMEOUT).await?;
@@ -174,6 +222,7 @@ impl Injector {
                 to,
                 ports: ports(cluster, traffic),
                 percent: 100,
+                spares_open_connections: false,
             };
             let (percent, direction, peer, traffic) = match kind {
                 Kind::Loss {
@@ -192,6 +241,15 @@ impl Injector {
                             .filter(|to| is_total || *to == member)
                             .map(|to| from_router(to, traffic)),
                     );
+                    continue;
+                }
+                Kind::BlockConnections { is_total } => {
+                    let members = cluster.others(member).into_iter().filter(|_| is_total);
+                    losses.extend(members.map(Some).chain([None]).map(|from| Loss {
+                        from,
+                        spares_open_connections: true,
+                        ..from_router(member, Traffic::Postgres)
+                    }));
                     continue;
                 }
                 Kind::Delay(delay) => {
@@ -215,6 +273,7 @@ impl Injector {
                             to,
                             ports: ports(cluster, traffic),
                             percent,
+                            spares_open_connections: false,
                         });
                     }
                 }
@@ -237,6 +296,10 @@ impl Injector {
 
 fn ends_host(kind: Kind) -> bool {
     matches!(kind, Kind::Kill(Part::Host) | Kind::PowerOff)
+}
+
+fn is_disk_fault(kind: Kind) -> bool {
+    matches!(kind, Kind::Disk(_))
 }
 
 fn ends_agent(kind: Kind) -> bool {

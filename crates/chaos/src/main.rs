@@ -4,24 +4,31 @@ mod check;
 mod explanations;
 mod inject;
 mod schedule;
+mod verdicts;
 
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
 use primacy_testkit::router::NETWORK_RULES;
-use primacy_testkit::transactions::{Audit, Transactions};
-use primacy_testkit::{ClusterBuilder, Router, StoreKind, Target, TestCluster, Writer, account};
+use primacy_testkit::transactions::Transactions;
+use primacy_testkit::{
+    Agent, ClusterBuilder, Router, StoreKind, Target, TestCluster, Writer, account,
+};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
-use check::Summary;
-use schedule::{Fault, burst, pick};
+use check::{Outcome, Summary};
+use schedule::{Fault, burst, loss, pick};
+use verdicts::Observer;
 
-/// The number of bursts of faults in a round, which then takes three to six minutes.
-const BURSTS: usize = 5;
+/// The number of bursts of faults in a round, which then takes three to six minutes. The loss of the leader's host follows them.
+const BURSTS: usize = 4;
+/// The size of each member's disk: enough for the WAL that a primary keeps, and for a second copy of the data.
+const DISK_MEGABYTES: u32 = 1000;
 /// Time between commits. About 20 per second leave the machine free for other work.
 const WRITE_INTERVAL: Duration = Duration::from_millis(45);
 /// Time before a writer tries a standby again. It limits the precision of the longest outage.
@@ -92,7 +99,12 @@ async fn round(options: &Options, seed: u64) -> Result<Summary> {
     log(&format!("seed {seed}: {settings}"));
     let mut cluster = builder.prepare().await?;
     let ttl = cluster.timing.ttl;
-    let schedule: Vec<Vec<Fault>> = (0..BURSTS).map(|_| burst(&mut dice, ttl)).collect();
+    let mut schedule: Vec<Vec<Fault>> = (0..BURSTS).map(|_| burst(&mut dice, ttl)).collect();
+    schedule.push(loss(&mut dice, ttl));
+    // The evidence must survive the faults of the disks.
+    for agent in &cluster.agents {
+        std::os::unix::fs::symlink(outside_log(agent), agent.log_file())?;
+    }
     let writers = (1..).zip(&cluster.agents).map(|(number, agent)| {
         let target = Target::Server(agent.postgres_port);
         Writer::paced(number, target, WRITE_INTERVAL, STANDBY_RETRY_DELAY)
@@ -110,32 +122,42 @@ async fn round(options: &Options, seed: u64) -> Result<Summary> {
     result
 }
 
-/// Starts the cluster, and injects each burst. Returns the longest time that the cluster needed to heal, and the router's answers.
+fn outside_log(agent: &Agent) -> PathBuf {
+    agent.dir.with_extension("log")
+}
+
+/// Starts the cluster, and injects each burst.
 async fn disturb(
     cluster: &mut TestCluster,
     writers: &[Writer],
     schedule: &[Vec<Fault>],
-) -> Result<(Duration, Audit)> {
+) -> Result<Outcome> {
     cluster.start_all()?;
     check::healed(cluster, writers)
         .await
         .context("the new cluster does not start")?;
     let router = Router::start_with(cluster, json!({"commit_outcome": true})).await?;
     let mut clients = Transactions::start(router.port, ROUTED_CLIENTS, TRANSACTION_DELAY).await?;
-    let mut longest = Duration::ZERO;
+    let observer = Observer::start(cluster, router.port).await?;
+    let (mut longest_healing, mut injected) = (Duration::ZERO, Vec::new());
     for (number, burst) in (1..).zip(schedule) {
-        inject::run(cluster, writers, burst).await?;
+        injected.extend(inject::run(cluster, writers, burst).await?);
         let healing = check::healed(cluster, writers).await?;
         log(&format!(
             "healed {:.1} s after burst {number}",
             healing.as_secs_f64()
         ));
-        longest = longest.max(healing);
+        longest_healing = longest_healing.max(healing);
         clients.wait_progress(2).await?;
     }
-    let audit = clients.audit().await?;
+    let observations = observer.stop(injected).await?;
+    let routed = clients.audit().await?;
     router.pass()?;
-    Ok((longest, audit))
+    Ok(Outcome {
+        longest_healing,
+        routed,
+        observations,
+    })
 }
 
 /// Returns the cluster's builder and a description. Draws the same numbers whatever the options are, so they do not shift the schedule.
@@ -183,6 +205,7 @@ fn configure(options: &Options, dice: &mut impl Rng) -> Result<(ClusterBuilder, 
     let mut builder =
         TestCluster::builder(store, std::env::current_exe()?.with_file_name("primacy"))
             .on_network()
+            .ext4_disks(DISK_MEGABYTES)
             .postgresql("pg_hba", json!(NETWORK_RULES))
             .members(members.into())
             .merge_dynamic("postgresql", &parameters)
@@ -213,11 +236,12 @@ async fn keep_evidence(cluster: &TestCluster, seed: u64, schedule: &[Vec<Fault>]
         }
     }
     let kept = format!("/var/tmp/primacy-chaos-{seed}-{}", std::process::id());
-    let directories = cluster.agents.iter().map(|agent| &agent.dir);
+    let directories =
+        (cluster.agents.iter()).flat_map(|agent| [agent.dir.clone(), outside_log(agent)]);
     // The servers still run, so `cp` may report a file that has vanished.
     let copied = std::fs::create_dir(&kept).and_then(|()| {
         Command::new("cp")
-            .arg("-a")
+            .args(["-a", "--sparse=always"])
             .args(directories)
             .arg(&kept)
             .status()

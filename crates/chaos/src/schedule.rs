@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use rand::Rng;
 
+use crate::verdicts::GRACE;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fault {
     /// Time from the start of the burst.
@@ -29,6 +31,11 @@ pub(crate) enum Kind {
         is_total: bool,
         traffic: Traffic,
     },
+    /// Drops the packets that open a connection to the member's PostgreSQL: those of the router, or also those of the other members.
+    BlockConnections {
+        is_total: bool,
+    },
+    Disk(DiskFault),
     Delay(Duration),
     Freeze(Part),
     /// Sends SIGKILL. A killed agent starts again when the fault ends.
@@ -37,6 +44,15 @@ pub(crate) enum Kind {
     PowerOff,
     StopAgent,
     Switchover,
+}
+
+/// A fault of the disk with the member's data, WAL, journal, and embedded store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DiskFault {
+    Full,
+    NoInodes,
+    /// It ends with a reboot, which loses what was not synced.
+    ReadOnly,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,18 +95,56 @@ pub(crate) fn burst(dice: &mut impl Rng, ttl: Duration) -> Vec<Fault> {
     let mut at = pick(dice, &[Duration::ZERO, settled, settled, settled]);
     let mut faults = Vec::new();
     for _ in 0..pick(dice, &[1, 2, 3, 3, 4, 4, 5]) {
-        let lasts = time(dice, &[short, short, medium, long, long]);
+        let (mut lasts, kind) = (time(dice, &[short, short, medium, long, long]), kind(dice));
+        // These faults change no role, so only a long one can show that the first line of `check` is wrong.
+        if matches!(kind, Kind::Disk(_) | Kind::BlockConnections { .. }) {
+            lasts += GRACE * pick(dice, &[0, 1, 2]);
+        }
         faults.push(Fault {
             at,
             lasts,
             rank: pick(dice, &[0, 0, 0, 0, 0, 0, 1, 1, 1, 2, 3, 4]),
-            kind: kind(dice),
+            kind,
         });
         // The next fault hits a fast failover, the expiry of the lease, or the repair after this fault.
         let after = pick(dice, &[Duration::ZERO, Duration::ZERO, ttl * 3 / 4, lasts]);
         at += after + time(dice, &[(0, 1500), (1000, 3000)]);
     }
     faults
+}
+
+/// Returns the loss of the leader's host, which tests the promise of `check`. The disk of a standby may have a fault by then.
+pub(crate) fn loss(dice: &mut impl Rng, ttl: Duration) -> Vec<Fault> {
+    let loss = Fault {
+        at: ttl + time(dice, &[(2000, 6000)]),
+        lasts: ttl + 2 * GRACE,
+        rank: 0,
+        kind: pick(
+            dice,
+            &[
+                Kind::PowerOff,
+                Kind::Kill(Part::Host),
+                Kind::Freeze(Part::Host),
+            ],
+        ),
+    };
+    let hidden = Fault {
+        at: Duration::ZERO,
+        lasts: loss.at + loss.lasts,
+        rank: pick(dice, &[1, 1, 2]),
+        kind: disk_fault(dice),
+    };
+    Vec::from_iter(
+        dice.random_bool(0.5)
+            .then_some(hidden)
+            .into_iter()
+            .chain([loss]),
+    )
+}
+
+fn disk_fault(dice: &mut impl Rng) -> Kind {
+    use DiskFault::*;
+    Kind::Disk(pick(dice, &[Full, Full, NoInodes, ReadOnly]))
 }
 
 fn time(dice: &mut impl Rng, ranges_ms: &[(u64, u64)]) -> Duration {
@@ -103,7 +157,7 @@ fn kind(dice: &mut impl Rng) -> Kind {
     let backend = Backend(dice.random_range(0..100));
     let part = pick(dice, &[Agent, Postmaster, backend, Server, Host, Host]);
     let direction = pick(dice, &[Both, Both, Incoming, Outgoing]);
-    match dice.random_range(0..30) {
+    match dice.random_range(0..40) {
         // An isolated primary still has its clients, so this fault is the most likely to lose commits.
         0..6 => Kind::Loss {
             percent: 100,
@@ -125,6 +179,10 @@ fn kind(dice: &mut impl Rng) -> Kind {
         25..29 => Kind::CutRouter {
             is_total: dice.random_ratio(1, 3),
             traffic: pick(dice, &[All, All, Postgres, Rest]),
+        },
+        29..36 => disk_fault(dice),
+        36..39 => Kind::BlockConnections {
+            is_total: dice.random(),
         },
         _ => Kind::Switchover,
     }

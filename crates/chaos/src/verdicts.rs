@@ -1,0 +1,242 @@
+//! Runs `check` all the time, and compares what it says with what the clients get.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use primacy_testkit::{Ledger, Target, TestCluster, Writer};
+use serde_json::Value;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use crate::check::COMMIT_TIMEOUT;
+use crate::inject::Injected;
+use crate::schedule::{Kind, Part};
+use crate::{clock, log};
+
+/// Time for which the first line may lag behind the clients, and by which a failover may be later than promised.
+pub(crate) const GRACE: Duration = Duration::from_secs(10);
+/// Time between two runs of `check`.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(1500);
+/// Time between the commits of each client of the router.
+const WRITE_INTERVAL: Duration = Duration::from_millis(400);
+/// Maximum time between two commits of a client whose writes work.
+const MAX_GAP: Duration = Duration::from_secs(2);
+/// Maximum age of a promise when the leader is lost.
+const PROMISE_MAX_AGE: Duration = Duration::from_secs(5);
+
+/// One run of `check --json`.
+struct Sample {
+    began: Instant,
+    ended: Instant,
+    status: Option<i32>,
+    report: Value,
+}
+
+pub(crate) struct Observer {
+    session: Writer,
+    newcomers: Writer,
+    /// Dropping it ends the sampling.
+    running: oneshot::Sender<()>,
+    samples: JoinHandle<Result<Vec<Sample>>>,
+}
+
+pub(crate) struct Observations {
+    session: Ledger,
+    newcomers: Ledger,
+    samples: Vec<Sample>,
+    faults: Vec<Injected>,
+}
+
+/// The statements that were true.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Verdicts {
+    working: usize,
+    stopped: usize,
+    undecided: usize,
+    kept_promises: usize,
+}
+
+impl Observer {
+    /// Starts two clients of the router: one keeps its session, and one connects for each commit.
+    pub(crate) async fn start(cluster: &TestCluster, router: u16) -> Result<Self> {
+        let writer = |number, target| Writer::paced(number, target, WRITE_INTERVAL, WRITE_INTERVAL);
+        let session = writer(-1, Target::Port(router));
+        let newcomers = writer(-2, Target::NewSessions(router));
+        session.wait_progress(COMMIT_TIMEOUT).await?;
+        newcomers.wait_progress(COMMIT_TIMEOUT).await?;
+        let mut check = cluster.control_command(&["check", "--json"]);
+        let (running, mut stopped) = oneshot::channel();
+        let samples = tokio::spawn(async move {
+            let mut samples = Vec::new();
+            while tokio::time::timeout(SAMPLE_INTERVAL, &mut stopped)
+                .await
+                .is_err()
+            {
+                let (began, output) = (Instant::now(), check.output().await?);
+                samples.push(Sample {
+                    began,
+                    ended: Instant::now(),
+                    status: output.status.code(),
+                    report: serde_json::from_slice(&output.stdout).unwrap_or_default(),
+                });
+            }
+            Ok(samples)
+        });
+        Ok(Observer {
+            session,
+            newcomers,
+            running,
+            samples,
+        })
+    }
+
+    pub(crate) async fn stop(self, faults: Vec<Injected>) -> Result<Observations> {
+        drop(self.running);
+        Ok(Observations {
+            samples: self.samples.await??,
+            session: self.session.stop().await?,
+            newcomers: self.newcomers.stop().await?,
+            faults,
+        })
+    }
+}
+
+impl Sample {
+    /// A report without an incident and without a problem tells an operator that all is well.
+    fn says_writes_work(&self) -> Option<bool> {
+        match &self.report["incident"] {
+            Value::Null => (self.status == Some(0)).then_some(true),
+            incident => incident["writes"].as_bool(),
+        }
+    }
+
+    /// Returns the time within which clients would commit again after the loss of the leader's host.
+    fn promise(&self) -> Option<Duration> {
+        let failover = &self.report["failover"];
+        let is_promised = failover["works"] == true && failover["commits_wait"] != true;
+        failover["seconds"]
+            .as_u64()
+            .filter(|_| is_promised)
+            .map(Duration::from_secs)
+    }
+}
+
+impl fmt::Display for Sample {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (began, ended) = (clock(self.began), clock(self.ended));
+        write!(f, "`check` from {began} to {ended}: {}", self.report)
+    }
+}
+
+impl Observations {
+    /// Fails if `check` has said something untrue. `direct` has the commits of the clients that use no router.
+    pub(crate) fn judge(&self, direct: &Ledger) -> Result<Verdicts> {
+        let clients = [
+            ("the direct clients", direct),
+            ("the router's open session", &self.session),
+            ("the router's new sessions", &self.newcomers),
+        ];
+        let (mut verdicts, mut untruths) = (Verdicts::default(), 0);
+        let mut refute = |sample: &Sample, reason: &str| {
+            log(&format!("{reason}, but {sample}"));
+            untruths += 1;
+        };
+        for sample in &self.samples {
+            let period = sample.began - GRACE..=sample.ended;
+            let mut commits = clients.iter().map(|(name, it)| (name, times(it, &period)));
+            match sample.says_writes_work() {
+                Some(true) => match commits.find(|(_, times)| times.is_empty()) {
+                    Some((name, _)) if *period.start() > self.start() => {
+                        refute(sample, &format!("{name} had no commit"))
+                    }
+                    _ => verdicts.working += 1,
+                },
+                Some(false) if commits.all(|(_, times)| is_steady(&times, &period)) => {
+                    refute(sample, "all clients committed")
+                }
+                Some(false) => verdicts.stopped += 1,
+                None => verdicts.undecided += 1,
+            }
+        }
+        for loss in &self.faults {
+            let Some((sample, deadline)) = self.promise_before(loss, direct) else {
+                continue;
+            };
+            let mut others = direct
+                .acknowledged
+                .iter()
+                .filter(|it| it.port != i32::from(loss.port));
+            match others.any(|it| (loss.at..=deadline).contains(&it.at)) {
+                true => verdicts.kept_promises += 1,
+                false => refute(
+                    sample,
+                    &format!(
+                        "no member took over from {} to {}",
+                        clock(loss.at),
+                        clock(deadline)
+                    ),
+                ),
+            }
+        }
+        ensure!(untruths == 0, "`check` was wrong {untruths} times");
+        ensure!(verdicts.working > 0, "`check` never said that all is well");
+        Ok(verdicts)
+    }
+
+    /// Returns when the router's clients began to commit.
+    fn start(&self) -> Instant {
+        self.samples
+            .first()
+            .map_or_else(Instant::now, |it| it.began)
+    }
+
+    /// Returns the promise that covers this fault, and its deadline. It covers the loss of the leader's host, if nothing else changes.
+    fn promise_before(&self, loss: &Injected, direct: &Ledger) -> Option<(&Sample, Instant)> {
+        let last = direct.acknowledged.iter().rfind(|it| it.at < loss.at)?;
+        let sample = self.samples.iter().rfind(|it| it.ended < loss.at)?;
+        let deadline = loss.at + sample.promise()? + GRACE;
+        let changes = |other: &Injected| match other.kind {
+            Kind::Disk(_) if other.at < sample.began && other.until > deadline => false,
+            _ => other.at != loss.at && other.at < deadline && other.until + GRACE > sample.began,
+        };
+        let is_covered = matches!(
+            loss.kind,
+            Kind::PowerOff | Kind::Kill(Part::Host) | Kind::Freeze(Part::Host)
+        ) && last.port == i32::from(loss.port)
+            && loss.at - sample.began < PROMISE_MAX_AGE
+            && loss.until >= deadline
+            && !self.faults.iter().any(changes);
+        is_covered.then_some((sample, deadline))
+    }
+}
+
+fn times(ledger: &Ledger, period: &RangeInclusive<Instant>) -> Vec<Instant> {
+    let all = ledger.acknowledged.iter().map(|it| it.at);
+    all.filter(|at| period.contains(at)).collect()
+}
+
+fn is_steady(times: &[Instant], period: &RangeInclusive<Instant>) -> bool {
+    let all = [&[*period.start()], times, &[*period.end()]].concat();
+    all.windows(2).all(|pair| pair[1] - pair[0] <= MAX_GAP)
+}
+
+impl Verdicts {
+    pub(crate) fn add(&mut self, other: Self) {
+        self.working += other.working;
+        self.stopped += other.stopped;
+        self.undecided += other.undecided;
+        self.kept_promises += other.kept_promises;
+    }
+}
+
+impl fmt::Display for Verdicts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} times that writes work, {} that they do not, {} neither, {} promises of a failover kept",
+            self.working, self.stopped, self.undecided, self.kept_promises
+        )
+    }
+}
