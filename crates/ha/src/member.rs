@@ -2,8 +2,8 @@
 
 use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_model::{
-    MemberData, Observation, PATRONI_VERSION, Role, State, Tags, TakeoverMethod, UPGRADE_FORMAT,
-    WalStatus,
+    MemberData, Observation, PATRONI_VERSION, RESTORE_FORMAT, Role, State, Tags, TakeoverMethod,
+    UPGRADE_FORMAT, WalStatus,
 };
 
 use crate::decision::Job;
@@ -81,6 +81,7 @@ pub(crate) fn data(
             && !(local.use_pg_rewind || local.remove_on_divergence),
         false_alarm: memory.seal.false_alarm,
         bridges: true,
+        restore_format: Some(RESTORE_FORMAT),
         upgrade_format: Some(UPGRADE_FORMAT),
         ..MemberData::default()
     };

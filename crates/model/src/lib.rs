@@ -44,7 +44,7 @@ pub use history::{History, HistoryEntry};
 pub use journal::{JournalEvent, JournalKind, JournalPeer, JournalReason, JournalRecord};
 pub use lsn::{Lsn, ParseLsnError};
 pub use member::{
-    ConnUrl, FalseAlarm, Member, MemberData, PendingRestart, PendingRestartReasons,
+    ConnUrl, FalseAlarm, Member, MemberData, PendingRestart, PendingRestartReasons, RESTORE_FORMAT,
     ReplicationState, ScheduledRestart,
 };
 pub use name::{MemberName, SystemIdentifier, Timeline};

@@ -8,6 +8,9 @@ use crate::{
     Lsn, MemberName, MemberUpgrade, Problem, Role, Session, State, Tags, Timeline, Version,
 };
 
+/// The version of an agent's part in `restore --replace`: it starts a restore in a pause, and obeys the section `backup` of `/config`.
+pub const RESTORE_FORMAT: u32 = 1;
+
 /// A member as its key in the store describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
@@ -90,6 +93,8 @@ pub struct MemberData {
     pub bridges: bool,
     /// `leader_ttl` is set, and the member can lead with it. Patroni ignores the field.
     pub short_lease: bool,
+    /// The [`RESTORE_FORMAT`] that the member implements. Patroni ignores the field.
+    pub restore_format: Option<u32>,
     /// The format of `/upgrade` that the member implements. Patroni ignores the field.
     pub upgrade_format: Option<u32>,
     /// The member's progress in the current or last major upgrade. Patroni ignores the field.
@@ -307,6 +312,7 @@ impl MemberData {
             .and_then(|it| serde_json::from_value(it).ok());
         data.problems = Problem::list_from_json(&map.shift_remove("problems").unwrap_or_default());
         let mut field = |key: &str| map.shift_remove(key).unwrap_or_default();
+        data.restore_format = serde_json::from_value(field("restore_format")).ok();
         data.upgrade_format = serde_json::from_value(field("upgrade_format")).ok();
         data.upgrade = serde_json::from_value(field("upgrade")).ok();
         data.extra = map;
@@ -390,6 +396,7 @@ impl MemberData {
         put("false_alarm", self.false_alarm.map(FalseAlarm::to_json));
         put("bridge", self.bridges.then(|| json!(1)));
         put("short_lease", self.short_lease.then(|| json!(1)));
+        put("restore_format", self.restore_format.map(|it| json!(it)));
         put("upgrade_format", self.upgrade_format.map(|it| json!(it)));
         put("upgrade", self.upgrade.as_ref().map(|it| json!(it)));
         put("verdict", self.verdict.as_ref().map(|it| json!(it)));
