@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use primacy_testkit::{Ledger, Target, TestCluster, Writer};
 use serde_json::Value;
+use tokio::process::Child;
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::timeout;
 
 use crate::check::COMMIT_TIMEOUT;
 use crate::inject::Injected;
@@ -17,17 +19,18 @@ use crate::{clock, log};
 
 /// Time for which the first line may lag behind the clients, and by which a failover may be later than promised.
 pub(crate) const GRACE: Duration = Duration::from_secs(10);
-/// Time between two runs of `check`.
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(1500);
+/// Time between the starts of two runs of `check`.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(3);
+/// Maximum age of the members' states at the end of a run: `check` asks again after 5 s, and waits 3 s for that.
+const STATUS_MAX_AGE: Duration = Duration::from_secs(8);
 /// Time between the commits of each client of the router.
 const WRITE_INTERVAL: Duration = Duration::from_millis(400);
 /// Maximum time between two commits of a client whose writes work.
 const MAX_GAP: Duration = Duration::from_secs(2);
-/// Maximum age of a promise when the leader is lost.
-const PROMISE_MAX_AGE: Duration = Duration::from_secs(5);
 
 /// One run of `check --json`.
 struct Sample {
+    /// The earliest time that the report may describe.
     began: Instant,
     ended: Instant,
     status: Option<i32>,
@@ -69,20 +72,12 @@ impl Observer {
         let mut check = cluster.control_command(&["check", "--json"]);
         let (running, mut stopped) = oneshot::channel();
         let samples = tokio::spawn(async move {
-            let mut samples = Vec::new();
-            while tokio::time::timeout(SAMPLE_INTERVAL, &mut stopped)
-                .await
-                .is_err()
-            {
-                let (began, output) = (Instant::now(), check.output().await?);
-                samples.push(Sample {
-                    began,
-                    ended: Instant::now(),
-                    status: output.status.code(),
-                    report: serde_json::from_slice(&output.stdout).unwrap_or_default(),
-                });
+            let mut runs = JoinSet::new();
+            while timeout(SAMPLE_INTERVAL, &mut stopped).await.is_err() {
+                // A run waits while the cluster changes, so the runs overlap.
+                runs.spawn(Sample::of(check.spawn()?));
             }
-            Ok(samples)
+            runs.join_all().await.into_iter().collect()
         });
         Ok(Observer {
             session,
@@ -104,10 +99,23 @@ impl Observer {
 }
 
 impl Sample {
-    /// A report without an incident and without a problem tells an operator that all is well.
+    async fn of(check: Child) -> Result<Self> {
+        let (began, output) = (Instant::now(), check.wait_with_output().await?);
+        let ended = Instant::now();
+        Ok(Sample {
+            began: began.max(ended - STATUS_MAX_AGE),
+            ended,
+            status: output.status.code(),
+            report: serde_json::from_slice(&output.stdout).unwrap_or_default(),
+        })
+    }
+
+    /// A promise without an incident and without a critical problem tells an operator that all is well.
     fn says_writes_work(&self) -> Option<bool> {
         match &self.report["incident"] {
-            Value::Null => (self.status == Some(0)).then_some(true),
+            Value::Null => {
+                (self.report["failover"]["works"] == true && self.status != Some(2)).then_some(true)
+            }
             incident => incident["writes"].as_bool(),
         }
     }
@@ -205,7 +213,7 @@ impl Observations {
             loss.kind,
             Kind::PowerOff | Kind::Kill(Part::Host) | Kind::Freeze(Part::Host)
         ) && last.port == i32::from(loss.port)
-            && loss.at - sample.began < PROMISE_MAX_AGE
+            && loss.at - sample.began < GRACE
             && loss.until >= deadline
             && !self.faults.iter().any(changes);
         is_covered.then_some((sample, deadline))
