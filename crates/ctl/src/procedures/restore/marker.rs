@@ -7,9 +7,11 @@ use primacy_model::Timeline;
 use primacy_postgres::backup::RestoredCopy;
 use serde::{Deserialize, Serialize};
 
+use super::plan::{Data, Directories};
 use super::preparation::Wanted;
 use crate::Failure;
 use crate::error::refuse;
+use crate::host::Account;
 
 pub(super) const FORMAT: u32 = 1;
 
@@ -46,11 +48,19 @@ impl Places {
         }
     }
 
-    /// Returns whether the data directory has the copy, still at its target. Outside a pause, an agent may have made it a standby.
-    pub(super) fn awaits_promotion(&self) -> bool {
-        !self.copy.data().exists()
-            && self.data.join("recovery.signal").exists()
-            && !self.data.join("standby.signal").exists()
+    pub(super) fn observe(&self) -> Directories {
+        let has = |name| self.data.join(name).exists();
+        Directories {
+            has_copy: self.copy.data().exists(),
+            has_before: self.before.exists(),
+            data: if has("recovery.signal") && !has("standby.signal") {
+                Data::AtTarget
+            } else if Account::is_unused(&self.data) {
+                Data::Unused
+            } else {
+                Data::Other
+            },
+        }
     }
 
     pub(super) fn read(&self) -> Result<Option<Marker>, Failure> {

@@ -2,8 +2,10 @@
 
 mod beside;
 mod marker;
+mod plan;
 pub(crate) mod preparation;
 mod replace;
+mod standbys;
 
 use crate::Failure;
 use crate::context::Context;

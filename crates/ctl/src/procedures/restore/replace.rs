@@ -5,20 +5,21 @@
 //! 3. A failover promotes it. **This is the point of no return.**
 //! 4. The standbys rewind. The pause lasts until one has, because a failover would elect a standby with the discarded data.
 
-use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 
+use itertools::Itertools;
 use jiff::Timestamp;
 use primacy_client::{global_config, operations};
-use primacy_model::{Cluster, Member, ProblemKind, Timeline};
+use primacy_model::{Cluster, Member, Timeline};
 use primacy_net::Method;
 use primacy_postgres::backup::{tablespaces, utc};
 use primacy_postgres::rename_durably;
 use serde_json::json;
-use tokio::time::Instant;
 
 use super::marker::{FORMAT, Marker, Places};
+use super::plan::{self, AbortStep, Obstacle, Step};
 use super::preparation::{Preparation, Wanted, last_timeline, mark};
+use super::standbys::Standbys;
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
@@ -141,14 +142,17 @@ async fn prepare(
 
 fn require_lead(member: &LocalMember, cluster: &Cluster) -> Result<(), Failure> {
     let name = &member.key(cluster)?.name;
-    match cluster.leader_name() {
-        Some(leader) if leader != name => {
-            refuse!("{leader} is the leader. Run the command on its host, or switch over to {name}")
-        }
-        _ => cluster
-            .refusal_during_upgrade()
-            .map_or(Ok(()), |it| Err(Failure::refused(it))),
-    }
+    plan::require_lead(cluster, name).map_err(|it| refusal(member, it))
+}
+
+fn refusal(member: &LocalMember, obstacle: Obstacle) -> Failure {
+    Failure::refused(match obstacle {
+        Obstacle::OtherLeader(leader) => format!(
+            "{leader} is the leader. Run the command on its host, or switch over to {}",
+            member.config.name
+        ),
+        Obstacle::Upgrade(reason) => reason,
+    })
 }
 
 fn require_replaceable(
@@ -210,11 +214,15 @@ fn require_replaceable(
 
 impl Replacement<'_> {
     async fn complete(&mut self) -> Result<(), Failure> {
-        if self.places.copy.data().exists() {
-            self.exchange().await?;
-        }
-        if self.places.awaits_promotion() {
-            self.promote().await?;
+        let member = self.member;
+        loop {
+            let cluster = member.read().await?;
+            let step = plan::next_step(self.places.observe(), &cluster, &member.config.name);
+            match step.map_err(|it| refusal(member, it))? {
+                Step::Exchange { sets_aside } => self.exchange(sets_aside).await?,
+                Step::Promote => self.promote().await?,
+                Step::Follow => break,
+            }
         }
         let timeline = self.new_timeline().await?;
         self.progress.step(format!(
@@ -242,11 +250,11 @@ impl Replacement<'_> {
             .await
     }
 
-    async fn exchange(&mut self) -> Result<(), Failure> {
+    async fn exchange(&mut self, sets_aside: bool) -> Result<(), Failure> {
         self.progress
             .step("Pausing the cluster, and stopping PostgreSQL.");
         let (member, cluster) = (self.member, self.pause().await?);
-        if !self.places.before.exists() {
+        if sets_aside {
             // A broken primary is a reason for a restore, and must not prevent it.
             self.marker.way_back = self
                 .last_point(&cluster)
@@ -367,7 +375,7 @@ impl Replacement<'_> {
             .wait(Some(AGENT_TIMEOUT), async || {
                 let cluster = member.read().await?;
                 require_lead(member, &cluster)?;
-                if !self.places.awaits_promotion() {
+                if !self.places.observe().awaits_promotion() {
                     return Ok(Probe::Ready(()));
                 }
                 Ok(member
@@ -418,55 +426,24 @@ impl Replacement<'_> {
         Ok(self.member.status(leader).await.primary_timeline())
     }
 
-    /// Waits for every standby whose agent runs. One that has stopped or cannot rewind gets a new copy.
+    /// Waits for every standby whose agent runs. The pause ends as soon as one of them follows.
     async fn wait_for_standbys(&self, timeline: Timeline) -> Result<(), Failure> {
-        let (member, mut copied, mut is_paused) = (self.member, BTreeMap::new(), true);
-        let began = Instant::now();
+        let mut standbys = Standbys::new(self.member, timeline);
+        let mut is_paused = true;
         self.progress
             .wait(None, async || {
-                let (cluster, mut late) = (member.read().await?, Vec::new());
-                let has_waited = |since: Instant| since.elapsed() > global_config(&cluster).ttl;
-                for standby in cluster
-                    .members
-                    .iter()
-                    .filter(|it| !cluster.is_led_by(&it.name) && !it.data.tags.nostream())
-                {
-                    let (name, status) = (&standby.name, member.status(standby).await);
-                    let state = status.state.as_deref().unwrap_or("not responding");
-                    let problem = |kind| standby.data.problems.iter().find(|it| it.is(kind));
-                    if status.streams && status.timeline >= Some(timeline) {
-                        if std::mem::take(&mut is_paused) {
-                            self.resume().await?;
-                        }
-                    } else if let Some(problem) = problem(ProblemKind::CopyFailed).filter(|_| {
-                        state == "stopped" && copied.get(name).is_some_and(|at| has_waited(*at))
-                    }) {
-                        refuse!("{problem}");
-                    } else {
-                        late.push(format!("{name} is {state}"));
-                        let is_stuck = [ProblemKind::Diverged, ProblemKind::StartFailed]
-                            .into_iter()
-                            .any(|it| problem(it).is_some())
-                            || state == "stopped" && has_waited(began);
-                        // An agent refuses this request during a rewind.
-                        if is_stuck
-                            && !copied.contains_key(name)
-                            && operations::reinitialize(
-                                &member.remote,
-                                standby,
-                                &json!({"from_leader": true}),
-                            )
-                            .await
-                            .status
-                                == operations::Status::Requested
-                        {
-                            self.progress
-                                .step(format!("{name} cannot rewind, and makes a new copy."));
-                            copied.insert(name.clone(), Instant::now());
-                        }
-                    }
+                let round = standbys.advance(&self.progress).await?;
+                if round.has_follower && std::mem::take(&mut is_paused) {
+                    self.resume().await?;
                 }
-                Ok(Probe::ready_if(late.is_empty(), late.join(", ")))
+                if let Some(failure) = round.failure {
+                    refuse!("{failure}");
+                }
+                let late = round.late.iter();
+                let late = late
+                    .map(|(name, state)| format!("{name} is {state}"))
+                    .join(", ");
+                Ok(Probe::ready_if(late.is_empty(), late))
             })
             .await
     }
@@ -492,16 +469,9 @@ impl Replacement<'_> {
 
 pub(super) async fn abort(context: &mut Context, member: &LocalMember) -> Result<(), Failure> {
     let places = Places::of(member.data_dir());
-    let marker = match places.read()? {
-        Some(marker) if marker.is_final => refuse!(
-            "the restore has passed its point of no return. Finish it: `primacy restore --replace {}`",
-            marker.wanted
-        ),
-        Some(marker) => marker,
-        None => {
-            places.copy.remove(&member.programs(None).await?).await?;
-            return context.print("No restore is in progress on this host.");
-        }
+    let Some(marker) = places.read()? else {
+        places.copy.remove(&member.programs(None).await?).await?;
+        return context.print("No restore is in progress on this host.");
     };
     let replacement = Replacement {
         member,
@@ -510,16 +480,23 @@ pub(super) async fn abort(context: &mut Context, member: &LocalMember) -> Result
         progress: Progress::of(context),
     };
     let places = &replacement.places;
-    if places.awaits_promotion() && places.before.exists() {
-        replacement.pause().await?;
-        replacement.stop().await?;
-        rename_durably(&places.data, &places.copy.data())?;
-    }
-    if places.before.exists() && crate::host::Account::is_unused(&places.data) {
-        rename_durably(&places.before, &places.data)?;
-    }
+    let is_undone = loop {
+        match plan::next_abort_step(replacement.marker.is_final, places.observe()) {
+            AbortStep::Refuse => refuse!(
+                "the restore has passed its point of no return. Finish it: `primacy restore --replace {}`",
+                replacement.marker.wanted
+            ),
+            AbortStep::TakeBack => {
+                replacement.pause().await?;
+                replacement.stop().await?;
+                rename_durably(&places.data, &places.copy.data())?;
+            }
+            AbortStep::PutBack => rename_durably(&places.before, &places.data)?,
+            AbortStep::End { is_undone } => break is_undone,
+        }
+    };
     replacement.end().await?;
-    if places.before.exists() {
+    if !is_undone {
         return context.print(format!(
             "The cluster was resumed meanwhile, and keeps the data that it has now. {} stays.",
             places.before.display()
