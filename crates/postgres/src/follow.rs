@@ -91,6 +91,13 @@ impl Server {
             });
             reload.extend(pending.map(|row| row.name));
         }
+        if reload.is_empty() && restart.is_empty() {
+            // After a failed write, the next file gets the upstream that this write should have set.
+            let name = "primary_conninfo";
+            let remembered = self.memory(|memory| memory.recovery.clone());
+            let is_pending = remembered.is_some_and(|it| it.get(name) != wanted.get(name));
+            reload.extend(is_pending.then(|| name.to_owned()));
+        }
         if self.password_differs(target, deadline).await? {
             reload.push("passfile".into());
         }

@@ -9,7 +9,7 @@ use primacy_model::{
 use serde_json::json;
 
 use super::upstream::reachable;
-use crate::tests::driver::Driver;
+use crate::tests::driver::{Driver, step_of};
 use crate::tests::world::{NOW, POSITION, POSTMASTER, World, leader};
 use crate::{Action, Job, LocalStep, RewindState, Rule, Step, Upstream};
 
@@ -142,6 +142,22 @@ fn follow_upstream_changes_with_the_leader() {
     let stopped = led_by_pg3(Role::Replica).stopped(ControlState::ShutDownInRecovery);
     let stopped = stopped.with(|w| w.memory.divergence.set(RewindState::NotNeeded));
     assert_eq!(follows(&stopped.because(Rule::StartReplica)), "no upstream");
+}
+
+#[test]
+fn follow_upstream_is_set_again_after_a_failed_change() {
+    let is_change = |step: &Step| matches!(step, Step::Local(LocalStep::Follow(_)));
+    let changes = |action: &Action| step_of(action).as_ref().is_some_and(is_change);
+    let cycle = Duration::from_secs(30);
+    let mut driver = Driver::starting(World::of("pg2"));
+    driver.rest();
+    assert!(!driver.pass_time(cycle, changes));
+    let address = &mut driver.cluster.members[0].data.conn_url;
+    let before = address.replace("postgres://elsewhere:5432/postgres".into());
+    driver.fails = is_change;
+    assert!(driver.pass_time(cycle, changes));
+    driver.cluster.members[0].data.conn_url = before;
+    assert!(driver.pass_time(cycle, changes));
 }
 
 #[test]

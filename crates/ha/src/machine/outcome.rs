@@ -183,7 +183,8 @@ impl Machine {
                     }
                 }
                 StepOutcome::NeedsRestart => self.memory.follow.needs_restart = Some(upstream),
-                _ => {}
+                // The next reload may still apply the change.
+                _ => self.memory.follow.configured = None,
             },
             _ => {}
         }

@@ -32,6 +32,8 @@ pub(crate) struct Driver {
     pub(crate) promotes: bool,
     /// The result of a comparison with the leader.
     pub(crate) comparison: Comparison,
+    /// Selects the steps that fail.
+    pub(crate) fails: fn(&Step) -> bool,
     pub(crate) seen: Vec<Action>,
 }
 
@@ -54,6 +56,7 @@ impl Driver {
             peers: world.peers.unwrap_or_default(),
             promotes: true,
             comparison: Comparison::Same,
+            fails: |_| false,
             seen: Vec::new(),
         }
     }
@@ -160,7 +163,11 @@ impl Driver {
                 ..
             } => Event::CheckpointDone(Ok(())),
             Action::Write { .. } | Action::Perform { .. } => {
-                self.carry_out(&step_of(action)?);
+                let step = step_of(action)?;
+                if (self.fails)(&step) {
+                    return Some(Event::StepDone(StepOutcome::Failed("a fault".into())));
+                }
+                self.carry_out(&step);
                 Event::StepDone(StepOutcome::Done)
             }
             Action::StartJob(job) => Event::JobDone(self.run(job)),

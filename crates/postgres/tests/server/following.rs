@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use primacy_model::{CustomBootstrap, DataDirectory, Process, ReplicaMethod};
 use primacy_postgres::{
-    BackupProgress, FollowChange, ReplicaRequest, Settings, StopMode, WalsenderClient,
+    BackupProgress, FollowChange, RecoveryTarget, ReplicaRequest, Settings, StopMode,
+    WalsenderClient,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -98,6 +99,20 @@ server_test!(following, a_base_backup_streams_and_changes_its_source, {
         .await
         .unwrap();
     assert_eq!(change, FollowChange::NoChange);
+
+    // A seal cannot write the file, and is given up.
+    let aside = file.with_extension("aside");
+    std::fs::rename(&file, &aside).unwrap();
+    std::fs::create_dir(&file).unwrap();
+    let (server, nobody) = (&standby.server, RecoveryTarget::default());
+    server.refuse_wal(&nobody, soon()).await.unwrap_err();
+    std::fs::remove_dir(&file).unwrap();
+    std::fs::rename(&aside, &file).unwrap();
+    assert_eq!(
+        server.compare_follow(&target, soon()).await.unwrap(),
+        FollowChange::ReloadNeeded(vec!["primary_conninfo".into()])
+    );
+    server.apply_follow_reload(&target, soon()).await.unwrap();
 
     std::fs::write(&pgpass, "").unwrap();
     let change = standby
