@@ -1,7 +1,7 @@
 //! Replaces the content of a file, which may be a link or a mount point.
 
 use std::io::{self, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// Replaces a file, or the target of a symbolic link. A mount point, and a file in a directory where the agent may create
@@ -14,11 +14,13 @@ pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
         .unwrap_or(Path::new("."));
     let permissions = std::fs::Permissions::from_mode(mode);
     let replaced = (|| {
-        // Created with mode 0600.
+        // The errors of `tempfile_in` contain the random name, so each repetition of a failure would look like a new one.
+        let mut options = std::fs::File::options();
+        options.write(true).create_new(true).mode(0o600);
         let mut file = tempfile::Builder::new()
             .prefix(".new")
-            .tempfile_in(directory)?;
-        file.write_all(content)?;
+            .make_in(directory, |path| options.open(path))?;
+        file.as_file_mut().write_all(content)?;
         file.as_file().set_permissions(permissions.clone())?;
         file.as_file().sync_all()?;
         file.persist(&target)?;
