@@ -2,6 +2,7 @@
 # Unpacks PostgreSQL from another Debian release for tests, without changing this system's installation:
 #
 #     scripts/pg-root.sh 17 [DIRECTORY]
+#     scripts/pg-root.sh pgbackrest [DIRECTORY]    # only the pgBackRest of Debian unstable; prints its path
 #
 # Downloads the packages and their dependencies, including the C library, into DIRECTORY, and patches the programs to use those libraries.
 # Prints the directory for PRIMACY_TEST_PG_BIN. Later runs reuse DIRECTORY. An installed version needs no download.
@@ -21,11 +22,18 @@ case $major in
     15) suite=bookworm ;;
     17) suite=trixie ;;
     18) suite=forky ;;
+    pgbackrest) suite=unstable ;;
     *) echo "no Debian suite is known to have PostgreSQL $major" >&2; exit 1 ;;
 esac
-bin=$root/usr/lib/postgresql/$major/bin
+if [[ $major == pgbackrest ]]; then
+    packages=(pgbackrest) result=$root/usr/bin/pgbackrest
+    trial=("$result" version)
+else
+    packages=("postgresql-$major" pgbackrest) result=$root/usr/lib/postgresql/$major/bin
+    trial=("$result/postgres" --version)
+fi
 if [[ -e $root/complete ]]; then
-    echo "$bin"
+    echo "$result"
     exit
 fi
 if [[ -e $root ]]; then
@@ -46,7 +54,7 @@ apt=(apt-get -q -o "Dir::State::Lists=$work/lists" -o "Dir::State::Status=$work/
     -o APT::Sandbox::User=root -o Debug::NoLocking=1)
 {
     "${apt[@]}" update
-    "${apt[@]}" --yes --no-install-recommends --download-only install "postgresql-$major" pgbackrest
+    "${apt[@]}" --yes --no-install-recommends --download-only install "${packages[@]}"
     # patchelf must run on this system, so it comes from this system's release.
     (cd "$work/own" && apt-get -q -o APT::Sandbox::User=root download patchelf)
 } >&2
@@ -75,6 +83,6 @@ done
 chmod -R a+rX "$work/root"
 mkdir -p "$(dirname "$root")"
 mv "$work/root" "$root"
-"$bin/postgres" --version >&2
+"${trial[@]}" >&2
 touch "$root/complete"
-echo "$bin"
+echo "$result"
