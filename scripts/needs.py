@@ -9,6 +9,7 @@ from pathlib import Path
 # Only these executables start servers. A unit test may have "consul" in its name, and needs nothing.
 SERVER_TESTS = "(binary(=e2e) | binary(=stores) | binary(=server))"
 TIERS = ["quick", "full", "long"]
+NEWEST_PGBACKREST = "PRIMACY_TEST_NEWEST_PGBACKREST"
 
 
 class Unavailable(Exception):
@@ -80,7 +81,7 @@ def needs(major: int) -> list[Need]:
         Need("root", "as_root", root, among="all()"),
         Need(
             "a newer PostgreSQL",
-            "^(major_upgrade|upgrading)::|kept_member|life_of",
+            "^(major_upgrade|upgrading)::|kept_member|life_of|pgbackrest_and_upgrade",
             upgrade,
             variable="PRIMACY_TEST_NEWER_PG_BIN",
             depends_on_version=newer == major,
@@ -101,6 +102,7 @@ def needs(major: int) -> list[Need]:
         Need("tmux", "^top::|browser", "scripts/setup.sh tmux", "full"),
         Need("Chromium", "browser", "scripts/setup.sh browser", "full"),
         Need("PostgreSQL 13", "from_13", only_if(major == 13, "add PG=13"), "long", depends_on_version=True),
+        Need("the newest pgBackRest", "newest_pgbackrest", "scripts/pg-root.sh pgbackrest", "long", variable=NEWEST_PGBACKREST),
         Need("Barman", "^clients::barman", "scripts/setup.sh barman", "long"),
         Need("check_patroni", "check_patroni", "scripts/venv.sh check_patroni", "long"),
         Need("a mock of AWS", "::aws", "scripts/venv.sh aws", "long"),

@@ -23,6 +23,7 @@ macro_rules! on_both_stores {
 
 mod archive;
 mod auxiliary;
+mod backup_schedule;
 mod bad_input;
 mod bootstrap;
 mod citus;
