@@ -1,14 +1,22 @@
 //! Runs `archive_command` and `restore_command` in place of PostgreSQL.
 
-mod unarchived;
+mod backlog;
+mod file;
+mod gap;
+mod keep;
+mod status;
+mod timelines;
 
 use std::path::Path;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::command::Run;
 use crate::{CommandError, Error, OperationLimit, Server};
 
+/// Maximum time to read files and settings.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Label of pg_controldata.
 const CHECKPOINT_SEGMENT: &str = "Latest checkpoint's REDO WAL file";
 
@@ -121,6 +129,13 @@ pub(crate) fn shell(command: &str, segment: &str, wal: &Path) -> Run<'static> {
         }
     }
     Run::new("sh").args(["-c", &text])
+}
+
+fn describe(error: &Error) -> String {
+    match std::error::Error::source(error) {
+        Some(source) => format!("{error}: {source}"),
+        None => error.to_string(),
+    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,282 @@
+//! Keeps the WAL files that a former primary could not archive in time.
+//!
+//! A standby removes them without archiving them, and pg_rewind and a new copy of the data remove them at once. So the files
+//! are first copied to a directory beside the data directory, from which the agent archives them. This directory has the
+//! layout of `pg_wal`, because pgBackRest and WAL-G look for `archive_status` beside the file that they archive.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use primacy_model::SystemIdentifier;
+use tokio::sync::{Mutex, Notify};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::status::{mark_done, status, waiting};
+use super::{CHECK_TIMEOUT, describe};
+use crate::backup_label::is_backup;
+use crate::unfinished::Unfinished;
+use crate::wal_marker::COPY_TIMEOUT;
+use crate::{Error, OperationLimit, Server, WalMarker};
+
+/// Held while files are copied: a file that was archived meanwhile must not be copied again.
+pub(super) static KEEPING: Mutex<()> = Mutex::const_new(());
+/// Starts the next attempt early.
+pub(super) static KEPT: Notify = Notify::const_new();
+
+impl Server {
+    /// Keeps the waiting WAL files of a stopped primary that is about to follow another one: its first restartpoint would remove them.
+    /// Failures are only logged, because the files are looked for again when the server streams.
+    pub(crate) async fn keep_wal_before_following(&self, cancel: &CancellationToken) {
+        let deadline = Instant::now() + CHECK_TIMEOUT;
+        let kept = async {
+            // The files in a backup are its source's, which archives them.
+            let waits = self.in_data_dir("reading archive_status", deadline, |data_dir| {
+                Ok(!is_backup(data_dir) && !waiting(&data_dir.join("pg_wal"))?.is_empty())
+            });
+            if !waits.await?
+                || !self
+                    .control_file(deadline)
+                    .await?
+                    .data
+                    .state
+                    .is_a_primarys()
+                || self.value_after_start("archive_mode", deadline).await? == "always"
+            {
+                return Ok(());
+            }
+            let until = OperationLimit {
+                deadline: Instant::now() + COPY_TIMEOUT,
+                cancel: cancel.clone(),
+            };
+            self.keep_unarchived_wal(&until).await
+        };
+        if let Err(error) = kept.await {
+            tracing::warn!("cannot keep WAL for the archive: {}", describe(&error));
+        }
+    }
+
+    /// Returns how many WAL files in the data directory wait for the archive.
+    pub(crate) async fn count_unarchived_wal(&self, deadline: Instant) -> Result<usize, Error> {
+        self.in_data_dir("reading archive_status", deadline, |data_dir| {
+            Ok(waiting(&data_dir.join("pg_wal"))?.len())
+        })
+        .await
+    }
+
+    /// Copies the WAL files of a former primary that wait for the archive to a place that survives a rewind and a new copy.
+    /// Files that do not fit on the disk are archived at once if the server is stopped. Logs one error that names the files
+    /// that are lost.
+    pub(crate) async fn keep_unarchived_wal(&self, until: &OperationLimit) -> Result<(), Error> {
+        let _keeping = KEEPING.lock().await;
+        let kept = self.copy_unarchived_wal(until).await;
+        KEPT.notify_one();
+        kept
+    }
+
+    async fn copy_unarchived_wal(&self, until: &OperationLimit) -> Result<(), Error> {
+        let data_dir = self.settings().data_dir.clone();
+        let wal = data_dir.join("pg_wal");
+        let (listed, marked) = (wal.clone(), data_dir.clone());
+        let rewinding = self.memory(|memory| memory.rewinding);
+        let (waiting, marked, is_standby) = self
+            .disk("reading archive_status", until.deadline, move || {
+                // An interrupted pg_rewind leaves incomplete files of its source. This member's own were kept before it began.
+                if rewinding || Unfinished::Rewind.is_marked(&marked) {
+                    return Ok((Vec::new(), false, false));
+                }
+                let is_standby = marked.join("standby.signal").exists();
+                let marked = WalMarker::FormerPrimary.is_set(&marked);
+                Ok((waiting(&listed)?, marked, is_standby))
+            })
+            .await?;
+        if waiting.is_empty() {
+            return Ok(());
+        }
+        let control = self.control_file(until.deadline).await?.data;
+        let is_primary = control.state.is_a_primarys();
+        // Files wait, so the mode was not off, even if it cannot be read now.
+        let mode = self.value_after_start("archive_mode", until.deadline).await;
+        let always = mode.as_deref().is_ok_and(|mode| mode == "always");
+        // A standby that has just started still has the control file of a primary.
+        let archives =
+            self.process(until.deadline).await?.is_alive() && (is_primary && !is_standby || always);
+        let concerned = is_primary || marked || always;
+        if archives || !concerned || mode.is_ok_and(|mode| mode == "off") {
+            return Ok(());
+        }
+        let library = self.value_after_start("archive_library", until.deadline);
+        if library.await.is_ok_and(|library| !library.is_empty()) {
+            let reason = "archive_library works only while this member is the primary";
+            self.report_lost(&waiting, reason);
+            return Ok(());
+        }
+
+        let kept = directory(&data_dir, control.system_identifier.as_ref());
+        let place = kept.clone();
+        let reserve = self
+            .disk("preparing a directory for WAL", until.deadline, move || {
+                prepare(&place).map_err(Error::file("create", place))
+            })
+            .await;
+        let (mut copied, mut left, mut problem) = (0, Vec::new(), String::new());
+        for file in waiting {
+            if until.cancel.is_cancelled() {
+                let what = "copying WAL that waits for the archive".into();
+                return Err(Error::Cancelled { what });
+            }
+            let copy = match &reserve {
+                Ok(reserve) => {
+                    let (wal, kept, name, reserve) =
+                        (wal.clone(), kept.clone(), file.clone(), *reserve);
+                    let what = "copying WAL that waits for the archive";
+                    self.disk(what, until.deadline, move || {
+                        keep(&wal, &kept, &name, reserve).map_err(Error::file("copy", name))
+                    })
+                    .await
+                    .map_err(|error| describe(&error))
+                }
+                Err(error) => Err(describe(error)),
+            };
+            match copy {
+                Ok(()) => copied += 1,
+                Err(error) => {
+                    problem = error;
+                    left.push(file);
+                }
+            }
+        }
+        if copied > 0 {
+            tracing::info!(
+                "{copied} WAL files wait for the archive: the agent archives them from {}",
+                kept.display()
+            );
+        }
+        if !left.is_empty() && !self.process(until.deadline).await?.is_alive() {
+            left = self.archive_in_place(left, &mut problem, until).await?;
+        }
+        if !left.is_empty() {
+            self.report_lost(&left, &problem);
+        }
+        Ok(())
+    }
+
+    /// Archives files of a stopped server from `pg_wal`, up to the first failure. Returns the files that are left.
+    async fn archive_in_place(
+        &self,
+        files: Vec<String>,
+        problem: &mut String,
+        until: &OperationLimit,
+    ) -> Result<Vec<String>, Error> {
+        let commands = self.archive_commands(until.deadline).await;
+        let wal = self.settings().data_dir.join("pg_wal");
+        for (index, file) in files.iter().enumerate() {
+            match self.archive_file(&commands, &wal, file, until).await {
+                Ok(()) => {
+                    let (wal, file) = (wal.clone(), file.clone());
+                    let done = move || mark_done(&wal, &file).map_err(Error::file("mark", file));
+                    self.disk("writing archive_status", until.deadline, done)
+                        .await?;
+                }
+                Err(error) if error.is_cancelled() => return Err(error),
+                Err(error) => {
+                    *problem = format!("{problem}; {}", describe(&error));
+                    return Ok(files[index..].to_vec());
+                }
+            }
+        }
+        Ok(Vec::new())
+    }
+}
+
+/// `/var/lib/postgresql/15/main.unarchived`
+pub(super) fn beside(data_dir: &Path) -> PathBuf {
+    let mut name = data_dir.as_os_str().to_owned();
+    name.push(".unarchived");
+    PathBuf::from(name)
+}
+
+/// The place for the files of one cluster: another one in the same data directory has files of the same names.
+pub(super) fn directory(data_dir: &Path, cluster: Option<&SystemIdentifier>) -> PathBuf {
+    let cluster = cluster.map_or_else(|| "unknown".to_owned(), ToString::to_string);
+    beside(data_dir).join(cluster)
+}
+
+/// Creates the directories, and returns how much of the disk must stay free: a rewind or a new copy needs space as well.
+fn prepare(kept: &Path) -> io::Result<u64> {
+    std::fs::create_dir_all(kept.join("archive_status"))?;
+    sync(kept)?;
+    Ok(free(kept)? / 2)
+}
+
+fn free(directory: &Path) -> io::Result<u64> {
+    let disk = rustix::fs::statvfs(directory)?;
+    Ok(disk.f_bavail * disk.f_frsize)
+}
+
+fn sync(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()
+}
+
+/// Copies a file, durably, and marks it as archived in the data directory.
+fn keep(wal: &Path, kept: &Path, file: &str, reserve: u64) -> io::Result<()> {
+    let history = format!("{}.history", file.get(..8).unwrap_or_default());
+    for name in [history.as_str(), file] {
+        match copy(wal, kept, name, reserve) {
+            Err(error) if name != file && error.kind() == io::ErrorKind::NotFound => {}
+            copied => copied?,
+        }
+    }
+    File::create(status(kept, file, "ready"))?.sync_all()?;
+    sync(kept)?;
+    sync(&kept.join("archive_status"))?;
+    mark_done(wal, file)
+}
+
+fn copy(wal: &Path, kept: &Path, file: &str, reserve: u64) -> io::Result<()> {
+    let path = wal.join(file);
+    let mut source = File::open(&path)?;
+    let metadata = source.metadata()?;
+    if free(kept)? < reserve.saturating_add(metadata.len()) {
+        let problem = format!("not enough space in {}", kept.display());
+        return Err(io::Error::new(io::ErrorKind::StorageFull, problem));
+    }
+    let mut copy = tempfile::Builder::new().prefix(".copy").tempfile_in(kept)?;
+    io::copy(&mut source, copy.as_file_mut())?;
+    copy.as_file().sync_all()?;
+    // A running standby renames a segment before it writes other WAL into it.
+    if std::fs::metadata(&path)?.ino() != metadata.ino() {
+        return Err(io::Error::other("PostgreSQL has reused the file"));
+    }
+    copy.persist(kept.join(file))?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_copied_with_their_history_while_there_is_space() {
+        let place = tempfile::tempdir().unwrap();
+        let (wal, kept) = (place.path().join("pg_wal"), place.path().join("kept"));
+        std::fs::create_dir_all(wal.join("archive_status")).unwrap();
+        let file = "000000020000000000000006";
+        for name in [file, "00000002.history"] {
+            std::fs::write(wal.join(name), name).unwrap();
+            std::fs::write(status(&wal, name, "ready"), "").unwrap();
+        }
+        assert_eq!(waiting(&wal).unwrap(), ["00000002.history", file]);
+        prepare(&kept).unwrap();
+        let full = keep(&wal, &kept, file, u64::MAX).unwrap_err();
+        assert_eq!(full.kind(), io::ErrorKind::StorageFull);
+        assert!(status(&wal, file, "ready").exists());
+
+        keep(&wal, &kept, file, 0).unwrap();
+        assert_eq!(waiting(&kept).unwrap(), [file]);
+        assert_eq!(waiting(&wal).unwrap(), ["00000002.history"]);
+        assert!(kept.join("00000002.history").exists());
+    }
+}
