@@ -1,5 +1,7 @@
 //! Neither the files of the archive nor a slow `restore_command` keep a standby from starting, or from being promoted.
 
+mod gaps;
+
 use anyhow::{Result, ensure};
 use primacy_testkit::{Failover, Signal, StoreKind, TestCluster, processes, sql, wait_until};
 use serde_json::json;

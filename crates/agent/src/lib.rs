@@ -1,6 +1,7 @@
 //! The agent: the I/O shell around the HA state machine. It performs actions and reports results. Decisions belong in `primacy-ha`.
 
 pub mod api;
+mod archive;
 mod citus;
 mod clock;
 mod command_line;

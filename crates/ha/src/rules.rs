@@ -881,7 +881,7 @@ rules! {
     SlotsChange = "slots.change" {
         condition: "Replication slots are created, advanced, and dropped so that they match the members and the configuration. The leader \
                     drops an unknown slot after `member_slots_ttl` without a consumer, and never that of a subscription's table copy.",
-        reason: "A member that may lead keeps the WAL that others need after a failover. Its slots are slightly behind the primary's, so \
+        reason: "A member that may lead keeps the WAL that others and the archive need after a failover. Its slots are slightly behind the primary's, so \
                  consumers may receive some changes twice.",
         remedy: "To keep a slot of another tool, add it to `ignore_slots` or `slots`.",
     }

@@ -60,7 +60,7 @@ pub use server::{
     parse_server_version,
 };
 pub use slot::slot_name;
-pub use status::{FlushedWal, Status};
+pub use status::{ArchivedWal, FlushedWal, Status};
 pub use sync::{SyncState, TakeoverMethod};
 pub use tags::{Tags, truthy};
 pub use time::parse_time;

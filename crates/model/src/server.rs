@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 
-use crate::{Lsn, Probes, ReplicationState, SystemIdentifier, Timeline, UpgradeFiles};
+use crate::{ArchivedWal, Lsn, Probes, ReplicationState, SystemIdentifier, Timeline, UpgradeFiles};
 
 /// The observed state of the local server: files, process, and query results. Unknown values are absent, never guessed.
 #[derive(Clone, Debug, PartialEq, Default)]
@@ -160,6 +160,12 @@ pub struct WalStatus {
     pub senders: Vec<WalSender>,
     /// Replication slots, temporary ones left out. `None` when they were not asked for.
     pub slots: Option<Vec<ReplicationSlot>>,
+    /// The server has an archive, to which it writes only as a primary.
+    pub archives: bool,
+    /// Primary: the progress of the archive. `None` until the WAL of earlier timelines is safe from removal.
+    pub archived: Option<ArchivedWal>,
+    /// Bytes of WAL that slots may retain for the archive. `None` while the disk does not respond.
+    pub retention_limit: Option<u64>,
 }
 
 impl WalStatus {

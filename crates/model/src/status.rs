@@ -17,6 +17,20 @@ pub struct Status {
     pub retain_slots: Vec<String>,
     /// Absent if Patroni, a release before 0.3.0, or a standby leader has written the key.
     pub flushed: Option<FlushedWal>,
+    /// Absent if the leader does not archive, or if Patroni or a release before 0.4.0 has written the key.
+    pub archived: Option<ArchivedWal>,
+}
+
+/// The WAL that is in the archive, according to a primary. Its successor archives the rest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchivedWal {
+    pub system: SystemIdentifier,
+    /// The primary's timeline. The positions refer to its history.
+    pub timeline: Timeline,
+    /// The start of the oldest segment that this primary and its predecessors have accounted for without a gap.
+    pub since: Lsn,
+    /// The start of the oldest segment that the archive may lack.
+    pub until: Lsn,
 }
 
 /// The WAL that members had on their disks, according to the primary. A member that has less has lost WAL.
@@ -59,6 +73,10 @@ impl Status {
                     .get("flushed")
                     .and_then(unwrap_encoded)
                     .and_then(|value| serde_json::from_value(value).ok()),
+                archived: map
+                    .get("archived")
+                    .and_then(unwrap_encoded)
+                    .and_then(|value| serde_json::from_value(value).ok()),
             },
             Ok(value) => Status {
                 optime: Lsn(number(&value).unwrap_or(0)),
@@ -68,7 +86,7 @@ impl Status {
         }
     }
 
-    /// The value as Patroni writes it, with `flushed` in addition. Empty collections are left out.
+    /// The value as Patroni writes it, with `flushed` and `archived` in addition. Empty collections are left out.
     pub fn to_json(&self) -> String {
         let mut map = Map::new();
         map.insert("optime".into(), json!(self.optime.0));
@@ -80,6 +98,9 @@ impl Status {
         }
         if let Some(flushed) = &self.flushed {
             map.insert("flushed".into(), json!(flushed));
+        }
+        if let Some(archived) = &self.archived {
+            map.insert("archived".into(), json!(archived));
         }
         Value::Object(map).to_string()
     }
@@ -142,7 +163,7 @@ mod tests {
     proptest! {
         #[test]
         fn values_round_trip(optime: u64, slots in prop::collection::btree_map("[a-z0-9_]{1,9}", any::<u64>().prop_map(Lsn), 0..4), retain_slots in prop::collection::vec("[a-z0-9_]{1,9}", 0..4)) {
-            let status = Status { optime: Lsn(optime), slots, retain_slots, flushed: None };
+            let status = Status { optime: Lsn(optime), slots, retain_slots, ..Status::default() };
             prop_assert_eq!(Status::from_json(&status.to_json()), status);
         }
 

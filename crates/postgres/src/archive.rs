@@ -1,11 +1,19 @@
-//! Runs `archive_command` and `restore_command` in place of PostgreSQL.
+//! Gets the WAL into the archive that PostgreSQL alone would lose in a change of the primary.
+//!
+//! A new primary has PostgreSQL archive the WAL of its predecessors (`inherit`, `queue`). A former primary keeps its own waiting files
+//! (`keep`), and runs the operator's commands for them (`backlog`). So either member suffices, and both must tolerate duplicates.
 
 mod backlog;
 mod file;
 mod gap;
+mod inherit;
 mod keep;
+mod queue;
 mod status;
 mod timelines;
+
+pub use gap::ArchiveGap;
+pub(crate) use keep::free;
 
 use std::path::Path;
 use std::time::Duration;
@@ -66,6 +74,14 @@ impl Server {
         let data_dir = &self.settings().data_dir;
         run_command(&command, segment, data_dir, Path::new("pg_wal"), until).await?;
         Ok(())
+    }
+
+    async fn segment_size(&self, deadline: Instant) -> Result<u64, Error> {
+        let sizes = self.control_file(deadline).await?.redo_and_segment_size();
+        sizes.map(|(_, size)| size).ok_or_else(|| Error::BadFile {
+            path: self.settings().data_dir.join("global/pg_control"),
+            problem: "it does not have the size of a WAL segment".into(),
+        })
     }
 
     /// Returns `archive_command` if it is set and archiving is on.

@@ -75,6 +75,7 @@ mod wipe;
 mod working_settings;
 mod writes;
 
+pub use archive::ArchiveGap;
 pub use arguments::RaisedParameter;
 pub use bootstrap::Initialized;
 pub use callbacks::{Callback, CallbackRunner};

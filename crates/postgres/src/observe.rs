@@ -16,7 +16,7 @@ use crate::copy_marker;
 use crate::postmaster::ListenAddresses;
 use crate::unfinished::Unfinished;
 use crate::wal_marker::WalMarker;
-use crate::{Error, Server, postmaster, promoting, read_only, restore};
+use crate::{Error, Server, archive, postmaster, promoting, read_only, restore};
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ObserveOptions {
@@ -40,6 +40,8 @@ struct Files {
     newer_copy: bool,
     former_primary: bool,
     asked_to_promote: bool,
+    /// Free bytes on the disk of `pg_wal`.
+    free_for_wal: Option<u64>,
 }
 
 impl Server {
@@ -79,6 +81,7 @@ impl Server {
                 newer_copy: false,
                 former_primary: false,
                 asked_to_promote: false,
+                free_for_wal: None,
             },
             Err(error) => {
                 return Observation {
@@ -114,7 +117,14 @@ impl Server {
                 .wal_status(options, observation.major_version, deadline)
                 .await
             {
-                Ok((status, system_identifier)) => {
+                Ok((mut status, system_identifier)) => {
+                    // Retained WAL reduces the free space, so it takes half of the space that would be free without it.
+                    let of_slots = status.retention_limit.unwrap_or(u64::MAX);
+                    status.retention_limit = files.free_for_wal.map(|free| free.min(of_slots));
+                    status.archived = self.memory(|it| it.archived.clone()).filter(|it| {
+                        Some(it.timeline) == status.timeline
+                            && Some(&it.system) == system_identifier.as_ref()
+                    });
                     observation.promoting = files.asked_to_promote && !status.is_primary();
                     if files.asked_to_promote
                         && status.is_primary()
@@ -242,6 +252,7 @@ fn read_files(data_dir: &Path, last: Option<PostmasterIdentity>) -> Files {
         newer_copy: WalMarker::NewerCopy.is_set(data_dir),
         former_primary: WalMarker::FormerPrimary.is_set(data_dir),
         asked_to_promote,
+        free_for_wal: Some(archive::free(&data_dir.join("pg_wal")).unwrap_or(0)),
     }
 }
 
@@ -341,6 +352,9 @@ fn status_query(major: u32, slots: bool) -> String {
              conninfo FROM pg_stat_get_wal_receiver() WHERE pid IS NOT NULL) w), \
          'target_timeline', CASE WHEN r.recovery THEN current_setting('recovery_target_timeline') END, \
          'restore_command', current_setting('restore_command'), \
+         'archives', current_setting('archive_mode') = 'on' AND (current_setting('archive_library', true) <> '' \
+             OR current_setting('archive_command') NOT IN ('true', '/bin/true', '/usr/bin/true')), \
+         'max_slot_wal_keep_size', pg_size_bytes(current_setting('max_slot_wal_keep_size', true)), \
          'synchronous_commit', CASE WHEN EXISTS ({own_synchronous_commit}) THEN 'on' \
              ELSE current_setting('synchronous_commit') END, \
          'synchronous_standby_names', current_setting('synchronous_standby_names'), \
@@ -391,6 +405,10 @@ pub(crate) fn parse_status(json: &Value) -> WalStatus {
         slots: json["slots"]
             .as_array()
             .map(|slots| slots.iter().map(parse_slot).collect()),
+        archives: json["archives"] == true,
+        archived: None,
+        // PostgreSQL would invalidate a slot that reaches this size. The other half is for the WAL between two passes.
+        retention_limit: json["max_slot_wal_keep_size"].as_u64().map(|size| size / 2),
     }
 }
 

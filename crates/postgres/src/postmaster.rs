@@ -444,6 +444,13 @@ pub(crate) fn wal_receiver(
     })
 }
 
+/// Returns the process that runs `archive_command` or `archive_library`.
+pub(crate) fn archiver(postmaster: i32, settings: &Settings) -> Option<PostmasterIdentity> {
+    let mut children = children(postmaster, settings).into_iter();
+    let found = children.find(|(_, title)| title.starts_with("archiver") && is_auxiliary(title));
+    found.map(|(identity, _)| identity)
+}
+
 /// Returns the living children of the postmaster with their titles, which are empty if they are not PostgreSQL's.
 pub(crate) fn children(postmaster: i32, settings: &Settings) -> Vec<(PostmasterIdentity, String)> {
     let configured = settings.parameters.get("cluster_name");

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use indexmap::IndexMap;
 use parking_lot::{Mutex, RwLock};
-use primacy_model::{Lsn, PostmasterIdentity, Probes, Process, RefusedLogins, Timeline};
+use primacy_model::{
+    ArchivedWal, Lsn, PostmasterIdentity, Probes, Process, RefusedLogins, Timeline,
+};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -93,8 +95,11 @@ pub(crate) struct Memory {
     pub(crate) working_settings: Option<WorkingSettings>,
     /// A postmaster that is older than the installed programs: its release, and theirs.
     pub(crate) update: Option<(PostmasterIdentity, (String, String))>,
-    /// When WAL files were last lost for the archive, and their names.
-    pub(crate) archive_gap: Option<(Instant, Vec<String>)>,
+    pub(crate) archive_gaps: Vec<crate::ArchiveGap>,
+    /// The progress of the archive when this server was last a primary.
+    pub(crate) archived: Option<ArchivedWal>,
+    /// The progress of the archive that was last seen in `/status`.
+    pub(crate) archived_by_leader: Option<ArchivedWal>,
     /// How many kept WAL files still wait for the archive, and their directory.
     pub(crate) archive_backlog: Option<(usize, PathBuf)>,
     /// The number of lost commits that this agent has counted.

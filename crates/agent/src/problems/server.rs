@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use jiff::Timestamp;
 use primacy_config::GucMap;
 use primacy_config::problems::{archive_unset, no_rewind};
 use primacy_config::scalar::same_setting;
@@ -21,8 +22,6 @@ const MAX_RETAINED_WAL_SIZES: u64 = 4;
 const MIN_FREE_PERCENT: u64 = 5;
 /// Maximum time for which a file may wait for the archive. A working archive takes a file within seconds.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for which a gap in the archive is reported. The agent cannot see the next base backup, which usually runs daily.
-const ARCHIVE_GAP_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Time for which a diverged logical consumer is reported. The agent cannot see its repair, and a failover at night must be seen by day.
 const DIVERGED_CONSUMER_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 
@@ -136,6 +135,20 @@ pub(super) fn archive_fails(member: &str, archiver: &Archiver) -> Option<Problem
         ),
     };
     Some(Problem::new(ProblemKind::ArchiveFails, member, text))
+}
+
+/// Returns the problem of the newest gap in the archive, unless a backup has ended since it was found.
+pub(super) fn archive_gap(
+    member: &str,
+    server: &Server,
+    last_backup: Option<Timestamp>,
+) -> Option<Problem> {
+    let gap = server.archive_gaps().pop()?;
+    let text = format!(
+        "WAL files {} to {} are in no archive: recovery to a later point is impossible. Make a new base backup",
+        gap.first, gap.last
+    );
+    (last_backup < Some(gap.found_at)).then(|| Problem::new(ProblemKind::ArchiveGap, member, text))
 }
 
 /// Returns how the archive command last ended, if the log shows that. The command and its output may contain credentials.
@@ -465,13 +478,7 @@ impl Findings<'_> {
             self.report(ProblemKind::RestoreFails, text);
         }
         if let Some((count, directory)) = server.archive_backlog() {
-            self.report(ProblemKind::ArchiveFails, format!("{count} WAL files of the former primary {} wait for the archive in {}. Keep its agent running; its log contains the error", self.name, directory.display()));
-        }
-        if let Some((at, files)) = server.archive_gap()
-            && at.elapsed() < ARCHIVE_GAP_MAX_AGE
-            && let (Some(first), Some(last)) = (files.first(), files.last())
-        {
-            self.report(ProblemKind::ArchiveGap, format!("WAL files {first} to {last} are in no archive: recovery to a later point is impossible. Make a new base backup"));
+            self.report(ProblemKind::ArchiveFails, format!("{count} WAL files of a former primary wait for the archive in {1} on {0}. Keep its agent running; its log contains the error", self.name, directory.display()));
         }
     }
 }

@@ -166,7 +166,7 @@ pub(super) async fn serve(
         config.scope,
         config.name
     );
-    tokio::spawn(server.clone().archive_kept_wal_forever());
+    crate::archive::spawn(&server, &published.subscribe());
     tokio::spawn(monitor.run(check_queue));
     tokio::spawn(verdicts);
     let last_status = published.subscribe();

@@ -494,10 +494,11 @@ let text = format!("restore_command on {name} does not return {file}, which the 
         if is_switchover && self.of(leader).is_none() {
             return Failover::Fails(format!("the leader {leader} does not respond"));
         }
-        // Any of the winners may be the fastest. That one of them could not follow another member does not keep it from leading.
+        // Any of the winners may be the fastest. A member that could not follow another, or knows of a gap in the archive, can still lead.
         let is_fatal = |problem: &&Problem| {
             let concerns_winner = forecast.winners.iter().any(|it| **it == *problem.member)
-                && !problem.is(ProblemKind::CannotFollow);
+                && !problem.is(ProblemKind::CannotFollow)
+                && !problem.is(ProblemKind::ArchiveGap);
             problem.severity == Severity::Critical
                 && (concerns_winner
                     || problem.is(ProblemKind::StoreNoMajority)

@@ -55,7 +55,7 @@ const SYNC: Slot = Slot::Fields(
     "sync",
     &["leader", "sync_standby", "quorum", "promoted_from"],
 );
-const STATUS: [&str; 4] = ["optime", "slots", "retain_slots", "flushed"];
+const STATUS: [&str; 5] = ["optime", "slots", "retain_slots", "flushed", "archived"];
 
 /// The keys that are stored in the cluster's objects, and not in pods.
 const SLOTS: [Slot; 9] = [
@@ -111,6 +111,11 @@ impl Slot {
                 let slots = status.filter(|it| !it.slots.is_empty());
                 let retained = status.filter(|it| !it.retain_slots.is_empty());
                 let flushed = status.and_then(|it| it.flushed.as_ref());
+                let archived = status.and_then(|it| {
+                    let mut archived = json!(it.archived.as_ref()?);
+                    archived["optime"] = json!(it.optime.0.to_string());
+                    Some(archived.to_string())
+                });
                 [
                     text("optime", status.map(|it| it.optime.0.to_string())),
                     text("slots", slots.map(|it| json!(it.slots).to_string())),
@@ -119,6 +124,7 @@ impl Slot {
                         retained.map(|it| json!(it.retain_slots).to_string()),
                     ),
                     text("flushed", flushed.map(|it| json!(it).to_string())),
+                    text("archived", archived),
                 ]
                 .into_iter()
                 .collect()
@@ -157,8 +163,14 @@ impl Slot {
             }
             Slot::Member => Some(annotations["status"].as_str()?.to_owned()),
             Slot::Status => {
-                annotations["optime"].as_str()?;
-                let status = Value::Object(fields(&STATUS)).to_string();
+                let optime = annotations["optime"].as_str()?;
+                let mut status = fields(&STATUS);
+                // A leader that does not know this annotation leaves it as it is.
+                let archived = annotations["archived"].as_str().unwrap_or_default();
+                if !serde_json::from_str::<Value>(archived).is_ok_and(|it| it["optime"] == optime) {
+                    status.remove("archived");
+                }
+                let status = Value::Object(status).to_string();
                 Some(Status::from_json(&status).to_json())
             }
             Slot::Fields(_, names) => {
@@ -376,6 +388,16 @@ mod tests {
         );
     }
 
+    #[test]
+    fn the_progress_of_the_archive_ends_when_patroni_writes_the_status() {
+        let value = r#"{"optime":5,"archived":{"system":"7710395762296189624","timeline":2,"since":1,"until":4}}"#;
+        let mut object =
+            json!({"metadata": {"annotations": Slot::Status.annotations(Some(value))}});
+        assert_eq!(Slot::Status.value(&object).unwrap(), value);
+        object["metadata"]["annotations"]["optime"] = json!("6");
+        assert_eq!(Slot::Status.value(&object).unwrap(), r#"{"optime":6}"#);
+    }
+
     /// All annotations are strings, and empty ones are removed.
     #[test]
     fn values_have_the_types_that_patroni_gives_them() {
@@ -388,7 +410,7 @@ mod tests {
             (
                 "status",
                 r#"{"optime":5,"slots":{"a":7}}"#,
-                json!({"optime": "5", "slots": r#"{"a":7}"#, "retain_slots": null, "flushed": null}),
+                json!({"optime": "5", "slots": r#"{"a":7}"#, "retain_slots": null, "flushed": null, "archived": null}),
             ),
             (
                 "sync",

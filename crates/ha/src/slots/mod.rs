@@ -4,6 +4,7 @@
 //! Changes to physical slots are fast and form one step. Creating a logical slot waits for transactions, and advancing one reads WAL, so
 //! both run in the background, one task per database. A standby copies a missing logical slot from the primary, which needs a restart.
 
+mod archive;
 pub(crate) mod change;
 mod consumers;
 mod foreign;

@@ -6,7 +6,7 @@ use primacy_config::GlobalConfig;
 use primacy_model::{Cluster, Lsn, ReplicationSlot, SlotKind};
 
 use super::wanted::{DesiredSlot, SlotConsumer};
-use super::{SlotChange, foreign, is_ignored, logical, others_lead, unknown};
+use super::{SlotChange, archive, foreign, is_ignored, logical, others_lead, unknown};
 use crate::situation::Situation;
 
 pub(super) fn plan(
@@ -104,7 +104,10 @@ fn reconcile(
         // The recreated slot reserves WAL immediately.
         return Some(SlotChange::Drop { name });
     };
-    let to = wanted.position?.min(reached(s));
+    let mut to = wanted.position?.min(reached(s));
+    if wanted.holder != SlotConsumer::Permanent {
+        to = archive::held_back(s.wal()?, cluster, to);
+    }
     (to > at).then_some(SlotChange::Advance { name, to })
 }
 

@@ -57,6 +57,7 @@ pub(crate) fn published(
         slots,
         retain_slots: retain.cloned().collect(),
         flushed: None,
+        archived: super::archive::published(wal, cluster),
     }
 }
 

@@ -178,8 +178,8 @@ kinds! {
         => "Repair the archive or the command. The agent tries it every five seconds, and adds it again when it works.";
     ArchiveUnreadable "archive.unreadable" Warning: "`restore_command` returns the last archived file on the leader, but not on a member that may take over. That member probably could not archive either. Only `primacy check` finds it."
         => "Compare the member's mounts, keys, and configuration of the archive with the leader's.";
-    ArchiveGap "archive.gap" Warning: "WAL of a former primary is in no archive. It is reported for a day, or until the agent restarts."
-        => "Take a new base backup.";
+    ArchiveGap "archive.gap" Critical: "WAL of a former primary is in no archive, so earlier backups cannot be restored to a later time. It is reported for a day, or until `restore_command` returns the WAL, a backup of `backup.daily` ends, or the agent restarts."
+        => "Take a new base backup. If the former primary returns, its agent archives the files that it has.";
     ForeignTimeline "archive.foreign-timeline" Warning: "The archive has a later timeline than the cluster, such as that of a test restore. Standbys avoid it, but restart after each failover, and a restore would follow it."
         => "Move the files of that timeline out of the archive and out of each `pg_wal`, then restart the standbys. Turn `archive_mode` off for test restores.";
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use primacy_model::Timeline;
+use primacy_model::{ArchivedWal, Lsn, Timeline};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -25,13 +25,22 @@ const REWIND_DELAY: Duration = Duration::from_secs(10);
 const MAX_FAILURES: u32 = 3;
 /// Held while files are archived: two commands for one file could write to the same place.
 static ARCHIVING: Mutex<()> = Mutex::const_new(());
-/// Label of pg_controldata.
-const SEGMENT_SIZE: &str = "Bytes per WAL segment";
 
 impl Server {
     /// Returns how many kept WAL files the agent has tried to archive without success so far, and their directory.
     pub fn archive_backlog(&self) -> Option<(usize, PathBuf)> {
         self.memory(|memory| memory.archive_backlog.clone())
+    }
+
+    /// Records the progress of the archive that `/status` shows.
+    pub fn set_archived_by_leader(&self, archived: Option<ArchivedWal>) {
+        let is_due = self.memory(|memory| {
+            let before = std::mem::replace(&mut memory.archived_by_leader, archived);
+            memory.archive_backlog.is_some() && before != memory.archived_by_leader
+        });
+        if is_due {
+            KEPT.notify_one();
+        }
     }
 
     /// Archives what is kept of a member that is about to be rewound, as far as this is quick: the server may need these files
@@ -149,9 +158,19 @@ impl Server {
             return Ok(());
         };
         let control = self.control_file(until.deadline).await?;
-        let segment_size = control.fields.get(SEGMENT_SIZE);
-        let segment_size = segment_size.and_then(|size| size.parse().ok()).unwrap_or(0);
+        let segment_size = self.segment_size(until.deadline).await?;
         let commands = self.archive_commands(until.deadline).await;
+        // Many commands fail for a file that is already there. Without restore_command, only the leader's report shows that.
+        let leaders = self.memory(|memory| memory.archived_by_leader.clone());
+        let leaders = leaders.filter(|it| {
+            !commands.can_restore()
+                && it.timeline == history.timeline
+                && Some(&it.system) == control.data.system_identifier.as_ref()
+        });
+        let is_duplicate = |file: &str| {
+            let known = leaders.as_ref().zip(history.position(file, segment_size));
+            known.is_some_and(|(it, start)| (it.since..it.until).contains(&Lsn(start)))
+        };
         let (listed, history) = (kept.to_owned(), history.clone());
         let files = self
             .disk("reading kept WAL", until.deadline, move || {
@@ -182,10 +201,17 @@ impl Server {
                 }
                 Some(true) => {
                     let archive = self.archive_file(&commands, kept, &file, until).await;
-                    archive.map(|()| {
-                        tracing::info!("archived WAL file {file}");
-                        true
-                    })
+                    match archive {
+                        Ok(()) => {
+                            tracing::info!("archived WAL file {file}");
+                            Ok(true)
+                        }
+                        Err(_) if is_duplicate(&file) => {
+                            tracing::info!("the leader has archived WAL file {file}");
+                            Ok(true)
+                        }
+                        Err(error) => Err(error),
+                    }
                 }
             };
             match archived {

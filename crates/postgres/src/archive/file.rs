@@ -19,6 +19,12 @@ pub(super) struct Commands {
     restore: String,
 }
 
+impl Commands {
+    pub(super) fn can_restore(&self) -> bool {
+        !self.restore.is_empty()
+    }
+}
+
 impl Server {
     pub(super) async fn archive_commands(&self, deadline: Instant) -> Commands {
         let value = async |name| {
@@ -49,69 +55,99 @@ impl Server {
             deadline: until.deadline.min(Instant::now() + COMMAND_TIMEOUT),
             cancel: until.cancel.clone(),
         };
-        if !commands.restore.is_empty() {
-            let parent = wal.to_owned();
-            let place = self
-                .disk("creating a directory", until.deadline, move || {
-                    let place = tempfile::Builder::new()
-                        .prefix(".restored")
-                        .tempdir_in(&parent);
-                    place.map_err(Error::file("create a directory in", parent))
-                })
-                .await?;
-            let restored =
-                run_command(&commands.restore, file, data_dir, place.path(), &until).await;
-            let (ours, theirs) = (wal.join(file), place.path().join(file));
-            if restored.is_ok() {
-                let compared = self
-                    .disk(
-                        "comparing WAL with the archive",
-                        until.deadline,
-                        move || {
-                            let compared = compare(&ours, &theirs);
-                            drop(place);
-                            compared.map_err(Error::file("compare", ours))
-                        },
-                    )
-                    .await?;
-                match compared {
-                    Comparison::Same => return Ok(()),
-                    Comparison::Different => {
-                        return Err(Error::NotPossible(format!(
-                            "the archive already has a different file {file}: remove the wrong one of the two"
-                        )));
-                    }
-                    // An interrupted archive command leaves such a file, and replaces it when it is run again.
-                    Comparison::Incomplete => {}
-                }
+        match self.look_up(commands, wal, file, wal, &until).await? {
+            Archived::Same => return Ok(()),
+            Archived::Different => {
+                return Err(Error::NotPossible(format!(
+                    "the archive already has a different file {file}: remove the wrong one of the two"
+                )));
             }
+            // An interrupted archive command leaves an incomplete file, and may replace it when it is run again.
+            Archived::Incomplete | Archived::NotReturned | Archived::Unknown => {}
         }
         run_command(&commands.archive, file, data_dir, wal, &until).await?;
         Ok(())
     }
+
+    /// Compares a file in `wal` with the archive's, which is fetched to a directory in `scratch`.
+    pub(super) async fn look_up(
+        &self,
+        commands: &Commands,
+        wal: &Path,
+        file: &str,
+        scratch: &Path,
+        until: &OperationLimit,
+    ) -> Result<Archived, Error> {
+        if commands.restore.is_empty() {
+            return Ok(Archived::Unknown);
+        }
+        let ours = wal.join(file);
+        let compared = self.examine_archived(commands, file, scratch, until, move |theirs| {
+            compare(&ours, theirs)
+        });
+        Ok(compared.await?.unwrap_or(Archived::NotReturned))
+    }
+
+    /// Runs `restore_command`, and lets `read` examine the file. Returns `None` if the command fails.
+    pub(super) async fn examine_archived<T: Send + 'static>(
+        &self,
+        commands: &Commands,
+        file: &str,
+        scratch: &Path,
+        until: &OperationLimit,
+        read: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<Option<T>, Error> {
+        let parent = scratch.to_owned();
+        let place = self
+            .disk("creating a directory", until.deadline, move || {
+                let place = tempfile::Builder::new()
+                    .prefix(".restored")
+                    .tempdir_in(&parent);
+                place.map_err(Error::file("create a directory in", parent))
+            })
+            .await?;
+        let data_dir = &self.settings().data_dir;
+        let restored = run_command(&commands.restore, file, data_dir, place.path(), until).await;
+        if restored.is_err() {
+            return Ok(None);
+        }
+        let theirs = place.path().join(file);
+        self.disk("reading WAL of the archive", until.deadline, move || {
+            let result = read(&theirs);
+            drop(place);
+            result.map(Some).map_err(Error::file("examine", theirs))
+        })
+        .await
+    }
 }
 
-enum Comparison {
+/// What the archive has under the name of a local file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Archived {
     Same,
     Different,
     Incomplete,
+    /// `restore_command` fails: the file is missing, or the archive is unavailable.
+    NotReturned,
+    /// There is no `restore_command`.
+    Unknown,
 }
 
 /// Compares a WAL file with the archive's file of the same name.
-fn compare(ours: &Path, theirs: &Path) -> io::Result<Comparison> {
+fn compare(ours: &Path, theirs: &Path) -> io::Result<Archived> {
     let (ours, theirs) = (File::open(ours)?, File::open(theirs)?);
     if theirs.metadata()?.len() < ours.metadata()?.len() {
-        return Ok(Comparison::Incomplete);
+        return Ok(Archived::Incomplete);
     }
     let (mut ours, mut theirs) = (BufReader::new(ours), BufReader::new(theirs));
     loop {
         let (left, right) = (ours.fill_buf()?, theirs.fill_buf()?);
         let length = left.len().min(right.len());
         if left[..length] != right[..length] || length == 0 && left.len() != right.len() {
-            return Ok(Comparison::Different);
+            return Ok(Archived::Different);
         }
         if length == 0 {
-            return Ok(Comparison::Same);
+            return Ok(Archived::Same);
         }
         ours.consume(length);
         theirs.consume(length);

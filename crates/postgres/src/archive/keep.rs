@@ -9,12 +9,13 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use primacy_model::SystemIdentifier;
+use primacy_model::{Lsn, SystemIdentifier};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::status::{mark_done, status, waiting};
+use super::timelines::{is_segment, segment_start};
 use super::{CHECK_TIMEOUT, describe};
 use crate::backup_label::is_backup;
 use crate::unfinished::Unfinished;
@@ -107,10 +108,11 @@ impl Server {
         if archives || !concerned || mode.is_ok_and(|mode| mode == "off") {
             return Ok(());
         }
+        let segment_size = self.segment_size(until.deadline).await?;
         let library = self.value_after_start("archive_library", until.deadline);
         if library.await.is_ok_and(|library| !library.is_empty()) {
             let reason = "archive_library works only while this member is the primary";
-            self.report_lost(&waiting, reason);
+            self.report_lost(&waiting, reason, segment_size);
             return Ok(());
         }
 
@@ -158,8 +160,45 @@ impl Server {
             left = self.archive_in_place(left, &mut problem, until).await?;
         }
         if !left.is_empty() {
-            self.report_lost(&left, &problem);
+            self.report_lost(&left, &problem, segment_size);
         }
+        Ok(())
+    }
+
+    fn report_lost(&self, files: &[String], reason: &str, segment_size: u64) {
+        tracing::error!(
+            "this member cannot archive {} WAL files ({reason}): {}. Unless the leader has them, point-in-time recovery ends before them",
+            files.len(),
+            files.join(", ")
+        );
+        let starts = files
+            .iter()
+            .filter_map(|it| segment_start(it, segment_size));
+        // The leader has every history file.
+        let since = Lsn(starts.min().unwrap_or(u64::MAX));
+        let last = files.iter().rfind(|it| is_segment(it)).or(files.last());
+        if let Some((first, last)) = files.first().zip(last) {
+            self.record_gap(first, last, Some(since));
+        }
+    }
+
+    /// Moves a file of a primary from the queue of PostgreSQL's archiver to that of the agent.
+    pub(super) async fn set_aside(
+        &self,
+        file: &str,
+        system: &SystemIdentifier,
+    ) -> Result<(), Error> {
+        let _keeping = KEEPING.lock().await;
+        let (file, system) = (file.to_owned(), system.clone());
+        let copy = move |data_dir: &Path| {
+            let kept = directory(data_dir, Some(&system));
+            let reserve = prepare(&kept).map_err(Error::file("create", &kept))?;
+            keep(&data_dir.join("pg_wal"), &kept, &file, reserve).map_err(Error::file("copy", file))
+        };
+        let deadline = Instant::now() + COPY_TIMEOUT;
+        self.in_data_dir("copying WAL that waits for the archive", deadline, copy)
+            .await?;
+        KEPT.notify_one();
         Ok(())
     }
 
@@ -211,12 +250,12 @@ fn prepare(kept: &Path) -> io::Result<u64> {
     Ok(free(kept)? / 2)
 }
 
-fn free(directory: &Path) -> io::Result<u64> {
+pub(crate) fn free(directory: &Path) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(directory)?;
     Ok(disk.f_bavail * disk.f_frsize)
 }
 
-fn sync(directory: &Path) -> io::Result<()> {
+pub(super) fn sync(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
-use primacy_model::Timeline;
+use primacy_model::{Lsn, Timeline};
 
 use crate::history::{HistoryLine, parse_history};
+use crate::wal::segment_name;
 use crate::{Error, read_lossy};
 
 /// The newest timeline of a cluster, and where the cluster left the timelines before it.
@@ -54,6 +55,54 @@ impl ClusterHistory {
             _ => true,
         })
     }
+
+    /// Returns where each earlier timeline ends. After a restore, a later line may have a lower position, which then applies.
+    pub(super) fn ends(&self) -> Vec<(Timeline, u64)> {
+        let mut lowest = u64::MAX;
+        let end = |line: &HistoryLine| {
+            lowest = lowest.min(line.switch_lsn.0);
+            (line.timeline, lowest)
+        };
+        let mut ends: Vec<_> = self.lines.iter().rev().map(end).collect();
+        ends.reverse();
+        ends
+    }
+
+    /// Returns the name of the file that has the whole segment at this position.
+    pub(super) fn segment_at(&self, start: u64, segment_size: u64) -> String {
+        let mut ends = self.ends().into_iter();
+        let owner = ends.find(|(_, end)| start + segment_size <= *end);
+        let timeline = owner.map_or(self.timeline, |(timeline, _)| timeline);
+        format!(
+            "{:08X}{}",
+            timeline.0,
+            segment_name(Lsn(start), segment_size)
+        )
+    }
+
+    /// Returns the start of a segment, or for a history file that of its timeline's first segment. Recovery needs no other files.
+    pub(super) fn position(&self, file: &str, segment_size: u64) -> Option<u64> {
+        let Some(timeline) = file.strip_suffix(".history") else {
+            return segment_start(file, segment_size);
+        };
+        let timeline = Timeline(u32::from_str_radix(timeline, 16).ok()?);
+        let is_known =
+            timeline == self.timeline || self.lines.iter().any(|it| it.timeline == timeline);
+        let (_, begin) = self.ends().into_iter().rfind(|(it, _)| *it < timeline)?;
+        is_known.then_some(begin - begin % segment_size)
+    }
+}
+
+/// Returns whether the name is that of a complete segment.
+pub(super) fn is_segment(file: &str) -> bool {
+    file.len() == 24 && file.bytes().all(|it| it.is_ascii_hexdigit())
+}
+
+/// Returns the position at which a complete segment begins.
+pub(super) fn segment_start(file: &str, segment_size: u64) -> Option<u64> {
+    let hexadecimal = |range| u64::from_str_radix(file.get(range)?, 16).ok();
+    let start = (hexadecimal(8..16)? << 32).checked_add(hexadecimal(16..24)? * segment_size);
+    start.filter(|_| is_segment(file))
 }
 
 /// The timelines before that of a file, as the member that wrote the file knew them.
@@ -92,8 +141,6 @@ pub(super) fn newest_history(wal: &Path) -> Result<ClusterHistory, Error> {
 
 #[cfg(test)]
 mod tests {
-    use primacy_model::Lsn;
-
     use super::*;
 
     fn lines(switches: &[(u32, u64)]) -> Vec<HistoryLine> {

@@ -40,7 +40,7 @@ pub(super) const CLUSTER_ENTRIES: [&str; 18] = [
 ];
 
 /// The top-level files that describe the old server or its WAL.
-const OBSOLETE_ENTRIES: [&str; 11] = [
+const OBSOLETE_ENTRIES: [&str; 12] = [
     "backup_label.old",
     "backup_manifest",
     "current_logfiles",
@@ -48,6 +48,7 @@ const OBSOLETE_ENTRIES: [&str; 11] = [
     "postmaster.pid",
     "primacy.diverged",
     "primacy.former_primary",
+    "primacy.inherited_wal",
     "primacy.newer_copy",
     "primacy.promoting",
     "primacy.working_settings",

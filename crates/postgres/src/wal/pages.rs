@@ -117,6 +117,13 @@ impl Segment {
     }
 }
 
+/// Returns whether the file has the WAL that begins at `start`. A recycled segment has older WAL.
+pub(crate) fn begins_at(path: &Path, start: u64) -> bool {
+    let mut bytes = [0; 8];
+    let read = File::open(path).and_then(|file| file.read_exact_at(&mut bytes, PAGE_POSITION));
+    read.is_ok() && u64::from_ne_bytes(bytes) == start
+}
+
 impl ControlFile {
     /// Returns the position from which a recovery replays, and the size of a segment.
     pub(crate) fn redo_and_segment_size(&self) -> Option<(Lsn, u64)> {

@@ -645,6 +645,38 @@ fn slots_change_advances_inactive_slots() {
 }
 
 #[test]
+fn slots_change_keeps_wal_for_the_archive() {
+    for (what, until, limit, expected) in [
+        (
+            "the archive is behind",
+            0x100_0000,
+            Some(1 << 30),
+            "pg1>1000000",
+        ),
+        ("the limit is unknown", 0x100_0000, None, "pg1>1000000"),
+        (
+            "the limit is reached",
+            0x100_0000,
+            Some(0x180_0000),
+            "pg1>3000000",
+        ),
+        ("the archive is ahead", 0x600_0000, Some(0), "pg1>5000000"),
+    ] {
+        let world = world("pg2", &["pg1", "pg3"].map(super_slot)).with(|w| {
+            w.wal().retention_limit = limit;
+            w.cluster.status.slots.insert("pg1".into(), POSITION);
+            w.cluster.status.archived = Some(primacy_model::ArchivedWal {
+                system: primacy_model::SystemIdentifier::parse("7710395762296189624").unwrap(),
+                timeline: primacy_model::Timeline(1),
+                since: Lsn::ZERO,
+                until: Lsn(until),
+            });
+        });
+        assert_eq!(changes(&world), [expected], "{what}");
+    }
+}
+
+#[test]
 fn slots_change_drops_a_slot_with_an_old_xmin() {
     type Setup = fn(&mut World);
     let cascading: Setup = |w| tag(w, "pg3", json!({"replicatefrom": "pg2"}));
