@@ -20,6 +20,7 @@ mod copy_marker;
 mod crash;
 mod crash_recovery;
 mod describe;
+mod directories;
 mod divergence;
 mod dsn;
 mod error;
@@ -84,6 +85,7 @@ pub use command::{CommandError, OperationLimit, withhold};
 pub use conninfo::{Conninfo, ConninfoError};
 pub use control::{ControlFile, parse_controldata};
 pub use describe::{Description, describe};
+pub use directories::rename as rename_durably;
 pub use divergence::{Divergence, LocalPosition, divergence};
 pub use error::Error;
 pub use follow::FollowChange;
@@ -117,7 +119,6 @@ pub use transient::TransientSettings;
 pub use trials::is_archived_name;
 pub use upgrade::{
     CheckScope, Finding, FindingLevel, Programs, UpgradeMarker, UpgradePlan, UpgradeReport,
-    rename_durably,
 };
 
 pub use wal_marker::WalMarker;

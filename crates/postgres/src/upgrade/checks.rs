@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 use tokio_postgres::SimpleQueryRow;
 
 use super::consequences::Consequence;
-use super::layout::{Layout, entries, name, require_absent};
+use super::layout::{Layout, require_absent};
 use super::prepare::{MIGRATES_LOGICAL_REPLICATION, Source};
 use super::{UpgradePlan, limited};
+use crate::directories::{entries, name};
 use crate::promoting::blocking_sessions;
 use crate::{ControlFile, Error, OperationLimit, Server, Settings, files};
 

@@ -6,15 +6,13 @@ use primacy_model::ControlState;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::layout::{
-    Layout, entries, exists, joined, name, remove_tree, sync, sync_all, sync_parent,
-    tablespace_part,
-};
+use super::layout::{Layout, joined, sync_all, tablespace_part};
 use super::package::{Manifest, PACKAGE};
 use super::prepare::{MIGRATES_LOGICAL_REPLICATION, Source};
 use super::scratch::{Cluster, Sandbox, current_configuration, future_configuration};
 use super::{UpgradeConversion, UpgradeMarker, UpgradePlan, UpgradeStep, carry, reports};
 use crate::connection::{Connection, literal};
+use crate::directories::{entries, exists, name, remove_tree, sync, sync_parent};
 use crate::{Error, OperationLimit, Server, files, read_only};
 
 /// The first major version with logical slots that PostgreSQL itself copies to the standbys.

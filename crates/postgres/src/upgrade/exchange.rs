@@ -8,13 +8,15 @@ use std::path::Path;
 use tokio::time::Instant;
 
 use super::layout::{
-    CONTROL, DISABLED_CONTROL, Layout, create_directory, entries, exists, local_entries, name,
-    remove_tree, rename, require_absent, sync, version_of, wal_target,
+    CONTROL, DISABLED_CONTROL, Layout, local_entries, require_absent, version_of, wal_target,
 };
 use super::marker::START_OVER;
 use super::package::PACKAGE;
 use super::stage::require_checkpoint;
 use super::{UpgradeMarker, UpgradeStep, limited};
+use crate::directories::{
+    create_directory, entries, exists, is_wal, name, remove_tree, rename, sync,
+};
 use crate::{Error, OperationLimit, Server, StopMode, StopRequest, files};
 
 /// The subdirectory for the old WAL, if `pg_wal` is a link.
@@ -203,27 +205,12 @@ fn exchange_wal(layout: &Layout, old_wal: &Path) -> Result<(), Error> {
     std::os::unix::fs::symlink(target, &link).map_err(Error::file("create", link))
 }
 
-/// Returns whether PostgreSQL has made this entry of a WAL directory. The directory may be a volume with other content.
-fn is_wal(name: &str) -> bool {
-    let stem = name.split('.').next().unwrap_or_default();
-    let is_hexadecimal = stem.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_hexadecimal && (stem.len() == 24 || stem.len() == 8 && name.ends_with(".history"))
-        || [
-            "archive_status",
-            "summaries",
-            "xlogtemp",
-            "RECOVERYXLOG",
-            "RECOVERYHISTORY",
-        ]
-        .contains(&stem)
-}
-
 #[cfg(test)]
 mod tests {
     use primacy_model::SystemIdentifier;
 
-    use super::super::layout::SYNCS_LEFT;
     use super::*;
+    use crate::directories::SYNCS_LEFT;
 
     const OLD_SEGMENT: &str = "000000030000000000000007";
     const NEW_SEGMENT: &str = "000000010000000000000009";

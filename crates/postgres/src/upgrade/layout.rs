@@ -1,12 +1,11 @@
-//! The directories of an upgrade, and durable operations on them.
+//! The directories of an upgrade.
 
-use std::fs::{self, DirBuilder, File};
-use std::io::ErrorKind;
-use std::os::unix::fs::DirBuilderExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::Cancellation;
-use crate::{ControlFile, Error, files};
+use crate::directories::{CLUSTER_ENTRIES, entries, exists, mount_within, name, resolve, sync};
+use crate::{ControlFile, Error};
 
 pub(super) const CONTROL: &str = "global/pg_control";
 /// The name that pg_upgrade gives to the old control file, so that the old version cannot start.
@@ -14,30 +13,6 @@ pub(super) const DISABLED_CONTROL: &str = "global/pg_control.old";
 
 /// Threads that call fsync. They mostly wait, and a journaling file system serves concurrent calls with one commit.
 const SYNC_THREADS: usize = 32;
-/// The kernel's limit for a chain of symbolic links.
-const MAX_LINKS: usize = 40;
-
-/// The top-level entries of a data directory that make up the cluster. Each version has its own.
-pub(super) const CLUSTER_ENTRIES: [&str; 18] = [
-    "PG_VERSION",
-    "base",
-    "global",
-    "pg_commit_ts",
-    "pg_dynshmem",
-    "pg_logical",
-    "pg_multixact",
-    "pg_notify",
-    "pg_replslot",
-    "pg_serial",
-    "pg_snapshots",
-    "pg_stat",
-    "pg_stat_tmp",
-    "pg_subtrans",
-    "pg_tblspc",
-    "pg_twophase",
-    "pg_wal",
-    "pg_xact",
-];
 
 /// The top-level files that describe the old server or its WAL.
 const OBSOLETE_ENTRIES: [&str; 12] = [
@@ -72,17 +47,8 @@ pub(super) struct Layout {
 impl Layout {
     /// Also works in the middle of the exchange, when the data directory is missing.
     pub(super) fn of(data_dir: &Path) -> Result<Layout, Error> {
-        let absolute = std::path::absolute(data_dir).map_err(Error::file("resolve", data_dir))?;
-        // `components` drops a trailing slash, which would hide a link.
-        let mut data: PathBuf = absolute.components().collect();
-        for _ in 0..MAX_LINKS {
-            let Ok(target) = fs::read_link(&data) else {
-                break;
-            };
-            data = data.with_file_name("").join(target).components().collect();
-        }
-        let parent = data.parent().unwrap_or(Path::new("/"));
-        let parent = parent.canonicalize().unwrap_or_else(|_| parent.into());
+        let data = resolve(data_dir)?;
+        let parent = data.parent().unwrap_or(Path::new("/")).to_owned();
         let sibling = |suffix: &str| {
             let mut name = data.file_name().unwrap_or_default().to_owned();
             name.push(suffix);
@@ -177,18 +143,6 @@ pub(super) fn local_entries(data_dir: &Path) -> Result<Vec<PathBuf>, Error> {
     Ok(entries)
 }
 
-pub(super) fn entries(directory: &Path) -> Result<Vec<PathBuf>, Error> {
-    fs::read_dir(directory)
-        .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect())
-        .map_err(Error::file("read", directory))
-}
-
-/// Returns the last component, or an empty text if it is not UTF-8.
-pub(super) fn name(path: &Path) -> &str {
-    let name = path.file_name().and_then(|name| name.to_str());
-    name.unwrap_or_default()
-}
-
 pub(super) fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
@@ -197,15 +151,6 @@ pub(super) fn is_number(text: &str) -> bool {
 pub(super) fn version_of(data_dir: &Path) -> Option<u32> {
     let text = fs::read_to_string(data_dir.join("PG_VERSION")).ok()?;
     text.trim().parse().ok()
-}
-
-/// Returns whether the entry exists, even as a broken link. An I/O error is not taken for absence.
-pub(super) fn exists(path: &Path) -> Result<bool, Error> {
-    match path.symlink_metadata() {
-        Ok(_) => Ok(true),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(Error::file("read", path)(error)),
-    }
 }
 
 /// Fails if the path exists. The upgrade deletes its directories later, so it must not adopt one.
@@ -217,40 +162,6 @@ pub(super) fn require_absent(path: &Path) -> Result<(), Error> {
         ))),
         false => Ok(()),
     }
-}
-
-/// Creates a directory with the group access of `data_dir`. Fails if it exists.
-pub(super) fn create_directory(path: &Path, data_dir: &Path) -> Result<(), Error> {
-    let mode = match files::data_file_mode(data_dir) {
-        0o640 => 0o750,
-        _ => 0o700,
-    };
-    let created = DirBuilder::new().mode(mode).create(path);
-    // The umask may have removed the group's permissions.
-    let permissions = std::os::unix::fs::PermissionsExt::from_mode(mode);
-    created
-        .and_then(|()| fs::set_permissions(path, permissions))
-        .map_err(Error::file("create", path))
-}
-
-#[cfg(test)]
-thread_local! {
-    /// The number of calls of [`sync`] that succeed. The next one fails, which leaves the files as a crash there would.
-    pub(super) static SYNCS_LEFT: std::cell::Cell<usize> = const { std::cell::Cell::new(usize::MAX) };
-}
-
-pub(super) fn sync(path: &Path) -> Result<(), Error> {
-    #[cfg(test)]
-    if SYNCS_LEFT.replace(SYNCS_LEFT.get().saturating_sub(1)) == 0 {
-        return Err(Error::deadline("the test's crash"));
-    }
-    File::open(path)
-        .and_then(|file| file.sync_all())
-        .map_err(Error::file("flush", path))
-}
-
-pub(super) fn sync_parent(path: &Path) -> Result<(), Error> {
-    path.parent().map_or(Ok(()), sync)
 }
 
 /// Flushes these files and directories. Flushing the file system instead would wait for the writes of other programs.
@@ -269,45 +180,4 @@ pub(super) fn sync_all(paths: &[PathBuf], cancellation: &Cancellation) -> Result
 pub(super) fn joined<T>(thread: std::thread::ScopedJoinHandle<'_, T>) -> T {
     let result = thread.join();
     result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-}
-
-/// Renames durably. Never replaces a directory that has content.
-pub fn rename(from: &Path, to: &Path) -> Result<(), Error> {
-    fs::rename(from, to).map_err(Error::file("rename", from))?;
-    sync_parent(to)?;
-    match from.parent() == to.parent() {
-        true => Ok(()),
-        false => sync_parent(from),
-    }
-}
-
-/// Durably removes a file or a directory that may be missing. Follows no link, and refuses a directory with a mount point in it.
-pub(super) fn remove_tree(path: &Path) -> Result<(), Error> {
-    if !exists(path)? {
-        return Ok(());
-    }
-    if let Some(mount) = mount_within(path)? {
-        return Err(Error::NotPossible(format!(
-            "{} is not deleted, because {} is a mount point; unmount it",
-            path.display(),
-            mount.display()
-        )));
-    }
-    match path.is_dir() {
-        true => fs::remove_dir_all(path).map_err(Error::file("remove", path))?,
-        false => files::remove(path)?,
-    }
-    sync_parent(path)
-}
-
-/// Returns a mount point at or below a canonical path. Device numbers would not reveal a bind mount.
-fn mount_within(path: &Path) -> Result<Option<PathBuf>, Error> {
-    const MOUNTS: &str = "/proc/self/mountinfo";
-    let table = crate::read_lossy(MOUNTS).map_err(Error::file("read", MOUNTS))?;
-    let points = table.lines().filter_map(|line| line.split(' ').nth(4));
-    let unescape = |point: &str| {
-        let point = point.replace("\\040", " ").replace("\\011", "\t");
-        PathBuf::from(point.replace("\\012", "\n").replace("\\134", "\\"))
-    };
-    Ok(points.map(unescape).find(|point| point.starts_with(path)))
 }

@@ -28,7 +28,6 @@ use primacy_model::{UpgradeConversion, UpgradeStep};
 use tokio_util::sync::CancellationToken;
 
 pub use checks::{CheckScope, Finding, FindingLevel, UpgradeReport};
-pub use layout::rename as rename_durably;
 pub use marker::UpgradeMarker;
 pub use programs::Programs;
 pub(crate) use programs::SelectedPrograms;

@@ -17,7 +17,8 @@ use sha2::{Digest, Sha256};
 use walkdir::WalkDir;
 
 use super::Cancellation;
-use super::layout::{CLUSTER_ENTRIES, Layout, create_directory, entries, is_number, name};
+use super::layout::{Layout, is_number};
+use crate::directories::{CLUSTER_ENTRIES, create_directory, entries, name};
 use crate::{Error, files};
 
 /// In `DATA.new`, until the exchange.

@@ -7,9 +7,9 @@ use serde_json::Value;
 
 use super::carry;
 use super::consequences::Dependents;
-use super::layout::remove_tree;
 use super::scratch::{Sandbox, end_processes};
 use super::{UpgradeMarker, UpgradePlan, UpgradeStep, limited};
+use crate::directories::remove_tree;
 use crate::{ControlFile, Error, OperationLimit, Server, files};
 
 /// The first major version whose logical slots and subscriptions pg_upgrade migrates.

@@ -10,7 +10,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::checks::{Subject, UpgradeReport};
-use super::layout::{create_directory, local_entries, name, remove_tree};
+use super::layout::local_entries;
 use super::prepare::MIGRATES_LOGICAL_REPLICATION;
 use super::reports::keep_reports;
 use super::scratch::{
@@ -19,6 +19,7 @@ use super::scratch::{
 use super::{carry, limited};
 use crate::command::Run;
 use crate::connection::literal;
+use crate::directories::{create_directory, name, remove_tree};
 use crate::{Error, OperationLimit, Server, Settings};
 
 /// Maximum time to delete the scratch clusters, also after the checks' own deadline.

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use itertools::Itertools;
 
-use super::layout::name;
 use crate::command::Output;
+use crate::directories::name;
 use crate::{Error, read_lossy};
 
 /// The directory of the reports, in the new data directory.

@@ -8,11 +8,12 @@ use std::time::Duration;
 use primacy_model::{ControlData, Lsn};
 use tokio::io::{AsyncRead, AsyncWriteExt};
 
-use super::layout::{create_directory, exists, remove_tree, sync_all, tablespace_part};
+use super::layout::{sync_all, tablespace_part};
 use super::marker::START_OVER;
 use super::package::{self, Manifest, PACKAGE};
 use super::undo::remove_new_directories;
 use super::{UpgradeConversion, UpgradeMarker, UpgradePlan, UpgradeStep, limited};
+use crate::directories::{create_directory, exists, remove_tree};
 use crate::{Error, OperationLimit, Server};
 
 /// Time between checks of the replay position. No member accepts writes meanwhile.

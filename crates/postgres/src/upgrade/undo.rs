@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
-use super::layout::{CONTROL, DISABLED_CONTROL, Layout, exists, remove_tree, rename, version_of};
+use super::layout::{CONTROL, DISABLED_CONTROL, Layout, version_of};
 use super::package::PACKAGE;
 use super::reports::keep_reports;
 use super::scratch::end_processes;
 use super::{UpgradeMarker, UpgradeStep};
+use crate::directories::{exists, remove_tree, rename};
 use crate::{Error, OperationLimit, Server, files, postmaster};
 
 impl Server {
