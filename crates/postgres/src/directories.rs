@@ -104,7 +104,7 @@ pub(crate) fn sync_parent(path: &Path) -> Result<(), Error> {
 }
 
 /// Renames durably. Never replaces a directory that has content.
-pub fn rename(from: &Path, to: &Path) -> Result<(), Error> {
+pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), Error> {
     fs::rename(from, to).map_err(Error::file("rename", from))?;
     sync_parent(to)?;
     match from.parent() == to.parent() {
@@ -132,8 +132,13 @@ pub(crate) fn remove_tree(path: &Path) -> Result<(), Error> {
     sync_parent(path)
 }
 
-/// Returns a mount point at or below a canonical path. Device numbers would not reveal a bind mount.
+/// Returns a mount point at or below a canonical path.
 pub(crate) fn mount_within(path: &Path) -> Result<Option<PathBuf>, Error> {
+    Ok(mount_points()?.into_iter().find(|it| it.starts_with(path)))
+}
+
+/// Lists the mount points. Device numbers would not reveal a bind mount.
+pub(crate) fn mount_points() -> Result<Vec<PathBuf>, Error> {
     const MOUNTS: &str = "/proc/self/mountinfo";
     let table = crate::read_lossy(MOUNTS).map_err(Error::file("read", MOUNTS))?;
     let points = table.lines().filter_map(|line| line.split(' ').nth(4));
@@ -141,7 +146,7 @@ pub(crate) fn mount_within(path: &Path) -> Result<Option<PathBuf>, Error> {
         let point = point.replace("\\040", " ").replace("\\011", "\t");
         PathBuf::from(point.replace("\\012", "\n").replace("\\134", "\\"))
     };
-    Ok(points.map(unescape).find(|point| point.starts_with(path)))
+    Ok(points.map(unescape).collect())
 }
 
 /// Returns whether PostgreSQL has made this entry of a WAL directory. The directory may be a volume with other content.

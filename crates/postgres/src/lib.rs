@@ -85,7 +85,6 @@ pub use command::{CommandError, OperationLimit, withhold};
 pub use conninfo::{Conninfo, ConninfoError};
 pub use control::{ControlFile, parse_controldata};
 pub use describe::{Description, describe};
-pub use directories::rename as rename_durably;
 pub use divergence::{Divergence, LocalPosition, divergence};
 pub use error::Error;
 pub use follow::FollowChange;

@@ -113,7 +113,7 @@ fn remove_control_file(data_dir: &Path) -> Result<(), Error> {
 }
 
 /// Restricts the mode of the data directory. Copy tools keep an existing mode, and PostgreSQL refuses a world-accessible directory.
-fn restrict_mode(data_dir: &Path) -> Result<(), Error> {
+pub(crate) fn restrict_mode(data_dir: &Path) -> Result<(), Error> {
     let Ok(metadata) = std::fs::metadata(data_dir) else {
         return Ok(());
     };

@@ -4,6 +4,7 @@
 
 mod catalog;
 mod copy;
+mod exchange;
 mod lineage;
 mod replay;
 mod repository;
@@ -12,6 +13,7 @@ mod tests;
 
 pub use catalog::{Backup, BackupKind, Catalog};
 pub use copy::{RestoredCopy, tablespaces};
+pub use exchange::{Data, Directories, Places, Presence};
 pub use lineage::{ArchivedTimeline, Lineage, RestorePlan};
 pub use replay::{Replay, ReplayState};
 pub use repository::{Repository, run};

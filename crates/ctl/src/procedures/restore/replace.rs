@@ -5,18 +5,15 @@
 //! 3. A failover promotes it. **This is the point of no return.**
 //! 4. The standbys rewind. The pause lasts until one has, because a failover would elect a standby with the discarded data.
 
-use std::os::unix::fs::MetadataExt;
-
 use itertools::Itertools;
 use jiff::Timestamp;
 use primacy_client::{global_config, operations};
-use primacy_model::{Cluster, Member, Timeline};
+use primacy_model::{Cluster, Member, Timeline, readable_size};
 use primacy_net::Method;
-use primacy_postgres::backup::{tablespaces, utc};
-use primacy_postgres::rename_durably;
+use primacy_postgres::backup::{Directories, Places, Presence, RestoredCopy, tablespaces, utc};
 use serde_json::json;
 
-use super::marker::{FORMAT, Marker, Places};
+use super::marker::{FORMAT, Marker};
 use super::plan::{self, AbortStep, Obstacle, Step};
 use super::preparation::{Preparation, Wanted, last_timeline, mark};
 use super::standbys::Standbys;
@@ -41,8 +38,9 @@ pub(super) async fn run(
     member: &mut LocalMember,
     wanted: Wanted,
 ) -> Result<(), Failure> {
-    let (cluster, places) = (member.refresh().await?, Places::of(member.data_dir()));
-    let marker = match places.read()? {
+    let cluster = member.refresh().await?;
+    let places = Places::of(member.data_dir())?;
+    let marker = match Marker::read(&places.marker)? {
         Some(marker) if marker.wanted == wanted => marker,
         Some(marker) => refuse!(
             "a restore with `{}` was interrupted. Repeat that one, or run `primacy restore --abort`",
@@ -75,6 +73,9 @@ pub(super) async fn run(
         "The former data is in {}. Delete it when you no longer need it.",
         places.before.display()
     ))?;
+    if places.is_inside {
+        context.print("That is inside the data directory, so a rewind or a new copy of this member deletes it. To keep it, move it to another disk.")?;
+    }
     marker.way_back.map_or(Ok(()), |it| {
         context.print(format!(
             "To return to it, move that directory away, and run: primacy restore --replace {it}"
@@ -108,7 +109,9 @@ async fn prepare(
         repository: member.repository(),
         programs: member.programs(Some(plan.backup.major)).await?,
         plan,
-        copy: Places::of(&places.data).copy,
+        copy: RestoredCopy {
+            directory: places.copy.directory.clone(),
+        },
     };
     preparation.make_room().await?;
     progress.step(format!("All commits after {} will be lost, and logical consumers need a new copy of the data.\nStop the applications first. Routers close their sessions.", wanted.time.map(utc).unwrap_or_default()));
@@ -121,6 +124,7 @@ async fn prepare(
     {
         refuse!("the cluster's name is {scope}. Nothing was changed");
     }
+    places.provide()?;
     preparation.guard(context, async {
         preparation.replay(&progress, "shutdown", Some(&places.data)).await?;
         if !tablespaces(&places.copy.data()).is_empty() {
@@ -128,15 +132,17 @@ async fn prepare(
         }
         Ok(places.copy.alter(|it| it == "restore_command", &[("restore_command", preparation.repository.restore_command(&[]))])?)
     }).await?;
+    // An operator may have paused or resumed the cluster during the replay.
+    let present = member.read().await;
     let marker = Marker {
         format: FORMAT,
         wanted,
-        was_paused: global_config(cluster).pause,
+        was_paused: global_config(present.as_ref().unwrap_or(cluster)).pause,
         discarded,
         way_back: None,
         is_final: false,
     };
-    places.write(&marker)?;
+    marker.write(&places.marker)?;
     Ok(marker)
 }
 
@@ -152,6 +158,13 @@ fn refusal(member: &LocalMember, obstacle: Obstacle) -> Failure {
             member.config.name
         ),
         Obstacle::Upgrade(reason) => reason,
+        Obstacle::LacksCopy => {
+            "the copy was deleted or moved. Abort this restore, and begin another one".into()
+        }
+        Obstacle::Occupied => format!(
+            "{} has new content, which this restore does not overwrite. Abort this restore, and begin another one",
+            member.data_dir().display()
+        ),
     })
 }
 
@@ -160,31 +173,20 @@ fn require_replaceable(
     cluster: &Cluster,
     places: &Places,
 ) -> Result<(), Failure> {
-    if places.before.exists() {
+    if let Some(former) = places.former_data()? {
         refuse!(
             "{} has the data from before an earlier restore. Delete it, or move it away",
-            places.before.display()
+            former.display()
         );
     }
-    let device = member
-        .parent()
-        .metadata()
-        .map_err(Failure::file("read", member.parent()))?
-        .dev();
-    let is_apart = |path: &std::path::Path| {
-        path.symlink_metadata()
-            .is_ok_and(|it| it.is_symlink() || it.dev() != device)
-    };
+    places.require_exchangeable()?;
+    if let Some(name) = plan::incapable(cluster) {
+        refuse!(
+            "--replace is not possible while {name} runs Patroni, or a release of Primacy that cannot take part. Upgrade or stop that member, or use --beside"
+        );
+    }
     let obstacles = [
         (!tablespaces(&places.data).is_empty(), "with tablespaces"),
-        (
-            is_apart(&places.data),
-            "if the data directory is a mount point or a link",
-        ),
-        (
-            is_apart(&places.data.join("pg_wal")),
-            "with a separate WAL directory",
-        ),
         (member.config.citus.is_some(), "with Citus"),
         (
             global_config(cluster).standby_cluster.is_some(),
@@ -193,15 +195,6 @@ fn require_replaceable(
         (
             !member.repository().is_archive,
             "unless archive_command runs pgBackRest",
-        ),
-        (
-            cluster.members.iter().any(|it| {
-                it.data
-                    .release
-                    .as_deref()
-                    .is_none_or(|it| ["0.1.0", "0.2.0"].contains(&it))
-            }),
-            "while a member runs Patroni, or a release before 0.3.0",
         ),
     ];
     match obstacles.iter().find(|it| it.0) {
@@ -213,13 +206,18 @@ fn require_replaceable(
 }
 
 impl Replacement<'_> {
+    fn save(&self) -> Result<(), Failure> {
+        self.marker.write(&self.places.marker)
+    }
+
     async fn complete(&mut self) -> Result<(), Failure> {
         let member = self.member;
         loop {
             let cluster = member.read().await?;
-            let step = plan::next_step(self.places.observe(), &cluster, &member.config.name);
+            let found = self.places.observe()?;
+            let step = plan::next_step(self.marker.is_final, found, &cluster, &member.config.name);
             match step.map_err(|it| refusal(member, it))? {
-                Step::Exchange { sets_aside } => self.exchange(sets_aside).await?,
+                Step::Exchange { sets_aside } => self.exchange(found, sets_aside).await?,
                 Step::Promote => self.promote().await?,
                 Step::Follow => break,
             }
@@ -250,10 +248,19 @@ impl Replacement<'_> {
             .await
     }
 
-    async fn exchange(&mut self, sets_aside: bool) -> Result<(), Failure> {
+    async fn exchange(&mut self, found: Directories, sets_aside: bool) -> Result<(), Failure> {
+        if sets_aside {
+            self.require_space()?;
+        }
+        // An earlier release must not continue from here, and the marker has the present format after this write.
+        self.save()?;
         self.progress
             .step("Pausing the cluster, and stopping PostgreSQL.");
         let (member, cluster) = (self.member, self.pause().await?);
+        // Until the pause, the agent may have changed the data directory.
+        if self.places.observe()? != found {
+            return Ok(());
+        }
         if sets_aside {
             // A broken primary is a reason for a restore, and must not prevent it.
             self.marker.way_back = self
@@ -269,23 +276,37 @@ impl Replacement<'_> {
                 .into_iter()
                 .flatten()
                 .fold(self.marker.discarded, Ord::max);
-            self.places.write(&self.marker)?;
+            self.save()?;
             self.stop().await?;
-            member.owner()?.provide(&self.places.data)?;
-            rename_durably(&self.places.data, &self.places.before)?;
+            self.progress.step("Moving the former data aside.");
+            self.places.set_aside()?;
         }
         member.patch_config(json!({"backup": {"restored_at": Timestamp::now().as_second(), "discarded_timeline": self.marker.discarded}})).await?;
         // A restarted agent must not find the settings of the backup, which lack the pause.
-        let (copy, settings) = (
-            self.places.copy.data(),
-            json!(member.read().await?.config.map(|it| it.value)),
-        );
-        member.owner()?.write(
-            &copy.join("patroni.dynamic.json"),
-            &settings.to_string(),
-            0o600,
-        )?;
-        Ok(rename_durably(&copy, &self.places.data)?)
+        if self.places.observe()?.copy == Presence::Whole {
+            let settings = json!(member.read().await?.config.map(|it| it.value));
+            let path = self.places.copy.data().join("patroni.dynamic.json");
+            member.owner()?.write(&path, &settings.to_string(), 0o600)?;
+        }
+        Ok(self.places.put_in_place()?)
+    }
+
+    /// Fails if the WAL would not fit on the disk to which it moves.
+    fn require_space(&self) -> Result<(), Failure> {
+        for (directory, needed) in self.places.needed_space()? {
+            let disk = rustix::fs::statvfs(&directory).map_err(std::io::Error::from);
+            let disk = disk.map_err(Failure::file("read", &directory))?;
+            let free = disk.f_bavail * disk.f_frsize;
+            if free < needed {
+                refuse!(
+                    "the disk of {} needs {} for WAL, and {} are free. Enlarge it, or delete other files there",
+                    directory.display(),
+                    readable_size(needed),
+                    readable_size(free)
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Locks the clients out, and returns the point after their last commit. The shutdown archives it.
@@ -368,14 +389,14 @@ impl Replacement<'_> {
         self.progress.step("Starting the restored data.");
         self.start(own).await?;
         self.marker.is_final = true;
-        self.places.write(&self.marker)?;
+        self.save()?;
         self.progress
             .step("Promoting it. This is the point of no return.");
         self.progress
             .wait(Some(AGENT_TIMEOUT), async || {
                 let cluster = member.read().await?;
                 require_lead(member, &cluster)?;
-                if !self.places.observe().awaits_promotion() {
+                if !plan::awaits_promotion(self.places.observe()?) {
                     return Ok(Probe::Ready(()));
                 }
                 Ok(member
@@ -412,7 +433,7 @@ impl Replacement<'_> {
             return Ok(timeline);
         }
         self.marker.is_final = false;
-        self.places.write(&self.marker)?;
+        self.save()?;
         refuse!(
             "the cluster was resumed, and has continued with its former data. Abort this restore, and begin another one"
         )
@@ -459,18 +480,20 @@ impl Replacement<'_> {
                 .step("The cluster is paused, as before. Run `primacy resume`.");
         }
         self.places.forget()?;
-        Ok(self
-            .places
-            .copy
-            .remove(&self.member.programs(None).await?)
-            .await?)
+        remove_copy(self.member, &self.places).await
     }
 }
 
+async fn remove_copy(member: &LocalMember, places: &Places) -> Result<(), Failure> {
+    places.copy.remove(&member.programs(None).await?).await?;
+    places.release();
+    Ok(())
+}
+
 pub(super) async fn abort(context: &mut Context, member: &LocalMember) -> Result<(), Failure> {
-    let places = Places::of(member.data_dir());
-    let Some(marker) = places.read()? else {
-        places.copy.remove(&member.programs(None).await?).await?;
+    let places = Places::of(member.data_dir())?;
+    let Some(marker) = Marker::read(&places.marker)? else {
+        remove_copy(member, &places).await?;
         return context.print("No restore is in progress on this host.");
     };
     let replacement = Replacement {
@@ -479,28 +502,39 @@ pub(super) async fn abort(context: &mut Context, member: &LocalMember) -> Result
         marker,
         progress: Progress::of(context),
     };
-    let places = &replacement.places;
+    let Replacement { places, marker, .. } = &replacement;
     let is_undone = loop {
-        match plan::next_abort_step(replacement.marker.is_final, places.observe()) {
+        match plan::next_abort_step(marker.is_final, places.observe()?) {
             AbortStep::Refuse => refuse!(
                 "the restore has passed its point of no return. Finish it: `primacy restore --replace {}`",
-                replacement.marker.wanted
+                marker.wanted
             ),
-            AbortStep::TakeBack => {
-                replacement.pause().await?;
-                replacement.stop().await?;
-                rename_durably(&places.data, &places.copy.data())?;
+            AbortStep::LacksFormerData => refuse!(
+                "{} is missing. Move it back, or finish the restore: `primacy restore --replace {}`",
+                places.before.display(),
+                marker.wanted
+            ),
+            AbortStep::PutBack { stops } => {
+                replacement.save()?;
+                if stops {
+                    replacement.pause().await?;
+                    replacement.stop().await?;
+                }
+                // The agent may have made the copy a standby before the pause began.
+                let found = places.observe()?;
+                if plan::next_abort_step(false, found) == (AbortStep::PutBack { stops }) {
+                    places.put_back()?;
+                }
             }
-            AbortStep::PutBack => rename_durably(&places.before, &places.data)?,
             AbortStep::End { is_undone } => break is_undone,
         }
     };
     replacement.end().await?;
-    if !is_undone {
-        return context.print(format!(
+    match places.former_data()?.filter(|_| !is_undone) {
+        Some(former) => context.print(format!(
             "The cluster was resumed meanwhile, and keeps the data that it has now. {} stays.",
-            places.before.display()
-        ));
+            former.display()
+        )),
+        None => context.print("The restore is undone. The agents continue with the former data."),
     }
-    context.print("The restore is undone. The agents continue with the former data.")
 }

@@ -9,32 +9,10 @@ mod tests;
 use std::time::Duration;
 
 use primacy_client::status::Status;
-use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind, Timeline};
-
-/// What the directories of this host contain.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Directories {
-    /// The copy is still in its own directory.
-    pub(super) has_copy: bool,
-    /// The former data has been set aside.
-    pub(super) has_before: bool,
-    pub(super) data: Data,
-}
-
-/// The content of the data directory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Data {
-    Unused,
-    /// A restore that pauses at its target. Outside a pause, an agent may make it a standby.
-    AtTarget,
-    Other,
-}
-
-impl Directories {
-    pub(super) fn awaits_promotion(self) -> bool {
-        !self.has_copy && self.data == Data::AtTarget
-    }
-}
+use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind, RESTORE_FORMAT, Timeline};
+use primacy_postgres::backup::Data::{AtTarget, Other, Vacant};
+use primacy_postgres::backup::Directories;
+use primacy_postgres::backup::Presence::{Absent, Partial, Whole};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
@@ -51,19 +29,32 @@ pub(super) enum Step {
 pub(super) enum AbortStep {
     /// The restore has passed its point of no return.
     Refuse,
-    /// Pause the cluster, stop PostgreSQL, and return the copy to its directory.
-    TakeBack,
-    PutBack,
+    /// Someone has removed the former data, so the copy is all that this host has.
+    LacksFormerData,
+    /// Return the former data to the data directory. `stops` pauses the cluster and stops PostgreSQL first.
+    PutBack { stops: bool },
     /// Resume the cluster, and delete the copy.
-    End {
-        is_undone: bool,
-    },
+    End { is_undone: bool },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
     OtherLeader(MemberName),
     Upgrade(String),
+    /// Someone has removed the copy.
+    LacksCopy,
+    /// The former data has left, and something other than the copy has taken its place.
+    Occupied,
+}
+
+/// Returns a member whose agent would not play its part. Release 0.3.0 does, but does not announce it.
+pub(super) fn incapable(cluster: &Cluster) -> Option<&MemberName> {
+    let is_capable = |it: &Member| {
+        it.data.restore_format == Some(RESTORE_FORMAT)
+            || it.data.release.as_deref() == Some("0.3.0")
+    };
+    let mut members = cluster.members.iter();
+    members.find(|it| !is_capable(it)).map(|it| &it.name)
 }
 
 /// Returns why the member `own` must not change its data now.
@@ -76,36 +67,43 @@ pub(super) fn require_lead(cluster: &Cluster, own: &MemberName) -> Result<(), Ob
     }
 }
 
+pub(super) fn awaits_promotion(found: Directories) -> bool {
+    found.copy == Absent && found.data == AtTarget
+}
+
+/// `is_final` is that of the marker.
 pub(super) fn next_step(
-    directories: Directories,
+    is_final: bool,
+    found: Directories,
     cluster: &Cluster,
     own: &MemberName,
 ) -> Result<Step, Obstacle> {
-    let step = if directories.has_copy {
-        Step::Exchange {
-            sets_aside: !directories.has_before,
+    let step = match (found.copy, found.before, found.data) {
+        (Absent, Absent | Whole, AtTarget) => Step::Promote,
+        // After the promotion, any member may lead, and the agent may have replaced this member's data.
+        _ if is_final => return Ok(Step::Follow),
+        (Absent, Absent | Whole, Other) => return Ok(Step::Follow),
+        (Absent, ..) => return Err(Obstacle::LacksCopy),
+        (Whole, Absent, _) | (Whole, Partial, Vacant) => Step::Exchange { sets_aside: true },
+        (Whole, Whole, Vacant) | (Partial, Absent | Whole, Vacant) => {
+            Step::Exchange { sets_aside: false }
         }
-    } else if directories.awaits_promotion() {
-        Step::Promote
-    } else {
-        // After the promotion, any member may lead.
-        return Ok(Step::Follow);
+        _ => return Err(Obstacle::Occupied),
     };
     require_lead(cluster, own).map(|()| step)
 }
 
 /// `is_final` is that of the marker.
-pub(super) fn next_abort_step(is_final: bool, directories: Directories) -> AbortStep {
-    if is_final {
-        AbortStep::Refuse
-    } else if !directories.has_before {
-        AbortStep::End { is_undone: true }
-    } else if directories.awaits_promotion() {
-        AbortStep::TakeBack
-    } else if directories.data == Data::Unused {
-        AbortStep::PutBack
-    } else {
-        AbortStep::End { is_undone: false }
+pub(super) fn next_abort_step(is_final: bool, found: Directories) -> AbortStep {
+    match (found.copy, found.before, found.data) {
+        _ if is_final => AbortStep::Refuse,
+        (Partial, Absent, Vacant) | (Absent, Absent, AtTarget) => AbortStep::LacksFormerData,
+        (_, Absent, _) => AbortStep::End { is_undone: true },
+        (Absent, Whole, AtTarget) => AbortStep::PutBack { stops: true },
+        (_, Whole, Vacant) | (Absent | Whole, Partial, Vacant) => {
+            AbortStep::PutBack { stops: false }
+        }
+        _ => AbortStep::End { is_undone: false },
     }
 }
 

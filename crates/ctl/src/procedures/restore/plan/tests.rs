@@ -17,54 +17,63 @@ fn led_by(name: Option<&str>) -> Cluster {
 }
 
 /// Each state of the directories, with the step of a repetition and that of `--abort`.
-fn states() -> Vec<(Directories, Step, AbortStep)> {
-    use AbortStep::{End, PutBack, TakeBack};
-    use Data::{AtTarget, Other, Unused};
+fn states() -> Vec<(Directories, Result<Step, Obstacle>, AbortStep)> {
+    use AbortStep::{End, LacksFormerData, PutBack};
+    use Obstacle::{LacksCopy, Occupied};
     use Step::{Exchange, Follow, Promote};
-    let (all, rest) = (
-        Exchange { sets_aside: true },
-        Exchange { sets_aside: false },
-    );
-    let (undone, stays) = (End { is_undone: true }, End { is_undone: false });
+    const ALL: Step = Exchange { sets_aside: true };
+    const REST: Step = Exchange { sets_aside: false };
+    const UNDONE: AbortStep = End { is_undone: true };
+    const STAYS: AbortStep = End { is_undone: false };
+    const BACK: AbortStep = PutBack { stops: false };
+    const STOP: AbortStep = PutBack { stops: true };
+    // The copy, the former data, and the data directory.
     let rows = [
         // Nothing has moved. The former data may be missing, or an earlier restore.
-        (true, false, Other, all, undone),
-        (true, false, Unused, all, undone),
-        (true, false, AtTarget, all, undone),
-        // Between the two renames.
-        (true, true, Unused, rest, PutBack),
-        // The cluster was resumed there, and the agent has filled the data directory.
-        (true, true, Other, rest, stays),
-        (true, true, AtTarget, rest, stays),
+        (Whole, Absent, Other, Ok(ALL), UNDONE),
+        (Whole, Absent, Vacant, Ok(ALL), UNDONE),
+        (Whole, Absent, AtTarget, Ok(ALL), UNDONE),
+        // The former data leaves, has left, and the copy arrives. `--abort` passes the same states backwards.
+        (Whole, Partial, Vacant, Ok(ALL), BACK),
+        (Whole, Whole, Vacant, Ok(REST), BACK),
+        (Partial, Whole, Vacant, Ok(REST), BACK),
         // The copy is in place. Then it is promoted, or has become a standby.
-        (false, true, AtTarget, Promote, TakeBack),
-        (false, true, Other, Follow, stays),
-        // An operator has deleted something.
-        (false, true, Unused, Follow, PutBack),
-        (false, false, AtTarget, Promote, undone),
-        (false, false, Other, Follow, undone),
-        (false, false, Unused, Follow, undone),
+        (Absent, Whole, AtTarget, Ok(Promote), STOP),
+        (Absent, Whole, Other, Ok(Follow), STAYS),
+        // An operator has removed the former data.
+        (Partial, Absent, Vacant, Ok(REST), LacksFormerData),
+        (Absent, Absent, AtTarget, Ok(Promote), LacksFormerData),
+        // An operator has removed the copy.
+        (Absent, Absent, Other, Ok(Follow), UNDONE),
+        (Absent, Absent, Vacant, Err(LacksCopy), UNDONE),
+        (Absent, Partial, Vacant, Err(LacksCopy), BACK),
+        (Absent, Whole, Vacant, Err(LacksCopy), BACK),
+        (Absent, Partial, Other, Err(LacksCopy), STAYS),
+        (Absent, Partial, AtTarget, Err(LacksCopy), STAYS),
+        // An operator or an agent has filled the data directory. Nothing may overwrite that.
+        (Whole, Whole, Other, Err(Occupied), STAYS),
+        (Whole, Whole, AtTarget, Err(Occupied), STAYS),
+        (Whole, Partial, Other, Err(Occupied), STAYS),
+        (Whole, Partial, AtTarget, Err(Occupied), STAYS),
+        (Partial, Whole, Other, Err(Occupied), STAYS),
+        (Partial, Whole, AtTarget, Err(Occupied), STAYS),
+        (Partial, Absent, Other, Err(Occupied), UNDONE),
+        (Partial, Absent, AtTarget, Err(Occupied), UNDONE),
+        // No step leaves both in parts.
+        (Partial, Partial, Vacant, Err(Occupied), STAYS),
+        (Partial, Partial, Other, Err(Occupied), STAYS),
+        (Partial, Partial, AtTarget, Err(Occupied), STAYS),
     ];
-    let state = |(has_copy, has_before, data, step, abort)| {
-        let directories = Directories {
-            has_copy,
-            has_before,
-            data,
-        };
-        (directories, step, abort)
-    };
+    let state =
+        |(copy, before, data, step, abort)| (Directories { copy, before, data }, step, abort);
     rows.map(state).into()
 }
 
 #[test]
 fn the_table_has_every_state() {
-    let all = [Data::Unused, Data::AtTarget, Data::Other];
-    for (has_copy, has_before, data) in iproduct!([false, true], [false, true], all) {
-        let state = Directories {
-            has_copy,
-            has_before,
-            data,
-        };
+    let parts = [Absent, Partial, Whole];
+    for (copy, before, data) in iproduct!(parts, parts, [Vacant, AtTarget, Other]) {
+        let state = Directories { copy, before, data };
         assert!(states().iter().any(|it| it.0 == state), "{state:?}");
     }
 }
@@ -72,12 +81,12 @@ fn the_table_has_every_state() {
 #[test]
 fn each_state_is_continued_unless_another_member_leads() {
     for (state, step, _) in states() {
-        let next = |leader| next_step(state, &led_by(leader), &"pg1".into());
-        assert_eq!(next(None), Ok(step), "{state:?}");
-        assert_eq!(next(Some("pg1")), Ok(step), "{state:?}");
+        let next = |leader| next_step(false, state, &led_by(leader), &"pg1".into());
+        assert_eq!(next(None), step, "{state:?}");
+        assert_eq!(next(Some("pg1")), step, "{state:?}");
         let expected = match step {
-            Step::Follow => Ok(step),
-            _ => Err(Obstacle::OtherLeader("pg2".into())),
+            Ok(Step::Follow) | Err(_) => step,
+            Ok(_) => Err(Obstacle::OtherLeader("pg2".into())),
         };
         assert_eq!(next(Some("pg2")), expected, "{state:?}");
     }
@@ -87,7 +96,50 @@ fn each_state_is_continued_unless_another_member_leads() {
 fn each_state_is_undone_until_the_point_of_no_return() {
     for (state, _, step) in states() {
         assert_eq!(next_abort_step(false, state), step, "{state:?}");
+    }
+}
+
+#[test]
+fn no_file_moves_after_the_point_of_no_return() {
+    for (state, step, _) in states() {
+        let expected = match step {
+            Ok(Step::Promote) => Step::Promote,
+            _ => Step::Follow,
+        };
+        let next = next_step(true, state, &led_by(None), &"pg1".into());
+        assert_eq!(next, Ok(expected), "{state:?}");
         assert_eq!(next_abort_step(true, state), AbortStep::Refuse);
+    }
+}
+
+#[test]
+fn the_announced_format_counts_and_not_the_release() {
+    for (release, restore_format, is_capable) in [
+        (None, None, false),
+        (Some("0.2.0"), None, false),
+        (Some("0.3.0"), None, true),
+        (Some("9.1.0"), Some(RESTORE_FORMAT), true),
+        (Some("9.1.0"), Some(RESTORE_FORMAT + 1), false),
+    ] {
+        let data = MemberData {
+            release: release.map(String::from),
+            restore_format,
+            ..MemberData::default()
+        };
+        let cluster = Cluster {
+            members: vec![member(data)],
+            ..Cluster::default()
+        };
+        assert_eq!(incapable(&cluster).is_none(), is_capable, "{release:?}");
+    }
+}
+
+fn member(data: MemberData) -> Member {
+    Member {
+        name: "pg2".into(),
+        version: Version(1),
+        session: None,
+        data,
     }
 }
 
@@ -121,15 +173,10 @@ fn a_standby_gets_one_new_copy_if_it_cannot_rewind() {
             Fail(&failure),
         ),
     ] {
-        let member = Member {
-            name: "pg2".into(),
-            version: Version(1),
-            session: None,
-            data: MemberData {
-                problems: Vec::from_iter(problem.map(|it| Problem::new(it, "pg2", "text"))),
-                ..MemberData::default()
-            },
-        };
+        let member = member(MemberData {
+            problems: Vec::from_iter(problem.map(|it| Problem::new(it, "pg2", "text"))),
+            ..MemberData::default()
+        });
         let status = Status {
             state: state.map(String::from),
             streams: streams.is_some(),
