@@ -6,6 +6,7 @@ use std::time::Duration;
 use primacy_config::scalar::patch;
 use primacy_config::{Effective, GlobalConfig, SynchronousMode};
 use primacy_model::{Cluster, ReplicationState, State, UPGRADE_FORMAT, slot_name};
+use primacy_postgres::backup::{Outdated, Repository};
 use primacy_postgres::{CheckScope, Finding, FindingLevel, OperationLimit, UpgradeReport};
 use tokio_util::sync::CancellationToken;
 
@@ -14,6 +15,8 @@ use crate::clock::within;
 
 /// Maximum time for the checks. The rehearsal takes as long as `pg_upgrade` and a load of the schema.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+/// Maximum time for `pgbackrest version`, which reads no file.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Upgrader {
     /// Runs this member's checks. If the caller stops waiting, they are cancelled, and still delete their files.
@@ -63,6 +66,7 @@ impl Upgrader {
             finding(FindingLevel::Warning, text)
         };
         findings.extend(warnings.into_iter().map(warning));
+        findings.extend(outdated_archiver(&effective, order.to).await);
         let kept = order.keep.as_ref().and_then(|name| cluster.member(name));
         findings.extend(kept.filter(|it| it.data.tags.nofailover()).map(|it| {
             let text = format!("{} has the tag nofailover: remove it before a --revert, which makes this member the only one with data", it.name);
@@ -171,6 +175,32 @@ fn of_cluster(cluster: &Cluster, global: &GlobalConfig, order: &Order) -> Vec<Fi
         }
     }
     findings
+}
+
+/// Warns if this member could not archive the WAL of the new version.
+async fn outdated_archiver(effective: &Effective, to: u32) -> Option<Finding> {
+    let local = &effective.local;
+    let repository = Repository::new(&local.scope, local.postgresql.archive_command());
+    if !repository.is_archive {
+        return None;
+    }
+    let (text, remedy) = match repository.outdated_for(to, within(VERSION_TIMEOUT)).await {
+        Ok(None) => return None,
+        Ok(Some(Outdated { installed, needed })) => (
+            format!(
+                "pgBackRest {installed} predates PostgreSQL {to}: after the upgrade, archiving and backups fail, and WAL fills the disk"
+            ),
+            format!("Install pgBackRest {needed} or later first"),
+        ),
+        Err(error) => (
+            format!("the version of pgBackRest is unknown: {error}"),
+            format!("Make sure that it supports PostgreSQL {to}"),
+        ),
+    };
+    Some(Finding {
+        remedy: Some(remedy),
+        ..finding(FindingLevel::Warning, text)
+    })
 }
 
 fn delayed_replay(effective: &Effective) -> Option<Finding> {

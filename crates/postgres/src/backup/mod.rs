@@ -6,6 +6,7 @@ mod catalog;
 mod copy;
 mod exchange;
 mod lineage;
+mod release;
 mod replay;
 mod repository;
 #[cfg(test)]
@@ -15,6 +16,7 @@ pub use catalog::{Backup, BackupKind, Catalog};
 pub use copy::{RestoredCopy, tablespaces};
 pub use exchange::{Data, Directories, Places, Presence};
 pub use lineage::{ArchivedTimeline, Lineage, RestorePlan};
+pub use release::Outdated;
 pub use replay::{Replay, ReplayState};
 pub use repository::{Repository, run};
 
