@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::global_config;
+use crate::operations::pause::is_for_restore;
 
 const WAIT: &str = "Wait. If it lasts, `primacy why` prints the reason.";
 
@@ -120,7 +121,9 @@ impl fmt::Display for Incident {
 fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> {
     let global = global_config(cluster);
     let is_requested = cluster.failover.as_ref().is_some_and(|it| !matches!(it.scheduled_at, Some(ScheduledAt::At { timestamp, .. }) if timestamp > jiff::Timestamp::now()));
-    let wait = if global.pause {
+    let wait = if is_for_restore(cluster) {
+        "A restore has paused the cluster. If its command has ended, repeat it on that host, or run `primacy restore --abort` there."
+    } else if global.pause {
         "The cluster is paused: `primacy resume` lets the agents act."
     } else {
         WAIT

@@ -469,6 +469,11 @@ let text = format!("restore_command on {name} does not return {file}, which the 
         let Self {
             cluster, global, ..
         } = self;
+        if crate::operations::pause::is_for_restore(cluster) {
+            return Failover::Fails(
+                "`primacy restore --replace` is not complete; if it was interrupted, repeat it on its host".into(),
+            );
+        }
         let Some(leader) = cluster.leader_name() else {
             return Failover::Fails(
                 "the cluster has no leader; `primacy why` prints the reason".into(),

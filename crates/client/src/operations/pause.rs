@@ -42,11 +42,57 @@ pub fn unaware(cluster: &Cluster) -> impl Iterator<Item = &MemberName> {
         .map(|it| &it.name)
 }
 
+/// Returns whether `restore --replace` holds the pause. Its end would let the members continue with the discarded data.
+///
+/// The setting stays if an operator has given the restore up by `resume`, but the members have then passed its timeline.
+pub fn is_for_restore(cluster: &Cluster) -> bool {
+    let global = crate::global_config(cluster);
+    let lowest = cluster
+        .members
+        .iter()
+        .filter_map(|it| it.data.timeline)
+        .min();
+    let discarded = global.backup.discarded_timeline;
+    global.pause && discarded.is_some() && lowest <= discarded
+}
+
 #[cfg(test)]
 mod tests {
     use primacy_model::{MemberData, Session, Version};
 
     use super::*;
+
+    #[test]
+    fn a_pause_is_for_a_restore_while_a_member_may_have_the_discarded_data() {
+        for (pause, discarded, timelines, expected) in [
+            (true, Some(2), [None, Some(2)], true),
+            (true, Some(2), [Some(3), Some(2)], true),
+            (true, Some(2), [None, None], true),
+            (true, Some(2), [None, Some(3)], false),
+            (true, None, [None, None], false),
+            (false, Some(2), [Some(2), Some(2)], false),
+        ] {
+            let member = |timeline: Option<u32>| Member {
+                name: "pg1".into(),
+                version: Version(1),
+                session: None,
+                data: MemberData {
+                    timeline: timeline.map(primacy_model::Timeline),
+                    ..MemberData::default()
+                },
+            };
+            let config = json!({"pause": pause, "backup": {"discarded_timeline": discarded}});
+            let cluster = Cluster {
+                members: timelines.map(member).into(),
+                config: Some(primacy_model::DynamicConfig {
+                    value: config.as_object().unwrap().clone(),
+                    version: Version(1),
+                }),
+                ..Cluster::default()
+            };
+            assert_eq!(is_for_restore(&cluster), expected, "{config} {timelines:?}");
+        }
+    }
 
     #[test]
     fn only_a_member_with_an_agent_can_miss_the_pause() {
