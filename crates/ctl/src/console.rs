@@ -56,7 +56,7 @@ impl ErrorStream {
 
 enum Request {
     Line(oneshot::Sender<io::Result<String>>),
-    Everything(oneshot::Sender<io::Result<String>>),
+    Everything(usize, oneshot::Sender<io::Result<String>>),
 }
 
 impl Console {
@@ -202,7 +202,12 @@ impl Console {
 
     /// Everything that is left of the input.
     pub(crate) async fn read_everything(&mut self) -> Result<String, Failure> {
-        self.ask(Request::Everything).await
+        self.read_at_most(MAX_INPUT_BYTES).await
+    }
+
+    /// Like [`Console::read_everything`], but fails for more than `limit` bytes.
+    pub(crate) async fn read_at_most(&mut self, limit: usize) -> Result<String, Failure> {
+        self.ask(|reply| Request::Everything(limit, reply)).await
     }
 
     async fn line(&mut self) -> Result<String, Failure> {
@@ -217,7 +222,7 @@ impl Console {
 
     async fn ask(
         &mut self,
-        request: fn(oneshot::Sender<io::Result<String>>) -> Request,
+        request: impl FnOnce(oneshot::Sender<io::Result<String>>) -> Request,
     ) -> Result<String, Failure> {
         let (reply, answer) = oneshot::channel();
         self.input
@@ -239,8 +244,8 @@ fn read_on_request(mut input: impl BufRead + Send + 'static) -> mpsc::Sender<Req
         for request in requests {
             let _ = match request {
                 Request::Line(reply) => reply.send(read_line(&mut input)),
-                Request::Everything(reply) => {
-                    let bytes = file::read_to_end(&mut input, MAX_INPUT_BYTES);
+                Request::Everything(limit, reply) => {
+                    let bytes = file::read_to_end(&mut input, limit);
                     reply.send(bytes.and_then(|it| String::from_utf8(it).map_err(io::Error::other)))
                 }
             };

@@ -83,12 +83,17 @@ impl Account {
     }
 
     /// Replaces a file in one step, with one that belongs to this user.
-    pub(crate) fn write(&self, path: &Path, content: &str, mode: u32) -> Result<(), Failure> {
+    pub(crate) fn write(
+        &self,
+        path: &Path,
+        content: &(impl AsRef<[u8]> + ?Sized),
+        mode: u32,
+    ) -> Result<(), Failure> {
         let write = || -> io::Result<()> {
             let directory = path.parent().unwrap_or(Path::new("."));
             create_directories(directory)?;
             let mut file = tempfile::NamedTempFile::new_in(directory)?;
-            file.write_all(content.as_bytes())?;
+            file.write_all(content.as_ref())?;
             fchown(&file, Some(self.0.uid.into()), Some(self.0.gid.into()))?;
             file.as_file()
                 .set_permissions(Permissions::from_mode(mode))?;

@@ -1,11 +1,11 @@
 //! Writes a host's files, and starts its service. Each step can be repeated.
 
 use std::fs;
+use std::path::PathBuf;
 
-use primacy_postgres::read_lossy;
 use serde_json::Value;
 
-use super::invitation::{Invitation, Keys, Role};
+use super::invitation::{Content, Invitation, Keys, Role};
 use super::layout::Layout;
 use super::record::{Record, Stage};
 use super::{files, requirements};
@@ -45,20 +45,33 @@ impl Layout {
                 .write(&stanza, &files::stanza(self, invitation), 0o644)?;
         }
         let path = self.backup_config();
-        let present = read_lossy(&path).ok();
-        if let Some(text) = invitation
-            .backup_config
-            .as_ref()
-            .filter(|it| present.as_ref() != Some(it))
-        {
+        let Some(wanted) = invitation.backup_config.as_ref().map(Content::bytes) else {
+            return Ok(());
+        };
+        if let Some(present) = Content::read(&path)? {
+            if present.bytes() == wanted {
+                return Ok(());
+            }
             // The former file may have the only copy of a passphrase.
             let mut copies = (1..).map(|it: u32| path.with_added_extension(format!("before-{it}")));
-            if let Some((present, copy)) = present.zip(copies.find(|it| !it.exists())) {
-                self.account.write(&copy, &present, 0o600)?;
+            if let Some(copy) = copies.find(|it| !it.exists()) {
+                self.account.write(&copy, present.bytes(), 0o600)?;
             }
-            self.account.write(&path, text, 0o600)?;
         }
-        Ok(())
+        self.account.write(&path, wanted, 0o600)
+    }
+
+    /// Returns the files in pgBackRest's `conf.d` that `join` would not write. They may have secrets, or belong to other clusters.
+    pub(super) fn other_backup_files(&self, invitation: &Invitation) -> Vec<PathBuf> {
+        let stanza = files::stanza(self, invitation);
+        let entries = fs::read_dir(self.pgbackrest().join("conf.d"));
+        let paths = entries.into_iter().flatten().flatten().map(|it| it.path());
+        let is_stanza = |path: &PathBuf| {
+            Content::read(path).is_ok_and(|it| it.is_some_and(|it| it.bytes() == stanza.as_bytes()))
+        };
+        paths
+            .filter(|it| it.extension().is_some_and(|it| it == "conf") && !is_stanza(it))
+            .collect()
     }
 
     /// Writes everything but the configuration.

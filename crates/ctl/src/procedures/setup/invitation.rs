@@ -1,6 +1,7 @@
 //! Everything that a host needs to join. It is a lasting credential, so no type here has `Debug`, and no error quotes it.
 
-use std::path::PathBuf;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -16,7 +17,11 @@ use crate::cli::Options;
 use crate::error::refuse;
 
 const MAGIC: &str = "primacy-invitation";
-const FORMAT: u32 = 1;
+/// Format 2 adds [`Content::Bytes`]. An invitation without them has format 1, which release 0.3.0 reads.
+const FORMAT: u32 = 2;
+
+/// Maximum bytes of an invitation, and of a file in it. A usual invitation has 7 kB.
+pub(super) const MAX_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -79,7 +84,36 @@ pub(super) struct Invitation {
     pub(super) contacts: Vec<String>,
     pub(super) keys: Keys,
     /// The content of `pgbackrest.conf`.
-    pub(super) backup_config: Option<String>,
+    pub(super) backup_config: Option<Content>,
+}
+
+/// The exact content of a file. A passphrase may have any encoding.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(super) enum Content {
+    Text(String),
+    Bytes(Vec<u8>),
+}
+
+impl Content {
+    /// Returns `None` only if the file does not exist.
+    pub(super) fn read(path: &Path) -> Result<Option<Self>, Failure> {
+        match primacy_config::file::read(path, MAX_BYTES) {
+            Err(error) if error.kind() == ErrorKind::NotFound && !path.is_symlink() => Ok(None),
+            Err(error) => Err(Failure::file("read", path)(error)),
+            Ok(bytes) => Ok(Some(match String::from_utf8(bytes) {
+                Ok(text) => Content::Text(text),
+                Err(error) => Content::Bytes(error.into_bytes()),
+            })),
+        }
+    }
+
+    pub(super) fn bytes(&self) -> &[u8] {
+        match self {
+            Content::Text(text) => text.as_bytes(),
+            Content::Bytes(bytes) => bytes,
+        }
+    }
 }
 
 impl Authorities {
@@ -122,7 +156,11 @@ impl Invitation {
             .chunks(57)
             .map(|it| STANDARD.encode(it))
             .join("\n");
-        format!("{MAGIC} {FORMAT} {:x}\n{lines}\n", Sha256::digest(&json))
+        let format = match self.backup_config {
+            Some(Content::Bytes(_)) => FORMAT,
+            _ => 1,
+        };
+        format!("{MAGIC} {format} {:x}\n{lines}\n", Sha256::digest(&json))
     }
 
     pub(super) fn parse(text: &str) -> Result<Self, Failure> {

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use itertools::Itertools;
 use tokio::time::timeout;
 
-use super::invitation::{Invitation, Role};
+use super::invitation::{Content, Invitation, MAX_BYTES, Role};
 use super::layout::Layout;
 use super::record::Record;
 use super::requirements;
@@ -18,6 +18,7 @@ use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
 use crate::host::LocalMember;
+use crate::procedures::steps::Progress;
 
 /// Maximum time to learn the other members. During `rekey`, the store has no majority, and clients may be waiting.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -75,12 +76,27 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         major: member.major().await?.unwrap_or(own.major),
         contacts: contacts.collect(),
         keys: authorities.issue(role, &address)?,
-        backup_config: primacy_postgres::read_lossy(layout.backup_config())
-            .ok()
-            .filter(|_| role == Role::Member),
+        backup_config: match role {
+            Role::Member => Content::read(&layout.backup_config())?,
+            _ => None,
+        },
         address,
     }
     .text();
+    if text.len() > MAX_BYTES {
+        refuse!(
+            "{} is too large for an invitation",
+            layout.backup_config().display()
+        );
+    }
+    if role == Role::Member {
+        for path in layout.other_backup_files(&own) {
+            Progress::of(context).step(format!(
+                "The invitation does not contain {}. If the backups of this cluster need it, copy it to the other host.",
+                path.display()
+            ));
+        }
+    }
     let Some(path) = context.options.text("output").map(Path::new) else {
         return context.console.write(&text);
     };

@@ -8,7 +8,7 @@ use primacy_model::{Cluster, ConnUrl, ProblemKind, ReplicationState, slot_name};
 use primacy_net::{ClientOptions, HttpClient, TlsClientOptions, Verify};
 use tokio::time::Instant;
 
-use super::invitation::{Invitation, Role, endpoint};
+use super::invitation::{Invitation, MAX_BYTES, Role, endpoint};
 use super::layout::Layout;
 use super::record::{FORMAT, Record, Stage};
 use super::{files, rekey, requirements, votes};
@@ -21,6 +21,9 @@ use crate::procedures::steps::{Probe, Progress};
 use crate::sql::connection::Connection;
 use crate::sql::libpq::Login;
 
+/// Maximum bytes of the input. It may have a greeting before the invitation, and other line ends.
+const MAX_INPUT_BYTES: usize = 2 * MAX_BYTES;
+
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let invitation = Invitation::parse(&match context
         .options
@@ -29,11 +32,12 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         .map(Path::new)
     {
         Some(path) => String::from_utf8_lossy(
-            &crate::console::read_file(path).map_err(Failure::file("read", path))?,
+            &primacy_config::file::read(path, MAX_INPUT_BYTES)
+                .map_err(Failure::file("read", path))?,
         )
         .into(),
         None if std::io::IsTerminal::is_terminal(&std::io::stdin()) => String::new(),
-        None => context.console.read_everything().await?,
+        None => context.console.read_at_most(MAX_INPUT_BYTES).await?,
     })?;
     let (layout, progress) = (
         Layout::new(&context.options, invitation.role)?,
