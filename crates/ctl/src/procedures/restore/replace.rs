@@ -76,11 +76,15 @@ pub(super) async fn run(
     if places.is_inside {
         context.print("That is inside the data directory, so a rewind or a new copy of this member deletes it. To keep it, move it to another disk.")?;
     }
-    marker.way_back.map_or(Ok(()), |it| {
+    if let Some(point) = marker.way_back {
         context.print(format!(
-            "To return to it, move that directory away, and run: primacy restore --replace {it}"
-        ))
-    })
+            "To return to it, move that directory away, and run: primacy restore --replace {point}"
+        ))?;
+    }
+    // Only the marker has the way back, so a repetition must find it until it is printed.
+    places.forget()?;
+    places.release();
+    Ok(())
 }
 
 /// Runs the checks and step 1.
@@ -228,7 +232,8 @@ impl Replacement<'_> {
             self.member.config.name
         ));
         self.wait_for_standbys(timeline).await?;
-        self.end().await
+        self.end_pause().await?;
+        remove_copy(member, &self.places).await
     }
 
     /// Pauses the cluster, and returns it once all agents that respond know that.
@@ -473,14 +478,13 @@ impl Replacement<'_> {
         self.member.patch_config(json!({"pause": self.marker.was_paused.then_some(true), "backup": {"discarded_timeline": null}})).await
     }
 
-    async fn end(&self) -> Result<(), Failure> {
+    async fn end_pause(&self) -> Result<(), Failure> {
         self.resume().await?;
         if self.marker.was_paused {
             self.progress
                 .step("The cluster is paused, as before. Run `primacy resume`.");
         }
-        self.places.forget()?;
-        remove_copy(self.member, &self.places).await
+        Ok(())
     }
 }
 
@@ -529,7 +533,10 @@ pub(super) async fn abort(context: &mut Context, member: &LocalMember) -> Result
             AbortStep::End { is_undone } => break is_undone,
         }
     };
-    replacement.end().await?;
+    replacement.end_pause().await?;
+    // In this order: with a marker, a copy that is half deleted would count as ready.
+    places.forget()?;
+    remove_copy(member, places).await?;
     match places.former_data()?.filter(|_| !is_undone) {
         Some(former) => context.print(format!(
             "The cluster was resumed meanwhile, and keeps the data that it has now. {} stays.",
