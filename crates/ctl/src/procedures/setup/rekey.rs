@@ -21,7 +21,7 @@ Now run `primacy invite --address HOST | ssh HOST primacy join --rekey` from thi
 1. for the other standbys, and with --witness for witnesses;
 2. for the leader;
 3. at once, with --router for the routers. Their clients wait from step 2 until then.
-Then run `primacy resume`, and give the applications the new all.pem.
+Then run `primacy resume` if the cluster is paused, and give the applications the new all.pem.
 After a theft, also change the applications' passwords and the credentials of the backup repository.";
 
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
@@ -68,7 +68,7 @@ pub(super) async fn require_pause(context: &mut Context, layout: &Layout) -> Res
             let is_harmless = is_paused || !member.pg_ctl(&["status"]).await?;
             Ok(Probe::ready_if(
                 is_harmless,
-                "this member is not paused. Run `primacy pause --wait`, or stop the member",
+                "this member is not paused. Run `primacy pause --wait`. If the certificates have expired, stop all members instead, the leader last",
             ))
         })
         .await
