@@ -59,6 +59,16 @@ async fn restores_with_pgbackrest_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn restores_on_several_disks_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/layouts.md"], false).await
+}
+
+#[tokio::test]
+async fn interrupted_and_late_rekey_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/keys.md"], false).await
+}
+
+#[tokio::test]
 async fn pgbackrest_in_an_object_store_as_root() -> Result<()> {
     follow(&["tests/manual/object-store.md"], false).await
 }
