@@ -101,7 +101,7 @@ impl Hosts {
             let file = &hosts.cluster.agents[member].config;
             let text = std::fs::read_to_string(file)?
                 .replace("local all all scram-sha-256", "local all all trust")
-                .replace("  initdb:\n", "  initdb:\n  - wal-segsize: 1\n");
+                .replace("  initdb:\n", "  initdb:\n  - wal-segsize: '1'\n");
             std::fs::write(file, text)?;
         }
         hosts.cluster.start_all()?;
