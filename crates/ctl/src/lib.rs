@@ -20,6 +20,7 @@ mod error;
 mod fuzz;
 mod haproxy;
 mod host;
+mod moment;
 mod procedures;
 pub mod render;
 mod schedule;

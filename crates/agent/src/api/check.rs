@@ -145,6 +145,7 @@ impl Api {
         let mut document = json!({"problems": problems, "peers": peers, "advice": advice});
         if let Some(end) = self.published().diagnosis.last_backup {
             document["last_backup"] = json!(end);
+            document["restorable"] = json!(self.published().diagnosis.restorable);
         }
         if !is_routine && status.state == State::Running {
             document["archived"] = json!(server.last_archived(Instant::now() + STEP_TIMEOUT).await);

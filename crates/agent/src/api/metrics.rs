@@ -303,6 +303,25 @@ impl Page {
                 end.as_second(),
             );
         }
+        let periods = |end: fn(&primacy_postgres::backup::Period) -> jiff::Timestamp| {
+            let numbered = diagnosis.restorable.iter().rev().zip(1..);
+            Vec::from_iter(numbered.map(|(it, number)| {
+                (
+                    format!("period=\"{number}\""),
+                    end(it).as_second().unsigned_abs(),
+                )
+            }))
+        };
+        self.labelled(
+            "primacy_restorable_from_timestamp_seconds",
+            "Epoch seconds at which a period begins that can be restored. Period 1 is the last one.",
+            periods(|it| it.from),
+        );
+        self.labelled(
+            "primacy_restorable_to_timestamp_seconds",
+            "Epoch seconds of the last archived commit of that period.",
+            periods(|it| it.to),
+        );
         if let Some(candidates) = diagnosis.candidates {
             self.gauge(
                 "primacy_failover_candidates",

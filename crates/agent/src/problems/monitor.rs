@@ -223,7 +223,7 @@ impl Monitor {
             configured::of_member(&effective),
             memory.expired_slots.problems(&status),
             self.routers.problems(&status, survey),
-            Vec::from_iter(memory.backups.problem(&status)),
+            memory.backups.problems(&status),
             Vec::from_iter(memory.own_file.problem.clone()),
             memory.salvages.problems(&status),
         ]
@@ -276,6 +276,7 @@ impl Monitor {
         let is_critical = problems.iter().any(|it| it.severity == Severity::Critical);
         let diagnosis = Diagnosis {
             last_backup: memory.backups.last_backup(),
+            restorable: memory.backups.periods(&status),
             lost_commits: self.server.lost_commits(),
             problems,
             survey: memory.survey.clone(),

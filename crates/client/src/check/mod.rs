@@ -35,7 +35,7 @@ pub use change::settle_time;
 pub use incident::{Incident, Writes};
 pub use problems::problem_lines;
 use report::Doubt;
-pub use report::{Backups, Failover, ProxyFindings, Report};
+pub use report::{Backups, Failover, Period, ProxyFindings, Report};
 use routers::router_advice;
 pub use routers::{distinct_routers, router_line, router_sessions};
 
@@ -78,6 +78,7 @@ pub(crate) struct MemberFacts {
     /// Its warnings that change no exit status.
     pub advice: Vec<Problem>,
     pub(crate) last_backup: Option<Timestamp>,
+    pub(crate) restorable: Vec<Period>,
     /// The last file that it has archived as the primary.
     pub archived: Option<String>,
     /// Whether its `restore_command` has delivered that file of the leader. `None` if it has not tried.
@@ -266,6 +267,8 @@ impl Facts<'_> {
             Some(end) => Backups::Last {
                 end,
                 age: self.now.duration_since(end),
+                periods: (self.cluster.leader_name().and_then(|it| self.of(it)))
+                    .map_or_else(Vec::new, |it| it.restorable.clone()),
             },
             None if section.is_some_and(|it| {
                 it["parameters"]["archive_command"] == primacy_model::NO_ARCHIVE

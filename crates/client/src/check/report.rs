@@ -41,7 +41,15 @@ pub struct Report {
     pub backups: Backups,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// Times to which a restore is possible, as the primary's agent reports them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Period {
+    from: Timestamp,
+    to: Timestamp,
+    timeline: primacy_model::Timeline,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Backups {
     /// Another tool may take them, or a problem names the obstacle.
     #[default]
@@ -50,24 +58,33 @@ pub enum Backups {
     Last {
         end: Timestamp,
         age: SignedDuration,
+        periods: Vec<Period>,
     },
 }
 
 impl Backups {
-    pub fn sentence(self) -> Option<String> {
-        match self {
-            Backups::Unknown => None,
-            Backups::NotEnabled => Some(
-                "There are no backups, and no WAL is archived: run `primacy backup enable`.".into(),
-            ),
-            Backups::Last { age, .. } if age.as_hours() < 2 => Some(format!(
-                "The last backup ended {} min ago.",
-                age.as_mins().max(0)
-            )),
-            Backups::Last { age, .. } => {
-                Some(format!("The last backup ended {} h ago.", age.as_hours()))
+    pub fn lines(&self) -> Vec<String> {
+        let (age, periods) = match self {
+            Backups::Unknown => return Vec::new(),
+            Backups::NotEnabled => {
+                return vec![
+                    "There are no backups, and no WAL is archived: run `primacy backup enable`."
+                        .into(),
+                ];
             }
-        }
+            Backups::Last { age, periods, .. } if age.as_hours() < 2 => {
+                (format!("{} min", age.as_mins().max(0)), periods)
+            }
+            Backups::Last { age, periods, .. } => (format!("{} h", age.as_hours()), periods),
+        };
+        let periods = periods.iter().map(|it| {
+            let [from, to] = [it.from, it.to].map(|it| it.strftime("%F %T+00"));
+            format!("Restorable: {from} to {to} (timeline {})", it.timeline)
+        });
+        [format!("The last backup ended {age} ago.")]
+            .into_iter()
+            .chain(periods)
+            .collect()
     }
 }
 
@@ -274,7 +291,7 @@ impl Report {
             .map(ToString::to_string)
             .chain([self.sentence()]);
         let mut text = String::from_iter(first.map(|it| escape::line(&it) + "\n")) + &self.notes();
-        text.extend(self.backups.sentence().map(|it| it + "\n"));
+        text.extend(self.backups.lines().into_iter().map(|it| it + "\n"));
         let problems = [&self.problems[..], &self.advice].concat();
         if !problems.is_empty() {
             let causes = causes::grouped(&problems);
@@ -333,6 +350,7 @@ impl Report {
             "routers": self.routers,
             "advice": self.advice,
             "last_backup": match self.backups { Backups::Last { end, .. } => Some(end), _ => None },
+            "restorable": match &self.backups { Backups::Last { periods, .. } => Some(periods), _ => None },
         })
     }
 }

@@ -294,6 +294,7 @@ async fn ask(remote: &Remote, member: &Member, depth: Depth) -> Result<MemberFac
         store: Deserialize::deserialize(&tests["store"]).ok(),
         advice: Problem::list_from_json(&tests["advice"]),
         last_backup: Deserialize::deserialize(&tests["last_backup"]).ok(),
+        restorable: Deserialize::deserialize(&tests["restorable"]).unwrap_or_default(),
         status,
         clock_offset,
         problems,

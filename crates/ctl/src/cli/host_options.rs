@@ -28,19 +28,39 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
             "The lifetime of the certificates (default: 3650)",
         )
     };
-    let to = || {
-        value(
-            "to",
-            "TIME",
-            "The time to restore, with its zone, such as '2026-01-31 14:30+01'; or now",
-        )
-    };
-    let timeline = || {
-        value(
-            "timeline",
-            "NUMBER",
-            "The timeline of that time, if an earlier restore has discarded it",
-        )
+    let target = || {
+        vec![
+            value(
+                "to",
+                "TIME",
+                "The time to restore, such as '2026-01-31 14:30+01' or '10 minutes ago'; or now, or latest for the end of the archive",
+            ),
+            value(
+                "to-lsn",
+                "LSN",
+                "Restore up to the WAL record at this position",
+            ),
+            value("to-xid", "ID", "Restore up to the end of this transaction"),
+            value(
+                "to-name",
+                "NAME",
+                "Restore up to this point of pg_create_restore_point()",
+            ),
+            flag(
+                "exclusive",
+                "Stop just before the record of --to-lsn, or the commit of --to-xid",
+            ),
+            value(
+                "backup",
+                "LABEL",
+                "The backup to start from (default: the last one that fits)",
+            ),
+            value(
+                "timeline",
+                "NUMBER",
+                "The timeline of the target, if an earlier restore has discarded it",
+            ),
+        ]
     };
     let force = || flag("force", "Do not ask for confirmation at any point");
     let program = || {
@@ -103,9 +123,8 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                     "restore",
                     "Take the data and the settings from the stanza CLUSTER_NAME of pgBackRest",
                 ),
-                to(),
-                timeline(),
             ],
+            target(),
             new_host(),
         ]
         .concat(),
@@ -157,25 +176,27 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
             ),
             force(),
         ],
-        "restore" => vec![
-            program(),
-            to(),
-            timeline(),
-            flag(
-                "beside",
-                "Start a temporary server with that data. COMMAND runs against it",
-            ),
-            path(
-                "into",
-                "With --beside: put the copy there instead of beside the data directory",
-            ),
-            flag(
-                "replace",
-                "Replace the cluster's data. Later commits are lost",
-            ),
-            flag("abort", "Undo an interrupted --replace"),
-            force(),
-        ],
+        "restore" => [
+            vec![program()],
+            target(),
+            vec![
+                flag(
+                    "beside",
+                    "Start a temporary server with that data. COMMAND runs against it",
+                ),
+                path(
+                    "into",
+                    "With --beside: put the copy there instead of beside the data directory",
+                ),
+                flag(
+                    "replace",
+                    "Replace the cluster's data. Later commits are lost",
+                ),
+                flag("abort", "Undo an interrupted --replace"),
+                force(),
+            ],
+        ]
+        .concat(),
         _ => Vec::new(),
     }
 }

@@ -67,13 +67,15 @@ pub(crate) async fn run_command(
     }
 }
 
+pub(crate) fn bytes_in(directory: &Path) -> u64 {
+    let files = walkdir::WalkDir::new(directory).into_iter().flatten();
+    files
+        .filter_map(|it| it.metadata().ok())
+        .map(|it| it.len())
+        .sum()
+}
+
 /// Returns the size of the files in a directory, as a text.
 pub(crate) fn size_of(directory: &Path) -> String {
-    let files = walkdir::WalkDir::new(directory).into_iter().flatten();
-    primacy_model::readable_size(
-        files
-            .filter_map(|it| it.metadata().ok())
-            .map(|it| it.len())
-            .sum(),
-    )
+    primacy_model::readable_size(bytes_in(directory))
 }

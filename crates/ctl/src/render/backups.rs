@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::format::{Column, Format, write_rows};
 
-const COLUMNS: [Column; 7] = [
+const COLUMNS: [Column; 8] = [
     Column::left("Backup"),
     Column::left("Type"),
     Column::left("Ended"),
@@ -12,6 +12,7 @@ const COLUMNS: [Column; 7] = [
     Column::right("TL"),
     Column::right("Data"),
     Column::right("Stored"),
+    Column::left("Errors"),
 ];
 
 /// Returns a row for each backup. Ends with a newline.
@@ -32,6 +33,7 @@ pub(crate) fn backup_table(backups: &[Backup], format: Format) -> String {
             json!(it.timeline),
             size(it.database_bytes),
             size(it.stored_bytes),
+            json!(if it.is_damaged { "damaged pages" } else { "" }),
         ]
     };
     write_rows(

@@ -189,6 +189,15 @@ kinds! {
     BackupOld "backup.old" Warning:
         "The last backup ended more than 36 hours ago."
         => "On the leader's host, check `systemctl status primacy-backup.timer primacy-backup`.";
+    BackupGap "backup.gap" Critical:
+        "The repository has lacked WAL after the last backup for 30 s, although it has later WAL or a later timeline. Commits after the gap cannot be restored."
+        => "Run `primacy backup run` on the leader's host, or wait for the timer.";
+    BackupDamaged "backup.damaged" Critical:
+        "pgBackRest has found pages with a wrong checksum in the last backup, so the server that it copied is damaged too. No backup expires meanwhile."
+        => "`pgbackrest info --set` names the files. Switch over to a member that can read them, reinitialize the former leader, and run `primacy backup run --full`.";
+    BackupUnusedCopy "backup.unused-copy" Warning:
+        "A restore has failed more than an hour ago, and its copy still takes room beside the data directory."
+        => "Repeat the restore, or delete the directory.";
     BackupUnreachable "backup.unreachable" Warning:
         "A member does not find the cluster's stanza in pgBackRest's repository. As the leader, it could neither archive nor take backups."
         => "Compare its `pgbackrest.conf` and its mounts with those of the other members.";

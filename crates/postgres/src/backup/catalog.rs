@@ -4,10 +4,13 @@ use jiff::{SignedDuration, Timestamp};
 use primacy_model::{Lsn, Timeline};
 use serde_json::Value;
 
-use super::Lineage;
+use super::{Lineage, WalFile};
 
 /// Maximum age of the full backup below a differential one. It is less than a week, so that the full ones keep their weekday.
 const FULL_MAX_AGE: SignedDuration = SignedDuration::from_hours(7 * 24 - 12);
+
+/// PostgreSQL's default.
+const USUAL_SEGMENT_SIZE: u64 = 16 << 20;
 
 /// The content of a stanza in the first repository, where pgBackRest writes its backups.
 #[derive(Clone, Debug)]
@@ -23,6 +26,7 @@ pub struct Catalog {
 
 #[derive(Clone, Debug)]
 pub struct Backup {
+    pub(super) repository: u64,
     pub label: String,
     /// `full`, `diff`, or `incr`.
     pub kind: String,
@@ -31,12 +35,18 @@ pub struct Backup {
     /// The directory of its WAL, such as `15-1`.
     pub archive: String,
     pub timeline: Timeline,
+    /// The WAL without which it is inconsistent.
+    pub(super) first_file: WalFile,
+    pub(super) last_file: WalFile,
+    pub(super) start_position: Lsn,
     pub end_position: Lsn,
     pub start: Timestamp,
     /// The earliest time to which it can be restored.
     pub end: Timestamp,
     pub database_bytes: u64,
     pub stored_bytes: u64,
+    /// pgBackRest has found pages with a wrong checksum in it.
+    pub is_damaged: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,24 +73,26 @@ impl Catalog {
             let time = |name: &str, rounding| {
                 Timestamp::from_second(it["timestamp"][name].as_i64()? + rounding).ok()
             };
+            let file = |name: &str| WalFile::parse(it["archive"][name].as_str()?);
+            // pgBackRest reports them from version 2.38 on.
+            let position = |name: &str| it["lsn"][name].as_str()?.parse().ok();
             Some(Backup {
+                repository: key.as_u64()?,
                 label: it["label"].as_str()?.into(),
                 kind: it["type"].as_str()?.into(),
                 system: system["system-id"].to_string(),
                 major: system["version"].as_str()?.parse().ok()?,
                 archive: archive(system)?,
-                timeline: Timeline(
-                    u32::from_str_radix(it["archive"]["stop"].as_str()?.get(..8)?, 16).ok()?,
-                ),
-                // pgBackRest reports it from version 2.38 on.
-                end_position: it["lsn"]["stop"]
-                    .as_str()
-                    .and_then(|it| it.parse().ok())
-                    .unwrap_or_default(),
+                timeline: file("stop")?.timeline,
+                first_file: file("start")?,
+                last_file: file("stop")?,
+                start_position: position("start").unwrap_or_default(),
+                end_position: position("stop").unwrap_or_default(),
                 start: time("start", 0)?,
                 end: time("stop", 1)?,
                 database_bytes: it["info"]["size"].as_u64()?,
                 stored_bytes: it["info"]["repository"]["delta"].as_u64()?,
+                is_damaged: it["error"] == true,
             })
         };
         let backups = stanza["backup"]
@@ -98,6 +110,29 @@ impl Catalog {
 
     pub fn system(&self) -> &str {
         &self.system
+    }
+
+    /// Returns the size of a WAL file. pgBackRest does not report it, but only one size fits the backups' files and positions.
+    pub(super) fn segment_size(&self, archive: &str) -> u64 {
+        let backups = self.backups.iter().filter(|it| it.archive == archive);
+        let places = backups.flat_map(|it| {
+            [
+                (it.first_file, it.start_position),
+                (it.last_file, it.end_position),
+            ]
+        });
+        let fits = |size: &u64| {
+            (places.clone()).all(|(file, position)| {
+                position
+                    .0
+                    .checked_sub(file.segment(*size).saturating_mul(*size))
+                    .is_some_and(|it| it <= *size)
+            })
+        };
+        let mut sizes = [USUAL_SEGMENT_SIZE]
+            .into_iter()
+            .chain((20..=30).map(|it| 1 << it));
+        sizes.find(fits).unwrap_or(USUAL_SEGMENT_SIZE)
     }
 
     /// Returns the backups of a server's data since its last upgrade or restore.
@@ -121,11 +156,13 @@ impl Catalog {
             .all(|it| it.end.as_second() < scheduled)
     }
 
-    /// Returns whether the next backup may expire others. For a week after a restore or an upgrade, a second attempt may need any of them.
+    /// Returns whether backups may expire. For a week after a restore or an upgrade, a second attempt may need any of them. While the
+    /// last one is damaged, the earlier ones may have the only good copy of a table.
     pub fn may_expire(&self, system: &str, lineage: &Lineage, now: Timestamp) -> bool {
         let current = self.current(system, lineage);
         let is_old = |it: &&Backup| now.duration_since(it.start) >= FULL_MAX_AGE;
-        current.len() == self.backups.len() || current.iter().any(is_old)
+        (current.len() == self.backups.len() || current.iter().any(is_old))
+            && current.last().is_some_and(|it| !it.is_damaged)
     }
 
     pub fn next_kind(&self, system: &str, lineage: &Lineage, now: Timestamp) -> BackupKind {

@@ -1,16 +1,15 @@
-//! Timelines, and the backup from which a time can be reached.
+//! A timeline's history: the backups and the WAL files that belong to it, and the restores that led to it.
 //!
-//! pgBackRest chooses a backup by its time alone, and PostgreSQL follows the highest timeline in the archive. After an earlier restore,
-//! that fails, or silently returns other data than the cluster had at that time.
+//! A restore copies the whole history of its target timeline, so a later line can have a lower position. A timeline therefore ends at the
+//! lowest position of its own line and all later ones.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use primacy_model::Timeline;
+use primacy_model::{Lsn, Timeline};
 use tokio::time::Instant;
 
-use super::{Backup, Catalog, utc};
+use super::{Backup, WalFile};
 use crate::{Error, HistoryLine, Server};
 
 /// Maximum time to read a small local file.
@@ -23,29 +22,15 @@ pub struct Lineage {
     pub history: Vec<HistoryLine>,
 }
 
-/// A history file in the archive.
-#[derive(Clone, Debug)]
-pub struct ArchivedTimeline {
-    pub lineage: Lineage,
-    /// When each history file of the archive was stored.
-    pub stored_at: BTreeMap<Timeline, Timestamp>,
-}
-
 /// A change of timeline at a recovery target.
 pub(super) struct Restore {
-    from: Timeline,
+    pub(super) from: Timeline,
     pub(super) to: Timeline,
+    pub(super) position: Lsn,
     /// The time of the first commit that was discarded, if the target was a time.
-    at: Option<Timestamp>,
-}
-
-#[derive(Clone, Debug)]
-pub struct RestorePlan {
-    pub backup: Backup,
-    pub timeline: Timeline,
-    /// `None` is the end of the archive.
-    pub time: Option<Timestamp>,
-    pub(super) repository: u64,
+    pub(super) at: Option<Timestamp>,
+    /// A later restore has returned to an earlier position.
+    pub(super) is_discarded: bool,
 }
 
 impl Lineage {
@@ -59,11 +44,52 @@ impl Lineage {
         })
     }
 
+    pub(super) fn begin(&self) -> Lsn {
+        self.history.last().map_or(Lsn::ZERO, |it| it.switch_lsn)
+    }
+
+    fn end_of(&self, ancestor: Timeline) -> Option<Lsn> {
+        let from_own = self.history.iter().skip_while(|it| it.timeline != ancestor);
+        from_own.map(|it| it.switch_lsn).min()
+    }
+
     pub(super) fn contains(&self, backup: &Backup) -> bool {
-        // A restore copies the whole history of its target timeline, so a later line can have a lower position.
-        let from_own = (self.history.iter()).skip_while(|it| it.timeline != backup.timeline);
-        let end = from_own.map(|it| it.switch_lsn).min();
-        backup.timeline == self.timeline || end.is_some_and(|end| backup.end_position <= end)
+        backup.timeline == self.timeline
+            || self
+                .end_of(backup.timeline)
+                .is_some_and(|end| backup.end_position <= end)
+    }
+
+    /// Returns the file that has a segment of this history. The segment of a fork is that of the later timeline.
+    pub(super) fn file(&self, segment: u64, size: u64) -> WalFile {
+        let later = self
+            .history
+            .iter()
+            .rev()
+            .take_while(|it| segment < it.switch_lsn.0 / size);
+        WalFile::of_segment(
+            later.last().map_or(self.timeline, |it| it.timeline),
+            segment,
+            size,
+        )
+    }
+
+    /// Returns the first file of each ancestor from `first` on that does not belong to this history.
+    pub(super) fn forks(&self, first: Timeline, size: u64) -> Vec<WalFile> {
+        let ancestors = self
+            .history
+            .iter()
+            .map(|it| it.timeline)
+            .filter(|it| *it >= first);
+        ancestors
+            .filter_map(|it| Some(WalFile::of_segment(it, self.end_of(it)?.0 / size, size)))
+            .collect()
+    }
+
+    /// Returns the ancestors that no restore has ended.
+    pub fn continued(&self) -> impl Iterator<Item = Timeline> {
+        let ancestors = self.history.iter().map(|it| it.timeline);
+        ancestors.filter(|it| self.restores().all(|restore| restore.from != *it))
     }
 
     /// Returns whether one of these timelines is later than `timeline`, and began with a restore.
@@ -86,78 +112,11 @@ impl Lineage {
                 ("before" | "after" | "at" | "reached", target) => Some(Restore {
                     from: line.timeline,
                     to,
+                    position: line.switch_lsn,
                     at: target.parse().ok(),
+                    is_discarded: self.end_of(line.timeline) < Some(line.switch_lsn),
                 }),
                 _ => None,
             })
-    }
-}
-
-impl Catalog {
-    /// Returns the last backup before `time`, whatever its timeline. Its archive has the WAL of that time.
-    pub fn last_before(&self, time: Option<Timestamp>) -> Result<&Backup, Error> {
-        let found = self
-            .backups
-            .iter()
-            .rfind(|it| time.is_none_or(|time| it.end <= time));
-        found.ok_or_else(|| {
-            Error::NotPossible(match self.backups.first() {
-                Some(first) => format!(
-                    "no backup is that old. Choose a time from {} on",
-                    utc(first.end)
-                ),
-                None => "the repository has no backup".into(),
-            })
-        })
-    }
-
-    /// Chooses the backup for `time` on this timeline. `is_named` says that the operator has chosen the timeline.
-    pub fn plan(
-        &self,
-        time: Option<Timestamp>,
-        archived: &ArchivedTimeline,
-        is_named: bool,
-    ) -> Result<RestorePlan, Error> {
-        let (lineage, archive) = (&archived.lineage, &self.last_before(time)?.archive);
-        let timeline = lineage.timeline;
-        let mut backups = self
-            .backups
-            .iter()
-            .filter(|it| it.archive == *archive && lineage.contains(it));
-        for Restore { from, to, at } in lineage.restores().filter(|_| !is_named) {
-            // A copied repository has later times than its backups.
-            let later = backups
-                .clone()
-                .filter(|it| it.timeline >= to)
-                .map(|it| it.start);
-            let ended = later.chain(archived.stored_at.get(&to).copied()).min();
-            if let (Some(time), Some(at), Some(ended)) = (time, at, ended)
-                && (at..=ended).contains(&time)
-            {
-                let mut earlier = archived
-                    .stored_at
-                    .range(from..to)
-                    .filter(|it| *it.1 <= time);
-                let then = earlier.next_back().map_or(from, |it| *it.0);
-                return Err(Error::NotPossible(format!(
-                    "an earlier restore has discarded the period from {} to {}. Add --timeline {then} for the discarded data, or \
-                     --timeline {timeline} for the result of that restore",
-                    utc(at),
-                    utc(ended)
-                )));
-            }
-        }
-        let backup = backups.rfind(|it| time.is_none_or(|time| it.end <= time));
-        let missing = || {
-            Error::NotPossible(format!(
-                "no backup from before that time leads to timeline {timeline}. `primacy backup list` shows their timelines"
-            ))
-        };
-        Ok(RestorePlan {
-            backup: backup.ok_or_else(missing)?.clone(),
-            timeline,
-            time,
-            repository: self.repository,
-        })
     }
 }

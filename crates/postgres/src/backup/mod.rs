@@ -1,24 +1,35 @@
-//! Backups with pgBackRest: its repository, the choice of the next backup and of the one to restore, and the replay of a copy.
+//! Backups with pgBackRest: its repository, what can be restored from it, the choice of the next backup, and the replay of a copy.
 //!
-//! The repository is the only state. [`catalog`] and [`lineage`] decide from its content, without I/O.
+//! The repository is the only state. [`catalog`], [`lineage`], [`coverage`], and [`plan`] decide from its content, without I/O.
 
 mod catalog;
 mod copy;
+mod coverage;
 mod exchange;
 mod lineage;
+mod plan;
+mod reader;
 mod release;
 mod replay;
 mod repository;
+mod segment;
+mod stage;
 #[cfg(test)]
 mod tests;
+mod wal_file;
 
 pub use catalog::{Backup, BackupKind, Catalog};
 pub use copy::{RestoredCopy, tablespaces};
+pub use coverage::{Coverage, GAP_DELAY, Gap, Period};
 pub use exchange::{Data, Directories, Places, Presence};
-pub use lineage::{ArchivedTimeline, Lineage, RestorePlan};
+pub use lineage::Lineage;
+pub use plan::{RestorePlan, Target};
+pub use reader::ArchiveReader;
 pub use release::Outdated;
 pub use replay::{Replay, ReplayState};
 pub use repository::{Repository, run};
+pub use stage::{ReplayEnd, Stage};
+pub use wal_file::WalFile;
 
 /// Formats a time for messages and for PostgreSQL.
 pub fn utc(time: jiff::Timestamp) -> String {

@@ -9,10 +9,14 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use itertools::Itertools;
+use jiff::Timestamp;
+use primacy_model::Lsn;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use super::{RestorePlan, RestoredCopy};
+use super::copy::LOG;
+use super::{ReplayEnd, RestorePlan, RestoredCopy};
 use crate::{Error, Settings, read_lossy};
 
 /// The command line takes precedence over every file.
@@ -47,6 +51,9 @@ const ISOLATION: &[&str] = &[
 /// Minimum for `max_prepared_transactions`. Replay fails with too low a value, and the cluster may have raised it after the backup.
 const MIN_PREPARED_TRANSACTIONS: u32 = 1000;
 
+/// Maximum number of the log's errors in a message. The first ones name the cause.
+const MAX_ERRORS: usize = 3;
+
 /// A running postmaster. Dropping it stops the server at once.
 pub struct Replay {
     postmaster: Child,
@@ -54,12 +61,15 @@ pub struct Replay {
     /// Only its owner can reach the socket in it. The path of the copy may be too long for one.
     private: TempDir,
     log: BufReader<File>,
+    /// Shows the agent that the copy is in use.
+    _lock: File,
     lacks_target: bool,
+    last_record: Option<Lsn>,
     errors: Vec<String>,
     /// The WAL file that is being replayed.
     pub file: Option<String>,
     /// The time of the last replayed commit, once replay has ended.
-    pub last_commit: Option<String>,
+    pub last_commit: Option<Timestamp>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,8 +90,8 @@ impl Replay {
                 .prefix("primacy-")
                 .permissions(PermissionsExt::from_mode(0o700))
                 .tempdir_in("/tmp")?;
-            let [hba, ident, pid, log] = ["pg_hba.conf", "pg_ident.conf", "pid", "postgresql.log"]
-                .map(|it| copy.directory.join(it));
+            let [hba, ident, pid, log] =
+                ["pg_hba.conf", "pg_ident.conf", "pid", LOG].map(|it| copy.directory.join(it));
             std::fs::write(&hba, "local all all trust\n")?;
             std::fs::write(&ident, "")?;
             // A backup lacks the configuration if that is outside the data directory.
@@ -118,10 +128,12 @@ impl Replay {
                 .stderr(output);
             Ok(Replay {
                 log: BufReader::new(File::open(log)?),
+                _lock: copy.lock()?,
                 postmaster: command.spawn()?,
                 data: copy.data(),
                 private,
-                lacks_target: plan.time.is_some(),
+                lacks_target: true,
+                last_record: None,
                 errors: Vec::new(),
                 file: None,
                 last_commit: None,
@@ -134,7 +146,15 @@ impl Replay {
         self.private.path()
     }
 
-    /// Fails if replay has ended before the target. PostgreSQL 12 would silently promote the copy there.
+    /// Returns where the WAL has ended, if that was before the target.
+    pub fn early_end(&self) -> Option<ReplayEnd> {
+        Some(ReplayEnd {
+            last_record: self.last_record.filter(|_| self.lacks_target)?,
+            last_commit: self.last_commit,
+        })
+    }
+
+    /// Fails if replay has ended before the target.
     pub fn state(&mut self) -> Result<ReplayState, Error> {
         let exit = self
             .postmaster
@@ -148,17 +168,10 @@ impl Replay {
             None if !is_promoted => Ok(ReplayState::Replaying),
             None if !self.lacks_target => Ok(ReplayState::Promoted),
             Some(status) if status.success() && !self.lacks_target => Ok(ReplayState::Stopped),
-            _ => Err(Error::NotPossible(
-                match self.last_commit.as_ref().filter(|_| self.lacks_target) {
-                    Some(time) => format!(
-                        "the archived WAL of this timeline ends with a commit at {time}. Choose an earlier time, or repair the archive"
-                    ),
-                    None => format!(
-                        "replay has not reached its target: {}",
-                        self.errors.join("; ")
-                    ),
-                },
-            )),
+            _ => Err(Error::NotPossible(format!(
+                "replay has not reached its target: {}",
+                self.errors.iter().unique().take(MAX_ERRORS).join("; ")
+            ))),
         }
     }
 
@@ -168,14 +181,25 @@ impl Replay {
             let after = |text| line.split_once(text).map(|it| it.1.to_owned());
             self.lacks_target &= after("LOG:  recovery stopping ").is_none();
             self.last_commit = after("LOG:  last completed transaction was at log time ")
-                .or(self.last_commit.take());
+                .and_then(|it| it.parse().ok())
+                .or(self.last_commit);
+            self.last_record = after("LOG:  redo done at ")
+                .and_then(|it| it.split(' ').next()?.parse().ok())
+                .or(self.last_record);
             self.file = after("LOG:  restored log file \"")
                 .and_then(|it| Some(it.split_once('"')?.0.into()))
                 .or(self.file.take());
             self.errors.extend(
                 ["ERROR: ", "FATAL:  ", "PANIC:  "]
                     .into_iter()
-                    .find_map(after),
+                    .find_map(after)
+                    .map(|it| match it.contains(".history\" from archive") {
+                        // The script of `RestoredCopy::aim` has stopped PostgreSQL 12. Later versions have this text.
+                        true if self.last_record.is_some() && self.lacks_target => {
+                            "recovery ended before configured recovery target was reached".into()
+                        }
+                        _ => it,
+                    }),
             );
         }
     }

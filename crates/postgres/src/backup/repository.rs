@@ -1,21 +1,17 @@
 //! Runs pgBackRest. Its own files name the repository and the credentials, which therefore never reach the store.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
 use itertools::Itertools;
-use jiff::Timestamp;
-use primacy_model::Timeline;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::{ArchivedTimeline, Catalog, Lineage};
+use super::Catalog;
+use crate::Error;
 use crate::command::{is_withheld, spawn};
-use crate::foreign_timeline::history_file;
-use crate::{Error, parse_history};
 
 /// Maximum time to read a small file of the repository. It is shorter than that of a command's request to an agent.
 const READ_TIMEOUT: Duration = Duration::from_secs(25);
@@ -91,7 +87,7 @@ impl Repository {
         shell_words::join(["sh", "-c", &self.shell_line(&["stanza-upgrade"])])
     }
 
-    fn shell_line(&self, more: &[&str]) -> String {
+    pub(super) fn shell_line(&self, more: &[&str]) -> String {
         let words = [&self.program]
             .into_iter()
             .chain(&self.options)
@@ -126,20 +122,35 @@ impl Repository {
         command
     }
 
-    async fn read(&self, arguments: &[&str]) -> Result<String, Error> {
-        let output = tokio::time::timeout(READ_TIMEOUT, run(self.command(arguments))).await;
+    pub(super) async fn read(&self, arguments: &[&str]) -> Result<String, Error> {
+        self.read_within(arguments, READ_TIMEOUT).await
+    }
+
+    pub(super) async fn read_within(
+        &self,
+        arguments: &[&str],
+        limit: Duration,
+    ) -> Result<String, Error> {
+        let output = tokio::time::timeout(limit, run(self.command(arguments))).await;
         output
             .map_err(|_| Error::deadline(format!("pgbackrest {}", arguments[0])))?
             .map(|it| it.0)
     }
 
-    /// Returns whether the configuration sets this option of `backup`, such as `repo-retention-full`.
+    /// Returns the value that the configuration gives an option of a command, such as `repo-retention-full` of `backup`.
+    pub async fn option(&self, command: &str, name: &str) -> Result<Option<String>, Error> {
+        let text = self.read(&["help", command, name]).await?;
+        Ok(text.split_once("\ncurrent:").map(|it| {
+            it.1.split("\ndefault:")
+                .next()
+                .unwrap_or_default()
+                .trim()
+                .into()
+        }))
+    }
+
     pub async fn has_option(&self, name: &str) -> Result<bool, Error> {
-        Ok(self
-            .read(&["help", "backup", name])
-            .await?
-            .lines()
-            .any(|it| it.starts_with("current:")))
+        Ok(self.option("backup", name).await?.is_some())
     }
 
     /// Describes the backup that runs, with its percentage if pgBackRest reports one.
@@ -181,67 +192,6 @@ impl Repository {
             ))
         };
         self.catalog().await?.ok_or_else(missing)
-    }
-
-    /// Returns a timeline in the directory `archive`, by default the highest one.
-    pub async fn timeline(
-        &self,
-        catalog: &Catalog,
-        archive: &str,
-        wanted: Option<Timeline>,
-    ) -> Result<ArchivedTimeline, Error> {
-        let (directory, repository) = (
-            format!("archive/{}/{archive}", self.stanza),
-            format!("--repo={}", catalog.repository),
-        );
-        let files = self
-            .read(&[
-                "repo-ls",
-                &repository,
-                "--output=json",
-                "--filter=history$",
-                &directory,
-            ])
-            .await?;
-        let unreadable = |error: String| {
-            Error::NotPossible(format!(
-                "cannot read the timelines in {directory} of the repository: {error}"
-            ))
-        };
-        let files: BTreeMap<String, Value> =
-            serde_json::from_str(&files).map_err(|it| unreadable(it.to_string()))?;
-        let stored = |(name, file): (&String, &Value)| {
-            let number = u32::from_str_radix(name.strip_suffix(".history")?, 16).ok()?;
-            Some((
-                Timeline(number),
-                Timestamp::from_second(file["time"].as_i64()? + 1).ok()?,
-            ))
-        };
-        let stored_at: BTreeMap<_, _> = files.iter().filter_map(stored).collect();
-        let of_backups = catalog
-            .backups
-            .iter()
-            .filter(|it| it.archive == archive)
-            .map(|it| it.timeline);
-        let timeline = wanted
-            .or(stored_at.keys().copied().chain(of_backups).max())
-            .unwrap_or(Timeline(1));
-        let text = match stored_at.contains_key(&timeline) {
-            true => {
-                self.read(&[
-                    "repo-get",
-                    &repository,
-                    &format!("{directory}/{}", history_file(timeline)),
-                ])
-                .await?
-            }
-            false => String::new(),
-        };
-        let history = parse_history(&text).map_err(|it| unreadable(it.to_string()))?;
-        Ok(ArchivedTimeline {
-            lineage: Lineage { timeline, history },
-            stored_at,
-        })
     }
 }
 

@@ -2,10 +2,9 @@
 
 use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::observe::facts::request_tests;
-use primacy_config::BackupConfig;
 use primacy_model::NO_ARCHIVE;
 use primacy_model::{Cluster, Timeline};
-use primacy_postgres::backup::{self, BackupKind, Catalog, Repository};
+use primacy_postgres::backup::{self, ArchiveReader, BackupKind, Catalog, Repository};
 use serde_json::json;
 
 use super::{Primary, not_primary, take};
@@ -19,7 +18,7 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
     let daily = context.options.parsed(
         "daily",
         "a time of day in UTC, such as 03:00",
-        BackupConfig::minute_of_day,
+        crate::moment::minute_of_day,
     )?;
     let daily = daily.ok_or_else(|| context.options.invalid("Missing option '--daily'."))?;
     let time = format!("{:02}:{:02}", daily / 60, daily % 60);
@@ -54,7 +53,7 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
     }
     if !repository.has_option("repo-retention-full").await? {
         refuse!(
-            "pgbackrest.conf has no retention, so the repository would grow forever. Add a line such as repo1-retention-full=2"
+            "pgbackrest.conf has no retention, so the repository would grow forever. For two weeks, add the lines repo1-retention-full-type=time and repo1-retention-full=14"
         );
     }
     match repository.catalog().await? {
@@ -128,10 +127,8 @@ async fn take_over(
     if repository.is_archive || catalog.backups.is_empty() {
         return Ok(());
     }
-    let archived = repository
-        .timeline(catalog, &catalog.archive, None)
-        .await?
-        .lineage;
+    let reader = ArchiveReader::open(repository, catalog, &catalog.archive).await?;
+    let archived = reader.lineage(catalog, None).await?;
     // A restore takes the first number that the archive lacks.
     let own = &primary.lineage;
     let is_own = archived.timeline == own.timeline
@@ -196,12 +193,8 @@ async fn archive_histories(
     primary: &Primary,
 ) -> Result<(), Failure> {
     let catalog = repository.existing_catalog().await?;
-    let stored = repository
-        .timeline(&catalog, &catalog.archive, None)
-        .await?
-        .stored_at;
-    for number in (2..=primary.lineage.timeline.0).filter(|it| !stored.contains_key(&Timeline(*it)))
-    {
+    let reader = ArchiveReader::open(repository, &catalog, &catalog.archive).await?;
+    for number in (2..=primary.lineage.timeline.0).filter(|it| !reader.has_history(Timeline(*it))) {
         let file = member
             .data_dir()
             .join(format!("pg_wal/{number:08X}.history"));

@@ -1,6 +1,7 @@
 //! `backup`: pgBackRest takes the backups. These commands decide where and when.
 
 mod enable;
+mod list;
 
 use futures_util::future::join_all;
 use jiff::Timestamp;
@@ -8,15 +9,17 @@ use primacy_client::global_config;
 use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::observe::facts::request_tests;
 use primacy_model::{Cluster, readable_size};
-use primacy_postgres::backup::{self, BackupKind, Lineage};
+use primacy_postgres::backup::{
+    self, ArchiveReader, BackupKind, Catalog, GAP_DELAY, Gap, Lineage, Repository,
+};
 use serde_json::json;
 
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
 use crate::host::{LocalMember, run_command};
+use crate::procedures::restore::wanted::archive_now;
 use crate::procedures::steps::Progress;
-use crate::render::backup_table;
 
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let action = context
@@ -34,13 +37,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     match action.as_str() {
         "enable" => enable::run(context, &mut member).await,
         "run" => run_on_primary(context, &mut member).await,
-        _ => {
-            let format = context.options.format()?;
-            context.console.write(&backup_table(
-                &member.repository().existing_catalog().await?.backups,
-                format,
-            ))
-        }
+        _ => list::run(context, &member).await,
     }
 }
 
@@ -115,13 +112,50 @@ async fn run_on_primary(context: &mut Context, member: &mut LocalMember) -> Resu
     );
     if if_due && daily.is_some_and(|it| !catalog.is_due(&primary.system, &primary.lineage, it, now))
     {
-        return Ok(());
+        match lasting_gap(&member.repository(), &catalog, &primary).await? {
+            Some(gap) => Progress::of(context).step(format!(
+                "The archive lacks {gap}, so later commits need a new backup."
+            )),
+            None => return Ok(()),
+        }
     }
     let kind = match context.options.is_set("full") {
         true => BackupKind::Full,
         false => catalog.next_kind(&primary.system, &primary.lineage, now),
     };
     take(context, member, &cluster, &primary, kind).await
+}
+
+/// Returns the gap after the last backup, unless its files are only on their way.
+async fn lasting_gap(
+    repository: &Repository,
+    catalog: &Catalog,
+    primary: &Primary,
+) -> Result<Option<Gap>, Failure> {
+    let Some(last) = catalog.current(&primary.system, &primary.lineage).pop() else {
+        return Ok(None);
+    };
+    let find = async || {
+        let mut reader = ArchiveReader::open(repository, catalog, &catalog.archive).await?;
+        reader.list_files(Some(last)).await?;
+        Ok::<_, Failure>(
+            reader
+                .outline(catalog, primary.lineage.clone())
+                .gap_after(last),
+        )
+    };
+    let Some(gap) = find().await? else {
+        return Ok(None);
+    };
+    tokio::time::sleep(GAP_DELAY).await;
+    Ok(find().await?.filter(|it| *it == gap))
+}
+
+/// Returns whether `expire` does the same as the expiry at the end of `backup`.
+async fn can_expire_later(repository: &Repository) -> Result<bool, Failure> {
+    let retention = |command| repository.option(command, "repo-retention-full");
+    Ok(!repository.has_option("expire-auto").await?
+        && retention("backup").await? == retention("expire").await?)
 }
 
 async fn take(
@@ -138,8 +172,11 @@ async fn take(
     };
     progress.step(format!("Taking a {name} backup."));
     let mut arguments = vec!["--start-fast", option, "backup"];
-    let catalog = repository.existing_catalog().await?;
-    if !catalog.may_expire(&primary.system, &primary.lineage, Timestamp::now()) {
+    let may_expire =
+        |catalog: &Catalog| catalog.may_expire(&primary.system, &primary.lineage, Timestamp::now());
+    // Only the finished backup shows whether it is damaged.
+    let expires_later = can_expire_later(&repository).await?;
+    if expires_later || !may_expire(&repository.existing_catalog().await?) {
         arguments.insert(0, "--no-expire-auto");
     }
     let work = backup::run(repository.command(&arguments));
@@ -147,15 +184,6 @@ async fn take(
         .during(work, async || repository.activity().await)
         .await?;
     context.console.error(&warnings);
-    // The agents read the repository for this request, so their warnings end now.
-    let body = json!({});
-    join_all(
-        cluster
-            .members
-            .iter()
-            .map(|it| request_tests(&member.remote, it, &body, REQUEST_TIMEOUT)),
-    )
-    .await;
     let catalog = repository.existing_catalog().await?;
     let last = catalog.last_before(None)?;
     // pgBackRest records whole seconds. After this wait, every later time can be restored from this backup.
@@ -166,6 +194,37 @@ async fn take(
             .unwrap_or_default(),
     )
     .await;
+    // On an idle server, no time after the backup could be restored without this commit.
+    if let Err(error) =
+        async { archive_now(&member.session(member.key(cluster)?).await?, &progress).await }.await
+    {
+        progress.step(format!(
+            "The archive may lack the commits after the backup: {error}"
+        ));
+    }
+    if expires_later && may_expire(&catalog) {
+        let work = backup::run(repository.command(&["expire"]));
+        let (_, warnings) = progress
+            .during(work, async || "removing old backups".into())
+            .await?;
+        context.console.error(&warnings);
+    }
+    // The agents read the repository for this request, so their warnings end now.
+    let body = json!({});
+    join_all(
+        cluster
+            .members
+            .iter()
+            .map(|it| request_tests(&member.remote, it, &body, REQUEST_TIMEOUT)),
+    )
+    .await;
+    if last.is_damaged {
+        refuse!(
+            "the backup {0} has damaged pages, and so has this server. `pgbackrest --stanza={1} --set={0} info` names the files. No backup expires until one is free of errors",
+            last.label,
+            repository.stanza
+        );
+    }
     context.print(format!(
         "The backup {} has {} of data.",
         last.label,

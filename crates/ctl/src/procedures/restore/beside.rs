@@ -6,7 +6,8 @@ use std::path::Path;
 
 use primacy_postgres::backup::RestoredCopy;
 
-use super::preparation::{Preparation, Wanted};
+use super::preparation::Preparation;
+use super::wanted::Wanted;
 use crate::Failure;
 use crate::context::Context;
 use crate::host::{LocalMember, run_command};

@@ -7,7 +7,7 @@ use std::path::Path;
 use primacy_model::Timeline;
 use serde::{Deserialize, Serialize};
 
-use super::preparation::Wanted;
+use super::wanted::Wanted;
 use crate::Failure;
 use crate::error::refuse;
 

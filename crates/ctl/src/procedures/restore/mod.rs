@@ -6,7 +6,9 @@ mod plan;
 pub(crate) mod preparation;
 mod replace;
 mod standbys;
+pub(crate) mod wanted;
 
+use self::wanted::Wanted;
 use crate::Failure;
 use crate::context::Context;
 use crate::host::{self, LocalMember};
@@ -20,8 +22,8 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     if !beside && (options.text("into").is_some() || !options.texts("COMMAND").is_empty()) {
         return Err(options.invalid("'--into' and a command need '--beside'."));
     }
-    let wanted = preparation::Wanted::read(options)?;
-    if wanted.time.is_none() && !abort {
+    let wanted = Wanted::read(options)?;
+    if !Wanted::has_target(options) && !abort {
         return Err(options.invalid("Missing option '--to'."));
     }
     let mut member = LocalMember::of(context)?;

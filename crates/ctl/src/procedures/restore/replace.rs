@@ -10,13 +10,14 @@ use jiff::Timestamp;
 use primacy_client::{global_config, operations};
 use primacy_model::{Cluster, Member, Timeline, readable_size};
 use primacy_net::Method;
-use primacy_postgres::backup::{Directories, Places, Presence, RestoredCopy, tablespaces, utc};
+use primacy_postgres::backup::{Directories, Places, Presence, RestoredCopy, tablespaces};
 use serde_json::json;
 
 use super::marker::{FORMAT, Marker};
 use super::plan::{self, AbortStep, Obstacle, Step};
-use super::preparation::{Preparation, Wanted, last_timeline, mark};
+use super::preparation::Preparation;
 use super::standbys::Standbys;
+use super::wanted::{Wanted, last_timeline, mark};
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
@@ -46,7 +47,7 @@ pub(super) async fn run(
             "a restore with `{}` was interrupted. Repeat that one, or run `primacy restore --abort`",
             marker.wanted
         ),
-        None => prepare(context, member, &cluster, &places, wanted).await?,
+        None => prepare(context, member, &cluster, &places, wanted.clone()).await?,
     };
     let mut replacement = Replacement {
         member,
@@ -67,7 +68,7 @@ pub(super) async fn run(
     let Replacement { places, marker, .. } = replacement;
     context.print(format!(
         "The cluster has the data of {}. Start the applications.",
-        wanted.time.map(utc).unwrap_or_default()
+        wanted.target
     ))?;
     context.print(format!(
         "The former data is in {}. Delete it when you no longer need it.",
@@ -118,7 +119,7 @@ async fn prepare(
         },
     };
     preparation.make_room().await?;
-    progress.step(format!("All commits after {} will be lost, and logical consumers need a new copy of the data.\nStop the applications first. Routers close their sessions.", wanted.time.map(utc).unwrap_or_default()));
+    progress.step(format!("All commits after {} will be lost, and logical consumers need a new copy of the data.\nStop the applications first. Routers close their sessions.", wanted.target));
     if !context.options.is_set("force")
         && context
             .console
@@ -272,10 +273,10 @@ impl Replacement<'_> {
                 .last_point(&cluster)
                 .await
                 .ok()
-                .or(self.marker.way_back);
+                .or(self.marker.way_back.take());
             let known = [
                 last_timeline(&cluster),
-                self.marker.way_back.and_then(|it| it.timeline),
+                self.marker.way_back.as_ref().and_then(|it| it.timeline),
             ];
             self.marker.discarded = known
                 .into_iter()

@@ -2,8 +2,9 @@
 
 use ipnet::IpNet;
 use itertools::Itertools;
+use jiff::Timestamp;
 use primacy_config::{DcsSection, Map};
-use primacy_model::chain;
+use primacy_model::{JournalKind, JournalRecord, chain};
 use primacy_net::Method;
 use primacy_raft::RaftNode;
 use serde_json::json;
@@ -17,7 +18,7 @@ use crate::cli::Options;
 use crate::context::Context;
 use crate::error::refuse;
 use crate::host::{AGENT_TIMEOUT, LocalMember};
-use crate::procedures::restore::preparation::Wanted;
+use crate::procedures::restore::wanted::Wanted;
 use crate::procedures::steps::{Probe, Progress};
 
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
@@ -28,8 +29,12 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         Wanted::read(options)?,
     );
     let restores = options.is_set("restore");
-    if !restores && (wanted.time.is_some() || wanted.timeline.is_some()) {
-        return Err(options.invalid("'--to' and '--timeline' need '--restore'."));
+    if !restores
+        && (Wanted::has_target(options) || wanted.timeline.is_some() || wanted.backup.is_some())
+    {
+        return Err(
+            options.invalid("'--to', its variants, '--backup', and '--timeline' need '--restore'.")
+        );
     }
     let requested = requested(options).await?;
     let _lock = layout.lock()?;
@@ -45,7 +50,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     }
     if record.stage == Stage::New {
         let restore = if restores {
-            Some(restored::plan(context, &layout, &mut record, wanted).await?)
+            Some(restored::plan(context, &layout, &mut record, &wanted).await?)
         } else {
             None
         };
@@ -57,6 +62,16 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         if let DcsSection::Raft(section) = DcsSection::parse(&files::tree(&layout, &record))? {
             RaftNode::create_store(&(&section).into())
                 .map_err(|error| Failure::refused(chain(&error)))?;
+        }
+    } else if restores && !restored::has_data(&layout, &record) {
+        if layout.root.is_none() {
+            layout.systemctl(&["stop"]).await?;
+        }
+        // The agent may just have moved the data.
+        if !restored::has_data(&layout, &record) {
+            let restore = restored::plan(context, &layout, &mut record, &wanted).await?;
+            let _owner = layout.account.assume()?;
+            restored::replay(context, &restore).await?;
         }
     }
     if !layout.config().exists() {
@@ -75,6 +90,11 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         layout.config().display(),
         layout.tls.display()
     ));
+    if layout.root.is_none() && !context.options.is_set("no-start") {
+        // systemd refuses to start a service that has just failed five times.
+        let _ = layout.systemctl(&["reset-failed"]).await;
+    }
+    let began = Timestamp::now();
     if !layout.start(context, &record.invitation).await? {
         return Ok(());
     }
@@ -82,6 +102,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let member = LocalMember::of(context)?;
     let own = progress
         .wait(Some(AGENT_TIMEOUT), async || {
+            require_agent(&layout, &record, began).await?;
             let cluster = member.read().await.unwrap_or_default();
             let leader = cluster.leader_member().filter(|_| {
                 cluster.initialize.system_identifier().is_some() && cluster.config.is_some()
@@ -111,6 +132,37 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         record.invitation.major
     ))?;
     context.print("Next, add two hosts with `primacy invite` and `primacy join`. There are no backups until `primacy backup enable`.")
+}
+
+/// Fails if the agent has worked since `began`, and has exited. Its journal has the reason.
+async fn require_agent(layout: &Layout, record: &Record, began: Timestamp) -> Result<(), Failure> {
+    let (cluster, name) = (&record.invitation.cluster, &record.name);
+    let results = || -> Result<Vec<String>, Failure> {
+        let _owner = layout.account.assume()?;
+        let path = layout
+            .data(cluster)
+            .with_file_name(format!("{}-{name}.journal", cluster.scope));
+        let text = primacy_postgres::read_lossy(path).unwrap_or_default();
+        let entries = text
+            .lines()
+            .filter_map(|it| serde_json::from_str::<JournalRecord>(it).ok());
+        let results = entries.filter(|it| it.at >= began && it.kind == JournalKind::Result);
+        Ok(results
+            .map(|it| primacy_client::escape::line(&it.text).to_string())
+            .collect())
+    };
+    if results()?.is_empty() {
+        return Ok(());
+    }
+    let api =
+        tokio::net::TcpStream::connect((record.invitation.address.as_str(), cluster.api_port));
+    match tokio::time::timeout(AGENT_TIMEOUT, api).await {
+        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => refuse!(
+            "the agent of {name} has exited. Its last results:\n  {}\n`journalctl -u primacy` has its log. Correct the cause, and run the command again",
+            results()?.iter().tail(3).join("\n  ")
+        ),
+        _ => Ok(()),
+    }
 }
 
 fn clients(options: &Options) -> Result<Vec<IpNet>, Failure> {
@@ -172,6 +224,11 @@ async fn requested(options: &Options) -> Result<Record, Failure> {
             options.is_set("restore").then_some("restore"),
             options.text("to"),
             options.text("timeline"),
+            options.text("to-lsn"),
+            options.text("to-xid"),
+            options.text("to-name"),
+            options.is_set("exclusive").then_some("exclusive"),
+            options.text("backup"),
         ]
         .into_iter()
         .flatten()

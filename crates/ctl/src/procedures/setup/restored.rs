@@ -1,11 +1,14 @@
 //! `init --restore`: the data and the settings of a new cluster come from a backup.
 //!
 //! The command replays the copy, so that it can show the progress and the errors. The agent's custom bootstrap then only moves it into
-//! place, and creates the roles.
+//! place, and creates the roles. If the first start fails, the agent renames the data to `DATA.failed`, and the next bootstrap takes that.
+
+use std::fs;
+use std::path::Path;
 
 use primacy_config::Map;
 use primacy_postgres::backup::{ReplayState, Repository, RestoredCopy};
-use primacy_postgres::is_recovery_guc;
+use primacy_postgres::{is_recovery_guc, replace_file};
 use serde_json::{Value, json};
 
 use super::layout::Layout;
@@ -14,8 +17,18 @@ use super::requirements;
 use crate::Failure;
 use crate::context::Context;
 use crate::host::cached_settings;
-use crate::procedures::restore::preparation::{Preparation, Wanted};
+use crate::procedures::restore::preparation::Preparation;
+use crate::procedures::restore::wanted::Wanted;
 use crate::procedures::steps::{Probe, Progress};
+
+/// Shows that the copy is complete. It stays in the copy's directory when the agent takes the data.
+const READY: &str = "ready";
+
+/// The custom bootstrap. Its arguments are the copy's directory and the data directory. A failed bootstrap also renames the tablespaces.
+const BOOTSTRAP: &str = r#"set -e; from=$1/data; [ -e "$from" ] || from=$2.failed
+[ -e "$1/ready" ] && [ -e "$from/PG_VERSION" ] || { echo 'there is no restored data: run primacy init again' >&2; exit 1; }
+for it in "$from"/pg_tblspc/*/*.failed; do [ ! -e "$it" ] || mv -T "$it" "${it%.failed}"; done
+mv -T "$from" "$2""#;
 
 pub(super) fn copy(layout: &Layout, record: &Record) -> RestoredCopy {
     RestoredCopy {
@@ -25,16 +38,30 @@ pub(super) fn copy(layout: &Layout, record: &Record) -> RestoredCopy {
     }
 }
 
+/// Returns whether an earlier run has restored the data, and it still exists.
+pub(super) fn has_data(layout: &Layout, record: &Record) -> bool {
+    let (copy, data) = (
+        copy(layout, record),
+        layout.data(&record.invitation.cluster),
+    );
+    let exists = |it: &Path| it.join("PG_VERSION").exists();
+    exists(&data)
+        || copy.directory.join(READY).exists()
+            && (exists(&copy.data()) || exists(&data.with_added_extension("failed")))
+}
+
 /// Chooses the backup, and gives the record its major version.
 pub(super) async fn plan(
     context: &Context,
     layout: &Layout,
     record: &mut Record,
-    wanted: Wanted,
+    wanted: &Wanted,
 ) -> Result<Preparation, Failure> {
     let _owner = layout.account.assume()?;
     let repository = Repository::new(&record.invitation.cluster.scope, "");
-    let plan = wanted.plan(&repository, None).await?;
+    let plan = wanted
+        .plan(&repository, None, &Progress::of(context))
+        .await?;
     let (programs, major, bin_dir) =
         requirements::programs(&context.options, Some(plan.backup.major)).await?;
     // Without data, the agent would choose the newest version.
@@ -58,6 +85,10 @@ pub(super) async fn replay(context: &Context, preparation: &Preparation) -> Resu
     let progress = Progress::of(context);
     preparation
         .guard(context, async {
+            let (copy, ready) = (&preparation.copy, preparation.copy.directory.join(READY));
+            if ready.exists() {
+                fs::remove_file(&ready).map_err(Failure::file("delete", &ready))?;
+            }
             let mut server = preparation.replay(&progress, "promote", None).await?;
             server.stop();
             progress
@@ -69,23 +100,52 @@ pub(super) async fn replay(context: &Context, preparation: &Preparation) -> Resu
                 })
                 .await?;
             // `ALTER SYSTEM` would take precedence over the new cluster's settings.
-            Ok(preparation.copy.alter(
+            copy.alter(
                 |it| is_recovery_guc(it) || it.starts_with("archive_") || it.starts_with("ssl"),
                 &[],
-            )?)
+            )?;
+            provide_settings(&copy.data(), &progress)?;
+            replace_file(&ready, b"", 0o600).map_err(Failure::file("write", &ready))
         })
         .await
+}
+
+/// Creates the files that a backup lacks if the server kept them elsewhere, as Debian's do. Otherwise the agent would use Patroni's
+/// copies of them, which name the directories of the old host.
+fn provide_settings(data: &Path, progress: &Progress) -> Result<(), Failure> {
+    if data.join("postgresql.conf").exists() {
+        return Ok(());
+    }
+    for path in ["postgresql.base.conf", "postgresql.conf"].map(|it| data.join(it)) {
+        replace_file(&path, b"", 0o600).map_err(Failure::file("write", &path))?;
+    }
+    progress.step(
+        "The backup has no postgresql.conf, so its settings are lost: max_connections, timezone, work_mem, shared_preload_libraries, and \
+         all others. Only those of ALTER SYSTEM, Patroni, and Primacy return. Set the rest with `primacy edit-config -p NAME=VALUE`.",
+    );
+    Ok(())
 }
 
 /// Returns the section `bootstrap`, and the cluster's settings in the backup.
 pub(super) fn bootstrap(layout: &Layout, record: &Record) -> (Value, Map) {
     let (copy, data) = (
-        copy(layout, record).data(),
+        copy(layout, record),
         layout.data(&record.invitation.cluster),
     );
-    let command = shell_words::join(["mv", "-T", &copy.to_string_lossy(), &data.to_string_lossy()]);
+    let (directory, script) = (
+        copy.directory.to_string_lossy(),
+        BOOTSTRAP.replace('\n', "; "),
+    );
+    let command = shell_words::join([
+        "sh",
+        "-c",
+        &script,
+        "restored",
+        &directory,
+        &data.to_string_lossy(),
+    ]);
     (
         json!({"method": "restored", "restored": {"command": command, "no_params": true}}),
-        cached_settings(&copy),
+        cached_settings(&copy.data()),
     )
 }

@@ -34,8 +34,8 @@ pub(super) fn content(app: &App, picture: &Picture, _: &Address) -> Markup {
                     h2 { "Largest lag" }
                     @if let Some(listed) = listed { (lag_chart(&listed.lag)) }
                 }
-                @if let Some(sentence) = picture.verdict.as_ref().and_then(|it| it.backups.sentence()) {
-                    section.card { h2 { "Backups" } p { (prose(&sentence)) } }
+                @if let Some(lines) = picture.verdict.as_ref().map(|it| it.backups.lines()).filter(|it| !it.is_empty()) {
+                    section.card { h2 { "Backups" } @for line in &lines { p { (prose(line)) } } }
                 }
                 section.card {
                     h2 { "Last change of leader" }

@@ -1,0 +1,275 @@
+//! The target of a restore: its options, and the plan that reaches it.
+
+use jiff::Timestamp;
+use primacy_model::{Cluster, Timeline};
+use primacy_postgres::backup::{ArchiveReader, Repository, RestorePlan, Target, utc};
+use serde::{Deserialize, Serialize};
+
+use crate::Failure;
+use crate::cli::Options;
+use crate::error::refuse;
+use crate::host::{AGENT_TIMEOUT, LocalMember, value};
+use crate::procedures::steps::{Probe, Progress};
+use crate::sql::connection::Connection;
+
+const TARGET_OPTIONS: [&str; 4] = ["to", "to-lsn", "to-xid", "to-name"];
+
+/// Release 0.3.0 has stored `time` and `timeline` in the same form.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Wanted {
+    #[serde(flatten)]
+    pub(crate) target: Target,
+    pub(crate) timeline: Option<Timeline>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) backup: Option<String>,
+}
+
+impl Wanted {
+    pub(crate) fn has_target(options: &Options) -> bool {
+        TARGET_OPTIONS.iter().any(|it| options.text(it).is_some())
+    }
+
+    /// The default is the end of the archive.
+    pub(crate) fn read(options: &Options) -> Result<Self, Failure> {
+        if TARGET_OPTIONS
+            .iter()
+            .filter_map(|it| options.text(it))
+            .count()
+            > 1
+        {
+            return Err(
+                options.invalid("Choose one of '--to', '--to-lsn', '--to-xid', and '--to-name'.")
+            );
+        }
+        let position = options.parsed("to-lsn", "a WAL position, such as 16/B374D848", |it| {
+            it.parse().ok()
+        })?;
+        // `txid_current()` adds an epoch, which the WAL does not have.
+        let xid = options.parsed("to-xid", "the id of a transaction", |it| {
+            Some(it.parse::<u64>().ok()? as u32).filter(|it| *it > 2)
+        })?;
+        let name = options.parsed("to-name", "the name of a restore point", |it| {
+            ((1..64).contains(&it.len()) && !it.contains(char::is_control)).then(|| it.to_owned())
+        })?;
+        let target = match (options.is_set("exclusive"), position, xid, name) {
+            (false, Some(position), ..) => Target::Lsn(position),
+            (true, Some(position), ..) => Target::BeforeLsn(position),
+            (false, _, Some(xid), _) => Target::Xid(xid),
+            (true, _, Some(xid), _) => Target::BeforeXid(xid),
+            (true, ..) => {
+                return Err(options.invalid("'--exclusive' needs '--to-lsn' or '--to-xid'."));
+            }
+            (.., Some(name)) => Target::Name(name),
+            _ => match options.text("to").unwrap_or("latest") {
+                "latest" => Target::Latest,
+                "now" => Target::Now,
+                text => Target::Time(past_time(text)?),
+            },
+        };
+        Ok(Wanted {
+            target,
+            timeline: options.parsed("timeline", "a positive number", |it| {
+                Timeline::known(it.parse().ok()?)
+            })?,
+            backup: options.text("backup").map(String::from),
+        })
+    }
+
+    /// Chooses the backup. `own` is the system and the timeline of the cluster: the archive may have a later one of a test.
+    pub(crate) async fn plan(
+        &self,
+        repository: &Repository,
+        own: Option<(String, Timeline)>,
+        progress: &Progress,
+    ) -> Result<RestorePlan, Failure> {
+        let plan = async {
+            let (catalog, label) = (repository.existing_catalog().await?, self.backup.as_deref());
+            let near = catalog.near(&self.target, label)?;
+            let own = own.filter(|it| it.0 == near.system && repository.is_archive);
+            let mut reader = ArchiveReader::open(repository, &catalog, &near.archive).await?;
+            reader.list_files(None).await?;
+            let lineage = reader
+                .lineage(&catalog, self.timeline.or(own.map(|it| it.1)))
+                .await?;
+            let coverage = reader.coverage(&catalog, lineage).await;
+            coverage.plan(&self.target, label, self.timeline.is_some())
+        };
+        Ok(progress
+            .during(plan, async || "reading the archive".into())
+            .await?)
+    }
+
+    /// Like [`Wanted::plan`], after the archive has everything up to now.
+    pub(super) async fn plan_in(
+        &self,
+        member: &LocalMember,
+        cluster: &Cluster,
+        progress: &Progress,
+    ) -> Result<RestorePlan, Failure> {
+        let (repository, mut wanted) = (member.repository(), self.clone());
+        let (mut timeline, began) = (last_timeline(cluster), Timestamp::now());
+        let is_present = self.target == Target::Now
+            || self.target == Target::Latest && self.timeline.is_none() && self.backup.is_none();
+        if let Some(leader) = cluster.leader_member().filter(|_| repository.is_archive) {
+            match async { archive_now(&member.session(leader).await?, progress).await }.await {
+                Ok(point) => {
+                    timeline = point.timeline.or(timeline);
+                    // Only this proves that the archive has kept what it has confirmed.
+                    if is_present {
+                        wanted.target = point.target;
+                    }
+                }
+                Err(error) => {
+                    progress.step(format!(
+                        "The archive may lack the last commits of {}: {error}",
+                        leader.name
+                    ));
+                    if self.target == Target::Now && member.status(leader).await.is_primary {
+                        wanted.target = Target::Time(
+                            Timestamp::from_microsecond(began.as_microsecond()).unwrap_or(began),
+                        );
+                    }
+                }
+            }
+        }
+        if wanted.target == Target::Now {
+            progress.step("No primary of this archive responds, so the restore ends with the last archived commit.");
+        }
+        let system = cluster
+            .initialize
+            .system_identifier()
+            .map(ToString::to_string);
+        let mut plan = wanted
+            .plan(&repository, system.zip(timeline), progress)
+            .await?;
+        plan.wanted = self.target.clone();
+        Ok(plan)
+    }
+}
+
+fn past_time(text: &str) -> Result<Timestamp, Failure> {
+    let now = Timestamp::now();
+    match crate::moment::parse(text, now) {
+        Err(reason) => refuse!("--to cannot use {text:?}: {reason}"),
+        Ok(time) if time > now => refuse!(
+            "{} is in the future. It is {} now",
+            utc(time),
+            now.strftime("%F %T+00")
+        ),
+        // PostgreSQL has microseconds.
+        Ok(time) => Ok(time.round(jiff::Unit::Microsecond).unwrap_or(time)),
+    }
+}
+
+/// The options that repeat it.
+impl std::fmt::Display for Wanted {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.target {
+            Target::Latest => write!(f, "--to latest"),
+            Target::Now => write!(f, "--to now"),
+            Target::Time(time) => write!(f, "--to '{}'", utc(*time)),
+            Target::Lsn(position) => write!(f, "--to-lsn {position}"),
+            Target::BeforeLsn(position) => write!(f, "--to-lsn {position} --exclusive"),
+            Target::Xid(xid) => write!(f, "--to-xid {xid}"),
+            Target::BeforeXid(xid) => write!(f, "--to-xid {xid} --exclusive"),
+            Target::Name(name) => write!(f, "--to-name {}", shell_words::quote(name)),
+        }?;
+        (self.backup.as_ref()).map_or(Ok(()), |it| {
+            write!(f, " --backup {}", shell_words::quote(it))
+        })?;
+        self.timeline
+            .map_or(Ok(()), |it| write!(f, " --timeline {it}"))
+    }
+}
+
+pub(crate) fn last_timeline(cluster: &Cluster) -> Option<Timeline> {
+    let published = cluster.status.flushed.as_ref().map(|it| it.timeline);
+    cluster
+        .members
+        .iter()
+        .filter_map(|it| it.data.timeline)
+        .chain(published)
+        .max()
+}
+
+/// Commits an empty transaction, because replay recognizes a time only by a later commit. Returns the point just before it, and its
+/// WAL file.
+pub(super) async fn mark(session: &Connection) -> Result<(Wanted, String), Failure> {
+    // This form does not depend on `DateStyle`.
+    let time = value(session, "SELECT to_json(clock_timestamp()) #>> '{}'").await?;
+    let Ok(time) = time.parse() else {
+        refuse!("PostgreSQL reports the time {time:?}, which cannot be read");
+    };
+    value(
+        session,
+        "SET LOCAL synchronous_commit = local; SELECT txid_current()",
+    )
+    .await?;
+    let file = value(session, "SELECT pg_walfile_name(pg_switch_wal())").await?;
+    let timeline = file
+        .get(..8)
+        .and_then(|it| u32::from_str_radix(it, 16).ok())
+        .map(Timeline);
+    let point = Wanted {
+        target: Target::Time(time),
+        timeline,
+        backup: None,
+    };
+    Ok((point, file))
+}
+
+/// Returns the present point, once the archive has it.
+pub(crate) async fn archive_now(
+    session: &Connection,
+    progress: &Progress,
+) -> Result<Wanted, Failure> {
+    let (point, file) = mark(session).await?;
+    let waiting = format!(
+        "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready' AND name <= '{file}.ready'"
+    );
+    progress
+        .wait(Some(AGENT_TIMEOUT), async || {
+            let count = value(session, &waiting).await?;
+            Ok(Probe::ready_if(
+                count == "0",
+                format!("{count} WAL files wait for the archive"),
+            ))
+        })
+        .await?;
+    Ok(point)
+}
+
+#[cfg(test)]
+mod tests {
+    use primacy_model::Lsn;
+
+    use super::*;
+
+    #[test]
+    fn each_target_is_stored_and_that_of_a_release_is_read() {
+        let released = r#"{"time":"2026-01-31T13:30:00Z","timeline":2}"#;
+        let wanted: Wanted = serde_json::from_str(released).unwrap();
+        assert_eq!(
+            wanted.to_string(),
+            "--to '2026-01-31 13:30:00+00' --timeline 2"
+        );
+        assert_eq!(serde_json::to_string(&wanted).unwrap(), released);
+        for target in [
+            Target::Latest,
+            Target::Now,
+            Target::BeforeLsn(Lsn(u64::MAX)),
+            Target::Xid(7),
+            Target::Name("a".into()),
+        ] {
+            let wanted = Wanted {
+                target,
+                timeline: None,
+                backup: Some("b".into()),
+            };
+            assert_eq!(
+                wanted,
+                serde_json::from_str(&serde_json::json!(wanted).to_string()).unwrap()
+            );
+        }
+    }
+}
