@@ -69,6 +69,16 @@ async fn interrupted_and_late_rekey_with_pgbackrest_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn targets_and_gaps_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/targets.md"], false).await
+}
+
+#[tokio::test]
+async fn second_attempts_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/second-attempts.md"], false).await
+}
+
+#[tokio::test]
 async fn pgbackrest_in_an_object_store_as_root() -> Result<()> {
     follow(&["tests/manual/object-store.md"], false).await
 }
