@@ -12,8 +12,13 @@ use crate::host::LocalMember;
 use crate::procedures::restore::wanted::last_timeline;
 use crate::render::{Format, backup_table};
 
-pub(super) async fn run(context: &mut Context, member: &LocalMember) -> Result<(), Failure> {
-    let (format, repository) = (context.options.format()?, member.repository());
+pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Result<(), Failure> {
+    let format = context.options.format()?;
+    // A member that has lost its data has also lost its copy of `archive_command`.
+    if !member.repository().is_archive {
+        let _ = member.refresh().await;
+    }
+    let repository = member.repository();
     let catalog = repository.existing_catalog().await?;
     context
         .console

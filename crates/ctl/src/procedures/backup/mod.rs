@@ -37,7 +37,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     match action.as_str() {
         "enable" => enable::run(context, &mut member).await,
         "run" => run_on_primary(context, &mut member).await,
-        _ => list::run(context, &member).await,
+        _ => list::run(context, &mut member).await,
     }
 }
 

@@ -117,7 +117,9 @@ fn provide_settings(data: &Path, progress: &Progress) -> Result<(), Failure> {
         return Ok(());
     }
     for path in ["postgresql.base.conf", "postgresql.conf"].map(|it| data.join(it)) {
-        replace_file(&path, b"", 0o600).map_err(Failure::file("write", &path))?;
+        if !path.exists() {
+            replace_file(&path, b"", 0o600).map_err(Failure::file("write", &path))?;
+        }
     }
     progress.step(
         "The backup has no postgresql.conf, so its settings are lost: max_connections, timezone, work_mem, shared_preload_libraries, and \
