@@ -135,7 +135,7 @@ pub(crate) fn loss(dice: &mut impl Rng, ttl: Duration) -> Vec<Fault> {
         kind: disk_fault(dice),
     };
     Vec::from_iter(
-        dice.random_bool(0.5)
+        dice.random_ratio(1, 3)
             .then_some(hidden)
             .into_iter()
             .chain([loss]),
