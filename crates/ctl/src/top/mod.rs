@@ -19,6 +19,7 @@ use std::time::Duration;
 use primacy_client::observe::monitor::Monitor;
 use primacy_client::operations::Action;
 use primacy_client::{Remote, Target};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 pub use self::extension::{Extension, Extras, Panel};
@@ -63,28 +64,46 @@ pub(crate) async fn run(
     let local = context.local_member(&target);
     let monitor = Monitor::start(remote.clone(), target.clone(), local, interval);
     let mut terminal = Terminal::open()?;
-    let mut requests = JoinSet::new();
-    loop {
+    // `temporary` has the requests that must restore a setting before the program ends.
+    let (mut requests, mut temporary) = (JoinSet::new(), JoinSet::new());
+    let running = watch::Sender::new(());
+    let result = loop {
         let extras = extension.extras();
         view.expire_message(&monitor.snapshot(), std::time::Instant::now());
-        terminal.draw(|frame| draw::draw(frame, &mut view, &monitor.snapshot(), &extras))?;
+        let drawn =
+            terminal.draw(|frame| draw::draw(frame, &mut view, &monitor.snapshot(), &extras));
+        if let Err(error) = drawn {
+            break Err(error.into());
+        }
         tokio::select! {
             () = tokio::time::sleep(FRAME_INTERVAL) => {}
             Some(Ok(outcome)) = requests.join_next() => view.show(outcome),
+            Some(Ok(outcome)) = temporary.join_next() => view.show(outcome),
             key = terminal.key() => match key.map_or(Effect::Quit, |key| view.press(key, &monitor.snapshot())) {
                 Effect::None => {}
-                Effect::Quit => return Ok(()),
-                Effect::Perform(action) => _ = requests.spawn(perform(action, remote.clone(), target.clone())),
+                Effect::Quit => break Ok(()),
+                Effect::Perform(action) => {
+                    let tasks = if action.needs_synchrony { &mut temporary } else { &mut requests };
+                    tasks.spawn(perform(action, remote.clone(), target.clone(), running.subscribe()));
+                }
                 Effect::Forward(key) => extension.press(key),
             },
         }
-    }
+    };
+    drop((terminal, running));
+    temporary.join_all().await;
+    result
 }
 
-async fn perform(action: Box<Action>, remote: Arc<Remote>, target: Target) -> String {
-    let outcome = action
-        .perform(&remote, &target, |_| (), std::future::pending())
-        .await;
+/// `running` closes when the user quits.
+async fn perform(
+    action: Box<Action>,
+    remote: Arc<Remote>,
+    target: Target,
+    mut running: watch::Receiver<()>,
+) -> String {
+    let quit = async { _ = running.changed().await };
+    let outcome = action.perform(&remote, &target, |_| (), quit).await;
     format!(
         "{}: {}: {}",
         action.title,
