@@ -23,10 +23,10 @@ flags=()
 for flag in "--sysroot=$sysroot" "-B$sysroot/usr/lib64" "-L$sysroot/usr/lib64" "-L$sysroot/lib64" -Wl,--allow-shlib-undefined; do
     flags+=("\"-Clink-arg=$flag\"")
 done
-# With --target, the flags do not apply to build scripts. The packages contain no debug information.
+# With --target, the flags do not apply to build scripts.
 scripts/cargo.sh build --release --locked --bin primacy --target "$triple" --target-dir target/portable \
     --config "target.$triple.rustflags = [$(IFS=,; echo "${flags[*]}")]" \
-    --config "env.CFLAGS_${triple//-/_} = '--sysroot=$sysroot'" --config profile.release.debug=false >&2
+    --config "env.CFLAGS_${triple//-/_} = '--sysroot=$sysroot'" >&2
 executable=target/portable/$triple/release/primacy
 
 needed=$(readelf --version-info "$executable" | sed -n 's/.* Name: GLIBC_\([^ ]*\) .*/\1/p' | sort --version-sort | tail -n 1)
