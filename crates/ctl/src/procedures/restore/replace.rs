@@ -42,7 +42,17 @@ pub(super) async fn run(
     let cluster = member.refresh().await?;
     let places = Places::of(member.data_dir())?;
     let marker = match Marker::read(&places.marker)? {
-        Some(marker) if marker.wanted == wanted => marker,
+        Some(marker) if marker.wanted == wanted => {
+            let is_halted = global_config(&cluster).pause && !member.pg_ctl(&["status"]).await?;
+            if plan::is_outdated(&wanted.target, places.observe()?, is_halted) {
+                // The copy stays, and its replay continues.
+                resume(member, &marker).await?;
+                places.forget()?;
+                prepare(context, member, &cluster, &places, wanted.clone()).await?
+            } else {
+                marker
+            }
+        }
         Some(marker) => refuse!(
             "a restore with `{}` was interrupted. Repeat that one, or run `primacy restore --abort`",
             marker.wanted
@@ -461,7 +471,7 @@ impl Replacement<'_> {
             .wait(None, async || {
                 let round = standbys.advance(&self.progress).await?;
                 if round.has_follower && std::mem::take(&mut is_paused) {
-                    self.resume().await?;
+                    resume(self.member, &self.marker).await?;
                 }
                 if let Some(failure) = round.failure {
                     refuse!("{failure}");
@@ -475,18 +485,20 @@ impl Replacement<'_> {
             .await
     }
 
-    async fn resume(&self) -> Result<(), Failure> {
-        self.member.patch_config(json!({"pause": self.marker.was_paused.then_some(true), "backup": {"discarded_timeline": null}})).await
-    }
-
     async fn end_pause(&self) -> Result<(), Failure> {
-        self.resume().await?;
+        resume(self.member, &self.marker).await?;
         if self.marker.was_paused {
             self.progress
                 .step("The cluster is paused, as before. Run `primacy resume`.");
         }
         Ok(())
     }
+}
+
+async fn resume(member: &LocalMember, marker: &Marker) -> Result<(), Failure> {
+    let pause = marker.was_paused.then_some(true);
+    let patch = json!({"pause": pause, "backup": {"discarded_timeline": null}});
+    member.patch_config(patch).await
 }
 
 async fn remove_copy(member: &LocalMember, places: &Places) -> Result<(), Failure> {

@@ -11,8 +11,8 @@ use std::time::Duration;
 use primacy_client::status::Status;
 use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind, RESTORE_FORMAT, Timeline};
 use primacy_postgres::backup::Data::{AtTarget, Other, Vacant};
-use primacy_postgres::backup::Directories;
 use primacy_postgres::backup::Presence::{Absent, Partial, Whole};
+use primacy_postgres::backup::{Directories, Target};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
@@ -65,6 +65,14 @@ pub(super) fn require_lead(cluster: &Cluster, own: &MemberName) -> Result<(), Ob
             .refusal_during_upgrade()
             .map_or(Ok(()), |it| Err(Obstacle::Upgrade(it))),
     }
+}
+
+/// Returns whether a finished copy may lack commits that its target includes by now. `is_halted` means paused, with PostgreSQL stopped.
+pub(super) fn is_outdated(target: &Target, found: Directories, is_halted: bool) -> bool {
+    matches!(target, Target::Latest | Target::Now)
+        && found.copy == Whole
+        && found.before == Absent
+        && !is_halted
 }
 
 pub(super) fn awaits_promotion(found: Directories) -> bool {

@@ -113,6 +113,17 @@ fn no_file_moves_after_the_point_of_no_return() {
 }
 
 #[test]
+fn a_copy_of_the_latest_data_is_outdated_while_production_continues() {
+    for (state, ..) in states() {
+        let is_untouched = (state.copy, state.before) == (Whole, Absent);
+        assert_eq!(is_outdated(&Target::Latest, state, false), is_untouched);
+        assert_eq!(is_outdated(&Target::Now, state, false), is_untouched);
+        assert!(!is_outdated(&Target::Latest, state, true));
+        assert!(!is_outdated(&Target::Xid(7), state, false));
+    }
+}
+
+#[test]
 fn the_announced_format_counts_and_not_the_release() {
     for (release, restore_format, is_capable) in [
         (None, None, false),
