@@ -101,8 +101,9 @@ async fn round(options: &Options, seed: u64) -> Result<Summary> {
     let ttl = cluster.timing.ttl;
     let mut schedule: Vec<Vec<Fault>> = (0..BURSTS).map(|_| burst(&mut dice, ttl)).collect();
     schedule.push(loss(&mut dice, ttl));
-    // The evidence must survive the faults of the disks.
+    // The logs and the configuration must survive the faults of the disks.
     for agent in &cluster.agents {
+        std::fs::File::open(&agent.config)?.sync_all()?;
         std::os::unix::fs::symlink(outside_log(agent), agent.log_file())?;
     }
     let writers = (1..).zip(&cluster.agents).map(|(number, agent)| {
