@@ -148,9 +148,9 @@ impl Disk {
     /// Opens or creates this member's file.
     pub(crate) fn open(dir: &Path, member: &str, members: &[String]) -> Result<Disk, RaftError> {
         let path = dir.join(file_name(member));
-        make_file(dir, &path).map_err(|source| RaftError::DataDir {
+        make_file(dir, &path).map_err(|error| RaftError::DataDir {
             path: dir.to_owned(),
-            source,
+            error,
         })?;
         let mut db = Database::builder()
             .set_cache_size(CACHE_BYTES)

@@ -8,11 +8,12 @@ pub enum RaftError {
     #[error("raft configuration: {what}")]
     Config { what: String },
     /// The directory cannot be made or written.
-    #[error("raft data_dir {path} cannot be written: make it a directory of the agent's user")]
+    #[error(
+        "raft data_dir {path} cannot be written: {error}. It must be a writable directory of the agent's user"
+    )]
     DataDir {
         path: PathBuf,
-        #[source]
-        source: std::io::Error,
+        error: std::io::Error,
     },
     /// The file is locked.
     #[error(
