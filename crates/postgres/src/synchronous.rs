@@ -159,8 +159,10 @@ impl Server {
     ) -> Result<Lsn, Error> {
         self.change_synchronous_standby_names(value, deadline)
             .await?;
-        let sql = "BEGIN; SET LOCAL synchronous_commit = off; SELECT pg_catalog.txid_current(); COMMIT; \
-                   SELECT pg_catalog.pg_current_wal_flush_lsn()";
+        // After an error, an explicit transaction would stay open on the pooled session, and fail each later query.
+        let write = "SET LOCAL synchronous_commit = off; SELECT pg_catalog.txid_current()";
+        self.query(write, deadline).await?;
+        let sql = "SELECT pg_catalog.pg_current_wal_flush_lsn()";
         let rows = self.query(sql, deadline).await?;
         let lsn = rows
             .last()

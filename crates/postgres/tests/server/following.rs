@@ -100,6 +100,11 @@ server_test!(following, a_base_backup_streams_and_changes_its_source, {
         .unwrap();
     assert_eq!(change, FollowChange::NoChange);
 
+    // A server that assigns no transaction id leaves the agent's session usable.
+    let refused = standby.server.set_synchronous_standby_names(None, soon());
+    assert!(refused.await.unwrap_err().to_string().contains("recovery"));
+    assert!(standby.observe().await.wal.is_some());
+
     // A seal cannot write the file, and is given up.
     let aside = file.with_extension("aside");
     std::fs::rename(&file, &aside).unwrap();
