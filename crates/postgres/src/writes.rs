@@ -31,10 +31,10 @@ impl WriteTrials {
         results.flat_map(|(_, errors)| errors)
     }
 
-    /// Returns why the primary has refused all writing transactions.
+    /// Returns why the primary commits no writing transaction.
     pub fn refusal(&self) -> Option<Transactions> {
         let (_, found) = self.transactions?;
-        matches!(found, Transactions::ReadOnly | Transactions::Wraparound).then_some(found)
+        (!matches!(found, Transactions::Accepted | Transactions::Unknown)).then_some(found)
     }
 }
 
@@ -46,6 +46,8 @@ pub(crate) struct Writes {
     /// Held by the thread that tries the tablespaces, for the same reason.
     tablespaces: parking_lot::Mutex<()>,
     default_mode: tokio::sync::Mutex<Option<transactions::DefaultMode>>,
+    /// The wait for a standby that the last trial has found, and when it was first seen.
+    wait: parking_lot::Mutex<Option<(u128, Instant)>>,
 }
 
 impl Server {

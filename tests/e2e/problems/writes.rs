@@ -1,5 +1,7 @@
 //! A server that responds, but cannot write.
 
+use primacy_testkit::{Pid, Signal, processes};
+
 use super::*;
 use crate::procedures::shell;
 
@@ -56,6 +58,31 @@ async fn full_disks_and_read_only_servers_as_root() -> Result<()> {
     execute(&cluster, leader, &[&change]).await?;
     wait_writes(&cluster, leader, json!({"holds": null})).await?;
     execute(&cluster, leader, &["ALTER SYSTEM RESET ALL", reload]).await?;
+    wait_writes(&cluster, leader, works()).await?;
+    wait_predicted(&cluster).await?;
+
+    // The standby stays connected until `wal_sender_timeout`.
+    let port = |member: usize| cluster.agents[member].postgres_port;
+    let receiver = sql::text(port(standby), "SELECT pid::text FROM pg_stat_wal_receiver").await?;
+    let receiver = Pid::from_raw(receiver.parse()?);
+    processes::signal(receiver, Signal::SIGSTOP);
+    let (commit, reported) = tokio::join!(
+        execute(&cluster, leader, &["CREATE TABLE waits ()"]),
+        async {
+            let reported = wait_problem(
+                &cluster,
+                leader,
+                ProblemKind::CommitsWait,
+                "confirms nothing",
+            )
+            .await;
+            let report = run(&cluster, "check").await;
+            processes::signal(receiver, Signal::SIGCONT);
+            reported.and(report)
+        }
+    );
+    contains(&reported?.1, "Writes have stopped: commits wait")?;
+    commit?;
     wait_writes(&cluster, leader, works()).await?;
     wait_predicted(&cluster).await?;
 

@@ -59,6 +59,9 @@ fn by_trials(name: &str, trials: &WriteTrials, responds: bool, now: Instant) -> 
         Some(Transactions::Wraparound) => {
             Evidence::Refuted(format!("{name} has no transaction ids left"))
         }
+        Some(Transactions::Blocked) => Evidence::Refuted(format!(
+            "a synchronous standby of {name} confirms no commit"
+        )),
         Some(Transactions::Accepted) if has_disks && responds => Evidence::Confirmed,
         _ => Evidence::Unknown,
     }
@@ -106,6 +109,7 @@ mod tests {
             (disk(DiskUse::Tablespace, DiskFault::ReadOnly), None),
             (server(Transactions::ReadOnly), Some(false)),
             (server(Transactions::Wraparound), Some(false)),
+            (server(Transactions::Blocked), Some(false)),
             (server(Transactions::Unknown), None),
         ] {
             let holds = |responds, now| by_trials("pg1", &trials, responds, now).holds();

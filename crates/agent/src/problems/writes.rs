@@ -30,8 +30,15 @@ pub(super) fn problems(status: &StatusSnapshot, trials: &WriteTrials) -> Vec<Pro
         }
         problem
     };
-    let texts = disks(name, leads, trials).into_iter().chain(refusal);
-    texts.map(problem).collect()
+    let blocked = (trials.refusal() == Some(Transactions::Blocked)).then(|| {
+        let text = "commits wait: a synchronous standby is connected, but confirms nothing. Check its disk, and its network to the primary";
+        Problem::new(ProblemKind::CommitsWait, name, text).about(Problem::SILENT_STANDBY)
+    });
+    let disks = disks(name, leads, trials).map(|text| problem(text).about(Problem::DISK));
+    [disks, refusal.map(problem), blocked]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn disks(name: &str, leads: bool, trials: &WriteTrials) -> Option<String> {
@@ -50,7 +57,7 @@ fn disks(name: &str, leads: bool, trials: &WriteTrials) -> Option<String> {
         format!("{}: {}{note}", it.directory.display(), it.text)
     });
     let alternative = match leads {
-        true => ". If a standby is healthy, run `primacy switchover`",
+        true => ". If the standbys are healthy, run `primacy switchover`",
         false => "",
     };
     let places = places.join("; nor to ");

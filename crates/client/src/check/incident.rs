@@ -231,11 +231,14 @@ fn of_primary(
     documents: &Documents<'_>,
 ) -> Result<Writes, Incident> {
     let evidence = Evidence::deserialize(&document["writes"]).unwrap_or_default();
-    let has_healthy_standby = documents.values().flatten().any(|it| {
-        it["replication_state"] == "streaming" && problem(it, ProblemKind::CannotWrite).is_none()
-    });
-    let repair = match has_healthy_standby {
-        true => "Correct that, or run `primacy switchover` if only this host is affected.",
+    // A switchover may choose any standby.
+    let standbys =
+        (documents.values().flatten()).filter(|it| it["replication_state"] == "streaming");
+    let are_healthy = standbys.map(|it| problem(it, ProblemKind::CannotWrite).is_none());
+    let is_local = problem(document, ProblemKind::CannotWrite)
+        .is_some_and(|it| it.subjects == [Problem::DISK]);
+    let repair = match is_local && are_healthy.reduce(|a, b| a && b) == Some(true) {
+        true => "Correct that, or run `primacy switchover`.",
         false => "Correct that. `primacy list` prints the error.",
     };
     if let Evidence::Refuted(reason) = evidence {
@@ -297,18 +300,25 @@ fn has_silent_standbys(primary: &Value, documents: &Documents<'_>) -> bool {
 
 /// Returns the reason why a server answers no commit.
 fn blockage(name: &MemberName, document: &Value) -> Option<Incident> {
-    let hang = format!("PostgreSQL on {name} does not respond");
-    let causes = [
-        (ProblemKind::Hang, hang.as_str()),
-        (
-            ProblemKind::CommitsWait,
-            "commits wait for a synchronous standby",
-        ),
-    ];
-    let (kind, happening) = causes
-        .into_iter()
-        .find(|it| problem(document, it.0).is_some())?;
-    Some(Incident::new(Writes::Stopped, happening, kind.remedy()))
+    if problem(document, ProblemKind::Hang).is_some() {
+        let happening = format!("PostgreSQL on {name} does not respond");
+        return Some(Incident::new(
+            Writes::Stopped,
+            happening,
+            ProblemKind::Hang.remedy(),
+        ));
+    }
+    let wait = problem(document, ProblemKind::CommitsWait)?;
+    let remedy = match wait.subjects == [Problem::SILENT_STANDBY] {
+        true => {
+            "It is connected, but confirms nothing: check its disk, and its network to the primary."
+        }
+        false => {
+            "Start a standby, or accept commits without one: `primacy edit-config -s synchronous_mode_strict=false`."
+        }
+    };
+    let happening = "commits wait for a synchronous standby";
+    Some(Incident::new(Writes::Stopped, happening, remedy))
 }
 
 fn problem(document: &Value, kind: ProblemKind) -> Option<Problem> {

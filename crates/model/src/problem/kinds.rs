@@ -51,8 +51,8 @@ impl ProblemKind {
 kinds! {
     NoLeader "cluster.no-leader" Critical: "No member holds the leader lock."
         => "`primacy why` prints the reason of each member. The text names the member with the most WAL, and what a failover to it loses.";
-    CommitsWait "cluster.commits-wait" Critical: "No synchronous standby is connected, and `synchronous_mode_strict` is on or the store does not respond."
-        => "Start a standby, or accept commits without one: `primacy edit-config -s synchronous_mode_strict=false`.";
+    CommitsWait "cluster.commits-wait" Critical: "No synchronous standby is connected, and `synchronous_mode_strict` is on or the store does not respond. Or one is connected, and confirms nothing."
+        => "Start a standby, or accept commits without one: `primacy edit-config -s synchronous_mode_strict=false`. If it is connected, check its disk and its network.";
     NoCandidate "cluster.no-candidate" Critical: "No member would win the leader race if the leader were lost now."
         => "Remove the obstacle that the text names for one of the members, or add a member.";
     NotPromoted "cluster.not-promoted" Critical: "The leader is still read-only, because replay has not ended, `pre_promote` still runs, or a step fails."

@@ -60,6 +60,10 @@ pub struct Problem {
 impl Problem {
     /// `member` of the problems of the store itself.
     pub const STORE: &str = "store";
+    /// The subject of [`ProblemKind::CannotWrite`] if the fault is one of this host, so that a switchover would help.
+    pub const DISK: &str = "disk";
+    /// The subject of [`ProblemKind::CommitsWait`] if the standby is still connected.
+    pub const SILENT_STANDBY: &str = "silent standby";
 
     /// Creates a problem. The text becomes one line of limited length.
     pub fn new(kind: ProblemKind, member: &str, text: impl AsRef<str>) -> Self {

@@ -1,4 +1,4 @@
-//! Finds out whether the server refuses all writing transactions.
+//! Finds out whether the server refuses all writing transactions, or answers none of their commits.
 //!
 //! The agent's sessions override `default_transaction_read_only`, and the files may differ from the value in effect. So only a new
 //! session shows it. A login is costly, and is repeated only after a reload or a change of the defaults of roles and databases.
@@ -13,6 +13,8 @@ use crate::{Error, MIN_MAJOR, Server};
 
 /// Time before a failed login is repeated. Each one is an error in PostgreSQL's log.
 const RETRY_INTERVAL: Duration = Duration::from_secs(20);
+/// Time after which a commit counts as blocked if a synchronous standby has confirmed nothing meanwhile. It is less than one round.
+const BLOCKED_DELAY: Duration = Duration::from_secs(4);
 
 /// The columns of [`Signs`]. PostgreSQL stops 3 million transaction ids before the wraparound, or 1 million before version 14. It
 /// ignores a database whose `DROP` was interrupted.
@@ -20,7 +22,9 @@ pub(crate) const SIGNS: &str = "pg_is_in_recovery(), \
     (SELECT max(age(datfrozenxid)) FROM pg_database WHERE datconnlimit <> -2) >= 2147483640 \
         - CASE WHEN current_setting('server_version_num')::int < 140000 THEN 1000000 ELSE 3000000 END, \
     (extract(epoch FROM pg_conf_load_time()) * 1000000)::bigint + (SELECT coalesce(sum(xmin::text::bigint), 0) \
-        FROM pg_db_role_setting WHERE setconfig::text LIKE '%default_transaction_read_only=%')";
+        FROM pg_db_role_setting WHERE setconfig::text LIKE '%default_transaction_read_only=%'), \
+    (SELECT min(backend_xid::text::bigint) FROM pg_stat_activity WHERE wait_event = 'SyncRep') \
+        + (SELECT min(flush_lsn - '0/0') + min(replay_lsn - '0/0') FROM pg_stat_replication WHERE sync_state IN ('sync', 'quorum'))";
 
 /// Selects whether the server's default is read-only, and whether a role or a database is exempt. The files decide only if the agent's
 /// role or database has a default of its own.
@@ -37,6 +41,8 @@ pub enum Transactions {
     ReadOnly,
     /// PostgreSQL assigns no more transaction ids.
     Wraparound,
+    /// A commit waits for a synchronous standby that is connected, and confirms nothing.
+    Blocked,
     /// The login has failed, or only some roles or databases are writable by default.
     Unknown,
 }
@@ -48,6 +54,8 @@ pub(crate) struct Signs {
     is_at_wraparound: bool,
     /// Changes whenever the default of new sessions may have changed.
     version: i64,
+    /// Set while a commit waits for a connected standby. Changes when the oldest one ends, or the slowest standby advances.
+    wait: Option<u128>,
 }
 
 impl Signs {
@@ -57,6 +65,7 @@ impl Signs {
             in_recovery: row.get(first)? == "t",
             is_at_wraparound: row.get(first + 1)? == "t",
             version: row.get(first + 2)?.parse().ok()?,
+            wait: row.get(first + 3).and_then(|it| it.parse().ok()),
         })
     }
 }
@@ -97,9 +106,10 @@ impl Server {
             }
         };
         *last = Some(mode);
-        let found = match signs.is_at_wraparound {
-            true => Transactions::Wraparound,
-            false => mode.found,
+        let found = match (signs.is_at_wraparound, self.is_blocked(signs)) {
+            (true, _) => Transactions::Wraparound,
+            (_, true) => Transactions::Blocked,
+            _ => mode.found,
         };
         // The settings of a standby may change with its promotion.
         let found = match signs.in_recovery && found != Transactions::Accepted {
@@ -107,6 +117,13 @@ impl Server {
             false => found,
         };
         self.record_trial(|it| it.transactions = Some((Instant::now(), found)));
+    }
+
+    fn is_blocked(&self, signs: Signs) -> bool {
+        let mut seen = self.inner.writes.wait.lock();
+        let same = seen.filter(|(wait, _)| Some(*wait) == signs.wait);
+        *seen = same.or(signs.wait.map(|it| (it, Instant::now())));
+        same.is_some_and(|(_, since)| since.elapsed() >= BLOCKED_DELAY)
     }
 
     async fn default_mode(&self, deadline: Instant) -> Result<Transactions, Error> {
