@@ -14,6 +14,8 @@ use crate::global_config;
 use crate::operations::pause::is_for_restore;
 
 const WAIT: &str = "Wait. If it lasts, `primacy why` prints the reason.";
+const REPAIR_ROUTER: &str =
+    "Check the router's password, the firewall, `pg_hba`, and `max_connections`.";
 
 /// The response to `GET /patroni` of each member that was asked. A member that does not respond has none.
 type Documents<'a> = BTreeMap<&'a MemberName, Option<&'a Value>>;
@@ -189,6 +191,16 @@ fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> 
         "running" if global.standby_cluster.is_some() => Writes::Elsewhere,
         "running" if document["role"].is_null() => return None,
         "running" => return stopped(&format!("{leader} is being promoted")),
+        "unknown" if problem(document, ProblemKind::LoginRefused).is_some() => {
+            let writes = match Evidence::deserialize(&document["writes"]) {
+                Ok(Evidence::Confirmed) => Writes::On(leader.clone()),
+                _ => Writes::Doubtful,
+            };
+            let happening = format!("PostgreSQL on {leader} refuses the login of its agent");
+            let remedy =
+                "Correct `postgresql.authentication` or `pg_hba`, then run `primacy reload`.";
+            return Some(Incident::new(writes, happening, remedy));
+        }
         "unknown" => {
             return doubtful(
                 &format!("PostgreSQL on {leader} does not respond to its agent"),
@@ -256,12 +268,10 @@ fn of_primary(
             .flat_map(|it| &it.subjects)
             .unique()
             .join(" and ");
-        let remedy =
-            "Check the firewall between its host and the primary, `pg_hba`, and `max_connections`.";
         return Err(Incident::new(
             Writes::StoppedFor(routers),
             first.text.as_str(),
-            remedy,
+            REPAIR_ROUTER,
         ));
     }
     if has_silent_standbys(document, documents) {
@@ -271,6 +281,10 @@ fn of_primary(
     if problem(document, ProblemKind::CannotWrite).is_some() {
         let happening = format!("{name} cannot write to one of its directories");
         return Err(Incident::new(Writes::Endangered, happening, repair));
+    }
+    if problem(document, ProblemKind::RouterCannotUse).is_some() {
+        let happening = format!("a router cannot log in on {name}");
+        return Err(Incident::new(Writes::Endangered, happening, REPAIR_ROUTER));
     }
     Ok(match evidence {
         Evidence::Confirmed => Writes::On(name.clone()),

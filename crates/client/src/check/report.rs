@@ -249,6 +249,12 @@ impl Report {
                     true => " Clients may notice differences between the members.",
                     false => "",
                 };
+                let is_unusable =
+                    |it: &Problem| it.is(ProblemKind::RouterCannotUse) && **candidate == *it.member;
+                let router = match self.problems.iter().any(is_unusable) {
+                    true => " The clients of a router could not follow.",
+                    false => "",
+                };
                 let wait = match self.blocks_commits {
                     true => {
                         " Its commits would wait until a standby returns (synchronous_mode_strict)."
@@ -256,7 +262,7 @@ impl Report {
                     false => "",
                 };
                 format!(
-                    "A {change} would work now: {candidate} would take over within about {seconds} s, {loss}.{wait}{caveat}"
+                    "A {change} would work now: {candidate} would take over within about {seconds} s, {loss}.{wait}{router}{caveat}"
                 )
             }
         }
