@@ -21,6 +21,8 @@ use crate::{clock, log};
 pub(crate) const GRACE: Duration = Duration::from_secs(10);
 /// Time between the starts of two runs of `check`.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(3);
+/// Maximum number of runs at the same time. A run repeats its trials while the cluster changes, and many of them overload the machine.
+const MAX_RUNS: usize = 3;
 /// Maximum age of the members' states at the end of a run: `check` asks again after 5 s, and waits 3 s for that.
 const STATUS_MAX_AGE: Duration = Duration::from_secs(8);
 /// Time between the commits of each client of the router.
@@ -72,12 +74,17 @@ impl Observer {
         let mut check = cluster.control_command(&["check", "--json"]);
         let (running, mut stopped) = oneshot::channel();
         let samples = tokio::spawn(async move {
-            let mut runs = JoinSet::new();
+            let (mut runs, mut samples) = (JoinSet::new(), Vec::new());
             while timeout(SAMPLE_INTERVAL, &mut stopped).await.is_err() {
-                // A run waits while the cluster changes, so the runs overlap.
-                runs.spawn(Sample::of(check.spawn()?));
+                while let Some(sample) = runs.try_join_next() {
+                    samples.push(sample?);
+                }
+                if runs.len() < MAX_RUNS {
+                    runs.spawn(Sample::of(check.spawn()?));
+                }
             }
-            runs.join_all().await.into_iter().collect()
+            samples.extend(runs.join_all().await);
+            samples.into_iter().collect()
         });
         Ok(Observer {
             session,
