@@ -409,6 +409,9 @@ fn the_first_line_says_whether_writes_work() {
         json!({"holds": false, "reason": "the disk of pg1 is full"}),
     );
     let tried = with(&primary, "writes", json!({"holds": true}));
+    let unusable = with(&tried, "problems", problem(ProblemKind::RouterCannotUse));
+    let locked_out = with(&tried, "problems", problem(ProblemKind::LoginRefused));
+    let locked_out = with(&locked_out, "state", json!("unknown"));
     let synchronous = with(
         &tried,
         "replication",
@@ -445,6 +448,16 @@ fn the_first_line_says_whether_writes_work() {
             Some(&cluster),
             [Some(&synchronous), replica, None],
             "Writes may have stopped: no synchronous standby",
+        ),
+        (
+            Some(&cluster),
+            [Some(&unusable), replica, None],
+            "Some writes may fail: a router cannot log in on pg1.",
+        ),
+        (
+            Some(&cluster),
+            [Some(&locked_out), replica, replica],
+            "Writes work on pg1, but PostgreSQL on pg1 refuses the login of its agent.",
         ),
         (Some(&cluster), [primary, replica, replica], "calm"),
         (
@@ -486,5 +499,32 @@ fn the_first_line_says_whether_writes_work() {
             .collect();
         let line = Incident::of(view, &documents).map_or("calm".into(), |it| it.headline());
         assert!(line.starts_with(expected), "{line}");
+    }
+}
+
+#[test]
+fn a_switchover_is_advised_only_for_a_disk_that_the_standbys_do_not_share() {
+    let cluster = cluster();
+    let problem = Problem::new(ProblemKind::CannotWrite, "pg1", "an error");
+    let (disk, wraparound) = (
+        json!([problem.clone().about(Problem::DISK)]),
+        json!([problem]),
+    );
+    for (leaders, standbys, is_advised) in [
+        (&disk, &json!([]), true),
+        (&disk, &disk, false),
+        (&wraparound, &json!([]), false),
+    ] {
+        let documents = [
+            json!({"state": "running", "role": "primary", "problems": leaders}),
+            json!({"replication_state": "streaming", "problems": standbys}),
+            json!({"replication_state": "streaming"}),
+        ];
+        let names = cluster.members.iter().map(|it| &it.name);
+        let documents = names.zip(documents.iter().map(Some)).collect();
+        let line = Incident::of(Some(&cluster), &documents)
+            .unwrap()
+            .to_string();
+        assert_eq!(line.contains("switchover"), is_advised, "{line}");
     }
 }
