@@ -39,6 +39,8 @@ pub struct RestorePlan {
     pub wanted: Target,
     /// The same, in a form that PostgreSQL recognizes.
     pub(super) target: Target,
+    /// The time of the last commit, if the target is the end of the archive, and that is known.
+    pub last_commit: Option<Timestamp>,
     /// For each earlier timeline, the first file that is not part of this one.
     pub(super) forks: Vec<WalFile>,
 }
@@ -171,7 +173,10 @@ impl Coverage {
             Err(_) if label.is_some() && !wanted.is_end() => wanted.clone(),
             result => result?,
         };
+        let tail = chain_of(backup).and_then(|it| self.tails.get(&self.end_of(it)));
+        let tail = tail.filter(|it| wanted.is_end() && !it.is_partial);
         Ok(RestorePlan {
+            last_commit: tail.and_then(|it| it.found.last_commit).map(|it| it.at),
             backup: backup.clone(),
             timeline,
             wanted: wanted.clone(),

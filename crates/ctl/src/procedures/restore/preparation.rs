@@ -141,7 +141,9 @@ impl Preparation {
             })
             .await?;
         copy.record(&plan.backup, Stage::replaying(plan, None))?;
-        if let Some(time) = replay.last_commit {
+        // PostgreSQL does not log it if it shuts down at the target.
+        let logged = replay.last_commit.filter(|_| action != "shutdown");
+        if let Some(time) = logged.or(plan.last_commit) {
             progress.step(format!(
                 "The last commit in the copy is from {}.",
                 utc(time)
