@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use primacy_model::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
-use super::coverage::Chain;
+use super::coverage::{Chain, Period};
 use super::{Backup, Catalog, Coverage, WalFile, utc};
 use crate::Error;
 
@@ -41,6 +41,8 @@ pub struct RestorePlan {
     pub(super) target: Target,
     /// The time of the last commit, if the target is the end of the archive, and that is known.
     pub last_commit: Option<Timestamp>,
+    /// The target is a time in a restorable period, so WAL that is not archived yet does not matter.
+    pub is_in_period: bool,
     /// For each earlier timeline, the first file that is not part of this one.
     pub(super) forks: Vec<WalFile>,
 }
@@ -175,7 +177,10 @@ impl Coverage {
         };
         let tail = chain_of(backup).and_then(|it| self.tails.get(&self.end_of(it)));
         let tail = tail.filter(|it| wanted.is_end() && !it.is_partial);
+        let covers =
+            |it: &Period| matches!(wanted, Target::Time(time) if (it.from..=it.to).contains(time));
         Ok(RestorePlan {
+            is_in_period: self.periods().iter().any(covers),
             last_commit: tail.and_then(|it| it.found.last_commit).map(|it| it.at),
             backup: backup.clone(),
             timeline,

@@ -110,9 +110,25 @@ impl Wanted {
         let (mut timeline, began) = (last_timeline(cluster), Timestamp::now());
         let is_present = self.target == Target::Now
             || self.target == Target::Latest && self.timeline.is_none() && self.backup.is_none();
+        let system = (cluster.initialize.system_identifier()).map(ToString::to_string);
         if let Some(leader) = cluster.leader_member().filter(|_| repository.is_archive) {
-            match async { archive_now(&member.session(leader).await?, progress).await }.await {
-                Ok(point) => {
+            let archived = async {
+                let session = member.session(leader).await?;
+                let (point, file) = mark(&session).await?;
+                // A primary that cannot archive must not delay a restore that needs nothing from it.
+                let own = system.clone().zip(point.timeline);
+                if let Target::Time(_) = self.target
+                    && let Ok(plan) = self.plan(&repository, own, progress).await
+                    && plan.is_in_period
+                {
+                    return Ok((point, Some(plan)));
+                }
+                wait_archived(&session, &file, progress).await?;
+                Ok::<_, Failure>((point, None))
+            };
+            match archived.await {
+                Ok((_, Some(plan))) => return Ok(plan),
+                Ok((point, None)) => {
                     timeline = point.timeline.or(timeline);
                     // Only this proves that the archive has kept what it has confirmed.
                     if is_present {
@@ -135,10 +151,6 @@ impl Wanted {
         if wanted.target == Target::Now {
             progress.step("No primary of this archive responds, so the restore ends with the last archived commit.");
         }
-        let system = cluster
-            .initialize
-            .system_identifier()
-            .map(ToString::to_string);
         let mut plan = wanted
             .plan(&repository, system.zip(timeline), progress)
             .await?;
@@ -224,6 +236,15 @@ pub(crate) async fn archive_now(
     progress: &Progress,
 ) -> Result<Wanted, Failure> {
     let (point, file) = mark(session).await?;
+    wait_archived(session, &file, progress).await?;
+    Ok(point)
+}
+
+async fn wait_archived(
+    session: &Connection,
+    file: &str,
+    progress: &Progress,
+) -> Result<(), Failure> {
     let waiting = format!(
         "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready' AND name <= '{file}.ready'"
     );
@@ -235,8 +256,7 @@ pub(crate) async fn archive_now(
                 format!("{count} WAL files wait for the archive"),
             ))
         })
-        .await?;
-    Ok(point)
+        .await
 }
 
 #[cfg(test)]
