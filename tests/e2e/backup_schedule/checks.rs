@@ -81,10 +81,6 @@ impl Run {
             println!("    {from} to {to}, timeline {timeline}");
         }
 
-        // Each restore would first wait 90 s for the leader's WAL.
-        if leader.is_some() && archiver.is_none() {
-            return Ok(());
-        }
         // The ends come first, because a restore may archive more WAL.
         for period in periods.all.iter().rev() {
             for end in [*period.span.end(), *period.span.start()] {
@@ -92,6 +88,10 @@ impl Run {
                     self.restore_inside(member, period, end).await?;
                 }
             }
+        }
+        // These restores could wait for the archive until their deadline.
+        if leader.is_some() && archiver.is_none() {
+            return Ok(());
         }
         if let Some(period) = periods.all.choose(&mut self.dice) {
             let time = self.time_in(&period.span);
