@@ -117,7 +117,7 @@ impl Sample {
         })
     }
 
-    /// A promise without an incident and without a critical problem tells an operator that all is well.
+    /// A promise without an incident and without a critical problem counts as a statement that writes work.
     fn says_writes_work(&self) -> Option<bool> {
         match &self.report["incident"] {
             Value::Null => {

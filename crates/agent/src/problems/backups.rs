@@ -60,7 +60,7 @@ pub(super) struct Backups {
     unused_copies: Vec<PathBuf>,
 }
 
-/// Tells a lasting gap from files that are on their way.
+/// Distinguishes a lasting gap from files that are still being archived.
 #[derive(Default)]
 struct GapWatch {
     /// The gap of the last reading, and the end of the first reading that had it.
