@@ -39,6 +39,25 @@ fn parse_line(line: &str) -> Option<HistoryLine> {
     })
 }
 
+/// Returns where each timeline of a history ends. A restore copies the whole history of its target timeline, so a later line can have a
+/// lower position, which then applies.
+pub(crate) fn ends(history: &[HistoryLine]) -> Vec<(Timeline, Lsn)> {
+    let mut lowest = Lsn(u64::MAX);
+    let end = |line: &HistoryLine| {
+        lowest = lowest.min(line.switch_lsn);
+        (line.timeline, lowest)
+    };
+    let mut ends: Vec<_> = history.iter().rev().map(end).collect();
+    ends.reverse();
+    ends
+}
+
+/// Returns the result of [`ends`] for one timeline.
+pub(crate) fn end_of(history: &[HistoryLine], timeline: Timeline) -> Option<Lsn> {
+    let from_own = history.iter().skip_while(|it| it.timeline != timeline);
+    from_own.map(|it| it.switch_lsn).min()
+}
+
 impl Server {
     /// The local history file of a timeline with its modification time; `None` when there is none.
     pub async fn local_history(

@@ -16,6 +16,7 @@ use super::status::{is_pending, status, waiting};
 use super::timelines::{ClusterHistory, history_before};
 use super::{CHECK_TIMEOUT, describe};
 use crate::foreign_timeline::history_file;
+use crate::history::ends;
 use crate::wal::pages::begins_at;
 use crate::wal::segment_name;
 use crate::{Error, Server, files};
@@ -72,11 +73,11 @@ fn plan(
     has_segment: impl Fn(u64) -> bool,
 ) -> (Marker, Option<(u64, u64)>) {
     let own = first_own_segment(history, size);
-    let mut ends = history.ends();
-    ends.push((history.timeline, own));
+    let mut ends = ends(&history.lines);
+    ends.push((history.timeline, Lsn(own)));
     let known = published.and_then(|published| {
         let (_, end) = ends.iter().find(|(it, _)| *it == published.timeline)?;
-        let until = published.until.0.min(*end);
+        let until = published.until.0.min(end.0);
         Some((published.since.0, until - until % size))
     });
     let needed = known.map_or(0, |(_, until)| until);

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use primacy_model::{Lsn, Timeline};
 
-use crate::history::{HistoryLine, parse_history};
+use crate::history::{HistoryLine, ends, parse_history};
 use crate::wal::segment_name;
 use crate::{Error, read_lossy};
 
@@ -56,22 +56,10 @@ impl ClusterHistory {
         })
     }
 
-    /// Returns where each earlier timeline ends. After a restore, a later line may have a lower position, which then applies.
-    pub(super) fn ends(&self) -> Vec<(Timeline, u64)> {
-        let mut lowest = u64::MAX;
-        let end = |line: &HistoryLine| {
-            lowest = lowest.min(line.switch_lsn.0);
-            (line.timeline, lowest)
-        };
-        let mut ends: Vec<_> = self.lines.iter().rev().map(end).collect();
-        ends.reverse();
-        ends
-    }
-
     /// Returns the name of the file that has the whole segment at this position.
     pub(super) fn segment_at(&self, start: u64, segment_size: u64) -> String {
-        let mut ends = self.ends().into_iter();
-        let owner = ends.find(|(_, end)| start + segment_size <= *end);
+        let mut ends = ends(&self.lines).into_iter();
+        let owner = ends.find(|(_, end)| start + segment_size <= end.0);
         let timeline = owner.map_or(self.timeline, |(timeline, _)| timeline);
         format!(
             "{:08X}{}",
@@ -88,7 +76,9 @@ impl ClusterHistory {
         let timeline = Timeline(u32::from_str_radix(timeline, 16).ok()?);
         let is_known =
             timeline == self.timeline || self.lines.iter().any(|it| it.timeline == timeline);
-        let (_, begin) = self.ends().into_iter().rfind(|(it, _)| *it < timeline)?;
+        let (_, Lsn(begin)) = ends(&self.lines)
+            .into_iter()
+            .rfind(|(it, _)| *it < timeline)?;
         is_known.then_some(begin - begin % segment_size)
     }
 }

@@ -1,7 +1,4 @@
 //! A timeline's history: the backups and the WAL files that belong to it, and the restores that led to it.
-//!
-//! A restore copies the whole history of its target timeline, so a later line can have a lower position. A timeline therefore ends at the
-//! lowest position of its own line and all later ones.
 
 use std::time::Duration;
 
@@ -49,8 +46,7 @@ impl Lineage {
     }
 
     fn end_of(&self, ancestor: Timeline) -> Option<Lsn> {
-        let from_own = self.history.iter().skip_while(|it| it.timeline != ancestor);
-        from_own.map(|it| it.switch_lsn).min()
+        crate::history::end_of(&self.history, ancestor)
     }
 
     pub(super) fn contains(&self, backup: &Backup) -> bool {

@@ -35,9 +35,7 @@ impl Salvaged {
     /// Returns whether this history has the commits after all: the repair did not happen, and their member has led again.
     pub fn is_part_of(&self, history: &[HistoryLine]) -> bool {
         self.last_commit.is_some_and(|(timeline, position)| {
-            // A restore can go back to before an earlier switch.
-            let from_own = history.iter().skip_while(|it| it.timeline != timeline);
-            from_own.map(|it| it.switch_lsn).min() > Some(position)
+            crate::history::end_of(history, timeline) > Some(position)
         })
     }
 }
