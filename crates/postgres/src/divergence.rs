@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::backup_label::start_of_backup;
 use crate::connection::Connection;
 use crate::conninfo::Conninfo;
-use crate::history::{HistoryLine, parse_history};
+use crate::history::{HistoryLine, end_of, parse_history};
 use crate::session::readiness;
 use crate::walsender_client::WalsenderClient;
 use crate::{Error, Server};
@@ -95,7 +95,7 @@ pub fn divergence(
     let Some(history) = primary.history else {
         return Divergence::Same;
     };
-    match left_at(history, local.timeline) {
+    match end_of(history, local.timeline) {
         Some(switch) => diverged(match local.in_recovery {
             true => local.lsn > switch,
             false => local.lsn >= switch || checkpoint_end != Some(switch),
@@ -586,6 +586,28 @@ mod tests {
                 expected,
                 "{case}"
             );
+        }
+    }
+
+    #[test]
+    fn a_restore_discards_wal_from_before_an_earlier_switch() {
+        let history = [(1, 200), (2, 100)].map(|(timeline, lsn)| HistoryLine {
+            timeline: Timeline(timeline),
+            switch_lsn: Lsn(lsn),
+            reason: String::new(),
+        });
+        let primary = PrimaryPosition {
+            timeline: Timeline(3),
+            inserted: Lsn(300),
+            history: Some(&history),
+        };
+        for (lsn, expected) in [(100, Divergence::Same), (150, Divergence::Diverged)] {
+            let local = LocalPosition {
+                timeline: Timeline(1),
+                lsn: Lsn(lsn),
+                in_recovery: true,
+            };
+            assert_eq!(divergence(local, None, primary, None), expected);
         }
     }
 

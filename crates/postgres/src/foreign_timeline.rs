@@ -54,10 +54,8 @@ impl Server {
         );
         self.memory(|memory| memory.failing_archive = failing);
         let can_follow = |later: &&LaterTimeline| {
-            let continues =
-                |line: &HistoryLine| line.timeline == own && line.switch_lsn >= position;
             leaders.is_none_or(|leaders| later.timeline <= leaders)
-                && later.history.iter().any(continues)
+                && crate::history::end_of(&later.history, own) >= Some(position)
         };
         let chosen = later.iter().rfind(can_follow).map_or(own, |it| it.timeline);
         let latest = later.last().map_or(own, |it| it.timeline);

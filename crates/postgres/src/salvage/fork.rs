@@ -87,6 +87,8 @@ impl Server {
 /// Returns where the first of the two servers left a timeline that they share, or [`OPEN`] if neither has.
 fn by_history(mine: &Lineage, theirs: &Lineage) -> Option<Fork> {
     let mut fork = None;
+    // A restore can end several timelines at one position.
+    let last_promotion = theirs.iter().nth_back(1).map(|it| it.1);
     for &(timeline, end) in mine {
         let Some(index) = theirs.iter().position(|it| it.0 == timeline) else {
             break;
@@ -94,7 +96,7 @@ fn by_history(mine: &Lineage, theirs: &Lineage) -> Option<Fork> {
         fork = Some(Fork {
             timeline,
             lsn: end.min(theirs[index].1),
-            is_last_promotion: end > theirs[index].1 && index + 2 == theirs.len(),
+            is_last_promotion: end > theirs[index].1 && Some(theirs[index].1) == last_promotion,
         });
         if end != theirs[index].1 {
             break;
@@ -197,5 +199,30 @@ mod tests {
         assert_eq!(fork(&[(1, 5), (2, O)], &[(1, O)]), Some((1, 5, false)));
         assert_eq!(fork(&[(1, O)], &[(1, O)]), Some((1, O, false)));
         assert_eq!(fork(&[(3, O)], &[(1, 5), (2, O)]), None);
+    }
+
+    #[test]
+    fn a_restore_to_before_a_switchover_ends_both_timelines() {
+        let of = |ends: &[u64]| {
+            let line = |(timeline, end): (u32, &u64)| crate::HistoryLine {
+                timeline: Timeline(timeline),
+                switch_lsn: Lsn(*end),
+                reason: String::new(),
+            };
+            let history: Vec<_> = (1..).zip(ends).map(line).collect();
+            lineage(&history, Timeline(ends.len() as u32 + 1))
+        };
+        for (mine, theirs, timeline, lsn) in [
+            (of(&[]), of(&[9, 5]), 1, 5),
+            (of(&[9]), of(&[9, 5]), 1, 5),
+            (of(&[9, 5]), of(&[9, 5, 6]), 3, 6),
+        ] {
+            let expected = Fork {
+                timeline: Timeline(timeline),
+                lsn: Lsn(lsn),
+                is_last_promotion: true,
+            };
+            assert_eq!(by_history(&mine, &theirs), Some(expected));
+        }
     }
 }

@@ -26,7 +26,7 @@ const POSITION_OFFSET: u64 = 8;
 pub(super) type Lineage = Vec<(Timeline, Lsn)>;
 
 pub(super) fn lineage(history: &[HistoryLine], current: Timeline) -> Lineage {
-    let ended = history.iter().map(|it| (it.timeline, it.switch_lsn));
+    let ended = crate::history::ends(history).into_iter();
     ended.chain([(current, OPEN)]).collect()
 }
 
