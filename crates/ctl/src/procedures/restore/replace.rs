@@ -408,6 +408,7 @@ impl Replacement<'_> {
         self.save()?;
         self.progress
             .step("Promoting it. This is the point of no return.");
+        let mut is_requested = false;
         self.progress
             .wait(Some(AGENT_TIMEOUT), async || {
                 let cluster = member.read().await?;
@@ -415,15 +416,14 @@ impl Replacement<'_> {
                 if !plan::awaits_promotion(self.places.observe()?) {
                     return Ok(Probe::Ready(()));
                 }
-                Ok(member
-                    .request(
-                        own,
-                        Method::POST,
-                        "failover",
-                        json!({"candidate": own.name}),
-                    )
-                    .await
-                    .into())
+                if !is_requested {
+                    let body = json!({"candidate": own.name});
+                    if let Err(error) = member.request(own, Method::POST, "failover", body).await {
+                        return Ok(Probe::Waiting(error.to_string()));
+                    }
+                    is_requested = true;
+                }
+                Ok(Probe::Waiting("PostgreSQL is still in recovery".into()))
             })
             .await
     }
