@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use primacy_model::{Cluster, Timeline};
+use primacy_postgres::Error;
 use primacy_postgres::backup::{ArchiveReader, Repository, RestorePlan, Target, utc};
 use serde::{Deserialize, Serialize};
 
@@ -85,14 +86,24 @@ impl Wanted {
         let plan = async {
             let (catalog, label) = (repository.existing_catalog().await?, self.backup.as_deref());
             let near = catalog.near(&self.target, label)?;
-            let own = own.filter(|it| it.0 == near.system && repository.is_archive);
+            let own = own.filter(|_| repository.is_archive);
+            // The stanza may not know of an upgrade yet.
+            let is_former = near.archive != catalog.archive
+                || own.as_ref().is_some_and(|it| it.0 != near.system);
+            let own = own.filter(|it| it.0 == near.system);
             let mut reader = ArchiveReader::open(repository, &catalog, &near.archive).await?;
             reader.list_files(None).await?;
             let lineage = reader
                 .lineage(&catalog, self.timeline.or(own.map(|it| it.1)))
                 .await?;
             let coverage = reader.coverage(&catalog, lineage).await;
-            coverage.plan(&self.target, label, self.timeline.is_some())
+            match coverage.plan(&self.target, label, self.timeline.is_some()) {
+                Err(Error::NotPossible(reason)) if is_former => Err(Error::NotPossible(format!(
+                    "the backup {} and its WAL are from before a major upgrade, or of another cluster, and lack all later commits: {reason}",
+                    near.label
+                ))),
+                result => result,
+            }
         };
         Ok(progress
             .during(plan, async || "reading the archive".into())
