@@ -163,7 +163,7 @@ async fn two_lost_primaries_leave_no_gap() -> Result<()> {
         )?;
     }
 
-    // The archive refuses the files that the former primaries have kept.
+    // The archive refuses the files that the former primaries have kept. Nobody knows that it has all of the first one.
     cluster.start_agent(first)?;
     cluster.start_agent(second)?;
     cluster.wait_healthy().await?;
@@ -177,17 +177,20 @@ async fn two_lost_primaries_leave_no_gap() -> Result<()> {
                     "{}",
                     agent.name
                 );
-                ensure!(
-                    !agent.dir.join("data.unarchived").exists(),
-                    "{}",
-                    agent.name
-                );
             }
+            let kept = format!(
+                "cd data.unarchived/*/ && test \"$(echo 0*[0-9A-F])\" = {}",
+                files[0]
+            );
+            shell(&cluster, first, &kept)?;
             Ok(())
         },
     )
     .await?;
-    wait_check(&cluster, |report| !report.contains("[archive.")).await?;
+    wait_check(&cluster, |report| {
+        report.contains("1 WAL files of a former primary") && !report.contains("[archive.gap")
+    })
+    .await?;
     cluster.pass();
     Ok(())
 }

@@ -478,7 +478,7 @@ impl Findings<'_> {
             self.report(ProblemKind::RestoreFails, text);
         }
         if let Some((count, directory)) = server.archive_backlog() {
-            self.report(ProblemKind::ArchiveFails, format!("{count} WAL files of a former primary wait for the archive in {1} on {0}. Keep its agent running; its log contains the error", self.name, directory.display()));
+            self.report(ProblemKind::ArchiveFails, format!("{count} WAL files of a former primary wait for the archive in {1} on {0}. Keep its agent running; its log contains the error. If the archive has the same files, delete that directory", self.name, directory.display()));
         }
     }
 }

@@ -5,6 +5,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use primacy_model::{ArchivedWal, Lsn, SystemIdentifier, Timeline};
@@ -13,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::keep::{directory, sync};
 use super::status::{is_pending, status, waiting};
-use super::timelines::{ClusterHistory, history_before};
+use super::timelines::{ClusterHistory, history_before, segment_start};
 use super::{CHECK_TIMEOUT, describe};
 use crate::foreign_timeline::history_file;
 use crate::history::ends;
@@ -42,6 +43,18 @@ struct Marker {
     is_unbounded: bool,
 }
 
+impl Marker {
+    fn write(&self, data_dir: &Path) -> Result<(), Error> {
+        let text = serde_json::json!(self).to_string();
+        files::write_if_changed(
+            &data_dir.join(MARKER),
+            text,
+            files::data_file_mode(data_dir),
+        )?;
+        Ok(())
+    }
+}
+
 /// The files that a primary archives for its predecessors.
 pub(super) struct Inheritance {
     pub(super) system: SystemIdentifier,
@@ -50,6 +63,8 @@ pub(super) struct Inheritance {
     history: ClusterHistory,
     segment_size: u64,
     marker: Marker,
+    /// The present value of [`Marker::since`].
+    since: AtomicU64,
 }
 
 impl Inheritance {
@@ -206,8 +221,7 @@ impl Server {
                     }
                     let marks = wal.join("archive_status");
                     sync(&marks).map_err(Error::file("write", marks))?;
-                    let text = serde_json::json!(marker).to_string();
-                    files::write_if_changed(&path, text, files::data_file_mode(data_dir))?;
+                    marker.write(data_dir)?;
                     marker
                 }
             };
@@ -219,10 +233,27 @@ impl Server {
                 history,
                 segment_size: size,
                 marker,
+                since: marker.since.into(),
             })
         };
         self.in_data_dir("taking over WAL for the archive", deadline, inherit)
             .await
+    }
+
+    /// Stops vouching for the archive up to this file, so that a former primary does not delete its copy because of an assumption.
+    pub(super) async fn doubt(&self, inheritance: &Inheritance, file: &str) -> Result<(), Error> {
+        let size = inheritance.segment_size;
+        let end = segment_start(file, size).map_or(0, |start| start + size);
+        let since = inheritance.since.fetch_max(end, Ordering::Relaxed).max(end);
+        let marker = Marker {
+            since,
+            ..inheritance.marker
+        };
+        let deadline = Instant::now() + CHECK_TIMEOUT;
+        self.in_data_dir("writing a marker", deadline, move |data_dir| {
+            marker.write(data_dir)
+        })
+        .await
     }
 
     /// Finds the oldest WAL that the archive may lack. The inherited files before the index `oldest` are archived.
@@ -254,7 +285,7 @@ impl Server {
         Ok(ArchivedWal {
             system: inheritance.system.clone(),
             timeline: marker.timeline,
-            since: Lsn(marker.since),
+            since: Lsn(inheritance.since.load(Ordering::Relaxed)),
             until: Lsn(until.max(marker.from)),
         })
     }

@@ -94,10 +94,13 @@ impl Server {
                     continue;
                 }
                 Verdict::IsArchived => {}
-                Verdict::AssumeArchived => tracing::warn!(
-                    "the archive accepts other files, but not {file}: assuming that the former primary has archived it. With a \
+                Verdict::AssumeArchived => {
+                    tracing::warn!(
+                        "the archive accepts other files, but not {file}: assuming that the former primary has archived it. With a \
                      restore_command, the agent would verify that"
-                ),
+                    );
+                    self.doubt(inheritance, file).await?;
+                }
                 Verdict::Conflicts => {
                     self.give_up(inheritance, file).await;
                     settled = &files[index..=index];
