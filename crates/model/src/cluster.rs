@@ -157,11 +157,11 @@ impl Cluster {
         timeline: Option<Timeline>,
         position: Lsn,
     ) -> Option<(Timeline, Lsn)> {
-        let left = self
-            .own_history()
-            .iter()
-            .find(|entry| Some(entry.timeline) == timeline)?;
-        (left.switch_lsn < position).then_some((left.timeline, left.switch_lsn))
+        let timeline = timeline?;
+        // A restore can go back to before an earlier switch.
+        let from_own = (self.own_history().iter()).skip_while(|it| it.timeline != timeline);
+        let end = from_own.map(|it| it.switch_lsn).min()?;
+        (end < position).then_some((timeline, end))
     }
 
     /// Returns the cluster's timeline by its history, or `None` if the history is unknown or may describe other data. An operator deletes
@@ -209,6 +209,16 @@ mod tests {
             Cluster::default().left_timeline_before(Some(Timeline(1)), Lsn(9)),
             None
         );
+    }
+
+    #[test]
+    fn a_restore_ends_the_timelines_after_its_target() {
+        let cluster = Cluster {
+            history: History::from_json(r#"[[1,200,"r"],[2,100,"before 2026-01-31"]]"#),
+            ..Cluster::default()
+        };
+        let left = cluster.left_timeline_before(Some(Timeline(1)), Lsn(150));
+        assert_eq!(left, Some((Timeline(1), Lsn(100))));
     }
 
     #[test]
