@@ -79,6 +79,11 @@ async fn second_attempts_with_pgbackrest_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn member_that_misses_a_restore_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/absent.md"], false).await
+}
+
+#[tokio::test]
 async fn pgbackrest_in_an_object_store_as_root() -> Result<()> {
     follow(&["tests/manual/object-store.md"], false).await
 }

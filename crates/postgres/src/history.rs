@@ -12,6 +12,16 @@ pub struct HistoryLine {
     pub reason: String,
 }
 
+impl HistoryLine {
+    /// Returns the recovery target, if a restore has ended the timeline. PostgreSQL does not translate the reasons.
+    pub(crate) fn target(&self) -> Option<&str> {
+        let (word, target) = self.reason.split_once(' ')?;
+        ["before", "after", "at", "reached"]
+            .contains(&word)
+            .then_some(target)
+    }
+}
+
 /// A line that is neither empty, a comment, nor a history line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not a line of a timeline history: {0:?}")]

@@ -1,5 +1,6 @@
 //! Runs pg_rewind.
 
+mod histories;
 mod requirements;
 mod writable;
 
@@ -115,11 +116,21 @@ impl Server {
             let (source, settings) = (&source.conninfo, self.settings());
             let mut client =
                 WalsenderClient::connect(source, &settings.replication, until.deadline).await?;
-            self.identify_same_system(&mut client, source, until.deadline)
+            let identity = self
+                .identify_same_system(&mut client, source, until.deadline)
+                .await?;
+            self.misleads_rewind(&mut client, identity.timeline, until.deadline)
                 .await
         };
         match identify.await {
-            Ok(_) => {}
+            Ok(false) => {}
+            Ok(true) => {
+                return Ok(RewindOutcome::Failed(
+                    "it would miss changes, because a restore has returned to a time before an earlier change of timeline; \
+                     reinitialize this member"
+                        .into(),
+                ));
+            }
             Err(Error::OtherSystem { identifier, .. }) => {
                 return Ok(RewindOutcome::OtherSystem(identifier));
             }

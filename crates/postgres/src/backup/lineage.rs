@@ -93,7 +93,6 @@ impl Lineage {
         self.restores().any(|it| it.to > timeline)
     }
 
-    /// PostgreSQL does not translate the reasons in a history file.
     pub(super) fn restores(&self) -> impl Iterator<Item = Restore> {
         let successors = self
             .history
@@ -104,15 +103,14 @@ impl Lineage {
         self.history
             .iter()
             .zip(successors)
-            .filter_map(|(line, to)| match line.reason.split_once(' ')? {
-                ("before" | "after" | "at" | "reached", target) => Some(Restore {
+            .filter_map(|(line, to)| {
+                Some(Restore {
                     from: line.timeline,
                     to,
                     position: line.switch_lsn,
-                    at: target.parse().ok(),
+                    at: line.target()?.parse().ok(),
                     is_discarded: self.end_of(line.timeline) < Some(line.switch_lsn),
-                }),
-                _ => None,
+                })
             })
     }
 }

@@ -1,0 +1,120 @@
+//! Finds the timeline histories with which pg_rewind would silently leave discarded rows in the data.
+//!
+//! A restore to a time before a change of timeline gives a history whose positions go backwards. pg_rewind takes each line as it is.
+
+use primacy_model::Timeline;
+use tokio::time::Instant;
+
+use crate::history::end_of;
+use crate::{Error, HistoryLine, Server, WalsenderClient, parse_history};
+
+impl Server {
+    /// Returns whether pg_rewind may miss changes of the local data. `timeline` is that of the `source`.
+    pub(super) async fn misleads_rewind(
+        &self,
+        source: &mut WalsenderClient,
+        timeline: Timeline,
+        deadline: Instant,
+    ) -> Result<bool, Error> {
+        let theirs = match timeline {
+            Timeline(1) => Vec::new(),
+            _ => parse_history(&source.timeline_history(timeline, deadline).await?)
+                .map_err(|error| Error::NotPossible(error.to_string()))?,
+        };
+        let control = self.control_file(deadline).await?.data;
+        let own = control
+            .checkpoint_timeline
+            .max(control.min_recovery_timeline);
+        let own = own.unwrap_or(Timeline(1));
+        // pg_rewind reports a history that it cannot read.
+        let mine = self.local_history(own, deadline).await.ok().flatten();
+        Ok(mislead(
+            &mine.map(|it| it.0).unwrap_or_default(),
+            own,
+            &theirs,
+        ))
+    }
+}
+
+/// `mine` is the history of the local timeline `own`.
+fn mislead(mine: &[HistoryLine], own: Timeline, theirs: &[HistoryLine]) -> bool {
+    let is_same = |(a, b): &(&HistoryLine, &HistoryLine)| {
+        (a.timeline, a.switch_lsn) == (b.timeline, b.switch_lsn)
+    };
+    let shared = mine.iter().zip(theirs).take_while(is_same).count();
+    let timeline = mine.get(shared).map_or(own, |it| it.timeline);
+    // The position at which pg_rewind assumes the fork. If the two timelines differ, it is the end of their parent.
+    let index = match theirs.get(shared) {
+        Some(line) if line.timeline != timeline => shared.saturating_sub(1),
+        _ => shared,
+    };
+    let lines = [mine.get(index), theirs.get(index)].into_iter().flatten();
+    let Some(fork) = lines.min_by_key(|it| it.switch_lsn) else {
+        return false;
+    };
+    let is_too_late = [mine, theirs]
+        .iter()
+        .any(|it| end_of(it, fork.timeline).is_some_and(|end| end < fork.switch_lsn));
+    // It reads the local WAL from the checkpoint before the fork. For the fork of a restore, that may precede an earlier restore, and
+    // pg_rewind then continues in the files of the timeline which that one has discarded.
+    let is_discarded = |line: &HistoryLine| {
+        line.switch_lsn > fork.switch_lsn && end_of(mine, line.timeline) < Some(line.switch_lsn)
+    };
+    is_too_late || fork.target().is_some() && mine.iter().any(is_discarded)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_history_that_goes_backwards_around_the_fork_misleads() {
+        let history = |text: &str| parse_history(&text.replace(", ", "\n")).unwrap();
+        let restored = "1 0/90 no recovery target specified, 2 0/50 before T";
+        let (failover, again) = (
+            format!("{restored}, 3 0/60 no target"),
+            format!("{restored}, 3 0/52 before T"),
+        );
+        let later = format!("{restored}, 3 0/A0 before T");
+        for (what, mine, own, theirs, expected) in [
+            ("a failover", "", 1, "1 0/90 no target", false),
+            (
+                "two promotions",
+                "1 0/80 no target",
+                2,
+                "1 0/90 no target",
+                false,
+            ),
+            ("the same history", restored, 3, restored, false),
+            ("a restore", "", 1, "1 0/50 before T", false),
+            (
+                "a standby during the restore",
+                "1 0/90 no target",
+                2,
+                restored,
+                false,
+            ),
+            ("absent since before the failover", "", 1, restored, true),
+            ("promoted on its own", "1 0/70 no target", 4, restored, true),
+            (
+                "a restore that was given up",
+                restored,
+                3,
+                "1 0/95 no target",
+                true,
+            ),
+            (
+                "a failover after the restore",
+                restored,
+                3,
+                &failover,
+                false,
+            ),
+            ("a second attempt", restored, 3, &again, true),
+            ("a restore to a much later time", restored, 3, &later, false),
+        ] {
+            let found = mislead(&history(mine), Timeline(own), &history(theirs));
+            assert_eq!(found, expected, "{what}");
+        }
+    }
+}
