@@ -69,6 +69,8 @@ pub struct Coverage {
     pub(super) stored_at: BTreeMap<Timeline, Timestamp>,
     /// The backups that lead to the timeline, even if their WAL is missing. The oldest first.
     pub(super) backups: Vec<Backup>,
+    /// The last archived file of each timeline, also of those that this history has discarded.
+    last_files: BTreeMap<Timeline, WalFile>,
     /// The numbers of the archived segments.
     runs: Vec<Range<u64>>,
     /// The results of [`Coverage::searches`].
@@ -97,6 +99,7 @@ impl Coverage {
             (catalog.backups.iter()).filter(|it| it.archive == archive && lineage.contains(it));
         Coverage {
             runs: runs.collect(),
+            last_files: listing.files.iter().map(|it| (it.timeline, *it)).collect(),
             backups: backups.cloned().collect(),
             segment_size: size,
             stored_at: listing.stored_at.clone(),
@@ -209,6 +212,14 @@ impl Coverage {
             }
         }
         searches
+    }
+
+    /// Returns the end of the archived WAL that a restore has discarded.
+    pub(super) fn discarded_end(&self, restore: &Restore) -> Lsn {
+        let files = self.last_files.range(..restore.to).map(|it| it.1);
+        let ends =
+            files.map(|it| (it.segment(self.segment_size) + 1).saturating_mul(self.segment_size));
+        Lsn(ends.max().unwrap_or(0))
     }
 
     /// Returns a time by which the timeline of a restore had begun.

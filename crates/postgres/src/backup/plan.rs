@@ -11,6 +11,7 @@ use primacy_model::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
 use super::coverage::{Chain, Period};
+use super::lineage::Restore;
 use super::{Backup, Catalog, Coverage, WalFile, utc};
 use crate::Error;
 
@@ -140,8 +141,12 @@ impl Coverage {
         label: Option<&str>,
         is_named: bool,
     ) -> Result<RestorePlan, Error> {
-        if let (Target::Time(time), false) = (wanted, is_named) {
-            self.require_one_history(*time)?;
+        match wanted {
+            _ if is_named => {}
+            Target::Time(time) => self.require_one_history(*time)?,
+            Target::Lsn(it) | Target::BeforeLsn(it) => self.require_one_meaning(Some(*it))?,
+            Target::Xid(_) | Target::BeforeXid(_) => self.require_one_meaning(None)?,
+            Target::Latest | Target::Now | Target::Name(_) => {}
         }
         let chains = self.chains();
         let chain_of = |backup: &Backup| {
@@ -243,7 +248,12 @@ impl Coverage {
             String::new()
         };
         let shorter = last_record.filter(|it| *it >= backup.end_position);
-        let shorter = shorter.map(|it| format!("--to-lsn {it} --backup {}{named}", backup.label));
+        let shorter = shorter.map(|it| {
+            format!(
+                "--to-lsn {it} --backup {} --timeline {timeline}",
+                backup.label
+            )
+        });
         refusal(match (obstacle, shorter) {
             (Some(obstacle), Some(shorter)) => format!(
                 "{obstacle}. The WAL before that {ending}. Repair the archive, or accept the data up to there with `{shorter}`"
@@ -256,6 +266,22 @@ impl Coverage {
                 backup.label
             ),
         })
+    }
+
+    /// Refuses a position, or else any transaction, while the archive has discarded WAL that uses the same numbers.
+    fn require_one_meaning(&self, position: Option<Lsn>) -> Result<(), Error> {
+        let repeats = |restore: &Restore| {
+            let discarded = restore.position..self.discarded_end(restore);
+            position.map_or(!discarded.is_empty(), |it| discarded.contains(&it))
+        };
+        match self.lineage.restores().filter(repeats).last() {
+            None => Ok(()),
+            Some(restore) => refusal(format!(
+                "after an earlier restore, the cluster has used the positions and transaction ids from {} on again. Add --timeline {} \
+                 for the discarded ones, or --timeline {} for the present ones",
+                restore.position, restore.from, self.lineage.timeline
+            )),
+        }
     }
 
     /// Refuses a time that a restore has discarded, because two timelines have data for it.

@@ -195,6 +195,20 @@ fn a_restore_uses_only_backups_of_its_timeline_and_asks_about_discarded_periods(
             let text = outcome(&coverage, &Target::Time(at(time)), None, is_named);
             assert!(text.contains(expected), "{reason}, {time}: {text}");
         }
+        for (target, is_named, expected) in [
+            (Target::Lsn(Lsn(0x17 * SIZE)), false, "backup 01"),
+            (
+                Target::Lsn(Lsn(0x19 * SIZE)),
+                false,
+                "--timeline 1 for the discarded",
+            ),
+            (Target::Lsn(Lsn(0x19 * SIZE)), true, "backup 01"),
+            (Target::Xid(786), false, "--timeline 3 for the present"),
+            (Target::Xid(786), true, "backup 05"),
+        ] {
+            let text = outcome(&coverage, &target, None, is_named);
+            assert!(text.contains(expected), "{reason}, {target}: {text}");
+        }
     }
 }
 
@@ -241,7 +255,7 @@ fn the_end_of_the_archive_needs_unbroken_wal_of_the_last_timeline() {
             &[(1, 0xF0, 0x103)],
             &stored,
             true,
-            "`--to-lsn 1/3000180 --backup 01 03:00`",
+            "`--to-lsn 1/3000180 --backup 01 03:00 --timeline 2`",
         ),
         // The former leader's file of that segment has commits that the cluster lacks.
         (
