@@ -297,26 +297,25 @@ impl RestoredCopy {
     ) -> Result<(), Error> {
         let path = self.data().join("postgresql.auto.conf");
         let old = fs::read(&path).map_err(Error::file("read", &path))?;
-        let is_kept = |line: &&[u8]| {
-            !is_removed(
-                String::from_utf8_lossy(line)
-                    .split('=')
-                    .next()
-                    .unwrap_or_default()
-                    .trim(),
-            )
-        };
-        let mut new = old
-            .split(|it| *it == b'\n')
-            .filter(is_kept)
-            .collect_vec()
-            .join(&b'\n');
+        let mut new = settings_in(&old, |name| !is_removed(name));
         for (name, value) in added {
             new.extend(format!("\n{name} = {}", quote(value)).bytes());
         }
         new.push(b'\n');
         replace_file(&path, &new, 0o600).map_err(Error::file("write", &path))
     }
+}
+
+/// Returns the lines of a `postgresql.auto.conf` whose names are wanted.
+pub(super) fn settings_in(file: &[u8], is_wanted: impl Fn(&str) -> bool) -> Vec<u8> {
+    let is_kept = |line: &&[u8]| {
+        let line = String::from_utf8_lossy(line);
+        is_wanted(line.split('=').next().unwrap_or_default().trim())
+    };
+    file.split(|it| *it == b'\n')
+        .filter(is_kept)
+        .collect_vec()
+        .join(&b'\n')
 }
 
 impl Server {

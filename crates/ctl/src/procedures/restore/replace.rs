@@ -294,6 +294,7 @@ impl Replacement<'_> {
                 .fold(self.marker.discarded, Ord::max);
             self.save()?;
             self.stop().await?;
+            self.places.carry_over()?;
             self.progress.step("Moving the former data aside.");
             self.places.set_aside()?;
         }

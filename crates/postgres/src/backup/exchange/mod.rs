@@ -7,6 +7,7 @@
 //! - `global` leaves the data directory first and arrives last, so PostgreSQL cannot start on a part of a cluster.
 //! - [`GUARD`] keeps the data directory from looking empty, so an agent never fills or wipes it, even outside a pause.
 
+mod carry;
 #[cfg(test)]
 mod tests;
 mod wal;
