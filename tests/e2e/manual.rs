@@ -84,6 +84,11 @@ async fn member_that_misses_a_restore_with_pgbackrest_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn failing_archive_and_dropped_database_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/failing-archive.md"], false).await
+}
+
+#[tokio::test]
 async fn pgbackrest_in_an_object_store_as_root() -> Result<()> {
     follow(&["tests/manual/object-store.md"], false).await
 }

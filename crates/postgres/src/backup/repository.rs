@@ -87,7 +87,7 @@ impl Repository {
         shell_words::join(["sh", "-c", &self.shell_line(&["stanza-upgrade"])])
     }
 
-    pub(super) fn shell_line(&self, more: &[&str]) -> String {
+    pub fn shell_line(&self, more: &[&str]) -> String {
         let words = [&self.program]
             .into_iter()
             .chain(&self.options)

@@ -80,10 +80,17 @@ pub(super) async fn run(
         "The cluster has the data of {}. Start the applications.",
         wanted.target
     ))?;
-    context.print(format!(
-        "The former data is in {}. Delete it when you no longer need it.",
-        places.before.display()
-    ))?;
+    let before = places.before.display();
+    context.print(match places.unarchived().len() {
+        0 => format!("The former data is in {before}. Delete it when you no longer need it."),
+        count => format!(
+            "The former data is in {before}. Only it has its last commits, because the archive lacks {count} of its WAL files.\n\
+             Repair the archive. Before you delete that data or return to it, run as its owner: cd {} && for it in archive_status/*.ready; \
+             do {} \"$PWD/$(basename $it .ready)\" || break; done",
+            shell_words::quote(&places.before.join("pg_wal").to_string_lossy()),
+            member.repository().shell_line(&["--no-archive-async", "archive-push"])
+        ),
+    })?;
     if places.is_inside {
         context.print("That is inside the data directory, so a rewind or a new copy of this member deletes it. To keep it, move it to another disk.")?;
     }
@@ -326,7 +333,7 @@ impl Replacement<'_> {
         Ok(())
     }
 
-    /// Locks the clients out, and returns the point after their last commit. The shutdown archives it.
+    /// Locks the clients out, and returns the point after their last commit. The shutdown archives it, unless the archive fails.
     async fn last_point(&self, cluster: &Cluster) -> Result<Wanted, Failure> {
         let session = self.member.session(self.member.key(cluster)?).await?;
         self.member

@@ -144,6 +144,16 @@ impl Places {
         Ok(has_entries.then_some(partial))
     }
 
+    /// Returns the WAL files of the former data that still waited for the archive.
+    pub fn unarchived(&self) -> Vec<PathBuf> {
+        let wal = self.before.join(WAL);
+        let marks = entries(&wal.join("archive_status")).unwrap_or_default();
+        let names = marks
+            .iter()
+            .filter_map(|it| name(it).strip_suffix(".ready"));
+        names.map(|it| wal.join(it)).collect()
+    }
+
     /// Fails if a part of the cluster cannot leave the data directory.
     pub fn require_exchangeable(&self) -> Result<(), Error> {
         let wal = self.data.join(WAL);
