@@ -20,6 +20,7 @@ use crate::{Error, Server, Settings, is_recovery_guc, read_lossy, replace_file};
 /// Shows that a restore has created the directory, and so may delete it. It is locked during a fetch and during a replay.
 const MARKER: &str = "primacy.copy";
 const RECORD: &str = "stage.json";
+pub(super) const SCRIPT: &str = "restore-command";
 pub(super) const LOG: &str = "postgresql.log";
 
 /// Time after which a copy that no command uses is reported. An operator who corrects a target needs less.
@@ -228,7 +229,7 @@ impl RestoredCopy {
             true => "current".into(),
             false => plan.timeline.to_string(),
         };
-        let script = self.directory.join("restore-command");
+        let script = self.directory.join(SCRIPT);
         replace_file(
             &script,
             self.restore_script(repository, plan).as_bytes(),

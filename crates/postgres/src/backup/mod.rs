@@ -5,6 +5,7 @@
 mod catalog;
 mod copy;
 mod coverage;
+mod dropped;
 mod exchange;
 mod lineage;
 mod plan;

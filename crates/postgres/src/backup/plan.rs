@@ -46,6 +46,19 @@ pub struct RestorePlan {
     pub is_in_period: bool,
     /// For each earlier timeline, the first file that is not part of this one.
     pub(super) forks: Vec<WalFile>,
+    segment_size: u64,
+}
+
+impl RestorePlan {
+    /// Returns the file that replay reads before this one, unless this one has the end of the backup.
+    pub(super) fn file_before(&self, file: WalFile) -> Option<WalFile> {
+        let size = self.segment_size;
+        let segment = file.segment(size).checked_sub(1)?;
+        let ancestor = self.forks.iter().find(|it| segment < it.segment(size));
+        let timeline = ancestor.map_or(self.timeline, |it| it.timeline);
+        (segment >= self.backup.last_file.segment(size))
+            .then(|| WalFile::of_segment(timeline, segment, size))
+    }
 }
 
 impl Target {
@@ -60,6 +73,11 @@ impl Target {
             Target::Lsn(position) | Target::BeforeLsn(position) => *position < backup.end_position,
             _ => false,
         }
+    }
+
+    /// Returns whether a replay stops before this commit.
+    pub(super) fn excludes(&self, xid: u32, at: Timestamp) -> bool {
+        matches!(self, Target::Time(time) if at > *time) || *self == Target::BeforeXid(xid)
     }
 
     pub(super) fn settings(&self) -> Vec<(&'static str, String)> {
@@ -192,6 +210,7 @@ impl Coverage {
             wanted: wanted.clone(),
             target,
             forks: self.lineage.forks(backup.timeline, self.segment_size),
+            segment_size: self.segment_size,
         })
     }
 

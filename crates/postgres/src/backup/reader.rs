@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout};
 
 use super::coverage::{Listing, Tail};
 use super::segment::{Summary, summarize};
-use super::{Backup, Catalog, Coverage, Lineage, Repository, WalFile};
+use super::{Backup, Catalog, Coverage, Lineage, Repository, Target, WalFile};
 use crate::command::spawn;
 use crate::foreign_timeline::history_file;
 use crate::{Error, parse_history};
@@ -301,7 +301,9 @@ impl ArchiveReader {
             self.segment_size,
         );
         let work = tokio::task::spawn_blocking(move || {
-            decompress(&name, output, |input| summarize(input, start, size, limit))
+            decompress(&name, output, |input| {
+                summarize(input, start, size, limit, &Target::Latest)
+            })
         });
         timeout(BULK_TIMEOUT, work).await??
     }

@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use super::copy::LOG;
-use super::{ReplayEnd, RestorePlan, RestoredCopy};
+use super::{ReplayEnd, RestorePlan, RestoredCopy, WalFile};
 use crate::{Error, Settings, read_lossy};
 
 /// The command line takes precedence over every file.
@@ -67,7 +67,7 @@ pub struct Replay {
     last_record: Option<Lsn>,
     errors: Vec<String>,
     /// The WAL file that is being replayed.
-    pub file: Option<String>,
+    pub file: Option<WalFile>,
     /// The time of the last replayed commit, once replay has ended.
     pub last_commit: Option<Timestamp>,
 }
@@ -187,8 +187,8 @@ impl Replay {
                 .and_then(|it| it.split(' ').next()?.parse().ok())
                 .or(self.last_record);
             self.file = after("LOG:  restored log file \"")
-                .and_then(|it| Some(it.split_once('"')?.0.into()))
-                .or(self.file.take());
+                .and_then(|it| WalFile::parse(it.split_once('"')?.0))
+                .or(self.file);
             self.errors.extend(
                 ["ERROR: ", "FATAL:  ", "PANIC:  "]
                     .into_iter()

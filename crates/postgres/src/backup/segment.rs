@@ -8,6 +8,8 @@ use std::io::{self, Read};
 use jiff::Timestamp;
 use primacy_model::Lsn;
 
+use super::Target;
+
 /// The size of a page's header, and of the first one in a segment. A record's header is as long as the former.
 const HEADER: usize = 24;
 const LONG_HEADER: usize = 40;
@@ -21,6 +23,8 @@ pub(super) struct Summary {
     /// The start of the last record that lies completely in the file.
     pub(super) last_record: Option<Lsn>,
     pub(super) last_commit: Option<Commit>,
+    /// The kind of the last record that creates or removes a database, if it follows that commit.
+    pub(super) database_change: Option<u8>,
 }
 
 /// The end of a transaction. A rollback also counts, because replay recognizes a time by either.
@@ -32,11 +36,13 @@ pub(super) struct Commit {
 }
 
 /// Reads the records of the segment at `start` that end at `limit` or earlier. Fails unless they fill it, or end with a switch.
+/// It also ends before a commit at which a replay to `target` would.
 pub(super) fn summarize(
     mut input: impl Read,
     start: Lsn,
     size: u64,
     limit: Lsn,
+    target: &Target,
 ) -> io::Result<Summary> {
     let invalid = |position| io::Error::other(format!("it has no valid WAL at {}", Lsn(position)));
     let mut page = vec![0; LONG_HEADER];
@@ -101,11 +107,16 @@ pub(super) fn summarize(
                 (0, 0x40) => return Ok(summary),
                 (1, kind) if matches!(kind & 0x70, 0x00 | 0x20 | 0x30 | 0x40) => {
                     let at = time_of_commit(&bytes).ok_or_else(|| invalid(position))?;
+                    if target.excludes(number::<4>(&bytes, 4) as u32, at) {
+                        return Ok(summary);
+                    }
+                    summary.database_change = None;
                     summary.last_commit = Some(Commit {
                         at: summary.last_commit.map_or(at, |it| at.max(it.at)),
                         position: Lsn(position),
                     });
                 }
+                (4, kind) => summary.database_change = Some(kind as u8),
                 _ => {}
             }
         }

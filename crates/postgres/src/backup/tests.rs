@@ -124,6 +124,7 @@ fn coverage(
                 at,
                 position: Lsn(segment * SIZE + 0x140),
             }),
+            database_change: None,
         };
         coverage.tails.insert(
             limit,

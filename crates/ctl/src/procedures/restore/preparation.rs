@@ -122,7 +122,9 @@ impl Preparation {
                 Ok(match replay.state() {
                     Ok(ReplayState::Replaying) => Probe::Waiting(format!(
                         "at {}",
-                        replay.file.as_deref().unwrap_or("the beginning")
+                        replay
+                            .file
+                            .map_or("the beginning".into(), |it| it.to_string())
                     )),
                     Ok(_) => Probe::Ready(()),
                     Err(error) => {
@@ -141,6 +143,17 @@ impl Preparation {
             })
             .await?;
         copy.record(&plan.backup, Stage::replaying(plan, None))?;
+        match copy.before_drop(plan, replay.file).await {
+            Ok(None) => {}
+            Ok(Some(position)) => refuse!(
+                "the copy lacks a database, because PostgreSQL has replayed a DROP DATABASE that committed after the target. For the same \
+                 commits with that database, use `--to-lsn {position} --backup {label} --timeline {}`",
+                plan.timeline
+            ),
+            Err(error) => progress.step(format!(
+                "If a database was dropped just after the target, the copy may lack it: {error}"
+            )),
+        }
         // PostgreSQL does not log it if it shuts down at the target.
         let logged = replay.last_commit.filter(|_| action != "shutdown");
         if let Some(time) = logged.or(plan.last_commit) {
