@@ -16,10 +16,10 @@ use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_postgres::fallible_iterator::FallibleIterator;
 
-use crate::Error;
 use crate::connection::{CONNECT_TIMEOUT, dial, session_tls, user};
 use crate::conninfo::Conninfo;
 use crate::settings::Credentials;
+use crate::{Error, HistoryLine, parse_history};
 
 /// Maximum message size in bytes. A timeline history is far shorter.
 const MESSAGE_LIMIT: usize = 16 << 20;
@@ -164,6 +164,19 @@ impl WalsenderClient {
             .and_then(|row| row.into_iter().nth(1))
             .flatten();
         text.ok_or_else(|| self.unexpected("it sent no timeline history"))
+    }
+
+    /// Returns the ancestors of `timeline`. The first timeline has none, and no history file.
+    pub(crate) async fn history(
+        &mut self,
+        timeline: Timeline,
+        deadline: Instant,
+    ) -> Result<Vec<HistoryLine>, Error> {
+        if timeline == Timeline(1) {
+            return Ok(Vec::new());
+        }
+        parse_history(&self.timeline_history(timeline, deadline).await?)
+            .map_err(|error| Error::NotPossible(error.to_string()))
     }
 
     /// SHOW: the value of a setting.

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use primacy_model::{ArchivedWal, Lsn, Timeline};
+use primacy_model::{ArchivedWal, Lsn};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -11,7 +11,6 @@ use super::keep::{KEEPING, KEPT, beside, directory};
 use super::status::{status, waiting};
 use super::timelines::{ClusterHistory, history_before, newest_history};
 use super::{CHECK_TIMEOUT, describe};
-use crate::history::parse_history;
 use crate::unfinished::Unfinished;
 use crate::{Conninfo, Error, OperationLimit, Server, WalMarker, WalsenderClient, files};
 
@@ -76,13 +75,7 @@ impl Server {
         let replication = &self.settings().replication;
         let mut client = WalsenderClient::connect(primary, replication, deadline).await?;
         let timeline = client.identify_system(deadline).await?.timeline;
-        let lines = match timeline {
-            Timeline(1) => Vec::new(),
-            _ => {
-                let text = client.timeline_history(timeline, deadline).await?;
-                parse_history(&text).map_err(|error| Error::NotPossible(error.to_string()))?
-            }
-        };
+        let lines = client.history(timeline, deadline).await?;
         Ok(ClusterHistory { timeline, lines })
     }
 

@@ -6,7 +6,7 @@ use primacy_model::Timeline;
 use tokio::time::Instant;
 
 use crate::history::end_of;
-use crate::{Error, HistoryLine, Server, WalsenderClient, parse_history};
+use crate::{Error, HistoryLine, Server, WalsenderClient};
 
 impl Server {
     /// Returns whether pg_rewind may miss changes of the local data. `timeline` is that of the `source`.
@@ -16,11 +16,7 @@ impl Server {
         timeline: Timeline,
         deadline: Instant,
     ) -> Result<bool, Error> {
-        let theirs = match timeline {
-            Timeline(1) => Vec::new(),
-            _ => parse_history(&source.timeline_history(timeline, deadline).await?)
-                .map_err(|error| Error::NotPossible(error.to_string()))?,
-        };
+        let theirs = source.history(timeline, deadline).await?;
         let control = self.control_file(deadline).await?.data;
         let own = control
             .checkpoint_timeline
@@ -66,6 +62,7 @@ fn mislead(mine: &[HistoryLine], own: Timeline, theirs: &[HistoryLine]) -> bool 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::parse_history;
 
     #[test]
     fn only_a_history_that_goes_backwards_around_the_fork_misleads() {

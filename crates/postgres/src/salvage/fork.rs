@@ -43,11 +43,7 @@ impl Server {
         let identity = self.identify_same_system(&mut client, leader, deadline);
         let identity = identity.await?;
         let current = identity.timeline;
-        let history = match current {
-            Timeline(1) => Vec::new(),
-            _ => crate::parse_history(&client.timeline_history(current, deadline).await?)
-                .map_err(|error| Error::NotPossible(error.to_string()))?,
-        };
+        let history = client.history(current, deadline).await?;
         let theirs = lineage(&history, current);
         let mut fork = by_history(&segments.lineage, &theirs).ok_or_else(|| {
             Error::NotPossible("the history of the local timeline is missing".into())
