@@ -81,15 +81,16 @@ pub(super) async fn run(
         wanted.target
     ))?;
     let before = places.before.display();
-    context.print(match places.unarchived().len() {
-        0 => format!("The former data is in {before}. Delete it when you no longer need it."),
-        count => format!(
+    context.print(match places.unarchived() {
+        Ok(0) => format!("The former data is in {before}. Delete it when you no longer need it."),
+        Ok(count) => format!(
             "The former data is in {before}. Only it has its last commits, because the archive lacks {count} of its WAL files.\n\
-             Repair the archive. Before you delete that data or return to it, run as its owner: cd {} && for it in archive_status/*.ready; \
-             do {} \"$PWD/$(basename $it .ready)\" || break; done",
+             Repair the archive. Before you delete that data or return to it, run as its owner: cd {} && ls archive_status \
+             | sed -n 's/[.]ready$//p' | xargs -I @FILE {} \"$PWD/@FILE\"",
             shell_words::quote(&places.before.join("pg_wal").to_string_lossy()),
             member.repository().shell_line(&["--no-archive-async", "archive-push"])
         ),
+        Err(error) => format!("The former data is in {before}. It may have commits that the archive lacks: {error}"),
     })?;
     if places.is_inside {
         context.print("That is inside the data directory, so a rewind or a new copy of this member deletes it. To keep it, move it to another disk.")?;

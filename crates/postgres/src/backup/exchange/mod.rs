@@ -144,14 +144,11 @@ impl Places {
         Ok(has_entries.then_some(partial))
     }
 
-    /// Returns the WAL files of the former data that still waited for the archive.
-    pub fn unarchived(&self) -> Vec<PathBuf> {
-        let wal = self.before.join(WAL);
-        let marks = entries(&wal.join("archive_status")).unwrap_or_default();
-        let names = marks
-            .iter()
-            .filter_map(|it| name(it).strip_suffix(".ready"));
-        names.map(|it| wal.join(it)).collect()
+    /// Returns how many WAL files of the former data still waited for the archive.
+    pub fn unarchived(&self) -> Result<usize, Error> {
+        let marks = entries(&self.before.join(WAL).join("archive_status"))?;
+        let waiting = marks.iter().filter(|it| name(it).ends_with(".ready"));
+        Ok(waiting.count())
     }
 
     /// Fails if a part of the cluster cannot leave the data directory.
