@@ -116,7 +116,10 @@ pub(super) fn summarize(
                         position: Lsn(position),
                     });
                 }
-                (4, kind) => summary.database_change = Some(kind as u8),
+                // After its commit, SET TABLESPACE removes the former files without a transaction id.
+                (4, kind) if number::<4>(&bytes, 4) != 0 => {
+                    summary.database_change = Some(kind as u8)
+                }
                 _ => {}
             }
         }
