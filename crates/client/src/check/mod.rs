@@ -416,6 +416,15 @@ impl Facts<'_> {
         self.has_fast_failover() && self.agents_cooperate()
     }
 
+    /// Returns whether a failsafe promise holds, or the leader is about to ask for one. It outlasts an outage of the store by `ttl`.
+    fn may_have_promised(&self, leader: &MemberName, problems: &[Problem]) -> bool {
+        let mut reports =
+            (self.members.values().flatten()).filter_map(|it| PeerReport::from_json(&it.status));
+        reports.any(|it| it.failsafe_active)
+            || (problems.iter())
+                .any(|it| it.is(ProblemKind::StoreUnreachable) && **leader == *it.member)
+    }
+
     /// The standbys replace no leader in its first `ttl`.
     fn is_leader_settled(&self) -> bool {
         self.cluster
@@ -518,15 +527,16 @@ let text = format!("restore_command on {name} does not return {file}, which the 
                 false => format!("{member} has a critical problem [{id}]"),
             });
         }
+        let backoff = global.primary_race_backoff.min(global.loop_wait);
         let time = match (is_switchover, self.is_fast() && self.is_leader_settled()) {
             (true, _) => PROMOTION_TIME,
+            (false, _) if self.may_have_promised(leader, problems) => global.ttl + backoff,
             (false, true) => {
                 SilenceTimeout::of(global, cluster, jiff::Timestamp::now()).effective
                     + PROMOTION_TIME
             }
             (false, false) => {
-                primacy_ha::short_lease(global, cluster).unwrap_or(global.ttl)
-                    + global.primary_race_backoff.min(global.loop_wait)
+                primacy_ha::short_lease(global, cluster).unwrap_or(global.ttl) + backoff
             }
         };
         Failover::Works {

@@ -384,6 +384,19 @@ fn a_new_leader_is_replaced_only_after_its_lease() {
 }
 
 #[test]
+fn a_failsafe_promise_delays_the_failover() {
+    let cluster = synchronous();
+    let mut promised = facts(&cluster, [9, 9, 9]);
+    member(&mut promised, "pg2").status["failsafe_mode_is_active"] = json!(true);
+    let mut cut_off = facts(&cluster, [9, 9, 9]);
+    let problem = Problem::new(ProblemKind::StoreUnreachable, "pg1", "timeout");
+    member(&mut cut_off, "pg1").problems = Some(vec![problem]);
+    for facts in [promised, cut_off] {
+        assert_eq!(judge(&facts, None).failover, works("pg2", 30, true));
+    }
+}
+
+#[test]
 fn the_first_line_says_whether_writes_work() {
     let (cluster, unlocked) = (
         cluster(),
