@@ -273,9 +273,10 @@ impl Run {
     /// Waits until every member has the present rows.
     pub(super) async fn check_members(&self) -> Result<()> {
         let (cluster, time) = (&self.hosts.cluster, now());
-        cluster.wait_healthy().await?;
+        self.settled_leader().await?;
         wait_until("the ledger's rows", cluster.timing.failover(), async || {
-            for agent in &cluster.agents {
+            for member in (self.hosts.members()).filter(|it| !self.hosts.lost.contains(it)) {
+                let agent = &cluster.agents[member];
                 let rows = rows_in(&sql::text(agent.postgres_port, QUERY).await?);
                 let (rows, ledger) = (rows.context("no rows")?, self.ledger.borrow());
                 let result = ledger.compare(ledger.present(), &(time..=time), &rows);

@@ -38,6 +38,8 @@ steps! {
     /// The lost hosts return with their data.
     Return,
     ReturnEmpty,
+    /// They return after a restore, and get a new copy if `check` says that they have diverged.
+    ReturnLate,
     /// The leader can no longer use the repository.
     CutLeader,
     CutAll,
@@ -108,6 +110,7 @@ fn incidents(dice: &mut StdRng) -> Vec<Vec<Step>> {
         vec![VanishDelayed, any(&[Switchover, LoseAll]), Return, Timer],
         vec![VanishAny, FullBackup],
         vec![Replace, any(&[Switchover, Write]), Timer],
+        vec![any(&[LoseLeader, LoseStandby]), Replace, ReturnLate, Timer],
         vec![Replace, any(&[ReplaceEarlier, WayBack]), Timer],
         vec![Replace, Timer, any(&[ReplaceEarlier, WayBack]), Timer],
     ]

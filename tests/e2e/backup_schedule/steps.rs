@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
+use primacy_model::Problem;
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{Failover, sql, wait_until};
 use rand::Rng;
@@ -65,6 +66,7 @@ impl Run {
             Step::LoseAll => self.lose_all().await,
             Step::Return => self.bring_back(false).await,
             Step::ReturnEmpty => self.bring_back(true).await,
+            Step::ReturnLate => self.bring_back_late().await,
             Step::CutLeader => self.cut([self.leader().await?]),
             Step::CutAll => self.cut(self.hosts.members()),
             Step::Repair => self.repair(),
@@ -81,6 +83,14 @@ impl Run {
     pub(super) async fn leader(&self) -> Result<usize> {
         let cluster = &self.hosts.cluster;
         wait_until("a leader", cluster.timing.failover(), || cluster.leader()).await
+    }
+
+    /// Waits until the cluster is healthy, unless a host is lost.
+    pub(super) async fn settled_leader(&self) -> Result<usize> {
+        match self.hosts.lost.is_empty() {
+            true => self.hosts.cluster.wait_healthy().await,
+            false => self.leader().await,
+        }
     }
 
     async fn fill(&self, files: usize, commits: usize) -> Result<()> {
@@ -205,6 +215,32 @@ impl Run {
         self.hosts.cluster.wait_healthy().await.map(drop)
     }
 
+    async fn bring_back_late(&mut self) -> Result<()> {
+        let leader = self.leader().await?;
+        let late = std::mem::take(&mut self.hosts.lost);
+        self.hosts.cluster.start_all()?;
+        for member in late {
+            let (hosts, agent) = (&self.hosts, &self.hosts.cluster.agents[member]);
+            let within = hosts.cluster.timing.recovery();
+            wait_until("the late member", within, async || {
+                let leaders = hosts.cluster.agents[leader].get("/patroni").await?;
+                let problems = Problem::list_from_json(&leaders["problems"]);
+                if (problems.iter())
+                    .any(|it| it.id == "replica.diverged" && *it.member == *agent.name)
+                {
+                    println!("    {} needs a new copy", agent.name);
+                    let arguments = ["reinit", SCOPE, &agent.name, "--force", "--wait"];
+                    return hosts.primacy_ok(leader, &arguments).await.map(drop);
+                }
+                let status = agent.get("/patroni").await?;
+                ensure!(status["replication_state"] == "streaming", "{status}");
+                Ok(())
+            })
+            .await?;
+        }
+        self.check_members().await
+    }
+
     fn cut(&mut self, members: impl IntoIterator<Item = usize>) -> Result<()> {
         let access = [Access::Empty, Access::Fails][self.dice.random_range(0..2)];
         (members.into_iter()).try_for_each(|it| self.hosts.set_access(it, access))
@@ -295,7 +331,7 @@ impl Run {
     /// Runs `restore --replace`, after which all members must have the data of `origin`.
     async fn replace(&mut self, target: &[String], origin: (EraId, Timestamp)) -> Result<()> {
         println!("    {}", target.join(" "));
-        let (leader, began) = (self.hosts.cluster.wait_healthy().await?, now());
+        let (leader, began) = (self.settled_leader().await?, now());
         let mut arguments = vec!["restore", "--replace", "--force"];
         arguments.extend(target.iter().map(String::as_str));
         let printed = self.hosts.primacy_ok(leader, &arguments).await?.stdout;
