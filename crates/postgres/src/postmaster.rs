@@ -344,7 +344,7 @@ pub(crate) fn signal_tree(pid: i32, signal: Signal) {
     }
 }
 
-fn kill(pid: i32, signal: Signal) {
+pub(crate) fn kill(pid: i32, signal: Signal) {
     if let Some(pid) = Pid::from_raw(pid).filter(|pid| pid.as_raw_nonzero().get() > 1) {
         let _ = kill_process(pid, signal);
     }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use primacy_model::{PostmasterIdentity, Process};
+use rustix::process::Signal;
 use tokio::time::Instant;
 
 use crate::copy_marker;
@@ -14,6 +15,8 @@ use crate::{Error, Server, postmaster};
 /// Maximum time for the logging collector to exit after the other processes, and time between checks.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 const EXIT_INTERVAL: Duration = Duration::from_millis(50);
+/// The files that only `restore_command` writes.
+const RESTORED_FILES: [&str; 2] = ["pg_wal/RECOVERYXLOG", "pg_wal/RECOVERYHISTORY"];
 
 impl Server {
     /// Removes the data directory's contents, those of a WAL directory that `pg_wal` links to, and this
@@ -137,12 +140,16 @@ fn refuse_while_used(data_dir: &Path, last: Option<PostmasterIdentity>) -> Resul
         Process::Absent => {
             postmaster::kill_leftovers(data_dir);
             let began = Instant::now();
-            while let Some(pid) = writer(data_dir) {
+            while let Some((pid, file)) = writer(data_dir) {
+                // pgBackRest can deadlock when it gets the signal of a shutdown. No server needs its result any more.
+                if RESTORED_FILES.iter().any(|it| file.ends_with(it)) {
+                    postmaster::kill(pid as i32, Signal::KILL);
+                }
                 // A copy process keeps running if only its agent was killed.
                 if began.elapsed() > EXIT_TIMEOUT {
                     return Err(Error::NotPossible(format!(
                         "process {pid} still writes to {}; wait for it or stop it first",
-                        data_dir.display()
+                        file.display()
                     )));
                 }
                 std::thread::sleep(EXIT_INTERVAL);
@@ -159,8 +166,8 @@ fn refuse_while_used(data_dir: &Path, last: Option<PostmasterIdentity>) -> Resul
     }
 }
 
-/// Returns another process that has a file below a directory open for writing.
-fn writer(directory: &Path) -> Option<u32> {
+/// Returns another process that has a file below a directory open for writing, and that file.
+fn writer(directory: &Path) -> Option<(u32, PathBuf)> {
     let directory = directory.canonicalize().ok()?;
     let list = |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten();
     let writes = |process: &Path, file: &std::fs::DirEntry| {
@@ -177,13 +184,10 @@ fn writer(directory: &Path) -> Option<u32> {
         (pid != std::process::id()).then(|| (pid, process.path()))
     });
     processes.find_map(|(pid, process)| {
-        let mut files = list(&process.join("fd"));
-        let is_below = |file: &std::fs::DirEntry| {
-            std::fs::read_link(file.path()).is_ok_and(|target| target.starts_with(&directory))
-        };
-        files
-            .any(|file| is_below(&file) && writes(&process, &file))
-            .then_some(pid)
+        list(&process.join("fd")).find_map(|file| {
+            let target = std::fs::read_link(file.path()).ok()?;
+            (target.starts_with(&directory) && writes(&process, &file)).then_some((pid, target))
+        })
     })
 }
 
@@ -379,13 +383,27 @@ mod tests {
             let mut ready = [0];
             std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut ready).unwrap();
             assert_eq!(
-                writer(root.path()),
+                writer(root.path()).map(|it| it.0),
                 is_found.then_some(child.id()),
                 "{command}"
             );
             child.kill().unwrap();
             child.wait().unwrap();
         }
+    }
+
+    #[test]
+    fn a_restore_command_that_outlives_its_server_is_killed() {
+        let root = tempfile::tempdir().unwrap();
+        create_dir_all(root.path().join("pg_wal")).unwrap();
+        let file = std::fs::File::create(root.path().join("pg_wal/RECOVERYXLOG")).unwrap();
+        let sleep = std::process::Command::new("sleep")
+            .arg("60")
+            .stdout(file)
+            .spawn();
+        let mut child = sleep.unwrap();
+        refuse_while_used(root.path(), None).unwrap();
+        assert!(!child.wait().unwrap().success());
     }
 
     #[tokio::test]
