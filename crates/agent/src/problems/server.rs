@@ -283,7 +283,9 @@ impl Findings<'_> {
             );
         }
         let fixed = observed.wal.as_ref().and_then(|wal| wal.fixed_timeline);
-        if let Some(timeline) = fixed.filter(|_| !observed.restore && !status.may_have_diverged) {
+        // A promotion removes the signal file before recovery ends.
+        let is_standby = observed.recovery_signal && !observed.restore;
+        if let Some(timeline) = fixed.filter(|_| is_standby && !status.may_have_diverged) {
             self.report(ProblemKind::ForeignTimeline, format!("{name} stays on timeline {timeline}, because the archive or its pg_wal has {:08X}.history of another server. Move the files of later timelines away, then restart {name}", timeline.next().0));
         }
     }
