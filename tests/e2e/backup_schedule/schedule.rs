@@ -61,9 +61,12 @@ steps! {
 }
 
 impl Step {
-    /// Returns whether applications may write meanwhile. The manual stops them for `--replace`.
+    /// Returns whether applications may write meanwhile. The manual stops them for `--replace`, and rows are compared at rest.
     pub(super) fn allows_writes(self) -> bool {
-        !matches!(self, Replace | ReplaceEarlier | WayBack | LoseAll)
+        !matches!(
+            self,
+            Replace | ReplaceEarlier | WayBack | LoseAll | ReturnLate
+        )
     }
 }
 
