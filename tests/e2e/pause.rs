@@ -100,6 +100,43 @@ async fn maintenance_by_hand() -> Result<()> {
     cluster.finish(ledger).await
 }
 
+/// Spilo's major upgrade runs pg_upgrade in a pause, beside the agents.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_server_of_pg_upgrade_is_left_alone() -> Result<()> {
+    let builder = crate::cluster(StoreKind::Embedded).postgresql("use_unix_socket", true.into());
+    let cluster = builder.start().await?;
+    let leader = cluster.leader().await?;
+    pause(&cluster).await?;
+    by_hand(&cluster, leader, &["stop", "-m", "fast"])?;
+    let options = "-b -p 50432 -c listen_addresses=''";
+    by_hand(
+        &cluster,
+        leader,
+        &["start", "-l", "private.log", "-o", options],
+    )?;
+    // Each pass of the agent logs a line.
+    let agent = &cluster.agents[leader];
+    let passes = || agent.log().matches("PAUSE: ").count();
+    let before = passes();
+    wait_until("three passes", cluster.timing.recovery(), async || {
+        ensure!(passes() >= before + 3);
+        Ok(())
+    })
+    .await?;
+    ensure!(agent.check("/primary").await? == 503);
+    ensure!(agent.get("/patroni").await?["cluster_unlocked"] == true);
+    by_hand(&cluster, leader, &["stop", "-m", "smart", "-t", "20"])?;
+
+    let name = &cluster.agents[leader].name;
+    cluster
+        .control_ok(&["restart", SCOPE, name, "--force"])
+        .await?;
+    ensure!(cluster.wait_healthy().await? == leader, "the lead moved");
+    resume(&cluster).await?;
+    cluster.pass();
+    Ok(())
+}
+
 async fn pause(cluster: &TestCluster) -> Result<()> {
     set_pause(cluster, "pause", "paused").await
 }

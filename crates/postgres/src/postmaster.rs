@@ -115,14 +115,16 @@ pub(crate) fn find(data_dir: &Path, last: Option<PostmasterIdentity>) -> io::Res
     Ok(match named {
         Some(identity) if is_killed_but_blocked(identity) => Process::Dying(identity),
         Some(identity) if single_user => Process::SingleUser(identity),
-        // pg_upgrade's server holds the directory in the same way, and serves no client either.
-        Some(identity) if is_scratch_server(identity.pid) => Process::SingleUser(identity),
-        Some(identity) if has_argument(identity.pid, PRIVATE_SERVER_ARGUMENT) => {
-            Process::SingleUser(identity)
-        }
+        Some(identity) if is_private(identity.pid) => Process::SingleUser(identity),
         Some(identity) => Process::Running(identity),
         None => current_state(last),
     })
+}
+
+/// Returns whether a postmaster holds its directory for one program, and serves no clients. `-b` marks the servers of any pg_upgrade,
+/// which waits for all sessions when it stops them.
+fn is_private(pid: i32) -> bool {
+    is_scratch_server(pid) || has_argument(pid, PRIVATE_SERVER_ARGUMENT) || has_argument(pid, "-b")
 }
 
 /// Returns the postmaster of a data directory whose `postmaster.pid` cannot be read. A new agent finds it by its working directory.
@@ -142,7 +144,7 @@ pub(crate) fn find_without_files(data_dir: &Path, last: Option<PostmasterIdentit
             .filter(is_first)
             .filter_map(identity)
             .min_by_key(|it| it.start_ticks)
-            .filter(|it| !has_argument(it.pid, PRIVATE_SERVER_ARGUMENT))
+            .filter(|it| !is_private(it.pid))
     };
     current_state(last.or_else(search))
 }
