@@ -136,6 +136,7 @@ pub(crate) fn server(
     }
     settings.pg_hba = section.pg_hba(role).unwrap_or_default().to_vec();
     settings.pg_ident = section.pg_ident(role).unwrap_or_default().to_vec();
+    settings.pg_hosts = section.pg_hosts(role).unwrap_or_default().to_vec();
     settings.recovery_conf = recovery_conf.unwrap_or_else(|| {
         let mut given = section.recovery_conf.clone();
         let version = version.unwrap_or_default();

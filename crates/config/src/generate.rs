@@ -46,7 +46,7 @@ pub struct RunningServer {
 }
 
 /// Commands and paths that may differ between members, and so stay out of the dynamic configuration.
-const LOCAL_PARAMETERS: [&str; 8] = [
+const LOCAL_PARAMETERS: [&str; 9] = [
     "archive_command",
     "restore_command",
     "archive_cleanup_command",
@@ -54,6 +54,7 @@ const LOCAL_PARAMETERS: [&str; 8] = [
     "ssl_passphrase_command",
     "hba_file",
     "ident_file",
+    "hosts_file",
     "config_file",
 ];
 

@@ -196,7 +196,7 @@ fn of_values(tree: &Map, warnings: &mut Vec<Warning>) {
     for (key, lines) in object(tree, "postgresql") {
         // YAML reads a line that contains a colon and a space as a mapping. The line may contain a password.
         let mut lines = lines.as_array().into_iter().flatten();
-        if (key.starts_with("pg_hba") || key.starts_with("pg_ident"))
+        if (["pg_hba", "pg_ident", "pg_hosts"].iter()).any(|it| key.starts_with(it))
             && let Some(index) = lines.position(|line| truthy(line) && !line.is_string())
         {
             warnings.push(Warning(format!(

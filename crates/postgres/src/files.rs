@@ -268,13 +268,14 @@ impl FilePlan {
         text + self.transient.last_lines()
     }
 
-    /// Writes `pg_hba.conf` and `pg_ident.conf`. Returns whether one of them changed.
+    /// Writes `pg_hba.conf`, `pg_ident.conf`, and `pg_hosts.conf`. Returns whether one of them changed.
     fn write_lists(&self) -> Result<bool, Error> {
         let settings = &self.settings;
         let mut changed = false;
         let lists = [
             ("hba_file", "pg_hba.conf", &settings.pg_hba),
             ("ident_file", "pg_ident.conf", &settings.pg_ident),
+            ("hosts_file", "pg_hosts.conf", &settings.pg_hosts),
         ];
         for (guc, name, lines) in lists {
             let path = settings.config_dir.join(name);
@@ -332,7 +333,11 @@ fn backups(settings: &Settings) -> Vec<(PathBuf, PathBuf)> {
     if settings.custom_conf.is_none() {
         files.push(settings.base_config_file());
     }
-    for (guc, name) in [("hba_file", "pg_hba.conf"), ("ident_file", "pg_ident.conf")] {
+    for (guc, name) in [
+        ("hba_file", "pg_hba.conf"),
+        ("ident_file", "pg_ident.conf"),
+        ("hosts_file", "pg_hosts.conf"),
+    ] {
         let path = settings.config_dir.join(name);
         if settings
             .parameters

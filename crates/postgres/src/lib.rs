@@ -1,4 +1,4 @@
-//! Manages one local PostgreSQL server, versions 12 to 18: observation, start and stop, configuration files, replica creation, and rewind.
+//! Manages one local PostgreSQL server, versions 12 to 19: observation, start and stop, configuration files, replica creation, and rewind.
 //!
 //! This crate makes no HA decisions. The agent requests each operation and passes the policy as parameters. An operation returns by its
 //! deadline even if the disk, the network, or the server hangs. After an interruption, [`Server::observe`] shows the resulting state.

@@ -9,7 +9,7 @@ use primacy_model::{Callbacks, ReplicaMethod, SalvageLimits, Secret, ToolOptions
 pub const MIN_MAJOR: u32 = 12;
 
 /// The newest supported major version of PostgreSQL.
-pub const MAX_MAJOR: u32 = 18;
+pub const MAX_MAJOR: u32 = 19;
 
 /// The settings of the local server, after merging the configuration layers, applying defaults, and validating parameters. A reload
 /// replaces the whole value.
@@ -59,6 +59,8 @@ pub struct Settings {
     pub pg_hba: Vec<String>,
     /// Lines of `pg_ident.conf`; empty leaves the file alone.
     pub pg_ident: Vec<String>,
+    /// Lines of `pg_hosts.conf`; empty leaves the file alone.
+    pub pg_hosts: Vec<String>,
     /// `recovery_conf`: settings of every standby.
     pub recovery_conf: IndexMap<String, String>,
     /// `custom_conf`: included instead of the base file.
@@ -123,6 +125,7 @@ impl Settings {
             command_line: Vec::new(),
             pg_hba: Vec::new(),
             pg_ident: Vec::new(),
+            pg_hosts: Vec::new(),
             recovery_conf: IndexMap::new(),
             custom_conf: None,
             pg_ctl_timeout: Duration::from_secs(60),

@@ -143,7 +143,8 @@ impl Server {
                 .map(|(_, value)| value.clone())
         };
         let wal_level = given("wal_level").unwrap_or_default();
-        if wal_level != "logical" {
+        // From version 19 on, the first logical slot raises the level.
+        if wal_level != "logical" && self.data_version(deadline).await? < Some(19) {
             return Err(Error::NotPossible(format!(
                 "logical slots cannot be copied: wal_level is {wal_level}; set it to logical in the dynamic configuration"
             )));

@@ -80,6 +80,11 @@ impl Server {
                 data_dir.display()
             )));
         }
+        if binaries > MAX_MAJOR {
+            tracing::warn!(
+                "this release of Primacy was tested with PostgreSQL {MIN_MAJOR} to {MAX_MAJOR}, not with {binaries}. Update Primacy"
+            );
+        }
         self.disk("checking the data directory", deadline, move || {
             writable(&data_dir)
         })
@@ -112,7 +117,7 @@ fn writable(data_dir: &Path) -> Result<(), Error> {
 
 fn supported(text: &str, place: PathBuf) -> Result<u32, Error> {
     match parse_major(text) {
-        Some(major @ MIN_MAJOR..=MAX_MAJOR) => Ok(major),
+        Some(major @ MIN_MAJOR..100) => Ok(major),
         _ => {
             let found = text.trim().rsplit(") ").next().unwrap_or_default();
             let found = found
@@ -181,9 +186,9 @@ mod tests {
         assert_eq!(
             error.unwrap_err().to_string(),
             "PostgreSQL 11.22 in /usr/lib/postgresql/11/bin/postgres is not supported; \
-             Primacy manages 12 to 18"
+             Primacy manages 12 to 19"
         );
-        assert!(supported("19devel", "x".into()).is_err());
+        assert_eq!(supported("20devel", "x".into()).unwrap(), 20);
         assert!(supported("nonsense", "x".into()).is_err());
     }
 }

@@ -78,7 +78,7 @@ impl Server {
                    ELSE current_setting(name, true) END FROM pg_settings \
                    WHERE source <> 'override' AND (name NOT LIKE '%.%' OR vartype = 'integer') \
                    AND (context = 'postmaster' OR context = 'sighup' AND name LIKE 'ssl%') \
-                   AND name NOT IN ('config_file', 'data_directory', 'hba_file', 'ident_file', 'hot_standby', \
+                   AND name NOT IN ('config_file', 'data_directory', 'hba_file', 'ident_file', 'hosts_file', 'hot_standby', \
                    'ssl_passphrase_command', 'unix_socket_permissions')";
         let rows = self.query(sql, deadline).await?;
         let parameters = rows.iter().filter_map(|row| {

@@ -55,6 +55,8 @@ pub struct Postgresql {
     pub pg_hba: Option<Vec<String>>,
     /// Content of `pg_ident.conf`, or `None` if the agent does not manage the file.
     pub pg_ident: Option<Vec<String>>,
+    /// Content of `pg_hosts.conf`, or `None` if the agent does not manage the file.
+    pub pg_hosts: Option<Vec<String>>,
     /// Overrides while primary.
     pub on_primary: RoleOverride,
     /// Overrides while replica.
@@ -93,6 +95,8 @@ pub struct RoleOverride {
     pub pg_hba: Option<Vec<String>>,
     /// In place of `pg_ident`.
     pub pg_ident: Option<Vec<String>>,
+    /// In place of `pg_hosts`.
+    pub pg_hosts: Option<Vec<String>>,
 }
 
 /// `postgresql.authentication`.
@@ -168,6 +172,7 @@ impl Postgresql {
                 parameters: section.gucs(&format!("parameters_{name}"))?,
                 pg_hba: section.lines(&format!("pg_hba_{name}"))?,
                 pg_ident: section.lines(&format!("pg_ident_{name}"))?,
+                pg_hosts: section.lines(&format!("pg_hosts_{name}"))?,
             })
         };
         Ok(Postgresql {
@@ -192,6 +197,7 @@ impl Postgresql {
             parameters: section.gucs("parameters")?,
             pg_hba: section.lines("pg_hba")?,
             pg_ident: section.lines("pg_ident")?,
+            pg_hosts: section.lines("pg_hosts")?,
             on_primary: role("primary")?,
             on_replica: role("replica")?,
             on_standby_leader: role("standby_leader")?,
@@ -249,6 +255,12 @@ impl Postgresql {
             .overrides(role)
             .and_then(|role| role.pg_ident.as_deref());
         own.or(self.pg_ident.as_deref())
+    }
+
+    /// The lines of `pg_hosts.conf` in a role.
+    pub fn pg_hosts(&self, role: Role) -> Option<&[String]> {
+        let own = self.overrides(role).and_then(|it| it.pg_hosts.as_deref());
+        own.or(self.pg_hosts.as_deref())
     }
 }
 

@@ -84,7 +84,10 @@ pub fn server_parameters(
     {
         parameters.remove(newer.name);
     }
-    for file in ["hba_file", "ident_file"] {
+    if server_version >= 190_000 {
+        add_defaults_of_19(&mut parameters, effective);
+    }
+    for file in ["hba_file", "ident_file", "hosts_file"] {
         if let Some(path) = parameters
             .get(file)
             .map(python_str)
@@ -232,6 +235,20 @@ fn translate_wal_keep(parameters: &mut GucMap, server_version: u32) {
         if !parameters.contains(segments) {
             parameters.insert(segments, megabytes.saturating_add(8) / 16);
         }
+    }
+}
+
+fn add_defaults_of_19(parameters: &mut GucMap, effective: &Effective) {
+    const LOCKS: &str = "max_locks_per_transaction";
+    let section = effective.dynamic.get("postgresql");
+    let given = section.and_then(|it| it["parameters"].as_object());
+    // The same value now holds half as many locks, so PostgreSQL has doubled its default.
+    if !(given.into_iter().flatten()).any(|(name, _)| name.eq_ignore_ascii_case(LOCKS)) {
+        parameters.insert(LOCKS, 128);
+    }
+    // PostgreSQL would look in the data directory, and not in `config_dir`.
+    if parameters.get("hosts_file").is_none() {
+        parameters.insert("hosts_file", "pg_hosts.conf");
     }
 }
 

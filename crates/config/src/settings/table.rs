@@ -253,6 +253,8 @@ pub(super) static GROUPS: &[Group] = &[
                 "Lines of `pg_hba.conf`. Without this setting, the agent does not change the file.";
             "pg_ident" TEXTS, Unset, Live =>
                 "Lines of `pg_ident.conf`. Without this setting, the agent does not change the file.";
+            "pg_hosts" Unchecked(&TEXTS), Unset, Live =>
+                "Lines of `pg_hosts.conf`, from PostgreSQL 19 on. Without this setting, the agent does not change the file.";
             "pg_ctl_timeout" Seconds(0), Is("60"), Live =>
                 "Maximum time for a start of PostgreSQL, unless the command or `primary_start_timeout` sets another.";
             "parameters_primary" Unchecked(&Map), Unset, Live =>
@@ -267,6 +269,9 @@ pub(super) static GROUPS: &[Group] = &[
             "pg_ident_primary" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_ident` while the server is the primary.";
             "pg_ident_replica" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_ident` while the server is a replica.";
             "pg_ident_standby_leader" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_ident` while the server leads a standby cluster.";
+            "pg_hosts_primary" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_hosts` while the server is the primary.";
+            "pg_hosts_replica" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_hosts` while the server is a replica.";
+            "pg_hosts_standby_leader" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_hosts` while the server leads a standby cluster.";
             "recovery_conf" Unchecked(&Map), Unset, Live =>
                 "Recovery settings of standbys, such as `restore_command`. Ignored if `parameters` contains a recovery setting.";
             "custom_conf" Unchecked(&Path), Unset, Live =>
@@ -290,7 +295,7 @@ pub(super) static GROUPS: &[Group] = &[
             "wal_keep_segments" Unchecked(&Number(1)), Is("8"), Live => "Segments of WAL that are kept for standbys, before PostgreSQL 13.";
             "wal_keep_size" Unchecked(&Size("16MB")), Is("128MB"), Live => "WAL that is kept for standbys, from PostgreSQL 13 on.";
             "max_prepared_transactions" Unchecked(&Number(0)), Is("0"), PostgresqlRestart => "Maximum number of prepared transactions.";
-            "max_locks_per_transaction" Unchecked(&Number(32)), Is("64"), PostgresqlRestart => "Size of the lock table.";
+            "max_locks_per_transaction" Unchecked(&Number(32)), Is("64"), PostgresqlRestart => "Size of the lock table. From PostgreSQL 19 on, the default is 128.";
             "track_commit_timestamp" Unchecked(&Bool), Is("'off'"), PostgresqlRestart => "Records the times of commits.";
             "max_replication_slots" Unchecked(&Number(4)), Is("10"), PostgresqlRestart => "Maximum number of replication slots.";
             "max_worker_processes" Unchecked(&Number(2)), Is("8"), PostgresqlRestart => "Maximum number of background processes.";

@@ -6,8 +6,14 @@ use tokio::time::{Instant, timeout_at};
 use super::{Repository, run};
 use crate::Error;
 
-/// From pgBackRest's release notes. 2.52 knows only early betas of version 17.
-const FIRST_RELEASES: [(u32, &str); 4] = [(15, "2.39"), (16, "2.46"), (17, "2.53.1"), (18, "2.55")];
+/// From pgBackRest's release notes. 2.52 knows only early betas of version 17, and 2.59.1 only those of 19.
+const FIRST_RELEASES: [(u32, &str); 5] = [
+    (15, "2.39"),
+    (16, "2.46"),
+    (17, "2.53.1"),
+    (18, "2.55"),
+    (19, "2.59.2"),
+];
 
 /// An installed pgBackRest that predates a version of PostgreSQL.
 #[derive(Debug, PartialEq, Eq)]

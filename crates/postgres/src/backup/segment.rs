@@ -1,7 +1,7 @@
 //! Finds the last record and the last commit in a WAL file.
 //!
 //! The repository knows only when a file was stored, which may be long after its commits. pg_waldump would need the programs of each major
-//! version, and a file on disk. The headers that are read here are the same from PostgreSQL 12 to 18. Replay verifies the checksums.
+//! version, and a file on disk. The headers that are read here are the same from PostgreSQL 12 to 19. Replay verifies the checksums.
 
 use std::io::{self, Read};
 

@@ -211,6 +211,7 @@ impl Source {
                 "postgresql.auto.conf",
                 "pg_hba.conf",
                 "pg_ident.conf",
+                "pg_hosts.conf",
             ];
             names
                 .iter()

@@ -292,6 +292,7 @@ async fn try_settings(
         config_dir: trial.to_owned(),
         pg_hba: Vec::new(),
         pg_ident: Vec::new(),
+        pg_hosts: Vec::new(),
         ..Settings::clone(&real)
     };
     let (file, configuration) = (settings.config_file(), new.configuration.clone());

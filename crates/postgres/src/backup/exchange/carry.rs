@@ -8,7 +8,12 @@ use crate::directories::{entries, exists, name};
 use crate::{Error, files, is_recovery_guc, replace_file};
 
 /// The agent writes `postgresql.conf` itself.
-const CONFIGURATION: [&str; 3] = ["postgresql.base.conf", "pg_hba.conf", "pg_ident.conf"];
+const CONFIGURATION: [&str; 4] = [
+    "postgresql.base.conf",
+    "pg_hba.conf",
+    "pg_ident.conf",
+    "pg_hosts.conf",
+];
 const AUTOMATIC: &str = "postgresql.auto.conf";
 
 impl Places {
