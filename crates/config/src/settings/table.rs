@@ -71,6 +71,8 @@ pub(super) static GROUPS: &[Group] = &[
                 "Replicas on an older timeline than the cluster's do not take over.";
             "failsafe_mode" Unchecked(&Bool), Unset, Live =>
                 "If the store fails, the primary continues as long as all other members respond to it. If the key is absent, it does so for about a minute; an explicit `false` turns that off too.";
+            "manage_synchronized_standby_slots" Unchecked(&Bool), Unset, Never("the leader always sets a default for that parameter") =>
+                "Accepted for compatibility.";
             "pause" Unchecked(&Bool), Is("false"), Live =>
                 "Maintenance mode: the agents observe PostgreSQL, but do not start, stop, or promote it. Set it with `pause` and `resume`.";
             "primary_start_timeout" Seconds(0), Is("300"), Live =>
@@ -446,6 +448,10 @@ pub(super) static GROUPS: &[Group] = &[
                 "The members of the cluster may send such requests, too.";
             "http_extra_headers" Map, Unset, Live, Env => "Additional headers of all responses.";
             "https_extra_headers" Map, Unset, Live, Env => "Additional headers of responses over HTTPS.";
+            "handshake_timeout" Unchecked(&Seconds(1)), Unset, Never("a slow client does not delay others") =>
+                "Accepted for compatibility.";
+            "request_timeout" Unchecked(&Seconds(1)), Unset, Never("a slow client does not delay others") =>
+                "Accepted for compatibility.";
             "request_queue_size" IntegerIn(0, 4096), Is("128"), AgentRestart, Env =>
                 "Number of connections that may wait to be accepted. Bursts of health checks from load balancers need more than Patroni's 5.";
             "server_tokens" AnyCase(&["minimal", "productonly", "original"]), Is("original"), Live, Env =>
