@@ -71,7 +71,7 @@ def upgrade_target(major: int) -> str:
 
 
 def needs(major: int) -> list[Need]:
-    newer = min((other for other in installed_majors() if other > major), default=17 if major < 17 else 18)
+    newer = min((other for other in installed_majors() if other > major), default=min(max(major + 1, 17), 19))
     # Root in a container may lack the capabilities.
     root = only_if(os.geteuid() == 0, "run make with sudo", "unshare --mount --net true && scripts/setup.sh root")
     upgrade = only_if(newer > major, f"none is known after {major}", upgrade_target(newer))
@@ -91,6 +91,7 @@ def needs(major: int) -> list[Need]:
         Need("Kubernetes", "kubernetes", "scripts/program.sh kube-apiserver"),
         Need("PgBouncer", "pgbouncer", "scripts/setup.sh pgbouncer"),
         Need("PostgreSQL 17 or later", "^slots::.*failover_slot", only_if(major >= 17, "add PG=17"), "full", depends_on_version=True),
+        Need("PostgreSQL 19 or later", "^postgresql_19::", only_if(major >= 19, "add PG=19"), "full", depends_on_version=True),
         Need("pgBackRest", "pgbackrest", "scripts/setup.sh pgbackrest"),
         Need("an S3 server", "object_store", "scripts/conda.sh seaweedfs", "full", variable="PRIMACY_TEST_SEAWEEDFS"),
         Need("Prometheus", "prometheus", "scripts/setup.sh prometheus", "full"),

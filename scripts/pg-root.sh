@@ -22,7 +22,7 @@ case $major in
     15) suite=bookworm ;;
     17) suite=trixie ;;
     18) suite=forky ;;
-    pgbackrest) suite=unstable ;;
+    19 | pgbackrest) suite=unstable ;;
     *) echo "no Debian suite is known to have PostgreSQL $major" >&2; exit 1 ;;
 esac
 if [[ $major == pgbackrest ]]; then
@@ -47,9 +47,17 @@ trap 'rm -rf "$work"' EXIT
 mkdir -p "$work"/{lists/partial,archives/partial,own}
 : > "$work/status"
 echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $suite main" > "$work/sources"
+if [[ $major == 19 ]]; then
+    sed -i 'p; s/ unstable / experimental /' "$work/sources"
+    # With `libpq5/experimental`, apt would also take the C library from there.
+    printf '%s\n' 'Package: libpq5' 'Pin: release a=experimental' 'Pin-Priority: 600' > "$work/preferences"
+    # The programs run without these packages, whose dependencies in unstable often conflict.
+    printf '%s\n' 'Package: omitted' 'Status: install ok installed' 'Version: 1' 'Architecture: all' \
+        'Provides: locales, ssl-cert, debconf-2.0, postgresql-common (= 999), postgresql-client-common (= 999)' > "$work/status"
+fi
 # Use an empty apt state, so that apt downloads all dependencies.
 apt=(apt-get -q -o "Dir::State::Lists=$work/lists" -o "Dir::State::Status=$work/status"
-    -o "Dir::Etc::SourceList=$work/sources" -o Dir::Etc::SourceParts=- -o Dir::Etc::Preferences=- -o Dir::Etc::PreferencesParts=-
+    -o "Dir::Etc::SourceList=$work/sources" -o Dir::Etc::SourceParts=- -o "Dir::Etc::Preferences=$work/preferences" -o Dir::Etc::PreferencesParts=-
     -o "Dir::Cache::Archives=$work/archives" -o Dir::Cache::pkgcache= -o Dir::Cache::srcpkgcache=
     -o APT::Sandbox::User=root -o Debug::NoLocking=1)
 {

@@ -67,6 +67,7 @@ mod packaging;
 mod parameters;
 mod partition;
 mod pause;
+mod postgresql_19;
 mod problems;
 mod procedures;
 mod promotion;

@@ -364,3 +364,18 @@ fn citus_reaches_the_server_as_the_agent_does() {
         );
     }
 }
+
+#[test]
+fn version_19_has_other_defaults() {
+    let given = json!({"postgresql": {"parameters": {"max_locks_per_transaction": 64}}});
+    for (dynamic, version, locks, hosts) in [
+        (json!({}), 180_001, "64", None),
+        (json!({}), 190_000, "128", Some("/etc/pg/pg_hosts.conf")),
+        (given, 190_000, "64", Some("/etc/pg/pg_hosts.conf")),
+    ] {
+        let written = parameters(json!({}), dynamic, version);
+        let argument = ("max_locks_per_transaction".into(), locks.into());
+        assert!(written.command_line.contains(&argument), "{written:?}");
+        assert_eq!(written.conf.get("hosts_file").map(String::as_str), hosts);
+    }
+}
