@@ -10,7 +10,7 @@ use super::Configuration;
 use super::routes::{Addresses, Plan};
 use super::words::{Flaw, split};
 
-const SAMPLE: &str = include_str!("../../../../packaging/samples/haproxy.cfg");
+const SAMPLE: &str = include_str!("usual.cfg");
 
 fn cluster() -> Cluster {
     let member = |number: u8| Member {
