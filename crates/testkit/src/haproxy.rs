@@ -39,18 +39,20 @@ impl HaProxy {
             None => Sample::read("haproxy.cfg")?.with("*:7000", &local(ports::free()?))?,
             Some(certificates) => with_files(Sample::read("haproxy-tls.cfg")?, certificates)?,
         };
+        let verdict = ports::free()?;
         sample = sample
+            .with("127.0.0.1:7001", &local(verdict))?
+            .with("port 7001", &format!("port {verdict}"))?
+            .with("127.0.0.1:7002", &local(ports::free()?))?
             .with("*:5000", &local(primary_port))?
             .with("*:5001", &local(replica_port))?;
         for (number, (agent, server)) in (1..).zip(cluster.agents.iter().zip(servers)) {
-            sample = sample.with(
-                &format!("10.0.0.1{number}:5432 maxconn 100 check port 8008"),
-                &format!(
-                    "{} maxconn 100 check port {}",
-                    local(*server),
-                    agent.rest_port
-                ),
-            )?;
+            let (theirs, ours) = (format!("10.0.0.1{number}:5432"), local(*server));
+            for check in ["check port", "maxconn 100 check port"] {
+                let line = format!("{ours} {check} {}", agent.rest_port);
+                sample = sample.with(&format!("{theirs} {check} 8008"), &line)?;
+            }
+            sample = sample.with(&theirs, &ours)?;
         }
         let scratch = cluster.scratch();
         let config = sample.write(scratch)?;

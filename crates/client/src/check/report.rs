@@ -120,8 +120,9 @@ pub struct ProxyFindings {
     pub untested: Vec<String>,
     /// Members that would not get the writes as the primary.
     pub unreached: BTreeSet<MemberName>,
-    /// Time until HAProxy has seen a change of the roles.
+    /// The longest time until HAProxy has seen the loss of a host, and the new primary.
     pub delay: Duration,
+    pub advice: Option<Problem>,
 }
 
 impl Report {
@@ -178,6 +179,7 @@ impl Report {
         }
         self.problems =
             cluster.triage([std::mem::take(&mut self.problems), found.problems].concat());
+        self.advice.extend(found.advice);
         self.not_tested.extend(found.untested);
     }
 

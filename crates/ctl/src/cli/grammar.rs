@@ -29,7 +29,7 @@ const ONE: &str = "[OPTIONS] [CLUSTER_NAME]";
 const MANY: &str = "[OPTIONS] [CLUSTER_NAMES]...";
 const MEMBERS: &str = "[OPTIONS] CLUSTER_NAME [MEMBER_NAMES]...";
 
-const SUMMARIES: [Summary; 35] = [
+const SUMMARIES: [Summary; 36] = [
     Summary(
         "backup",
         "[OPTIONS] enable | list | run [-- COMMAND]",
@@ -67,6 +67,11 @@ const SUMMARIES: [Summary; 35] = [
         "forget",
         "[OPTIONS] MEMBER_NAME",
         "Drop the slot of a member that was removed, and stop reporting it",
+    ),
+    Summary(
+        HAPROXY_CONFIG,
+        ONE,
+        "Print the sections with which HAProxy follows a failover at once",
     ),
     Summary("history", ONE, "Show the history of failovers/switchovers"),
     Summary(
@@ -161,6 +166,7 @@ const QUERY: &str = "query";
 const CHECK: &str = "check";
 const CONSOLE: &str = "console";
 const DRILL: &str = "drill";
+const HAPROXY_CONFIG: &str = "haproxy-config";
 const SESSIONS: &str = "sessions";
 const STORE: &str = "store";
 const SWITCHOVER_SITE: &str = "switchover-site";
@@ -216,6 +222,7 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
                 || !SETUP.contains(name) && !["backup", "forget", "restore", CHECK,
                     CONSOLE,
                     DRILL,
+                    HAPROXY_CONFIG,
                     SESSIONS,
                     STORE,
                     SWITCHOVER_SITE,
@@ -533,7 +540,7 @@ fn arguments(command: &str) -> Vec<Arg> {
             force(),
             group(),
         ],
-        "show-config" => vec![cluster(), group()],
+        "show-config" | HAPROXY_CONFIG => vec![cluster(), group()],
         STORE => vec![
             choice(
                 Arg::new("ACTION").required(true),

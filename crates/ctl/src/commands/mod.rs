@@ -4,6 +4,7 @@ mod check;
 mod dsn;
 mod edit_config;
 mod flush;
+mod haproxy_config;
 mod history;
 mod list;
 mod pause;
@@ -153,6 +154,7 @@ async fn carry_out(
         "failover" => switchover::run(context, switchover::Kind::Failover).await,
         "flush" => flush::run(context).await,
         "forget" => forget::run(context).await,
+        "haproxy-config" => haproxy_config::run(context).await,
         "history" => history::run(context).await,
         "list" => list::run(context, list::Shape::Table).await,
         "pause" => pause::run(context, true).await,

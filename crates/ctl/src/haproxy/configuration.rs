@@ -1,9 +1,10 @@
 //! Reads the sections of HAProxy's configuration. Each line is applied, is known not to affect the routing, or is recorded as a doubt.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::health_check::HealthCheck;
-use super::server::{Options, Server};
+use super::server::{Options, Server, duration};
 use super::words::{self, Flaw, is_in, shortened};
 
 /// Maximum number of sections and servers. Each has a copy of the settings that it inherits.
@@ -50,15 +51,27 @@ pub(super) struct Section {
     pub(super) name: String,
     pub(super) is_http: bool,
     pub(super) is_disabled: bool,
-    pub(super) has_bind: bool,
+    /// The addresses of the `bind` lines.
+    pub(super) binds: Vec<String>,
+    /// The `http-request` lines, without that keyword.
+    pub(super) http_rules: Vec<String>,
+    pub(super) keeps_sessions_on_404: bool,
     default_backend: Option<String>,
     /// The first `use_backend` without a condition.
     chosen_backend: Option<String>,
     pub(super) check: HealthCheck,
+    pub(super) timeouts: Timeouts,
     server_options: Options,
     pub(super) servers: Vec<Server>,
     /// The lines that can change the routing and were not understood.
     pub(super) doubts: Vec<String>,
+}
+
+/// The timeouts that limit a health check.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Timeouts {
+    pub(super) connect: Option<Duration>,
+    pub(super) check: Option<Duration>,
 }
 
 /// The section to which the next line belongs.
@@ -137,7 +150,12 @@ impl Configuration {
                     }
                     (&mut self.doubts, uncertainty.or(Some(unknown(keyword))))
                 }
-                (words, _) if is_neutral(is_neutral_in_proxy(words)) => continue,
+                (words, Place::Defaults(section) | Place::Proxy(section))
+                    if is_neutral(is_neutral_in_proxy(words)) =>
+                {
+                    section.note(words);
+                    continue;
+                }
                 (words, Place::Defaults(section) | Place::Proxy(section)) => {
                     self.entries += usize::from(words[0] == "server");
                     let reason = section.read(words).err().map(|it| unknown(&it));
@@ -179,6 +197,8 @@ impl Configuration {
         match place {
             Place::Proxy(section) => self.proxies.push(section),
             Place::Defaults(mut section) => {
+                // Every later section would copy them.
+                (section.binds, section.http_rules) = Default::default();
                 if !std::mem::take(&mut section.servers).is_empty() {
                     add_doubt(
                         &mut self.doubts,
@@ -203,13 +223,24 @@ impl Section {
         backend.unwrap_or(&self.name)
     }
 
+    /// Records a line that cannot make the routing wrong by itself.
+    fn note(&mut self, words: &[&str]) {
+        match *words {
+            ["timeout", "connect", time] => self.timeouts.connect = duration(time),
+            ["timeout", "check", time] => self.timeouts.check = duration(time),
+            ["http-check", "disable-on-404"] => self.keeps_sessions_on_404 = true,
+            ["http-request", ref rule @ ..] => self.http_rules.push(rule.join(" ")),
+            _ => {}
+        }
+    }
+
     /// Applies a line. The error has the keywords that are not understood, and no value, which may be a secret.
     fn read(&mut self, words: &[&str]) -> Result<(), String> {
         match *words {
             ["mode", mode @ ("tcp" | "http")] => self.is_http = mode == "http",
             [state @ ("disabled" | "enabled")] => self.is_disabled = state == "disabled",
-            ["bind", _, ref options @ ..] => {
-                self.has_bind = true;
+            ["bind", address, ref options @ ..] => {
+                self.binds.push(address.to_owned());
                 let mut options = options.iter();
                 while let Some(option) = options.next() {
                     let has_value =

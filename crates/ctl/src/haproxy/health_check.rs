@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 
+use super::verdict::OWN_NAME;
 use super::words::is_in;
 
 /// Limits that bound the memory of the sections that inherit a check.
@@ -28,6 +29,8 @@ pub(super) struct HealthCheck {
     has_option: bool,
     has_connect: bool,
     has_send: bool,
+    /// The path is the name of each server.
+    pub(super) asks_by_name: bool,
     pub(super) host: Option<String>,
     pub(super) port: Option<u16>,
     /// `None` if the server's line decides.
@@ -138,6 +141,7 @@ impl HealthCheck {
             match *word {
                 "meth" => self.set_start_line(0, value)?,
                 "uri" => self.set_start_line(1, value)?,
+                "uri-lf" if *value == OWN_NAME => self.asks_by_name = true,
                 "ver" => self.set_start_line(2, value)?,
                 "hdr" if self.text.len() < MAX_REQUEST_BYTES => {
                     // With a percent sign, HAProxy computes the value.

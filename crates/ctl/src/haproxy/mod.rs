@@ -7,9 +7,11 @@ mod configuration;
 mod health_check;
 mod probe;
 mod routes;
+mod sections;
 mod server;
 #[cfg(test)]
 mod tests;
+mod verdict;
 mod words;
 
 use std::collections::BTreeMap;
@@ -27,6 +29,7 @@ use tokio::time::timeout;
 pub(crate) use self::configuration::Configuration;
 use self::probe::RESPONSE_TIMEOUT;
 use self::routes::{Addresses, Obstacle, Plan};
+pub(crate) use self::sections::sections;
 use crate::Failure;
 use crate::error::refuse;
 
@@ -59,6 +62,7 @@ impl Configuration {
                 paths.join(", ")
             );
         }
+        configuration.merge_verdicts();
         Ok((!paths.is_empty()).then_some(configuration))
     }
 

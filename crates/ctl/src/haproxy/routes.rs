@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use itertools::Itertools;
 use primacy_client::check::{ProxyFindings, endpoint, is_local};
@@ -17,6 +18,8 @@ const HAPROXY: &str = "haproxy";
 const MAX_TESTS: usize = 64;
 /// Maximum number of lines about what was not tested.
 const MAX_UNTESTED: usize = 8;
+/// Maximum time that health checks may add to a failover without advice. It is a multiple of a fast failover.
+const MAX_DELAY: Duration = Duration::from_secs(3);
 
 /// The addresses of the hosts that could be resolved.
 pub(super) type Addresses = BTreeMap<String, BTreeSet<IpAddr>>;
@@ -48,6 +51,7 @@ pub(super) struct Plan<'a> {
     pub(super) tests: Vec<Test<'a>>,
     /// The members that have an obstacle in a section.
     obstacles: BTreeMap<(&'a str, Obstacle), BTreeSet<&'a MemberName>>,
+    switchover_delay: Duration,
     findings: ProxyFindings,
 }
 
@@ -91,6 +95,7 @@ impl<'a> Plan<'a> {
             addresses,
             tests: Vec::new(),
             obstacles: BTreeMap::new(),
+            switchover_delay: Duration::ZERO,
             findings: ProxyFindings::default(),
         };
         plan.doubt(&configuration.doubts);
@@ -135,7 +140,9 @@ impl<'a> Plan<'a> {
         }
         let mut routes = ours;
         routes.retain(|it| intent(it, is_standby) == best);
-        let listeners = sections.iter().filter(|it| it.has_bind && !it.is_disabled);
+        let listeners = sections
+            .iter()
+            .filter(|it| !it.binds.is_empty() && !it.is_disabled);
         let by_destination = listeners.clone().into_group_map_by(|it| it.destination());
         let entrances = |route: &Section| {
             by_destination
@@ -219,7 +226,7 @@ impl<'a> Plan<'a> {
                     Err(obstacle) => self.record(section, member, obstacle),
                 }
                 if member.data.may_be_chosen() {
-                    self.findings.delay = self.findings.delay.max(server.options.check_time());
+                    self.add_delays(section, server);
                     if !server.options.closes_sessions {
                         let text = format!(
                             "in {name}, sessions with a lost primary stay open. Add `on-marked-down shutdown-sessions`"
@@ -233,6 +240,15 @@ impl<'a> Plan<'a> {
                 }
             }
         }
+    }
+
+    fn add_delays(&mut self, section: &Section, server: &Server) {
+        let options = &server.options;
+        let rise = options.rise_time() + options.verdict_time;
+        let fall =
+            options.fall_time(options.check_timeout(section.timeouts)) + options.verdict_time;
+        self.switchover_delay = self.switchover_delay.max(rise);
+        self.findings.delay = self.findings.delay.max(rise.max(fall));
     }
 
     /// Returns the test of a line, or what the line itself shows.
@@ -402,6 +418,14 @@ impl<'a> Plan<'a> {
                     self.findings.problems.push(problem);
                 }
             }
+        }
+        if self.findings.delay > MAX_DELAY {
+            let [planned, lost] =
+                [self.switchover_delay, self.findings.delay].map(|it| it.as_secs_f64().ceil());
+            let text = format!(
+                "HAProxy adds up to {planned} s to a switchover, and up to {lost} s to a lost host. `primacy haproxy-config` prints faster sections"
+            );
+            self.findings.advice = Some(Problem::new(ProblemKind::ProxySlow, HAPROXY, text));
         }
         self.findings.problems = Problem::joined(self.findings.problems);
         self.findings

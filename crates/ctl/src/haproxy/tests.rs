@@ -11,6 +11,8 @@ use super::routes::{Addresses, Plan};
 use super::words::{Flaw, split};
 
 const SAMPLE: &str = include_str!("usual.cfg");
+const FAST: &str = include_str!("../../../../packaging/samples/haproxy.cfg");
+const FAST_TLS: &str = include_str!("../../../../packaging/samples/haproxy-tls.cfg");
 
 fn cluster() -> Cluster {
     let member = |number: u8| Member {
@@ -39,6 +41,7 @@ fn plan(text: &str) -> (Vec<String>, ProxyFindings) {
     let mut configuration = Configuration::default();
     let mut variables = [("API".to_owned(), "8008".to_owned())].into();
     configuration.add("/etc/h.cfg", text, &mut variables);
+    configuration.merge_verdicts();
     let cluster = cluster();
     let addresses: Addresses = super::routes::hosts(&configuration, &cluster)
         .into_iter()
@@ -92,19 +95,82 @@ fn working_files_have_no_finding() {
         );
         assert_eq!(
             (requests.len(), found.delay),
-            (3, Duration::from_secs(3)),
+            (3, Duration::from_secs(63)),
             "{to}"
         );
     }
-    let (requests, found) = changed(
-        "inter 250ms fall 12 rise 1",
-        "inter 3000 fastinter 1s rise 4",
+    let (requests, found) = changed("inter 250ms fall 12 rise 1", "inter 3000 fall 3 rise 2");
+    let advice = found.advice.unwrap().text;
+    assert!(
+        advice.contains("6 s to a switchover, and up to 24 s to a lost host"),
+        "{advice}"
     );
-    assert_eq!(found.delay, Duration::from_secs(6));
     assert_eq!(
         requests[0],
         "OPTIONS /primary HTTP/1.0\r\nconnection: close\r\n\r\n"
     );
+}
+
+#[test]
+fn the_samples_have_the_printed_sections() {
+    let mut cluster = cluster();
+    assert!(FAST.contains(&super::sections(&cluster, false).unwrap()));
+    for member in &mut cluster.members {
+        let url = member.data.api_url.as_mut().unwrap();
+        *url = url.replace("http:", "https:");
+    }
+    assert!(FAST_TLS.contains(&super::sections(&cluster, true).unwrap()));
+    cluster.members[0].name = "a\nb #".into();
+    assert!(
+        super::sections(&cluster, true)
+            .unwrap()
+            .contains("server a_b__ 10")
+    );
+}
+
+#[test]
+fn three_sections_are_judged_as_one() {
+    let (requests, found) = plan(FAST);
+    assert!(
+        found.problems.is_empty() && found.untested.is_empty() && found.advice.is_none(),
+        "{found:?}"
+    );
+    assert_eq!(
+        (requests.len(), found.delay),
+        (3, Duration::from_millis(840))
+    );
+    for (line, text) in [
+        (
+            "server pg3 10.0.0.13:5432 check port",
+            "pg3 has no `server` line in claims",
+        ),
+        (
+            "http-request return status 200 if { path /pg3",
+            "pg3 has no `http-request` line in verdict",
+        ),
+        (
+            "server pg3 10.0.0.13:5432 check addr",
+            "pg3 has no `server` line. Add",
+        ),
+    ] {
+        let (_, found) = plan(&FAST.replace(line, "#"));
+        assert!(
+            found.problems[0].text.contains(text) && found.unreached.len() == 1,
+            "{found:?}"
+        );
+    }
+    for (from, to) in [
+        ("claims/pg3", "claims/pg2"),
+        ("eq 1", "ge 1"),
+        ("http-check disable-on-404", ""),
+        (":7001", ":7003"),
+    ] {
+        let (_, found) = plan(&FAST.replace(from, to));
+        assert!(
+            found.untested[0].contains("`uri-lf`") && found.problems.is_empty(),
+            "{found:?}"
+        );
+    }
 }
 
 #[test]
@@ -331,7 +397,7 @@ mod fuzz {
         let other = "global\n setenv P 8008\ndefaults d\n option tcp-check\n tcp-check connect default port \"${P-1}\" addr 10.0.0.11\n \
             tcp-check send GET\\ /primary\\ HTTP/1.0\\r\\n\\r\\n\n tcp-check expect ! string '503'\nfrontend f\n bind :1\n use_backend b\n\
             backend b from d\n.if 1\n balance first\n.endif\n server pg1 ipv4@10.0.0.11:5432 check inter 1m fall 9 weight 1\n";
-        primacy_fuzz::text(&[super::SAMPLE, other], |input| {
+        primacy_fuzz::text(&[super::SAMPLE, super::FAST, other], |input| {
             let (requests, _) = super::plan(input);
             for request in &requests {
                 assert!(

@@ -237,4 +237,6 @@ kinds! {
         => "Correct the section that the text names. It needs a `bind`, `mode tcp`, `option httpchk OPTIONS /primary`, and a `server` with `check port` for each member that may lead.";
     ProxySessions "haproxy.sessions" Warning: "HAProxy would keep sessions with a lost primary open. Only `check --haproxy` reports it."
         => "Add `on-marked-down shutdown-sessions`.";
+    ProxySlow "haproxy.slow" Warning: "HAProxy's health checks add more than 3 s to a failover. Only `check --haproxy` reports it. It changes no exit status."
+        => "Replace the section for the primary with those of `primacy haproxy-config`.";
 }
