@@ -23,6 +23,9 @@ else
 fi
 primacy=$root/usr/bin/primacy
 install -d "$root/DEBIAN"
+install -D -m 755 -t "$root/usr/share/patroni" packaging/debian/pg_{create,clone}cluster_patroni
+# For postinst.
+install -D -m 644 -t "$root/usr/share/primacy/units" "$root"/usr/lib/systemd/system/patroni*.service
 install -m 644 packaging/debian/copyright "$root/usr/share/doc/primacy/copyright"
 # That file contains one license, and refers to Debian's copy of the other.
 rm "$root"/usr/share/doc/primacy/LICENSE-{APACHE,MIT}

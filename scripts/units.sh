@@ -18,6 +18,8 @@ agent primacy.service "primacy agent" /etc/primacy/primacy.yml /etc/primacy/env.
 agent primacy@.service "primacy agent" /etc/primacy/%i.yml /etc/primacy/env.conf hardening.conf
 # The patroni units are not hardened, because existing scripts may depend on the user's full privileges.
 agent patroni.service patroni /etc/patroni/config.yml /etc/patroni/env.conf /dev/null
+# Debian's unit reads this file. Earlier releases of Primacy read only the other one, which therefore has precedence.
+sed -i '/^EnvironmentFile=/i EnvironmentFile=-/etc/patroni_env.conf' "$directory/patroni.service"
 agent patroni@.service patroni /etc/patroni/%i.yml /etc/patroni/env.conf /dev/null
 for unit in primacy-witness.service primacy-router.service primacy-console.service primacy-backup.{service,timer}; do
     sed -e "s|/usr/bin/|$bin/|" -e '/@HARDENING@/{r unprivileged.conf' -e 'd}' "$unit" > "$directory/$unit"

@@ -33,7 +33,7 @@ store and commands are the same, and so are the names patroni and patronictl.
 cp -a %{staged}/. %{buildroot}
 cd %{buildroot}
 # The service of PGDG's package of Patroni reads other files than Debian's.
-sed -i -e 's|/etc/patroni/config.yml|/etc/patroni/patroni.yml|' -e 's|/etc/patroni/env.conf|/etc/patroni_env.conf|' \
+sed -i -e 's|/etc/patroni/config.yml|/etc/patroni/patroni.yml|' -e '\|/etc/patroni/env.conf|d' \
     usr/lib/systemd/system/patroni.service
 # An installation without documentation must keep the licenses. Other packages own the shared directories.
 find . -name '*LICENSE*' -printf '%%%%license /%%P\n' -o \( ! -type d -printf '/%%P\n' \) -o -path '*/primacy*' -printf '%%%%dir /%%P\n' \
