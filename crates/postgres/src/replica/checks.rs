@@ -77,6 +77,11 @@ impl Server {
             directories
                 .iter()
                 .try_for_each(|path| check_creatable(path))?;
+            if is_base_backup {
+                directories
+                    .iter()
+                    .try_for_each(|it| remove_lost_and_found(it))?;
+            }
             Ok(data_directory(&data_dir) != DataDirectory::Empty)
         };
         let has_data = self.disk("checking directories", deadline, check).await?;
@@ -146,6 +151,20 @@ impl Server {
         let compare = move || lacking_space(&data_dir, needed);
         self.disk("measuring the free space", deadline, compare)
             .await
+    }
+}
+
+/// pg_basebackup refuses a directory that has this entry, and copies it from a mount point. Files that fsck has recovered stay.
+fn remove_lost_and_found(directory: &Path) -> Result<(), Error> {
+    let path = directory.join("lost+found");
+    match std::fs::remove_dir(&path) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(Error::NotPossible(format!(
+                "pg_basebackup needs an empty directory, and {} cannot be removed: {error}. Move it away",
+                path.display()
+            )))
+        }
+        _ => Ok(()),
     }
 }
 
