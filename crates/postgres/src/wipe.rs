@@ -141,7 +141,7 @@ fn refuse_while_used(data_dir: &Path, last: Option<PostmasterIdentity>) -> Resul
             postmaster::kill_leftovers(data_dir);
             let began = Instant::now();
             while let Some((pid, file)) = writer(data_dir) {
-                // pgBackRest can deadlock when it gets the signal of a shutdown. No server needs its result any more.
+                // pgBackRest can deadlock on the SIGTERM of a shutdown. PostgreSQL has stopped, so the file is no longer needed.
                 if RESTORED_FILES.iter().any(|it| file.ends_with(it)) {
                     postmaster::kill(pid as i32, Signal::KILL);
                 }
