@@ -183,7 +183,13 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
         routers: distinct_routers(facts.members.values().flatten().flat_map(|it| &it.routers)),
     };
     let is_critical = |it: &Problem| it.severity == Severity::Critical;
-    if let Some(Err(error)) = hidden.first().and_then(|it| facts.members.get(*it)) {
+    if facts.store.is_outdated {
+        // Bad news about a former leader is as wrong as good news.
+        let reason = "the leader changed during the tests, or the store stopped responding";
+        report.failover = Failover::Fails(reason.into());
+        report.doubt = Some(Doubt::Outdated);
+        report.incident = None;
+    } else if let Some(Err(error)) = hidden.first().and_then(|it| facts.members.get(*it)) {
         let names = hidden.iter().join(", ");
         report.failover = Failover::Fails(format!(
             "this command cannot reach the agents of {names}: {error}"
@@ -191,10 +197,10 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
         report.doubt = Some(Doubt::Untested);
         report.not_tested.clear();
     } else if let Failover::Works { .. } = report.failover
-        && let Some((doubt, reason)) = facts.missing_evidence(&forecast)
+        && let Some(reason) = facts.missing_evidence(&forecast)
     {
         report.failover = Failover::Fails(reason);
-        report.doubt = Some(doubt);
+        report.doubt = Some(Doubt::Untested);
     } else if report.status() == 2
         && !facts.global.pause
         && report
@@ -215,18 +221,11 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
 
 impl Facts<'_> {
     /// Returns why these facts cannot support the promise that a change of leader would work.
-    fn missing_evidence(&self, forecast: &Forecast) -> Option<(Doubt, String)> {
-        if self.store.is_outdated {
-            let reason = "the leader changed during the tests, or the store stopped responding";
-            return Some((Doubt::Outdated, reason.into()));
-        }
+    fn missing_evidence(&self, forecast: &Forecast) -> Option<String> {
         let mut needed = forecast.winners.iter().chain(self.cluster.leader_name());
         needed.find_map(|name| {
             let error = self.of(name)?.trial_error.as_ref()?;
-            Some((
-                Doubt::Untested,
-                format!("{name} did not run its tests: {error}"),
-            ))
+            Some(format!("{name} did not run its tests: {error}"))
         })
     }
 

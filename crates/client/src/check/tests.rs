@@ -287,9 +287,20 @@ fn a_promise_needs_the_trials_of_the_leader_and_the_candidate() {
         assert_eq!(report.sentence() == refusal, status == 3);
         assert_eq!(report.to_verdict(facts.now).is_none(), status == 3);
     }
-    let mut facts = facts(&cluster, [9, 9, 9]);
-    facts.store.is_outdated = true;
-    assert_eq!(judge(&facts, None).settled().works(), None);
+}
+
+#[test]
+fn facts_from_before_a_change_of_leader_support_no_verdict() {
+    let cluster = synchronous();
+    for state in ["running", "stopped"] {
+        let mut facts = facts(&cluster, [9, 9, 9]);
+        member(&mut facts, "pg1").status["state"] = state.into();
+        assert_eq!(judge(&facts, None).incident.is_some(), state == "stopped");
+        facts.store.is_outdated = true;
+        let report = judge(&facts, None).settled();
+        assert!(report.is_outdated(), "{report:?}");
+        assert_eq!((report.works(), report.incident), (None, None));
+    }
 }
 
 #[test]
