@@ -100,32 +100,36 @@ async fn maintenance_by_hand() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-/// Spilo's major upgrade runs pg_upgrade in a pause, beside the agents.
+/// Spilo's major upgrade runs pg_upgrade in a pause, beside the agents. An operator may try a recovery there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_server_of_pg_upgrade_is_left_alone() -> Result<()> {
+async fn private_servers_are_left_alone() -> Result<()> {
     let builder = crate::cluster(StoreKind::Embedded).postgresql("use_unix_socket", true.into());
     let cluster = builder.start().await?;
     let leader = cluster.leader().await?;
     pause(&cluster).await?;
     by_hand(&cluster, leader, &["stop", "-m", "fast"])?;
-    let options = "-b -p 50432 -c listen_addresses=''";
-    by_hand(
-        &cluster,
-        leader,
-        &["start", "-l", "private.log", "-o", options],
-    )?;
-    // Each pass of the agent logs a line.
-    let agent = &cluster.agents[leader];
-    let passes = || agent.log().matches("PAUSE: ").count();
-    let before = passes();
-    wait_until("three passes", cluster.timing.recovery(), async || {
-        ensure!(passes() >= before + 3);
-        Ok(())
-    })
-    .await?;
-    ensure!(agent.check("/primary").await? == 503);
-    ensure!(agent.get("/patroni").await?["cluster_unlocked"] == true);
-    by_hand(&cluster, leader, &["stop", "-m", "smart", "-t", "20"])?;
+    for options in [
+        "-b -p 50432 -c listen_addresses=''",
+        "-c listen_addresses=''",
+    ] {
+        by_hand(
+            &cluster,
+            leader,
+            &["start", "-l", "private.log", "-o", options],
+        )?;
+        // Each pass of the agent logs a line.
+        let agent = &cluster.agents[leader];
+        let passes = || agent.log().matches("PAUSE: ").count();
+        let before = passes();
+        wait_until("three passes", cluster.timing.recovery(), async || {
+            ensure!(passes() >= before + 3);
+            Ok(())
+        })
+        .await?;
+        ensure!(agent.check("/primary").await? == 503, "{options}");
+        ensure!(agent.get("/patroni").await?["cluster_unlocked"] == true);
+        by_hand(&cluster, leader, &["stop", "-m", "smart", "-t", "20"])?;
+    }
 
     let name = &cluster.agents[leader].name;
     cluster
@@ -137,11 +141,11 @@ async fn the_server_of_pg_upgrade_is_left_alone() -> Result<()> {
     Ok(())
 }
 
-async fn pause(cluster: &TestCluster) -> Result<()> {
+pub(crate) async fn pause(cluster: &TestCluster) -> Result<()> {
     set_pause(cluster, "pause", "paused").await
 }
 
-async fn resume(cluster: &TestCluster) -> Result<()> {
+pub(crate) async fn resume(cluster: &TestCluster) -> Result<()> {
     set_pause(cluster, "resume", "resumed").await
 }
 

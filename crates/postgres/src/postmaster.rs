@@ -121,10 +121,23 @@ pub(crate) fn find(data_dir: &Path, last: Option<PostmasterIdentity>) -> io::Res
     })
 }
 
-/// Returns whether a postmaster holds its directory for one program, and serves no clients. `-b` marks the servers of any pg_upgrade,
-/// which waits for all sessions when it stops them.
+/// Returns whether a postmaster holds its directory for one program, and serves no clients. Such a program may wait for all sessions
+/// when it stops the server, as pg_upgrade does.
 fn is_private(pid: i32) -> bool {
-    is_scratch_server(pid) || has_argument(pid, PRIVATE_SERVER_ARGUMENT) || has_argument(pid, "-b")
+    let arguments = Proc::new(pid).and_then(|process| process.cmdline());
+    is_scratch_server(pid)
+        || has_argument(pid, PRIVATE_SERVER_ARGUMENT)
+        || arguments.is_ok_and(|it| excludes_clients(&it))
+}
+
+/// Returns whether another program than an agent has turned TCP off, or has chosen pg_upgrade's mode `-b`.
+fn excludes_clients(arguments: &[String]) -> bool {
+    let is_by_agent = arguments.iter().any(|it| it.starts_with("--cluster_name="));
+    let has_no_address =
+        |it: &String| it.trim_start_matches("--").trim_start_matches("-c") == "listen_addresses=";
+    arguments
+        .iter()
+        .any(|it| it == "-b" || !is_by_agent && has_no_address(it))
 }
 
 /// Returns the postmaster of a data directory whose `postmaster.pid` cannot be read. A new agent finds it by its working directory.
