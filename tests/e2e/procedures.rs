@@ -1,12 +1,14 @@
 //! Procedures of Patroni's manual, and of tools that were written for Patroni: a major upgrade, and a point-in-time restore.
 
+use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::sql::{SUPERUSER, SUPERUSER_PASSWORD};
 use primacy_testkit::store::Store;
 use primacy_testkit::{StoreKind, TestCluster, programs, sql, wait_until};
+use tokio::io::AsyncWriteExt;
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -91,6 +93,49 @@ async fn a_major_upgrade_follows_patronis_manual() -> Result<()> {
     ensure!(sql::text(port, "SELECT value FROM kept").await? == "row");
     let history = cluster.agents[leader].get("/history").await?;
     ensure!(history.as_array().map(Vec::len) == Some(1), "{history}");
+    cluster.pass();
+    Ok(())
+}
+
+/// Autobase, Pigsty, and Crunchy's operator recover the data themselves, and then remove the cluster from the store.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_by_another_tool_leads_an_emptied_store() -> Result<()> {
+    let mut cluster = crate::cluster(StoreKind::Etcd3).members(2).start().await?;
+    let leader = cluster.leader().await?;
+    let (standby, port) = (1 - leader, cluster.agents[leader].postgres_port);
+    sql::execute(port, "CREATE TABLE kept AS SELECT 'row' AS value").await?;
+    shell(&cluster, leader, &base_backup(&cluster, leader, "backup"))?;
+    sql::execute(port, "DROP TABLE kept").await?;
+    for member in [standby, leader] {
+        cluster.agents[member].sigterm(STOP_TIMEOUT).await?;
+    }
+
+    let recover = "rm -r data; mv backup data; pg_ctl start -w -D data -l recovery.log; pg_ctl stop -w -D data";
+    shell(&cluster, leader, recover)?;
+    shell(&cluster, standby, "rm -r data")?;
+    let mut remove = cluster.control_command(&["remove", SCOPE]);
+    let mut remove = remove.stdin(Stdio::piped()).spawn()?;
+    let answers = format!("{SCOPE}\nYes I am aware\n");
+    remove
+        .stdin
+        .take()
+        .context("no input")?
+        .write_all(answers.as_bytes())
+        .await?;
+    let removed = remove.wait_with_output().await?;
+    ensure!(removed.status.success(), "{removed:?}");
+
+    cluster.start_agent(leader)?;
+    cluster.wait_new_leader(standby).await?;
+    ensure!(
+        !cluster.agents[leader]
+            .log()
+            .contains("s (ttl) for a running primary")
+    );
+    cluster.start_agent(standby)?;
+    cluster.wait_healthy().await?;
+    let copy = cluster.agents[standby].postgres_port;
+    ensure!(sql::text(copy, "SELECT value FROM kept").await? == "row");
     cluster.pass();
     Ok(())
 }

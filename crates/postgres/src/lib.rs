@@ -107,7 +107,7 @@ pub use settings::{
 };
 pub use slot_files::{SlotFile, SlotXmin};
 pub use slots::{LogicalSlotSession, SlotError};
-pub use start::{Spawning, StartRequest, Started, StartedState};
+pub use start::{Spawning, StartRequest, Started, StartedState, Starter};
 pub use stop::{StopEvent, StopMode, StopRequest, Stopped};
 pub use survey::{
     AlteredParameter, Archiver, DiskSpace, InvalidLine, OutdatedCheckpoint, ReplayBlocker,

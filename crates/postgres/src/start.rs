@@ -95,6 +95,17 @@ pub enum StartedState {
     StillStarting,
 }
 
+/// The program that has last started a server in a data directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Starter {
+    /// Primacy or Patroni, with this `scope`.
+    Agent(String),
+    /// For example pg_upgrade, a script that restores a backup, or the distribution's service.
+    OtherProgram,
+    /// Backup tools omit the file that records it.
+    Unknown,
+}
+
 impl Server {
     /// Writes the files, starts the postmaster in a session of its own, waits until it is ready. A
     /// server that runs already is only waited for.
@@ -241,17 +252,19 @@ impl Server {
         })
     }
 
-    /// Returns the `scope` of the agent that last started this data directory. Backup tools omit the file that records it.
-    pub async fn last_scope(&self, deadline: Instant) -> Option<String> {
+    pub async fn last_starter(&self, deadline: Instant) -> Starter {
         let data_dir = self.settings().data_dir.clone();
         let read = self.disk("reading postmaster.opts", deadline, move || {
             Ok(last_command_line(&data_dir))
         });
-        let words = read.await.ok()??;
-        words
-            .iter()
-            .find_map(|word| word.strip_prefix("--cluster_name="))
-            .map(str::to_owned)
+        let words = read.await.ok().flatten().unwrap_or_default();
+        // An agent's private servers have a name too, as the value of `-c`.
+        match words.iter().find(|it| it.contains("cluster_name=")) {
+            None if !words.is_empty() => Starter::OtherProgram,
+            name => name
+                .and_then(|it| it.strip_prefix("--cluster_name="))
+                .map_or(Starter::Unknown, |scope| Starter::Agent(scope.into())),
+        }
     }
 
     fn ready_deadline(&self, request: &StartRequest) -> Instant {

@@ -9,7 +9,7 @@ use primacy_dcs::{ClusterStore, Store, StoreError};
 use primacy_ha::{becomes_primary, rival};
 use primacy_model::{Cluster, Initialize, Observation, chain};
 use primacy_net::HttpClient;
-use primacy_postgres::{ObserveOptions, Server};
+use primacy_postgres::{ObserveOptions, Server, Starter};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -36,6 +36,8 @@ pub(super) struct Joined {
     pub(super) look: Observation,
     /// The data last ran in a cluster of another name.
     pub(super) has_new_scope: bool,
+    /// The data last ran without an agent.
+    pub(super) is_handed_over: bool,
 }
 
 /// Returns `None` if a signal has ended the wait.
@@ -75,10 +77,16 @@ pub(super) async fn join(
             within(effective.global.retry_timeout),
         )
         .await;
-    let last_scope = server.last_scope(within(CHECK_TIMEOUT)).await;
-    let other_scope =
-        last_scope.filter(|last| *last != config.scope && cluster.initialize == Initialize::Absent);
-    if let Some(last) = &other_scope {
+    let starter = server.last_starter(within(CHECK_TIMEOUT)).await;
+    let other_scope = match &starter {
+        Starter::Agent(last)
+            if *last != config.scope && cluster.initialize == Initialize::Absent =>
+        {
+            Some(last)
+        }
+        _ => None,
+    };
+    if let Some(last) = other_scope {
         let stored = cluster.config.as_ref();
         let stored = stored.map(|it| {
             effective
@@ -110,6 +118,7 @@ pub(super) async fn join(
         peers,
         look,
         has_new_scope: other_scope.is_some(),
+        is_handed_over: starter == Starter::OtherProgram,
     }))
 }
 

@@ -78,6 +78,7 @@ pub(super) async fn serve(
         peers,
         look,
         has_new_scope,
+        is_handed_over,
     } = joined;
     let effective = configuration.effective();
     let config = effective.local.clone();
@@ -159,7 +160,8 @@ pub(super) async fn serve(
         clock::now(),
     )
     .with_first_leader(cluster.leader_name().cloned())
-    .with_new_scope(has_new_scope);
+    .with_new_scope(has_new_scope)
+    .with_handed_over_data(is_handed_over);
     tracing::info!(
         "primacy {} manages {} as {}",
         env!("CARGO_PKG_VERSION"),

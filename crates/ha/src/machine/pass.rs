@@ -249,6 +249,7 @@ impl Machine {
         if let Some(view) = promised.as_ref().or(self.view.as_ref()) {
             let since = &mut self.memory.race.unlocked_since;
             *since = view.is_unlocked().then(|| since.unwrap_or(now));
+            self.memory.race.is_handed_over &= view.is_unlocked();
         }
         let situation = self.situation(promised.as_ref(), now, wall);
         let decision = decide(&situation);

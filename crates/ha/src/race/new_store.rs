@@ -7,7 +7,11 @@
 //! - A stopped primary waits for `ttl`, so that the agent of a running primary can take the lock first. So do a point-in-time restore,
 //!   and every member of a standby cluster, whose settings may be from before a promotion. A member that begins a new standby cluster with
 //!   the data of another cluster does not wait.
+//! - A stopped primary that last ran without an agent waits only for `loop_wait`, in which a running agent notices the free lock. An
+//!   operator has just restored, upgraded, or handed over that data, and no failover has left it behind.
 //! - Data that a standby used last never leads by itself. An operator can choose that member with `failover --candidate`.
+
+use std::time::Duration;
 
 use primacy_model::{Cluster, Lsn, MemberName, Role};
 
@@ -25,6 +29,12 @@ impl Machine {
     /// Records whether the data last ran under another `scope`, and the store has no cluster of the present one.
     pub fn with_new_scope(mut self, has_new_scope: bool) -> Self {
         self.memory.race.has_new_scope = has_new_scope;
+        self
+    }
+
+    /// Records whether the data last ran without an agent.
+    pub fn with_handed_over_data(mut self, is_handed_over: bool) -> Self {
+        self.memory.race.is_handed_over = is_handed_over;
         self
     }
 }
@@ -64,10 +74,11 @@ pub(crate) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> 
     }
     // In maintenance mode only a running primary or a chosen candidate takes the lock.
     let end = wait_end(s).filter(|_| !s.global.pause)?;
-    why.record_and_log(Rule::NewStoreWait, LogLevel::Warning, format!("the store knows of no earlier leader of this cluster, but {} has its data. Waiting {} s (ttl) for a running primary", s.me(), s.global.ttl.as_secs()));
-    why.summary(
-        "waiting for ttl before the leader race, since another member may run as the primary",
-    );
+    let (time, setting) = wait_time(s);
+    why.record_and_log(Rule::NewStoreWait, LogLevel::Warning, format!("the store knows of no earlier leader of this cluster, but {} has its data. Waiting {} s ({setting}) for a running primary", s.me(), time.as_secs()));
+    why.summary(format!(
+        "waiting for {setting} before the leader race, since another member may run as the primary"
+    ));
     Some(Step::WaitUntil(end.min(s.now + RACE_INTERVAL)))
 }
 
@@ -86,7 +97,7 @@ pub(crate) fn publish_configuration(
     }
     why.record(
         Rule::DataRepairKeys,
-        "/config is missing, and no leader has written it within ttl",
+        "/config is missing, and no leader has written it in time",
     );
     why.summary("writing the dynamic configuration that this member remembers");
     Some(Step::Store(StoreStep::WriteConfig(None)))
@@ -110,8 +121,17 @@ pub(crate) fn has_been_led(cluster: &Cluster) -> bool {
     is_initialized && has_traces
 }
 
-/// Returns when other members have had `ttl` to take the free lock, or `None` if that time is over.
+/// Returns the time that other members get to take the free lock, and the name of that setting.
+fn wait_time(s: &Situation<'_>) -> (Duration, &'static str) {
+    let was_primary = s.memory.divergence.is_former_primary() && s.global.standby_cluster.is_none();
+    match s.memory.race.is_handed_over && was_primary {
+        true => (s.global.loop_wait, "loop_wait"),
+        false => (s.global.ttl, "ttl"),
+    }
+}
+
+/// Returns when other members have had their time to take the free lock, or `None` if that time is over.
 fn wait_end(s: &Situation<'_>) -> Option<Moment> {
-    let end = s.memory.race.unlocked_since.unwrap_or(s.now) + s.global.ttl;
+    let end = s.memory.race.unlocked_since.unwrap_or(s.now) + wait_time(s).0;
     (s.now < end).then_some(end)
 }

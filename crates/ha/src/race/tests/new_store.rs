@@ -120,6 +120,21 @@ fn new_store_wait_of_a_stopped_primary() {
     assert!(!acquires(&renamed(configured(initialized(former(early))))));
 }
 
+#[test]
+fn new_store_wait_of_data_that_ran_without_an_agent() {
+    let handed_over =
+        |age| initialized(emptied("pg2", age)).with(|w| w.memory.race.is_handed_over = true);
+    let former =
+        |age| configured(handed_over(age)).with(|w| w.memory.divergence.set_former_primary());
+    let loop_wait = former(TTL).global.loop_wait;
+    assert!(!acquires(&former(loop_wait / 2)));
+    assert!(acquires(&former(loop_wait)));
+    assert!(!acquires(&configured(handed_over(TTL))), "a standby's data");
+    let standby_cluster =
+        former(loop_wait).with(|w| w.global.standby_cluster = Some(Default::default()));
+    assert!(!acquires(&standby_cluster));
+}
+
 /// With what a leader leaves in the store, the rules of the leader race decide.
 #[test]
 fn a_store_that_had_a_leader_is_not_new() {
