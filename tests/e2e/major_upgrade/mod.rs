@@ -3,6 +3,7 @@
 mod checks;
 mod data;
 mod faults;
+mod in_a_pause;
 mod kept;
 mod running;
 mod surroundings;
