@@ -209,3 +209,50 @@ async fn after_a_failover() -> Result<()> {
     cluster.pass();
     Ok(())
 }
+
+/// The removal of Debian's package of Patroni deletes the only method that its files name.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_missing_replica_method_is_reported_before_it_is_needed() -> Result<()> {
+    let mut cluster = crate::cluster(StoreKind::Embedded).start().await?;
+    let member = cluster.others(cluster.leader().await?)[0];
+    let name = cluster.agents[member].name.clone();
+    let section = serde_json::json!({"create_replica_methods": ["own"], "own": {"command": "/missing/clone"}});
+    let body = serde_json::json!({"postgresql": section});
+    cluster.agents[member]
+        .send("PATCH", "/config", &body)
+        .await?;
+    let error = "/missing/clone cannot be executed";
+    wait_until("the warning", cluster.timing.recovery(), async || {
+        let printed = cluster.control(&["check"]).await?.stdout;
+        contains(
+            &String::from_utf8_lossy(&printed),
+            &format!("could not make a new copy of the data: {error}"),
+        )
+    })
+    .await?;
+    let reinit = ["reinit", "e2e", &name, "--force", "--wait"];
+    contains(&cluster.control_ok(&reinit).await?, error)?;
+
+    super::stop(&mut cluster, member).await?;
+    cluster.start_agent(member)?;
+    cluster.wait_healthy().await?;
+    contains(
+        &cluster.agents[member].log(),
+        "this member could not make a new copy",
+    )?;
+
+    let body = serde_json::json!({"postgresql": {"own": {"command": "sh -c 'sleep 3; false'"}}});
+    cluster.agents[member]
+        .send("PATCH", "/config", &body)
+        .await?;
+    wait_until("the failure", cluster.timing.recovery(), async || {
+        let output = cluster.control(&reinit).await?;
+        contains(
+            &String::from_utf8_lossy(&output.stderr),
+            "could not copy the data",
+        )
+    })
+    .await?;
+    cluster.pass();
+    Ok(())
+}

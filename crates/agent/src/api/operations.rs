@@ -1,5 +1,7 @@
 //! The other operations: reload, reinitialise, failsafe.
 
+use std::time::Duration;
+
 use primacy_config::scalar::parse_bool;
 use primacy_ha::{Answer as Reply, FailsafeAnswer};
 use primacy_model::{Role, State};
@@ -13,6 +15,9 @@ use crate::citus::news;
 use crate::failsafe;
 use crate::request::Request;
 use crate::seal_requests;
+
+/// Maximum time to look for a program. If the disk hangs, the request continues without the result.
+const FILE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Api {
     /// `POST /citus` and `/mpp`: a notification from a worker group's leader. All members but the coordinator's leader ignore it.
@@ -35,6 +40,14 @@ impl Api {
     pub(super) async fn reinitialize(&self, body: Map<String, Value>) -> Result<Answer, Answer> {
         let flag = |key: &str| body.get(key).and_then(parse_bool).unwrap_or(false);
         let (force, from_leader) = (flag("force"), flag("from_leader"));
+        if let Some(server) = &self.server
+            && let Some(error) = server
+                .replica_program_error(Instant::now() + FILE_TIMEOUT)
+                .await
+            && !from_leader
+        {
+            return Err(Answer::text(503, error));
+        }
         let request = |reply| Request::Reinitialize {
             force,
             from_leader,

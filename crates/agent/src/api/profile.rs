@@ -55,6 +55,10 @@ pub(super) async fn collect(
             problems.push(problem);
         }
     }
+    if let Some(error) = server.replica_program_error(deadline).await {
+        let text = format!("{name} could not make a new copy of the data: {error}");
+        problems.push(Problem::new(ProblemKind::MissingFile, name, text));
+    }
     let (mut profile, missing) = match found {
         Ok(found) => found,
         Err(error) => return (Err(error.to_string()), problems),

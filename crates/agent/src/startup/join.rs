@@ -77,6 +77,9 @@ pub(super) async fn join(
             within(effective.global.retry_timeout),
         )
         .await;
+    if let Some(error) = server.replica_program_error(within(CHECK_TIMEOUT)).await {
+        tracing::warn!("this member could not make a new copy of the data: {error}");
+    }
     let starter = server.last_starter(within(CHECK_TIMEOUT)).await;
     let other_scope = match &starter {
         Starter::Agent(last)

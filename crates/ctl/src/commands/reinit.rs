@@ -1,11 +1,11 @@
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use primacy_client::Remote;
 use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::members::names;
 use primacy_client::operations::{self, Status};
-use primacy_model::{Member, MemberName};
+use primacy_model::{Member, MemberName, Problem, ProblemKind};
 
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -109,13 +109,19 @@ struct MemberStatus {
     state: String,
     /// The postmaster's start time, which changes when the new copy starts.
     started: Option<String>,
+    /// Why the last copy, or its checks, failed.
+    failure: Option<String>,
 }
 
 async fn fetch_status(remote: &Remote, member: &Member) -> Option<MemberStatus> {
     let answer = remote.get(member, "patroni", REQUEST_TIMEOUT).await.ok()?;
     let status: Value = serde_json::from_str(&answer.body).ok()?;
     let text = |key: &str| status.get(key).and_then(Value::as_str).map(str::to_owned);
+    let mut problems = Problem::list_from_json(&status["problems"]).into_iter();
     Some(MemberStatus {
+        failure: problems
+            .find(|it| it.is(ProblemKind::CopyFailed))
+            .map(|it| it.text),
         state: text("state")?,
         started: text("postmaster_start_time"),
     })
@@ -129,7 +135,7 @@ async fn wait_for(
 ) -> Result<(), Failure> {
     let begin = Instant::now();
     let mut copying: BTreeMap<MemberName, bool> = BTreeMap::new();
-    let mut reported_count = 0;
+    let (mut reported_count, mut suspected) = (0, BTreeSet::new());
     while !waiting.is_empty() {
         let members: Vec<Member> = waiting.iter().map(|(member, _)| member.clone()).collect();
         if reported_count != waiting.len() {
@@ -159,6 +165,13 @@ async fn wait_for(
             if status.state != CREATING
                 && (*seen || replaced || begin.elapsed() > COPY_START_TIMEOUT)
             {
+                if let Some(failure) = status.failure.filter(|_| !replaced) {
+                    // The failure of an earlier attempt may outlast a successful copy for a moment.
+                    if suspected.insert(member.name) {
+                        continue;
+                    }
+                    refuse!("{failure}");
+                }
                 context.print(format!("Reinitialize is completed on: {}", member.name))?;
                 waiting.retain(|(other, _)| other.name != member.name);
             }

@@ -93,7 +93,7 @@ kinds! {
         => "Make the members equal, preferably with `primacy edit-config`, or tag the member `nofailover`.";
     PrePromote "member.pre-promote" Critical: "The program of `pre_promote` is missing or not executable, so the member would give up its promotion. A check finds it."
         => "Install the program, or correct `postgresql.pre_promote`.";
-    MissingFile "member.missing-file" Warning: "A program of PostgreSQL or of a callback cannot be run, or a preloaded library is missing. Without `pg_ctl`, this is critical. A check finds it."
+    MissingFile "member.missing-file" Warning: "A program of PostgreSQL, of a callback, or of all replica methods cannot be run, or a preloaded library is missing. Without `pg_ctl`, this is critical. A check finds it."
         => "Install the file, or correct the setting.";
     CannotTakeOver "member.cannot-take-over" Warning: "A rule excludes the member from the leader race, and the configuration does not ask for that. A check finds it."
         => "Remove the obstacle that the text names.";

@@ -37,6 +37,23 @@ impl Server {
         Err(failure)
     }
 
+    /// Returns why the program of no replica method can be executed, as after the removal of the package that had it.
+    pub async fn replica_program_error(&self, deadline: Instant) -> Option<String> {
+        let methods = self.methods(&ReplicaRequest::default());
+        let look = move || {
+            let error = |method: &ReplicaMethod| match method.name.as_str() {
+                "basebackup" => None,
+                _ => check_program(&method.command).err(),
+            };
+            Ok(methods.iter().map(error).collect::<Option<Vec<_>>>())
+        };
+        let errors = self
+            .disk("looking for programs", deadline, look)
+            .await
+            .ok()??;
+        errors.first().map(ToString::to_string)
+    }
+
     pub(super) async fn check_method(
         &self,
         method: &ReplicaMethod,
