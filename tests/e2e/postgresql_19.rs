@@ -29,7 +29,25 @@ async fn new_settings_and_a_logical_slot_survive_a_switchover() -> Result<()> {
         ensure!(hosts.ends_with("# ours\n"), "{hosts}");
     }
 
-    cluster.wait_healthy().await?;
+    let port = cluster.agents[cluster.wait_healthy().await?].postgres_port;
+    sql::execute(port, "CREATE TABLE packed (i int PRIMARY KEY)").await?;
+    let blocker = sql::connect(port, "blocker").await?;
+    blocker
+        .batch_execute("BEGIN; INSERT INTO packed VALUES (1)")
+        .await?;
+    let repack = sql::execute(port, "REPACK (CONCURRENTLY) packed");
+    let passes = async {
+        let query = "SELECT slot_name::text FROM pg_replication_slots WHERE temporary";
+        wait_until("its slot", cluster.timing.recovery(), async || {
+            sql::text(port, query).await
+        })
+        .await?;
+        // The agent must not drop the slot in its next passes.
+        tokio::time::sleep(2 * cluster.timing.loop_wait).await;
+        Ok(blocker.batch_execute("COMMIT").await?)
+    };
+    tokio::try_join!(repack, passes)?;
+
     crate::procedures::switch_over(&cluster).await?;
     let port = cluster.agents[cluster.wait_healthy().await?].postgres_port;
     writer.wait_progress(cluster.timing.failover()).await?;

@@ -184,7 +184,7 @@ impl Server {
                    EXISTS (SELECT 1 FROM pg_catalog.pg_stat_activity WHERE backend_type = 'startup' \
                    AND (wait_event IS NULL OR wait_event_type = 'IO')) \
                    AND NOT EXISTS (SELECT 1 FROM pg_catalog.pg_stat_get_wal_receiver() WHERE pid IS NOT NULL \
-                   AND status <> 'waiting')";
+                   AND status NOT IN ('waiting', 'connecting'))";
         let rows = self.query(sql, deadline).await?;
         let unknown = || Error::NotPossible("PostgreSQL gave no position".into());
         let row = rows.first().ok_or_else(unknown)?;
