@@ -72,4 +72,4 @@ pub use verdict::Verdict;
 
 /// The version that this build publishes as its own in member keys: digits and dots, at least `4.1.4`,
 /// so that Patroni members treat it as a peer of the 4.1 line.
-pub const PATRONI_VERSION: &str = "4.1.5";
+pub const PATRONI_VERSION: &str = "4.1.6";

@@ -57,7 +57,7 @@ const NODE: &[(&str, i32, i32)] = &[
     ),
     ("node_is_replica --is-async", CRITICAL, CRITICAL),
     ("node_is_pending_restart", OK, OK),
-    ("node_patroni_version --patroni-version 4.1.5", OK, OK),
+    ("node_patroni_version --patroni-version 4.1.6", OK, OK),
     (
         "node_patroni_version --patroni-version 3.0.4",
         CRITICAL,
@@ -90,7 +90,7 @@ const STANDBY_NODE: &[(&str, i32, i32)] = &[
     ("node_is_replica --is-sync", CRITICAL, CRITICAL),
     ("node_is_replica --is-async", CRITICAL, OK),
     ("node_is_pending_restart", OK, OK),
-    ("node_patroni_version --patroni-version 4.1.5", OK, OK),
+    ("node_patroni_version --patroni-version 4.1.6", OK, OK),
 ];
 
 /// Runs all checks on a mixed standby cluster. Returns the node checks' results for comparison after a change of leader.

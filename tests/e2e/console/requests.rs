@@ -378,7 +378,7 @@ async fn patroni_is_shown_and_operated() -> Result<()> {
     console
         .wait_for(PAGES[1], "A failover would work now")
         .await?;
-    console.wait_for("/", "Patroni 4.1.5 PostgreSQL 1").await?;
+    console.wait_for("/", "Patroni 4.1.6 PostgreSQL 1").await?;
 
     let perform = async |operation: &str, member: &str, leader: &str, result: &str| {
         let path = format!("/confirm?name=e2e&operation={operation}&member={member}");

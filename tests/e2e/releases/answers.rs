@@ -23,7 +23,13 @@ use super::agents::{CORRECTED, TEST_TIMEOUT, control, output};
 const TRANSIENT_FIELDS: [&str; 2] = ["problems", "checkpoint_after_promote"];
 
 /// Parts of the names of Patroni's metrics whose values change. Primacy's own metrics are compared without values.
-const CHANGING_METRICS: [&str; 4] = ["_location", "_time", "_last_seen", "_timestamp"];
+const CHANGING_METRICS: &[&str] = &[
+    "patroni_version",
+    "_location",
+    "_time",
+    "_last_seen",
+    "_timestamp",
+];
 
 /// Requests that change nothing, in addition to a `GET` of each route: method, target, and body.
 const REQUESTS: &[(&str, &str, &str)] = &[

@@ -73,7 +73,7 @@ async fn version() {
     world
         .run("version", "")
         .await
-        .is(0, "patronictl version 4.1.5\n", "");
+        .is(0, "patronictl version 4.1.6\n", "");
     world.answer(
         200,
         r#"{"state": "running", "server_version": 150018, "patroni": {"version": "4.1.4"}}"#,
@@ -83,10 +83,10 @@ async fn version() {
         r#"{"state": "stopped", "patroni": {"version": "4.1.5"}}"#,
     );
     let expected =
-        "patronictl version 4.1.5\n\npg0: Patroni 4.1.4 PostgreSQL 15.18\npg1: Patroni 4.1.5\n";
+        "patronictl version 4.1.6\n\npg0: Patroni 4.1.4 PostgreSQL 15.18\npg1: Patroni 4.1.5\n";
     world.run("version demo", "").await.is(0, expected, "");
     assert_eq!(world.asked(), ["GET /patroni", "GET /patroni"]);
     world.answer(200, "oops");
-    let expected = "patronictl version 4.1.5\n\npg1: failed to get version: the answer is not JSON (status code 200)\n";
+    let expected = "patronictl version 4.1.6\n\npg1: failed to get version: the answer is not JSON (status code 200)\n";
     world.run("version demo pg1", "").await.is(0, expected, "");
 }
