@@ -7,12 +7,13 @@
 # Debian lacks the Kubernetes control plane, so micromamba fetches it from conda-forge.
 set -euo pipefail
 
-name=${1:?which program?} file=
+name=${1:?which program?} file= directory=
 case $name in
     # Debian 12 has no Consul at all.
     consul) suite=bullseye package=consul ;;
     # 3.3.25, the release in Ubuntu 22.04.
     etcd) suite=bullseye package=etcd-server ;;
+    etcd-3.5) suite=unstable package=etcd-server file=usr/bin/etcd directory=$name ;;
     # The version in Debian 12 supports neither etcd's v3 API nor the agents' REST API.
     vip-manager) suite=trixie package=vip-manager2 ;;
     # A library: the path is for CLASSPATH. From 42.7.7 on, the driver sends BEGIN as a request of its own; Debian 12 has 42.5.
@@ -28,7 +29,7 @@ case $name in
         ;;
     *) echo "no Debian suite is known to have $name" >&2; exit 1 ;;
 esac
-root=${2:-/var/tmp/primacy-test-$package}
+root=${2:-/var/tmp/primacy-test-${directory:-$package}}
 program=$root/${file:-usr/bin/$name}
 if [[ ! -e $program && ! $suite ]]; then
     if ! command -v micromamba > /dev/null; then
