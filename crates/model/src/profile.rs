@@ -27,6 +27,8 @@ pub struct Profile {
     pub unconfirmed_commits: Vec<String>,
     /// The databases that have unlogged tables.
     pub unlogged: Vec<String>,
+    /// The microseconds in which each standby has recently confirmed WAL, by `application_name`. An idle server has none.
+    pub flush_lags: BTreeMap<String, u64>,
     /// The parts that are missing from this profile, each with the reason.
     pub untested: Vec<String>,
 }

@@ -6,6 +6,7 @@ mod differences;
 mod incident;
 mod members;
 mod problems;
+mod prospects;
 mod report;
 mod routers;
 mod store;
@@ -173,6 +174,10 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
             && SilenceTimeout::awaits_repair(&facts.global, cluster),
         blocks_commits: !is_switchover && facts.leaves_no_standby(&forecast, &problems),
         exceptions,
+        prospects: match forecast.winners.first() {
+            Some(candidate) if !is_switchover => facts.prospects(candidate),
+            _ => Vec::new(),
+        },
         unlogged: facts
             .leaders_profile()
             .map(|it| it.unlogged.clone())

@@ -9,6 +9,7 @@ use primacy_model::routing::RouterStatus;
 use primacy_model::{Cluster, MemberName, Problem, ProblemKind, Severity, Verdict};
 use serde_json::{Value, json};
 
+use super::prospects::Prospect;
 use super::{Incident, causes, problem_lines, router_advice, router_line};
 use crate::escape;
 
@@ -30,6 +31,7 @@ pub struct Report {
     pub exceptions: Vec<String>,
     /// The databases that have unlogged tables.
     pub unlogged: Vec<String>,
+    pub prospects: Vec<Prospect>,
     pub problems: Vec<Problem>,
     /// Members whose agents cannot test their servers.
     pub untested: Vec<MemberName>,
@@ -138,6 +140,7 @@ impl Report {
             blocks_commits: false,
             exceptions: Vec::new(),
             unlogged: Vec::new(),
+            prospects: Vec::new(),
             problems: Vec::new(),
             untested: Vec::new(),
             not_tested: Vec::new(),
@@ -284,6 +287,7 @@ impl Report {
             } else if self.awaits_repair {
                 text += "The standbys wait 5 s for a silent leader, because a replaced one would need `reinit`. With use_pg_rewind, they wait 1 s.\n";
             }
+            text.extend(self.prospects.iter().map(|it| format!("{it}\n")));
         }
         for router in &self.routers {
             text += &format!("Router {}.\n", router_line(router));

@@ -71,9 +71,11 @@ fn facts(cluster: &Cluster, positions: [u64; 3]) -> Facts<'_> {
     }
 }
 
-/// Returns the text without the list of what was not tested.
+/// Returns the text without the prospects, and without the list of what was not tested.
 fn findings(facts: &Facts<'_>) -> String {
-    let text = judge(facts, None).text();
+    let mut report = judge(facts, None);
+    report.prospects.clear();
+    let text = report.text();
     text.split("\nNot tested")
         .next()
         .unwrap()
@@ -301,6 +303,39 @@ fn facts_from_before_a_change_of_leader_support_no_verdict() {
         assert!(report.is_outdated(), "{report:?}");
         assert_eq!((report.works(), report.incident), (None, None));
     }
+}
+
+#[test]
+fn a_slow_failover_comes_with_its_remedies() {
+    let asynchronous = cluster();
+    let mut known = facts(&asynchronous, [9, 9, 9]);
+    let flush_lags = [("pg2".into(), 1300), ("pg3".into(), 1300)].into();
+    member(&mut known, "pg1").profile = Some(Ok(Profile {
+        flush_lags,
+        ..Profile::default()
+    }));
+    let notes = judge(&known, None).notes();
+    assert!(
+        notes.contains("a standby (1.3 ms now)") && notes.contains("leader_ttl: 4"),
+        "{notes}"
+    );
+    known.global.leader_ttl = Some(Duration::from_secs(4));
+    assert_eq!(judge(&known, None).prospects, []);
+
+    let mut mixed = synchronous();
+    assert_eq!(judge(&facts(&mixed, [9, 9, 9]), None).prospects, []);
+    for (member, version) in mixed.members.iter_mut().zip(["3.0.2", "4.1.6"]) {
+        (member.data.seals, member.data.version) = (false, Some(version.into()));
+    }
+    let notes = judge(&facts(&mixed, [9, 9, 9]), None).notes();
+    assert!(
+        notes.starts_with("Patroni on pg1 is older than release 4."),
+        "{notes}"
+    );
+    assert!(
+        notes.contains("With Primacy on pg1, pg2, the standbys would replace a leader after 1 s"),
+        "{notes}"
+    );
 }
 
 #[test]

@@ -15,7 +15,7 @@ async fn check() {
         world.answer(200, &response.to_string());
     }
     let outcome = world.run_as(Program::Primacy, "check", "").await;
-    let expected = "A failover would work now: pg1 would take over within about 30 s, and the last commits may be lost.\n\nNot tested:\n";
+    let expected = "A failover would work now: pg1 would take over within about 30 s, and the last commits may be lost.\nWith synchronous_mode";
     assert!(outcome.output.starts_with(expected), "{}", outcome.output);
     outcome.is(0, &outcome.output, "");
 

@@ -7,6 +7,7 @@ mod defaults;
 mod files;
 mod settings;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use itertools::Itertools;
@@ -45,6 +46,8 @@ const QUERY: &str = "SET lc_messages = 'C'; \
         SELECT rolname AS role, datname AS database, lower(split_part(c, '=', 2)) AS level \
         FROM pg_db_role_setting LEFT JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database b ON b.oid = setdatabase, unnest(setconfig) c \
         WHERE c ~* '^synchronous_commit=(off|local|false|no|0)$' ORDER BY 2, 1) d), \
+    'flush_lags', (SELECT coalesce(json_object_agg(application_name, (extract(epoch FROM flush_lag) * 1e6)::bigint), '{}') \
+        FROM pg_stat_replication WHERE flush_lag >= '0'), \
     'tablespaces', (SELECT coalesce(json_agg(json_build_array(spcname, oid::text)), '[]') FROM pg_tablespace WHERE spcname !~ '^pg_'), \
     'databases', ARRAY(SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid))";
 
@@ -55,6 +58,7 @@ struct Catalog {
     settings: Vec<Setting>,
     rules: Vec<Rule>,
     defaults: Vec<CommitDefault>,
+    flush_lags: BTreeMap<String, u64>,
     /// Names and OIDs.
     tablespaces: Vec<(String, String)>,
     databases: Vec<String>,
@@ -149,6 +153,7 @@ impl Server {
                 .iter()
                 .map(CommitDefault::to_profile)
                 .collect(),
+            flush_lags: catalog.flush_lags.clone(),
             ..Profile::default()
         };
         let mut libraries = defaults::add(&session, &mut profile, deadline).await;
