@@ -48,7 +48,7 @@ fn roles(agent: &Agent) -> String {
 }
 
 /// Stops all processes of the members, until the returned function is called.
-fn freeze(cluster: &TestCluster, members: &[usize]) -> impl FnOnce() + use<> {
+pub(crate) fn freeze(cluster: &TestCluster, members: &[usize]) -> impl FnOnce() + use<> {
     let nodes = members.iter().map(|it| cluster.agents[*it].node());
     let pids: Vec<_> = nodes
         .flat_map(|it| it.agent.into_iter().chain(it.server))

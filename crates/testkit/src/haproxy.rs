@@ -1,5 +1,6 @@
 //! Runs HAProxy in front of a test cluster, with the packaged sample configuration.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -19,7 +20,8 @@ pub struct HaProxy {
     pub primary_port: u16,
     /// Connections to this port reach a replica.
     pub replica_port: u16,
-    _process: Client,
+    pub process: Client,
+    config: PathBuf,
 }
 
 impl HaProxy {
@@ -47,7 +49,10 @@ impl HaProxy {
             .with("*:5000", &local(primary_port))?
             .with("*:5001", &local(replica_port))?;
         for (number, (agent, server)) in (1..).zip(cluster.agents.iter().zip(servers)) {
-            let (theirs, ours) = (format!("10.0.0.1{number}:5432"), local(*server));
+            let (theirs, ours) = (
+                format!("10.0.0.1{number}:5432"),
+                format!("{}:{server}", agent.address()),
+            );
             for check in ["check port", "maxconn 100 check port"] {
                 let line = format!("{ours} {check} {}", agent.rest_port);
                 sample = sample.with(&format!("{theirs} {check} 8008"), &line)?;
@@ -67,8 +72,18 @@ impl HaProxy {
         Ok(Self {
             primary_port,
             replica_port,
-            _process: process,
+            process,
+            config,
         })
+    }
+
+    /// Starts a new process that takes over the ports. The returned one keeps its sessions.
+    pub fn reload(&mut self, cluster: &TestCluster) -> Result<Client> {
+        let mut command = cluster.scratch().command("haproxy");
+        command.args(["-db", "-f"]).arg(&self.config);
+        command.args(["-sf", &self.process.pid().to_string()]);
+        let new = Client::start(cluster.scratch(), "haproxy-reloaded", command)?;
+        Ok(std::mem::replace(&mut self.process, new))
     }
 }
 

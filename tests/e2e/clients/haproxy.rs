@@ -1,12 +1,10 @@
 //! Clients behind HAProxy, which routes by the agents' health checks.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use primacy_testkit::client::output;
-use primacy_testkit::{
-    Failover, HaProxy, Signal, StoreKind, Target, TestCluster, Writer, processes, sql, wait_until,
-};
+use primacy_testkit::{Failover, HaProxy, StoreKind, Target, TestCluster, Writer, sql, wait_until};
 
 use super::haproxy_check::{Verdict, wait_verdict};
 
@@ -64,53 +62,13 @@ async fn by_https_with_client_certificates() -> Result<()> {
             agent.name
         );
     }
-    check_uses_the_certificates(&cluster).await?;
-    client_survives_a_failover(cluster).await
-}
-
-/// The sessions have no timeout, so only HAProxy can end them.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_successor_closes_sessions() -> Result<()> {
-    let builder = crate::cluster(StoreKind::Embedded).failover(Failover::Fast);
-    let mut cluster = builder.with_certificates().start().await?;
-    let proxy = HaProxy::start(&cluster).await?;
-    let writer = Writer::start(100, Target::Port(proxy.primary_port));
-    writer.wait_progress(cluster.timing.failover()).await?;
     let printed = cluster.control_ok(&["haproxy-config"]).await?;
     ensure!(
         printed.contains("check-ssl verify required") && printed.contains(" crt "),
         "{printed}"
     );
-
-    let old = cluster.wait_healthy().await?;
-    let session = sql::connect(proxy.primary_port, "idle").await?;
-    cluster.agents[old].sigkill().await?;
-    cluster.start_agent(old)?;
-    ensure!(cluster.wait_fast_failover().await? == old, "the lead moved");
-    session.batch_execute("SELECT").await?;
-
-    let node = cluster.agents[old].node();
-    let signal = |signal| {
-        for pid in node.server.iter().chain(&node.agent) {
-            processes::signal(*pid, signal);
-        }
-    };
-    signal(Signal::SIGSTOP);
-    let new = cluster.wait_new_leader(old).await?;
-    let promoted = Instant::now();
-    ensure!(session.batch_execute("SELECT").await.is_err());
-    let port = sql::text(proxy.primary_port, "SHOW port").await?;
-    let delay = promoted.elapsed();
-    println!("HAProxy has added {delay:?}");
-    ensure!(
-        port == cluster.agents[new].postgres_port.to_string(),
-        "it leads to {port}"
-    );
-    ensure!(delay < Duration::from_secs(3), "{delay:?}");
-    signal(Signal::SIGCONT);
-    cluster.wait_healthy().await?;
-    let ledger = TestCluster::collect([writer]).await?;
-    cluster.finish(ledger).await
+    check_uses_the_certificates(&cluster).await?;
+    client_survives_a_failover(cluster).await
 }
 
 async fn check_uses_the_certificates(cluster: &TestCluster) -> Result<()> {

@@ -4,6 +4,7 @@ mod barman;
 pub(crate) mod check_patroni;
 mod haproxy;
 mod haproxy_check;
+mod haproxy_sessions;
 mod libpq;
 mod pgbackrest;
 mod pgbouncer;
