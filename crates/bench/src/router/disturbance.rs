@@ -6,7 +6,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
-use primacy_testkit::{Router, Signal, StoreKind, TestCluster, processes, sql, wait_until};
+use primacy_testkit::{
+    HaProxy, Router, Signal, StoreKind, TestCluster, processes, sql, wait_until,
+};
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -147,7 +149,7 @@ pub(super) async fn measure(options: &Options) -> Result<()> {
 }
 
 async fn run(options: &Options, faults: &[&str], patroni: &[usize]) -> Result<()> {
-    let parameters = json!({"parameters": {"max_connections": 200}});
+    let parameters = json!({"parameters": {"max_connections": 250}});
     let builder = TestCluster::builder(StoreKind::Etcd3, &options.executable).patroni(patroni);
     let mut cluster = builder
         .merge_dynamic("postgresql", &parameters)
@@ -155,7 +157,10 @@ async fn run(options: &Options, faults: &[&str], patroni: &[usize]) -> Result<()
         .await?;
     let haproxy = peers::haproxy(&cluster).await?;
     let router = match patroni {
-        [] => Some(Router::start(&cluster).await?),
+        [] => Some((
+            Router::start(&cluster).await?,
+            HaProxy::start(&cluster).await?,
+        )),
         _ => None,
     };
     sql::execute(
@@ -170,8 +175,9 @@ async fn run(options: &Options, faults: &[&str], patroni: &[usize]) -> Result<()
         .collect();
     let direct = Group::start(&members, DIRECT_DELAY);
     let ways = match &router {
-        Some(router) => vec![
+        Some((router, sample)) => vec![
             ("Primacy, router", router.port),
+            ("Primacy, HAProxy with the sample", sample.primary_port),
             ("Primacy, HAProxy", haproxy.port),
         ],
         None => vec![("Patroni, HAProxy", haproxy.port)],
