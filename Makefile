@@ -63,7 +63,8 @@ test-patroni: $(if $(EXECUTABLE),,build)
 # Builds as the calling user, and tests as root.
 test-deb:
 	@scripts/setup.sh tests deb debootstrap
-	@package=$$(scripts/deb.sh); as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; $$as_root scripts/test-deb.sh "$$package"
+	@set -e; package=$$(scripts/deb.sh); as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; \
+	    $$as_root scripts/test-deb.sh "$$package"; $$as_root scripts/test-deb-replace.sh "$$package"
 
 test-dist:
 	@scripts/setup.sh deb rpm debootstrap
