@@ -39,9 +39,10 @@ deb:
 	@scripts/setup.sh deb
 	@scripts/deb.sh
 
+ARCH ?= amd64 arm64
 dist:
-	@scripts/setup.sh deb rpm debootstrap
-	@scripts/dist.sh
+	@scripts/setup.sh deb rpm debootstrap $(filter arm64,$(ARCH))
+	@set -e; for architecture in $(ARCH); do scripts/dist.sh $$architecture; done
 
 demo: build
 	@exec "$(EXECUTABLES)/primacy" demo $(ARGS)

@@ -39,7 +39,7 @@ maintainer=$(sed -n 's/^Maintainer: //p' packaging/debian/control.in)
 printf 'primacy (%s) unstable; urgency=medium\n\n  * See CHANGELOG.md.gz.\n\n -- %s  %s\n' "$version" "$maintainer" \
     "$(LC_ALL=C date --utc --rfc-email --date "@$SOURCE_DATE_EPOCH")" |
     gzip -9n > "$root/usr/share/doc/primacy/changelog.gz"
-architecture=$(dpkg --print-architecture)
+architecture=${DEB_HOST_ARCH:-$(dpkg --print-architecture)}
 # dpkg-shlibdeps requires debian/control.
 mkdir "$work/debian"
 printf 'Source: primacy\n\nPackage: primacy\nArchitecture: any\n' > "$work/debian/control"

@@ -34,6 +34,7 @@ for group; do
         browser) needed+=("command chromium chromium" "command chromedriver chromium-driver") ;;
         linters) needed+=("command shellcheck shellcheck" "file /usr/lib/python3*/ensurepip/__main__.py python3-venv") ;;
         deb) needed+=("command dpkg-shlibdeps dpkg-dev" "command python3 python3") ;;
+        arm64) needed+=("command aarch64-linux-gnu-gcc gcc-aarch64-linux-gnu" "file /usr/aarch64-linux-gnu/include/stdio.h libc6-dev-arm64-cross" "command qemu-aarch64 qemu-user") ;;
         rpm) needed+=("command rpmbuild rpm" "command strace strace") ;;
         containers) needed+=("command podman podman" "command runc runc") ;;
         *) echo "scripts/setup.sh has no group $group" >&2; exit 1 ;;

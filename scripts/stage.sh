@@ -2,6 +2,8 @@
 # Writes the files that every package contains below ROOT, in Debian's layout:
 #
 #     scripts/stage.sh EXECUTABLE ROOT
+#
+# For another architecture, set EMULATOR and STRIP.
 set -euo pipefail
 executable=$(realpath "${1:?which executable?}")
 root=$(realpath --canonicalize-missing "${2:?into which directory?}")
@@ -10,9 +12,9 @@ cd "$(dirname "$0")/.."
 install -d "$root"/usr/{bin,lib/systemd/system} "$root"/usr/share/{man/man1,doc/primacy,primacy,fish/vendor_completions.d} \
     "$root"/usr/share/{bash-completion/completions,zsh/vendor-completions} "$root/etc/primacy"
 
-install --strip "$executable" "$root/usr/bin/primacy"
-primacy=$root/usr/bin/primacy
-"$primacy" man "$root/usr/share/man/man1"
+install --strip --strip-program "${STRIP:-strip}" "$executable" "$root/usr/bin/primacy"
+primacy=(${EMULATOR:+"$EMULATOR"} "$root/usr/bin/primacy")
+"${primacy[@]}" man "$root/usr/share/man/man1"
 # Derive the program names from the manual pages. Pages of subcommands have a dash in their names.
 programs=()
 for page in "$root"/usr/share/man/man1/*.1; do
@@ -24,9 +26,9 @@ for program in "${programs[@]}"; do
 done
 gzip -9n "$root"/usr/share/man/man1/*
 for program in primacy "${programs[@]}"; do
-    "$primacy" completions bash "$program" > "$root/usr/share/bash-completion/completions/$program"
-    "$primacy" completions zsh "$program" > "$root/usr/share/zsh/vendor-completions/_$program"
-    "$primacy" completions fish "$program" > "$root/usr/share/fish/vendor_completions.d/$program.fish"
+    "${primacy[@]}" completions bash "$program" > "$root/usr/share/bash-completion/completions/$program"
+    "${primacy[@]}" completions zsh "$program" > "$root/usr/share/zsh/vendor-completions/_$program"
+    "${primacy[@]}" completions fish "$program" > "$root/usr/share/fish/vendor_completions.d/$program.fish"
 done
 
 scripts/units.sh "$root/usr/lib/systemd/system"
