@@ -218,9 +218,19 @@ impl Facts<'_> {
         let name = &member.name;
         let mut problems = Vec::new();
         let status = Status::parse(&facts.status);
+        // Early releases of Patroni 3 show that only on the upstream.
+        let upstreams = self.members.values().flatten();
+        let mut senders = upstreams
+            .filter_map(|it| it.status["replication"].as_array())
+            .flatten();
+        let is_served = senders.any(|it| {
+            let receiver = it["application_name"].as_str().unwrap_or_default();
+            it["state"] == "streaming" && name.matches_application_name(receiver)
+        });
         if status.role.as_deref() == Some("replica")
             && status.state.as_deref() == Some("running")
             && !status.streams
+            && !is_served
             && !member.data.tags.nostream()
         {
             problems.push(Problem::new(

@@ -339,6 +339,27 @@ fn a_slow_failover_comes_with_its_remedies() {
 }
 
 #[test]
+fn the_upstream_shows_that_an_old_patroni_streams() {
+    let cluster = cluster();
+    let mut facts = facts(&cluster, [9, 9, 9]);
+    for name in ["pg2", "pg3"] {
+        let old = member(&mut facts, name);
+        old.problems = None;
+        old.status["role"] = "replica".into();
+        old.status["state"] = "running".into();
+    }
+    member(&mut facts, "pg1").status["replication"] =
+        json!([{"application_name": "pg2", "state": "streaming"}]);
+    let text = findings(&facts);
+    assert!(
+        text.contains("pg3 receives no WAL")
+            && !text.contains("pg2 receives")
+            && !text.contains("pg2, pg3"),
+        "{text}"
+    );
+}
+
+#[test]
 fn a_stopped_member_is_one_warning() {
     let mut cluster = cluster();
     cluster.status.retain_slots = ["pg1", "pg2", "pg3"].map(String::from).into();
