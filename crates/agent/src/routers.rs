@@ -128,7 +128,8 @@ impl Routers {
         let router = known.entry(id.clone()).or_default();
         let confirmed = router.sent.filter(|(seq, _)| request.seen == Some(*seq));
         router.seen = confirmed.and_then(|(_, drain)| drain);
-        if outage(&router.request).is_some() != outage(&request).is_some() {
+        let faults = |it: &RoutingRequest| (outage(it).is_some(), it.problem.is_some());
+        if faults(&router.request) != faults(&request) {
             self.0.outages.notify_one();
         }
         router.request = request;
@@ -235,7 +236,12 @@ impl Routers {
         }
     }
 
-    /// Waits until the writes of a router's clients have stopped, or work again. It serves one caller.
+    /// Returns whether a router reports that it cannot use this member.
+    pub(crate) fn has_obstacle(&self) -> bool {
+        self.each(|it| it.request.problem.is_some()).contains(&true)
+    }
+
+    /// Waits until a router's clients can no longer write or log in, or can again. It serves one caller.
     pub(crate) async fn outages_changed(&self) {
         self.0.outages.notified().await;
     }

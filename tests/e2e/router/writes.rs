@@ -87,7 +87,12 @@ async fn a_firewall_in_front_of_the_router_as_root() -> Result<()> {
     network.drop_new_connections(None, next, primary.postgres_port)?;
     primary.send("POST", "/check", &json!({})).await?;
     wait_metric(&router, "ready", 0.0).await?;
-    stays_calm(primary, async || Ok(())).await?;
+    stays_calm(primary, async || {
+        let writes = &primary.get("/patroni").await?["writes"];
+        ensure!(writes["holds"] != true, "no new session can write");
+        Ok(())
+    })
+    .await?;
     ensure!(primary.get("/routing").await?["writes"]["holds"] == true);
     network.heal()?;
     wait_metric(&router, "ready", 1.0).await?;

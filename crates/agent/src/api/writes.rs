@@ -21,9 +21,14 @@ impl Api {
         let name = &status.published.name;
         let own = by_trials(name, &trials, responds, status.now);
         // The results of real clients count first, but a trial names the cause better than their error.
-        Some(match (self.routers.writes(), own) {
+        let evidence = match (self.routers.writes(), own) {
             (Evidence::Refuted(_), cause @ Evidence::Refuted(_)) => cause,
             (clients, own) => clients.or(own),
+        };
+        // Open sessions prove nothing about new ones, and the problem appears only after it has lasted.
+        Some(match evidence {
+            Evidence::Confirmed if self.routers.has_obstacle() => Evidence::Unknown,
+            evidence => evidence,
         })
     }
 }
