@@ -113,17 +113,7 @@ async fn a_restore_by_another_tool_leads_an_emptied_store() -> Result<()> {
     let recover = "rm -r data; mv backup data; pg_ctl start -w -D data -l recovery.log; pg_ctl stop -w -D data";
     shell(&cluster, leader, recover)?;
     shell(&cluster, standby, "rm -r data")?;
-    let mut remove = cluster.control_command(&["remove", SCOPE]);
-    let mut remove = remove.stdin(Stdio::piped()).spawn()?;
-    let answers = format!("{SCOPE}\nYes I am aware\n");
-    remove
-        .stdin
-        .take()
-        .context("no input")?
-        .write_all(answers.as_bytes())
-        .await?;
-    let removed = remove.wait_with_output().await?;
-    ensure!(removed.status.success(), "{removed:?}");
+    remove_from_store(&cluster).await?;
 
     cluster.start_agent(leader)?;
     cluster.wait_new_leader(standby).await?;
@@ -137,6 +127,50 @@ async fn a_restore_by_another_tool_leads_an_emptied_store() -> Result<()> {
     let copy = cluster.agents[standby].postgres_port;
     ensure!(sql::text(copy, "SELECT value FROM kept").await? == "row");
     cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_look_at_a_deposed_primary_does_not_shorten_its_wait() -> Result<()> {
+    let mut cluster = crate::cluster(StoreKind::Etcd3).members(2).start().await?;
+    let old = cluster.leader().await?;
+    cluster.agents[old].sigterm(STOP_TIMEOUT).await?;
+    let new = cluster.wait_new_leader(old).await?;
+    shell(
+        &cluster,
+        old,
+        "touch data/standby.signal; pg_ctl start -w -D data -l look.log; pg_ctl stop -w -D data",
+    )?;
+    cluster.agents[new].sigterm(STOP_TIMEOUT).await?;
+    remove_from_store(&cluster).await?;
+
+    cluster.start_agent(old)?;
+    wait_until("the wait", cluster.timing.recovery(), async || {
+        ensure!(
+            cluster.agents[old]
+                .log()
+                .contains("the store knows of no earlier leader")
+        );
+        Ok(())
+    })
+    .await?;
+    ensure!(!cluster.agents[old].log().contains("(loop_wait)"));
+    cluster.pass();
+    Ok(())
+}
+
+async fn remove_from_store(cluster: &TestCluster) -> Result<()> {
+    let mut remove = cluster.control_command(&["remove", SCOPE]);
+    let mut remove = remove.stdin(Stdio::piped()).spawn()?;
+    let answers = format!("{SCOPE}\nYes I am aware\n");
+    remove
+        .stdin
+        .take()
+        .context("no input")?
+        .write_all(answers.as_bytes())
+        .await?;
+    let removed = remove.wait_with_output().await?;
+    ensure!(removed.status.success(), "{removed:?}");
     Ok(())
 }
 

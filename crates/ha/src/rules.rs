@@ -979,7 +979,7 @@ rules! {
                  creates a second primary. Then start the agent of the last primary. If that server is lost, run `primacy failover --candidate MEMBER`.",
     }
     NewStoreWait = "new-store.wait" {
-        condition: "If the store knows no earlier leader, a stopped primary waits for one `ttl` before it races for the leader lock. If its data last ran without an agent, it waits for `loop_wait`.",
+        condition: "If the store knows no earlier leader, a stopped primary waits for one `ttl` before it races for the leader lock. If another program has last run its data as a primary, it waits for `loop_wait`.",
         reason: "The agent of a primary that still runs takes the lock first.",
         remedy: "None.",
     }

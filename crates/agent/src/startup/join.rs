@@ -7,7 +7,7 @@ use anyhow::bail;
 use primacy_config::{DcsSection, LocalConfig};
 use primacy_dcs::{ClusterStore, Store, StoreError};
 use primacy_ha::{becomes_primary, rival};
-use primacy_model::{Cluster, Initialize, Observation, chain};
+use primacy_model::{Cluster, ControlState, Initialize, Observation, chain};
 use primacy_net::HttpClient;
 use primacy_postgres::{ObserveOptions, Server, Starter};
 use serde_json::Value;
@@ -36,7 +36,7 @@ pub(super) struct Joined {
     pub(super) look: Observation,
     /// The data last ran in a cluster of another name.
     pub(super) has_new_scope: bool,
-    /// The data last ran without an agent.
+    /// Another program has run the data as a primary, and has stopped it.
     pub(super) is_handed_over: bool,
 }
 
@@ -114,6 +114,9 @@ pub(super) async fn join(
     if let Some(stored) = &cluster.config {
         configuration.warn_of_bootstrap_values(&stored.value);
     }
+    // A look at a deposed primary with `pg_ctl start` leaves a standby's data, and the marker of its agent.
+    let was_primary = (look.control.as_ref()).is_some_and(|it| it.state == ControlState::ShutDown);
+    let is_handed_over = starter == Starter::OtherProgram && was_primary && !look.former_primary;
     Ok(Some(Joined {
         scope,
         store,
@@ -121,7 +124,7 @@ pub(super) async fn join(
         peers,
         look,
         has_new_scope: other_scope.is_some(),
-        is_handed_over: starter == Starter::OtherProgram,
+        is_handed_over,
     }))
 }
 

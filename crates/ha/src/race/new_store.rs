@@ -7,8 +7,8 @@
 //! - A stopped primary waits for `ttl`, so that the agent of a running primary can take the lock first. So do a point-in-time restore,
 //!   and every member of a standby cluster, whose settings may be from before a promotion. A member that begins a new standby cluster with
 //!   the data of another cluster does not wait.
-//! - A stopped primary that last ran without an agent waits only for `loop_wait`, in which a running agent notices the free lock. An
-//!   operator has just restored, upgraded, or handed over that data, and no failover has left it behind.
+//! - Data that another program has last run as a primary waits only for `loop_wait`, in which a running agent notices the free lock. An
+//!   operator has chosen it as the primary, for example by a restore or an upgrade.
 //! - Data that a standby used last never leads by itself. An operator can choose that member with `failover --candidate`.
 
 use std::time::Duration;
@@ -32,7 +32,7 @@ impl Machine {
         self
     }
 
-    /// Records whether the data last ran without an agent.
+    /// Records whether another program has last run the data as a primary.
     pub fn with_handed_over_data(mut self, is_handed_over: bool) -> Self {
         self.memory.race.is_handed_over = is_handed_over;
         self

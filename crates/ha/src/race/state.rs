@@ -70,7 +70,7 @@ impl PeerReport {
 pub struct RaceProgress {
     /// The data last ran under another `scope`, and the store has no cluster of the present one.
     pub has_new_scope: bool,
-    /// The data last ran without an agent, and no member has led since this agent started.
+    /// Another program has last run the data as a primary, and no member has led since this agent started.
     pub is_handed_over: bool,
     /// No member leads, and an operator has chosen this one.
     pub is_operator_candidate: bool,
