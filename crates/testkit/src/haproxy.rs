@@ -36,6 +36,15 @@ impl HaProxy {
 
     /// Like [`Self::start`], with one backend port for each member.
     pub async fn start_before(cluster: &TestCluster, servers: &[u16]) -> Result<Self> {
+        Self::start_adapted(cluster, servers, Ok).await
+    }
+
+    /// Like [`Self::start_before`], with a change of the sample.
+    pub async fn start_adapted(
+        cluster: &TestCluster,
+        servers: &[u16],
+        adapt: impl FnOnce(Sample) -> Result<Sample>,
+    ) -> Result<Self> {
         let (primary_port, replica_port) = (ports::free()?, ports::free()?);
         let mut sample = match &cluster.certificates {
             None => Sample::read("haproxy.cfg")?.with("*:7000", &local(ports::free()?))?,
@@ -60,7 +69,7 @@ impl HaProxy {
             sample = sample.with(&theirs, &ours)?;
         }
         let scratch = cluster.scratch();
-        let config = sample.write(scratch)?;
+        let config = adapt(sample)?.write(scratch)?;
         let mut command = scratch.command("haproxy");
         command.args(["-db", "-f"]).arg(&config);
         let process = Client::start(scratch, "haproxy", command)?;

@@ -36,6 +36,33 @@ async fn a_successor_closes_sessions_as_root() -> Result<()> {
     successors(builder, &[Fault::Switchover, Fault::Frozen, Fault::Deposed]).await
 }
 
+/// HAProxy then accepts none of its own health checks.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pool_that_takes_all_connections_keeps_them() -> Result<()> {
+    let cluster = crate::cluster(StoreKind::Embedded).start().await?;
+    let servers = Vec::from_iter(cluster.agents.iter().map(|it| it.postgres_port));
+    let proxy = HaProxy::start_adapted(&cluster, &servers, |it| {
+        it.with("maxconn 2100", "maxconn 10")?
+            .with("check 5s", "check 1s")
+    })
+    .await?;
+    let mut pool = Vec::new();
+    wait_until("the first checks", cluster.timing.failover(), async || {
+        sql::execute(proxy.primary_port, "CREATE TEMPORARY TABLE writable ()").await
+    })
+    .await?;
+    for _ in 0..10 {
+        pool.push(sql::connect(proxy.primary_port, "pool").await?);
+    }
+    // Three checks would have failed with the timeout of `defaults`.
+    sleep(Duration::from_secs(6)).await;
+    for session in pool {
+        session.batch_execute("SELECT").await?;
+    }
+    cluster.pass();
+    Ok(())
+}
+
 mod long {
     use super::*;
 

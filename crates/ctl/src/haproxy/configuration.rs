@@ -41,6 +41,8 @@ pub(crate) struct Configuration {
     pub(super) proxies: Vec<Section>,
     /// Doubts that concern all sections.
     pub(super) doubts: Vec<String>,
+    /// The global `maxconn`.
+    pub(super) max_connections: Option<u64>,
     /// The sections `defaults` by their names. The last one is also under the empty name.
     defaults: BTreeMap<String, Section>,
     entries: usize,
@@ -56,6 +58,9 @@ pub(super) struct Section {
     /// The `http-request` lines, without that keyword.
     pub(super) http_rules: Vec<String>,
     pub(super) keeps_sessions_on_404: bool,
+    pub(super) max_connections: Option<u64>,
+    /// Its health checks ask HAProxy itself, and clients can take all connections.
+    pub(super) can_starve_checks: bool,
     default_backend: Option<String>,
     /// The first `use_backend` without a condition.
     chosen_backend: Option<String>,
@@ -143,6 +148,10 @@ impl Configuration {
                     }
                     continue;
                 }
+                (["maxconn", limit], Place::Global) => {
+                    self.max_connections = limit.parse().ok();
+                    continue;
+                }
                 ([keyword, ..], Place::Global) => {
                     let is_tuning = keyword.starts_with("tune.") || keyword.starts_with("ssl-");
                     if is_neutral(is_tuning || is_in(keyword, NEUTRAL_GLOBALS)) {
@@ -228,6 +237,7 @@ impl Section {
         match *words {
             ["timeout", "connect", time] => self.timeouts.connect = duration(time),
             ["timeout", "check", time] => self.timeouts.check = duration(time),
+            ["maxconn", limit] => self.max_connections = limit.parse().ok(),
             ["http-check", "disable-on-404"] => self.keeps_sessions_on_404 = true,
             ["http-request", ref rule @ ..] => self.http_rules.push(rule.join(" ")),
             _ => {}

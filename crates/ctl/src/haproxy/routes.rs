@@ -187,6 +187,14 @@ impl<'a> Plan<'a> {
 
     fn examine_servers(&mut self, section: &'a Section) {
         let name = &section.name;
+        if section.can_starve_checks {
+            let text = format!(
+                "{name} misses a failover while clients use all of the global `maxconn`. Raise that above the sum of the sections' `maxconn`, which `defaults` can set"
+            );
+            self.findings
+                .problems
+                .push(Problem::new(ProblemKind::ProxySessions, HAPROXY, text));
+        }
         let lines = section
             .servers
             .iter()

@@ -69,6 +69,8 @@ backend claims
     {claims}
 
 # 200: the only one. 503: another member is. 404: none or several are, so sessions stay, and new connections wait.
+# Its connections count toward the global `maxconn`, so keep the sum of the other sections' `maxconn` below that.
+# Each cluster needs its own three names, and its own port in place of 7001.
 frontend verdict
     mode http
     bind 127.0.0.1:7001
@@ -81,6 +83,7 @@ frontend verdict
 listen primary
     bind *:5000
     timeout connect 250ms
+    timeout check 1d
     retries 120
     option redispatch 1
     option httpchk

@@ -174,6 +174,24 @@ fn three_sections_are_judged_as_one() {
 }
 
 #[test]
+fn the_verdict_needs_free_connections_and_a_port_of_its_own() {
+    for (from, to) in [("maxconn 2100", "maxconn 2000"), ("maxconn 1000", "")] {
+        let (_, found) = plan(&FAST.replace(from, to));
+        assert!(
+            found.problems[0].text.contains("global `maxconn`"),
+            "{found:?}"
+        );
+    }
+    let (_, found) = plan(&format!(
+        "{FAST}frontend second\n mode http\n bind 127.0.0.1:7001\n"
+    ));
+    assert!(
+        found.untested[0].contains("verdict and second both listen"),
+        "{found:?}"
+    );
+}
+
+#[test]
 fn faults_name_the_members_that_are_not_reached() {
     for (from, to, unreached, text) in [
         (

@@ -33,6 +33,22 @@ absorbed.push(claims);
         self.proxies.retain(|it| !absorbed.contains(&it.name));
     }
 
+    fn clients_can_take_all_connections(&self) -> bool {
+        // The page of statistics and the verdicts have few connections.
+        let has_clients =
+            |it: &&Section| !it.is_http || !it.servers.is_empty() || it.destination() != it.name;
+        let listeners = self
+            .proxies
+            .iter()
+            .filter(|it| !it.is_disabled && !it.binds.is_empty());
+        self.max_connections.is_some_and(|all| {
+            let limits = listeners
+                .filter(has_clients)
+                .map(|it| it.max_connections.unwrap_or(all));
+            limits.fold(0, u64::saturating_add) >= all
+        })
+    }
+
     /// Also returns the name of the section whose checks it has taken.
     fn merged(&self, section: &Section) -> Option<(Section, String)> {
         let port = section
@@ -41,9 +57,8 @@ absorbed.push(claims);
             .find_map(|it| it.options.check_port)?;
         let address = format!("127.0.0.1:{port}");
         let mut enabled = self.proxies.iter().filter(|it| !it.is_disabled);
-        let verdict = enabled
-            .clone()
-            .find(|it| it.is_http && it.binds.contains(&address))?;
+        let mut listeners = enabled.clone().filter(|it| it.binds.contains(&address));
+        let verdict = listeners.next().filter(|it| it.is_http)?;
         let [first, rules @ .., last] = &verdict.http_rules[..] else {
             return None;
         };
@@ -67,6 +82,11 @@ absorbed.push(claims);
         let mut merged = section.clone();
         (merged.check, merged.timeouts) = (claims.check.clone(), claims.timeouts);
         merged.doubts = [&section.doubts[..], &verdict.doubts, &claims.doubts].concat();
+        // HAProxy accepts that, and each of them gets some of the checks.
+        merged.doubts.extend(listeners.next().map(|other| {
+            format!("{} and {} both listen at {address}, so clients can reach a replica. Give each cluster its own port", verdict.name, other.name)
+        }));
+        merged.can_starve_checks = self.clients_can_take_all_connections();
         merged.servers.clear();
         for server in section.servers.iter().filter(|it| !is_waiting_place(it)) {
             let options = &server.options;
