@@ -50,7 +50,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         };
         match reinitialize(context, &remote, member).await? {
             Reply::Accepted if wait => {
-                waiting.push((member.clone(), before.and_then(|status| status.started)));
+                waiting.push((member.clone(), before.unwrap_or_default()));
             }
             Reply::Accepted | Reply::Refused => {}
             Reply::None => silent.push(&member.name),
@@ -105,6 +105,7 @@ async fn reinitialize(
 }
 
 /// The relevant fields of `GET /patroni`.
+#[derive(Default)]
 struct MemberStatus {
     state: String,
     /// The postmaster's start time, which changes when the new copy starts.
@@ -131,7 +132,7 @@ async fn fetch_status(remote: &Remote, member: &Member) -> Option<MemberStatus> 
 async fn wait_for(
     context: &mut Context,
     remote: &Remote,
-    mut waiting: Vec<(Member, Option<String>)>,
+    mut waiting: Vec<(Member, MemberStatus)>,
 ) -> Result<(), Failure> {
     let begin = Instant::now();
     let mut copying: BTreeMap<MemberName, bool> = BTreeMap::new();
@@ -161,7 +162,13 @@ async fn wait_for(
             *seen |= status.state == CREATING;
             let before = waiting.iter().find(|(other, _)| other.name == member.name);
             let replaced = status.started.is_some()
-                && before.is_some_and(|(_, started)| status.started != *started);
+                && before.is_some_and(|(_, it)| status.started != it.started);
+            // An empty member keeps trying, so its state does not show the failure.
+            if let Some(failure) = &status.failure
+                && before.is_some_and(|(_, it)| it.failure.is_none())
+            {
+                refuse!("{failure}");
+            }
             if status.state != CREATING
                 && (*seen || replaced || begin.elapsed() > COPY_START_TIMEOUT)
             {
