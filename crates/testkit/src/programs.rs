@@ -59,6 +59,14 @@ pub fn postgresql_bin_dir() -> Result<PathBuf> {
     })
 }
 
+/// Returns the pgBackRest that came with the tests' PostgreSQL, because an older one does not know that version. Otherwise the system's.
+pub fn pgbackrest() -> Result<PathBuf> {
+    let beside = postgresql_bin_dir()?.join("../../../../bin/pgbackrest");
+    Ok(beside
+        .canonicalize()
+        .unwrap_or_else(|_| "/usr/bin/pgbackrest".into()))
+}
+
 fn version_of(bin: &Path) -> u32 {
     bin.parent()
         .and_then(Path::file_name)

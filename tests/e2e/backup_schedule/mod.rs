@@ -16,7 +16,7 @@ use std::rc::Rc;
 
 use anyhow::{Context, Result};
 use jiff::Timestamp;
-use primacy_testkit::programs::upgrade_target;
+use primacy_testkit::programs::{self, upgrade_target};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -33,7 +33,6 @@ const SEED: &str = "PRIMACY_TEST_SEED";
 const STEPS: &str = "PRIMACY_TEST_STEPS";
 /// Environment variable with the path of Debian's newest pgBackRest. `scripts/test.py` sets it.
 const NEWEST_PGBACKREST: &str = "PRIMACY_TEST_NEWEST_PGBACKREST";
-const INSTALLED_PGBACKREST: &str = "/usr/bin/pgbackrest";
 
 const SHORT: &str = "CutLeader Flood LoseLeader Repair ReturnEmpty Backup Replace Timer ReplaceEarlier Timer Vanish Timer";
 /// A number of steps that includes almost every kind of incident.
@@ -41,7 +40,7 @@ const LONG: &str = "45";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_with_pgbackrest() -> Result<()> {
-    run(INSTALLED_PGBACKREST.as_ref(), SHORT, None).await
+    run(&programs::pgbackrest()?, SHORT, None).await
 }
 
 mod long {
@@ -49,13 +48,13 @@ mod long {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn installed_pgbackrest() -> Result<()> {
-        run(INSTALLED_PGBACKREST.as_ref(), LONG, None).await
+        run(&programs::pgbackrest()?, LONG, None).await
     }
 
     /// The pgBackRest of Debian 12 knows no version after 15.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn installed_pgbackrest_and_upgrade_from_13() -> Result<()> {
-        run(INSTALLED_PGBACKREST.as_ref(), LONG, Some(upgrade_target()?)).await
+        run(&programs::pgbackrest()?, LONG, Some(upgrade_target()?)).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

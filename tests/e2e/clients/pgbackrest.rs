@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use primacy_testkit::client::output;
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::sql::{SUPERUSER, SUPERUSER_PASSWORD};
-use primacy_testkit::{ClusterBuilder, Sample, Scratch, StoreKind, TestCluster, sql};
+use primacy_testkit::{ClusterBuilder, Sample, Scratch, StoreKind, TestCluster, programs, sql};
 
 use super::with_parts;
 
@@ -121,7 +121,11 @@ async fn start(
         builder = with_parts(builder, sample.clone())?;
     }
     let mut cluster = builder.prepare().await?;
+    let bin = cluster.scratch().path().join("backup-bin");
+    cluster.scratch().account().create_dir(&bin)?;
+    std::os::unix::fs::symlink(programs::pgbackrest()?, bin.join("pgbackrest"))?;
     for member in 0..cluster.agents.len() {
+        cluster.agents[member].set_variable("PATH", &format!("{}:/usr/bin:/bin", bin.display()));
         let config = configure(&cluster, member, repository)?;
         // Not needed with the default path, /etc/pgbackrest/pgbackrest.conf.
         cluster.agents[member].set_variable("PGBACKREST_CONFIG", &config.display().to_string());
@@ -158,7 +162,7 @@ fn configure(cluster: &TestCluster, member: usize, repository: &Scratch) -> Resu
 }
 
 async fn pgbackrest(cluster: &TestCluster, member: usize, arguments: &str) -> Result<()> {
-    let mut command = cluster.scratch().command("pgbackrest");
+    let mut command = cluster.scratch().command(programs::pgbackrest()?);
     command
         .env(
             "PGBACKREST_CONFIG",
