@@ -219,6 +219,11 @@ async fn answers_are_patronis() -> Result<()> {
     let cluster = crate::cluster(StoreKind::Etcd3)
         .members(2)
         .patroni(&[PATRONI])
+        // The defaults differ from PostgreSQL 19 on.
+        .merge_dynamic(
+            "postgresql",
+            &json!({"parameters": {"max_locks_per_transaction": 64}}),
+        )
         .tags(0, json!({"clonefrom": true}))
         .tags(1, json!({"clonefrom": true}))
         .start()

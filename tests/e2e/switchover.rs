@@ -39,7 +39,7 @@ async fn through_the_rest_api() -> Result<()> {
     processes::signal(checkpointer, Signal::SIGSTOP);
     let delay = wait_until("a slow checkpoint", cluster.timing.failover(), async || {
         let slow = "select pid::text from pg_stat_activity \
-                    where query = 'CHECKPOINT' and state = 'active' and query_start < now() - interval '0.3 s'";
+                    where query like 'CHECKPOINT%' and state = 'active' and query_start < now() - interval '0.3 s'";
         sql::text(port, slow).await?;
         processes::signal(checkpointer, Signal::SIGCONT);
         Ok(())

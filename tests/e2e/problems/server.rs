@@ -119,7 +119,7 @@ async fn update_and_full_disk_as_root() -> Result<()> {
     fs::write(
         &update,
         format!(
-            "#!/bin/sh\n[ \"$1\" = --version ] || exec {real} \"$@\"\n{real} --version | sed 's/[.][0-9]*/.99/'\n"
+            "#!/bin/sh\n[ \"$1\" = --version ] || exec {real} \"$@\"\n{real} --version | sed -E 's/([0-9]+)[^ ]*/\\1.99/'\n"
         ),
     )?;
     fs::set_permissions(&update, fs::Permissions::from_mode(0o755))?;
