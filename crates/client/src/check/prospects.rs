@@ -17,6 +17,8 @@ const FIRST_PEER_RELEASE: u32 = 4;
 pub enum Prospect {
     /// These members have a release of Patroni that must be updated before one is replaced.
     UpdateFirst(Vec<MemberName>),
+    /// From PostgreSQL 19 on, Primacy's default is higher than Patroni's. A standby with less than its primary stops its replay.
+    SetLocksFirst,
     /// These members keep the fast failover off. Without them, the standbys would replace a leader after this silence.
     ReplacePatroni(Vec<MemberName>, Duration),
     /// With the time that the candidate needs to confirm a commit now.
@@ -47,6 +49,9 @@ impl Facts<'_> {
             .map(|it| it.name.clone())
             .collect_vec();
         let mut found = Vec::from_iter((!old.is_empty()).then_some(Prospect::UpdateFirst(old)));
+        if !patroni.is_empty() && self.has_default_locks_of_19() {
+            found.push(Prospect::SetLocksFirst);
+        }
         let silence = global.primary_silence_timeout;
         // The operator has already chosen.
         if global.standby_cluster.is_some() || silence.is_zero() || global.leader_ttl.is_some() {
@@ -68,6 +73,21 @@ impl Facts<'_> {
             found.push(Prospect::ReplacePatroni(names.collect(), silence));
         }
         found
+    }
+
+    fn has_default_locks_of_19(&self) -> bool {
+        let mut versions = self
+            .members
+            .values()
+            .flatten()
+            .map(|it| it.status["server_version"].as_u64());
+        let section = self
+            .cluster
+            .config
+            .as_ref()
+            .and_then(|it| it.value.get("postgresql"));
+        versions.any(|it| it >= Some(190_000))
+            && section.is_none_or(|it| it["parameters"]["max_locks_per_transaction"].is_null())
     }
 }
 
@@ -91,6 +111,7 @@ impl fmt::Display for Prospect {
                     lag.unwrap_or_default()
                 )
             }
+            Prospect::SetLocksFirst => f.write_str("Patroni and Primacy have different defaults on PostgreSQL 19, which can stop a standby's replay. Before you replace a member, run `patronictl edit-config -p max_locks_per_transaction=64`."),
             Prospect::ShortLease => f.write_str("With Primacy's leader_ttl: 4, it would take about 5 s. A stall of 2.5 s would then stop a healthy primary, which can lose commits."),
         }
     }

@@ -327,7 +327,15 @@ fn a_slow_failover_comes_with_its_remedies() {
     for (member, version) in mixed.members.iter_mut().zip(["3.0.2", "4.1.6"]) {
         (member.data.seals, member.data.version) = (false, Some(version.into()));
     }
+    let mut on_19 = facts(&mixed, [9, 9, 9]);
+    member(&mut on_19, "pg1").status["server_version"] = 190_000.into();
+    assert!(
+        judge(&on_19, None)
+            .notes()
+            .contains("max_locks_per_transaction=64")
+    );
     let notes = judge(&facts(&mixed, [9, 9, 9]), None).notes();
+    assert!(!notes.contains("max_locks"), "{notes}");
     assert!(
         notes.starts_with("Patroni on pg1 is older than release 4."),
         "{notes}"
