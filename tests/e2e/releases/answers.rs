@@ -229,7 +229,13 @@ impl Answers {
                 ("/metrics", _) => self.add_metrics(&response.body, role),
                 // Their content is prose, and depends on what has happened.
                 ("/openapi.json" | "/journal", _) | (_, Err(_)) => {}
-                (_, Ok(json)) => self.add_json(&request, &json),
+                (_, Ok(mut json)) => {
+                    // A replica has a WAL sender only for a moment, during a check.
+                    if let Some(fields) = json.as_object_mut().filter(|_| role == "replica") {
+                        fields.remove("replication");
+                    }
+                    self.add_json(&request, &json)
+                }
             }
         }
         Ok(())
