@@ -1,7 +1,7 @@
 //! A failover works with parameters, names, and paths that are legal and unusual. The seed decides which ones a cluster has.
 
 use anyhow::{Context, Result, ensure};
-use primacy_testkit::{StoreKind, TestCluster};
+use primacy_testkit::{StoreKind, TestCluster, programs};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{Rng, SeedableRng};
@@ -81,6 +81,9 @@ async fn failover_works(seed: u64) -> Result<()> {
     let mut drawn = Map::new();
     for (name, value) in parameters().into_iter().choose_multiple(&mut dice, 7) {
         drawn.insert(name.to_owned(), value);
+    }
+    if programs::major_version(&programs::postgresql_bin_dir()?)? >= 19 {
+        drawn.remove("standard_conforming_strings");
     }
     let names: Vec<&str> = NAMES.choose_multiple(&mut dice, 2).copied().collect();
     let directories: Vec<&str> = DIRECTORIES.choose_multiple(&mut dice, 2).copied().collect();
