@@ -308,6 +308,10 @@ async fn interview(cluster: &TestCluster, leader: usize, member: usize) -> Resul
             let answer = (!answer.is_empty())
                 .then(|| http::parse(&answer))
                 .transpose()?;
+            // After an exception, Patroni 4.1.6 sends this status. Earlier releases close the connection, as Primacy does.
+            let is_exception =
+                |it: &Response| member == PATRONI && *target == "/failsafe" && it.status == 503;
+            let answer = answer.filter(|it| !is_exception(it));
             answers.insert(format!("{when} {number:02} {method} {target}"), answer);
         }
         anyhow::Ok(())
